@@ -46,7 +46,7 @@ guards: build
 
 # 200 kills of a loaded server and 200 power cuts, each engine, and as many cuts at the steps of its commits.
 crash: build
-	KV_BIN=$(CURDIR)/$(RELEASE) KV_CRASH_CYCLES=$${CYCLES:-200} $(CARGO) test --test it -- crash:: --nocapture --test-threads=1
+	KV_BIN=$(CURDIR)/$(RELEASE) KV_CRASH_CYCLES=$${CYCLES:-200} $(CARGO) test --test it -- durability:: --nocapture --test-threads=1
 
 # 20 million overwrites of 100,000 keys under periodic compaction, each engine.
 growth: build
@@ -54,7 +54,7 @@ growth: build
 
 # 200 bits flipped at rest, each engine.
 flips: build
-	KV_BIN=$(CURDIR)/$(RELEASE) KV_FLIPS=$${FLIPS:-200} $(CARGO) test --test it -- flips:: --nocapture --test-threads=1
+	KV_BIN=$(CURDIR)/$(RELEASE) KV_FLIPS=$${FLIPS:-200} $(CARGO) test --test it -- bit_flips:: --nocapture --test-threads=1
 
 # Simulated clusters: SEEDS=2000 of them from seed FIRST=1 on. The first run builds everything once more.
 sim:
@@ -76,17 +76,17 @@ soak: build
 # prints the KV_MUTANTS_SEED that repeats it.
 hostile: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_MUTANTS_SECONDS=$$(($${DURATION:-3600} / 2)) \
-		$(CARGO) test --test it -- mutants:: --nocapture --test-threads=1
+		$(CARGO) test --test it -- fuzz_grpc:: --nocapture --test-threads=1
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_MUTANTS_SECONDS=$$(($${DURATION:-3600} / 5)) \
-		$(CARGO) test --test it -- forged:: --nocapture --test-threads=1
+		$(CARGO) test --test it -- fuzz_credentials:: --nocapture --test-threads=1
 
 # Makes each mistake of tests/mistakes.txt in a copy of the tree, and tells which of SEEDS=200 seeds notices it first.
 mistakes: export CARGO_TARGET_DIR = $(CURDIR)/target
 mistakes:
 	rm -rf target/mistakes
-	KV_MISTAKES_DIR=$(CURDIR)/target/mistakes $(CARGO) test --test it -- sim::mistakes::make_them_in_a_copy --exact --ignored
+	KV_MISTAKES_DIR=$(CURDIR)/target/mistakes $(CARGO) test --test it -- sim::injected_bugs::make_them_in_a_copy --exact --ignored
 	cd target/mistakes && KV_SIM_SEEDS=$${SEEDS:-200} \
-		$(CARGO) test --profile sim --test it -- sim::mistakes::they_are_noticed --exact --ignored --nocapture
+		$(CARGO) test --profile sim --test it -- sim::injected_bugs::they_are_noticed --exact --ignored --nocapture
 
 lint:
 	$(CARGO) fmt --check

@@ -1,6 +1,6 @@
 //! Attacks by name, and the world that they happen in: a server with users, asked by every kind of caller.
 //!
-//! The matrix of all methods and all callers is in `matrix.rs`.
+//! The matrix of all methods and all callers is in `auth_matrix.rs`.
 
 use std::io;
 use std::io::Read;
@@ -44,7 +44,7 @@ use tonic::codec::Encoder;
 use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 
-use super::damage::files_below;
+use super::disk_faults::files_below;
 use super::support::Server;
 use super::support::TempDir;
 use super::support::free_port;

@@ -32,7 +32,7 @@ use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::request_op::Request;
 use tonic::Status;
 
-use crate::damage::files_below;
+use crate::disk_faults::files_below;
 use crate::doctor::between;
 use crate::proxy_cluster::leader;
 use crate::support::Server;

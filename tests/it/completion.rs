@@ -10,11 +10,11 @@ use std::process::Stdio;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::first_hour::run;
-use crate::first_hour::text;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;
+use crate::usability::run;
+use crate::usability::text;
 
 const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 

@@ -3,11 +3,11 @@
 
 use std::os::unix::fs::symlink;
 
-use crate::first_hour;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;
 use crate::transcript;
+use crate::usability;
 
 /// IDs are made of the peer URL and the token, so the URL is one that no run chooses. With this token, the ID is
 /// above what others get: lists of members have one order.
@@ -54,7 +54,7 @@ impl Desk {
         // A busy machine takes its time.
         let patience = "ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s";
         let settings = format!("PATH={place}:$PATH ETCDCTL_ENDPOINTS={endpoint} {patience}");
-        let output = first_hour::run(&format!("export {settings}; cd {place}; {line}"), false);
+        let output = usability::run(&format!("export {settings}; cd {place}; {line}"), false);
         self.with_names(transcript::told(&output).replace(&endpoint, ENDPOINT))
     }
 

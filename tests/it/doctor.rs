@@ -25,9 +25,7 @@ use kv::proto::etcdserverpb::request_op::Request;
 use prost::Message;
 use serde_json::Value;
 
-use crate::first_hour::run;
-use crate::first_hour::text;
-use crate::lossy::LossyDisk;
+use crate::fuse_disk::LossyDisk;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::ask_until;
@@ -37,6 +35,8 @@ use crate::tls::files;
 use crate::tls::named;
 use crate::tls::replace;
 use crate::tls::secure;
+use crate::usability::run;
+use crate::usability::text;
 
 /// Long enough for a slow machine.
 const PATIENCE: Duration = Duration::from_secs(300);

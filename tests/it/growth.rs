@@ -15,7 +15,7 @@ use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::request_op::Request;
 use tonic::transport::Channel;
 
-use crate::damage::files_below;
+use crate::disk_faults::files_below;
 use crate::support::Server;
 use crate::support::TempDir;
 

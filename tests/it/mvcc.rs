@@ -41,9 +41,9 @@ use kv::storage::View;
 use kv::storage::engine::memory::Memory;
 use prost::Message;
 
-use crate::line::Line;
-use crate::line::unescape;
 use crate::transcript;
+use crate::transcript_command::Line;
+use crate::transcript_command::unescape;
 
 #[test]
 fn golden() {

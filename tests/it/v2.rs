@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 use std::time::Instant;
 
-use crate::hostile::peak;
+use crate::limits::peak;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;

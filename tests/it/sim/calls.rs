@@ -27,7 +27,7 @@ use kv::proto::mvccpb::KeyValue;
 use tonic::Status;
 
 use super::client::Client;
-use super::linear::Outcome;
+use super::linearizability::Outcome;
 use super::model::Body;
 use super::model::Compare;
 use super::model::Keys;

@@ -32,12 +32,12 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::Streaming;
 
-use super::book::Book;
-use super::gate::Cuts;
-use super::judge::judge;
+use super::checker::judge;
+use super::history::Book;
 use super::network::Host;
-use super::reach::Reach;
-use super::watch::Told;
+use super::partition_proxy::Cuts;
+use super::transport::Reach;
+use super::watch_checker::Told;
 use super::workload;
 use super::workload::Surroundings;
 use crate::cluster::rot;

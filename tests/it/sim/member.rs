@@ -40,16 +40,16 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::book::Book;
 use super::calls::read_kv;
-use super::chronicle::Event;
-use super::machine::Machine;
+use super::history::Book;
+use super::host::Machine;
 use super::network::ANYBODY;
 use super::network::Arrival;
 use super::network::CLIENT;
 use super::network::End;
 use super::network::Host;
 use super::network::Network;
+use super::revision_log::Event;
 
 /// Segments this short are begun, recycled and purged all the time.
 const SEGMENT_BYTES: u64 = 64 << 10;

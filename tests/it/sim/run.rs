@@ -16,7 +16,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tracing::Level;
 
-use super::chance;
+use super::determinism;
 use super::world::World;
 use crate::support::number;
 
@@ -112,7 +112,7 @@ fn one_seed() {
         eprintln!("still running after {LIMIT:?}");
         std::process::exit(1);
     });
-    let verdict = chance::begin(seed, move || World::new(seed, verbose).run());
+    let verdict = determinism::begin(seed, move || World::new(seed, verbose).run());
     // On a single processor, the name of the test stands before it.
     println!("\n{TRACE}{:016x}: {}", verdict.trace, verdict.summary);
     assert!(verdict.wrongs.is_empty(), "{}", verdict.wrongs.join("\n"));

@@ -18,21 +18,21 @@ use tokio::time::sleep;
 use tokio::time::timeout;
 use tonic::Streaming;
 
-use super::book::Book;
-use super::book::Watch;
 use super::calls;
-use super::chronicle::Event;
 use super::client::Client;
-use super::lease::Renewal;
-use super::linear::Operation;
-use super::linear::Outcome;
+use super::history::Book;
+use super::history::Watch;
+use super::lease_checker::Renewal;
+use super::linearizability::Operation;
+use super::linearizability::Outcome;
 use super::model::Compare;
 use super::model::Keys;
 use super::model::Request;
 use super::model::Txn;
-use super::reach::Reach;
-use super::watch::Told;
-use super::watch::Wanted;
+use super::revision_log::Event;
+use super::transport::Reach;
+use super::watch_checker::Told;
+use super::watch_checker::Wanted;
 
 /// The keys that everybody fights for.
 const SHARED: std::ops::Range<char> = 'a'..'h';

@@ -16,18 +16,18 @@ use kv::raft::Node;
 use kv::storage::disk::sim::Failure;
 use kv::storage::disk::sim::SimDisk;
 
-use super::book::Book;
-use super::judge::judge;
-use super::machine::Machine;
+use super::checker::judge;
+use super::history::Book;
+use super::host::Machine;
 use super::member;
 use super::member::Loss;
 use super::member::Member;
 use super::member::Running;
+use super::membership;
 use super::network::Host;
 use super::network::Network;
 use super::network::Weather;
-use super::operator;
-use super::reach::Reach;
+use super::transport::Reach;
 use super::workload;
 use super::workload::Surroundings;
 
@@ -216,7 +216,7 @@ impl World {
         };
         workload::everybody(&around, |visitor| self.clients.spawn(visitor));
         if self.rng.bool() {
-            self.clients.spawn(operator::run(around));
+            self.clients.spawn(membership::run(around));
         }
     }
 

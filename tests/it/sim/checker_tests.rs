@@ -2,25 +2,25 @@
 
 use fastrand::Rng;
 
-use super::chronicle::Chronicle;
-use super::chronicle::Event;
-use super::lease;
-use super::lease::Life;
-use super::lease::Renewal;
-use super::linear;
-use super::linear::Operation;
-use super::linear::Outcome;
+use super::history_text;
+use super::history_text::history;
+use super::lease_checker;
+use super::lease_checker::Life;
+use super::lease_checker::Renewal;
+use super::linearizability;
+use super::linearizability::Operation;
+use super::linearizability::Outcome;
 use super::model::Body;
 use super::model::Compare;
 use super::model::Keys;
 use super::model::Request;
 use super::model::State;
 use super::model::Txn;
-use super::text;
-use super::text::history;
-use super::watch;
-use super::watch::Told;
-use super::watch::Wanted;
+use super::revision_log::Chronicle;
+use super::revision_log::Event;
+use super::watch_checker;
+use super::watch_checker::Told;
+use super::watch_checker::Wanted;
 
 /// What it shows, whether there is an order, and the history.
 const HISTORIES: &[(&str, bool, &str)] = &[
@@ -289,12 +289,16 @@ const HISTORIES: &[(&str, bool, &str)] = &[
 fn good_histories_have_an_order_and_bad_ones_have_none() {
     for (name, good, text) in HISTORIES {
         let history = history(text);
-        match linear::check(&history) {
+        match linearizability::check(&history) {
             Ok(order) => assert!(good, "{name}: found {order:?}"),
             Err(stuck) => assert!(!good, "{name}: {}", stuck.text),
         }
         let printed: Vec<String> = history.iter().map(|it| format!("{it}")).collect();
-        assert_eq!(text::history(&printed.join("\n")), history, "{name}");
+        assert_eq!(
+            history_text::history(&printed.join("\n")),
+            history,
+            "{name}"
+        );
     }
 }
 
@@ -313,7 +317,8 @@ fn what_has_no_answer_takes_effect_only_where_it_must() {
          52-53 put a=3 -> 5
          54-55 get a at 2 -> compacted"
     );
-    let order = linear::check(&history(&text)).unwrap_or_else(|stuck| panic!("{}", stuck.text));
+    let order =
+        linearizability::check(&history(&text)).unwrap_or_else(|stuck| panic!("{}", stuck.text));
     assert_eq!(order, [0, 1, 34, 3, 35, 2, 36]);
 }
 
@@ -325,7 +330,8 @@ fn leases_without_an_answer_are_granted_where_they_are_needed() {
         })
         .collect();
     let text = format!("{lost}60-61 get z -> 2 z=49@2/2/1/49");
-    let order = linear::check(&history(&text)).unwrap_or_else(|stuck| panic!("{}", stuck.text));
+    let order =
+        linearizability::check(&history(&text)).unwrap_or_else(|stuck| panic!("{}", stuck.text));
     assert_eq!(order, [78, 79, 80]);
 }
 
@@ -403,7 +409,8 @@ fn any_sound_history_has_an_order_and_one_with_a_wrong_answer_has_none() {
     for seed in 0..40 {
         let mut rng = Rng::with_seed(seed);
         let mut history = sound(&mut rng, 300);
-        linear::check(&history).unwrap_or_else(|stuck| panic!("seed {seed}: {}", stuck.text));
+        linearizability::check(&history)
+            .unwrap_or_else(|stuck| panic!("seed {seed}: {}", stuck.text));
         let answers = history.iter_mut().filter_map(|it| match &mut it.outcome {
             Outcome::Answered(Ok(response)) => Some(response),
             _ => None,
@@ -414,7 +421,7 @@ fn any_sound_history_has_an_order_and_one_with_a_wrong_answer_has_none() {
             Body::Kvs(kvs) if !kvs.is_empty() => kvs[0].value += 1000,
             _ => answers[at].revision += 1000,
         }
-        assert!(linear::check(&history).is_err(), "seed {seed}");
+        assert!(linearizability::check(&history).is_err(), "seed {seed}");
     }
 }
 
@@ -433,7 +440,7 @@ fn changes(text: &str) -> Vec<(i64, Vec<Event>)> {
                 kv: None,
             },
             None => {
-                let kv = text::kv(&format!("{word}@{revision}"));
+                let kv = history_text::kv(&format!("{word}@{revision}"));
                 Event {
                     key: kv.key,
                     kv: Some(kv),
@@ -519,7 +526,7 @@ fn a_watcher_hears_everything_once_and_in_order() {
             puts: true,
             deletes: true,
         };
-        let verdict = watch::check(&past, &wanted, &told(text), Some(7));
+        let verdict = watch_checker::check(&past, &wanted, &told(text), Some(7));
         assert_eq!(verdict.clone().ok(), next, "{from}: {text}: {verdict:?}");
     }
 }
@@ -591,6 +598,10 @@ fn leases_end_in_their_time() {
             revoked,
             gone,
         };
-        assert_eq!(lease::check(&life, 100, 20).is_ok(), right, "{life:?}");
+        assert_eq!(
+            lease_checker::check(&life, 100, 20).is_ok(),
+            right,
+            "{life:?}"
+        );
     }
 }

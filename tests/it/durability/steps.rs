@@ -28,7 +28,7 @@ use kv::storage::buffer::Tables;
 use kv::storage::engine;
 use kv::storage::engine::Kind;
 
-use crate::lossy::LossyDisk;
+use crate::fuse_disk::LossyDisk;
 use crate::support::TempDir;
 use crate::support::number;
 
@@ -147,7 +147,7 @@ fn writer() {
 fn run(kind: Kind, disk: &LossyDisk, log: &Path, changes: u64) -> (u64, u64) {
     let program = std::env::current_exe().expect("this program");
     let mut writer = Command::new(program)
-        .args(["crash::steps::writer", "--exact", "--ignored"])
+        .args(["durability::steps::writer", "--exact", "--ignored"])
         .arg("--nocapture")
         .env("KV_TEST_ENGINE", kind.name())
         .env("KV_TEST_DIR", disk.path())

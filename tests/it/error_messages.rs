@@ -4,12 +4,12 @@
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 
-use crate::first_hour::run;
-use crate::first_hour::text;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;
 use crate::support::free_port;
+use crate::usability::run;
+use crate::usability::text;
 
 /// Where the program has all its names, and a shell that knows the cluster.
 struct Desk {

@@ -1,8 +1,8 @@
 //! Did a watcher hear everything, once, and in order?
 
-use super::chronicle::Chronicle;
-use super::chronicle::Event;
 use super::model::Keys;
+use super::revision_log::Chronicle;
+use super::revision_log::Event;
 
 /// What a watcher asked for.
 #[derive(Clone, Copy, Debug)]

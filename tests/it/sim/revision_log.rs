@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::collections::HashSet;
 
-use super::linear::Operation;
-use super::linear::Outcome;
+use super::linearizability::Operation;
+use super::linearizability::Outcome;
 use super::model::Key;
 use super::model::Kv;
 use super::model::Request;

@@ -7,13 +7,13 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::chronicle::Chronicle;
-use super::chronicle::Event;
-use super::lease::Life;
-use super::linear::Operation;
+use super::lease_checker::Life;
+use super::linearizability::Operation;
 use super::network::Host;
-use super::watch::Told;
-use super::watch::Wanted;
+use super::revision_log::Chronicle;
+use super::revision_log::Event;
+use super::watch_checker::Told;
+use super::watch_checker::Wanted;
 
 /// Clones are the same book.
 #[derive(Clone, Default)]

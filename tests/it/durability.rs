@@ -39,7 +39,7 @@ use tokio::task::LocalSet;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::lossy::LossyDisk;
+use crate::fuse_disk::LossyDisk;
 use crate::support::Server;
 use crate::support::TempDir;
 

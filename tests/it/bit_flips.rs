@@ -26,7 +26,7 @@ use kv::proto::mvccpb::KeyValue;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::damage::files_below;
+use crate::disk_faults::files_below;
 use crate::support::Server;
 use crate::support::TempDir;
 

@@ -8,8 +8,8 @@ use std::fmt;
 use std::fmt::Display;
 use std::fmt::Formatter;
 
-use super::linear::Operation;
-use super::linear::Outcome;
+use super::linearizability::Operation;
+use super::linearizability::Outcome;
 use super::model::Answer;
 use super::model::Body;
 use super::model::Compare;

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::book::Pages;
-use super::chronicle::Event;
-use super::lease;
-use super::lease::Renewal;
-use super::linear;
-use super::linear::Operation;
-use super::linear::Outcome;
+use super::history::Pages;
+use super::lease_checker;
+use super::lease_checker::Renewal;
+use super::linearizability;
+use super::linearizability::Operation;
+use super::linearizability::Outcome;
 use super::model::Body;
 use super::model::Keys;
 use super::model::Refusal;
 use super::model::Request;
 use super::model::Response;
 use super::model::State;
-use super::watch;
+use super::revision_log::Event;
+use super::watch_checker;
 
 /// How long a lease may outlive its time: a new leader begins anew with the whole of it.
 const GRACE: Duration = Duration::from_secs(20);
@@ -48,7 +48,7 @@ pub fn judge(pages: &mut Pages, fastest: u32) -> Vec<String> {
         let told = pages.chronicle.since(after.revision()).next();
         told.is_some_and(|(_, events)| same(events, changes(before, after)))
     };
-    if let Err(stuck) = linear::check_against(&applied, &history) {
+    if let Err(stuck) = linearizability::check_against(&applied, &history) {
         if let Some(path) = std::env::var_os("KV_SIM_HISTORY") {
             history.sort_by_key(|it| it.call);
             let lines: Vec<String> = history.iter().map(|it| it.to_string()).collect();
@@ -63,7 +63,7 @@ pub fn judge(pages: &mut Pages, fastest: u32) -> Vec<String> {
     let last = pages.chronicle.last();
     for watch in &pages.watches {
         let upto = (!watch.lost).then_some(last);
-        let heard = watch::check(&pages.chronicle, &watch.wanted, &watch.told, upto);
+        let heard = watch_checker::check(&pages.chronicle, &watch.wanted, &watch.told, upto);
         let heard = heard.map(drop).map_err(|wrong| {
             let end = &watch.told[watch.told.len().saturating_sub(2)..];
             format!("{wrong}: {:?}, told {end:?}", watch.wanted)
@@ -107,7 +107,7 @@ fn end_leases(
         let gone = [life.gone, end.map(|(_, at)| *at)].into_iter().flatten();
         life.gone = gone.min();
         if end.is_some() || life.gone.is_some() {
-            let checked = lease::check(life, now, GRACE.as_nanos() as u64);
+            let checked = lease_checker::check(life, now, GRACE.as_nanos() as u64);
             note(&format!("lease {id}"), checked);
         }
         let deadline = |renewal: &Renewal| renewal.call + renewal.ttl;

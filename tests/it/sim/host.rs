@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tracing::Span;
 
-use super::chance;
+use super::determinism;
 use super::network::Host;
 
 /// When the world begins, by every clock.
@@ -55,7 +55,7 @@ impl Machine {
     /// A new runtime in place of the old one, if there was one.
     pub fn boot(&mut self) -> &Runtime {
         self.crash();
-        chance::set_now(self.now);
+        determinism::set_now(self.now);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .start_paused(true)
@@ -64,7 +64,7 @@ impl Machine {
     }
 
     pub fn crash(&mut self) {
-        chance::set_now(self.now);
+        determinism::set_now(self.now);
         drop(self.runtime.take());
         self.turns.clear();
     }
@@ -121,7 +121,7 @@ impl Machine {
 
 /// The moment at which every clock of this thread shows `now`. Leaves them there.
 fn instant(now: Duration) -> Instant {
-    chance::set_now(now);
+    determinism::set_now(now);
     Instant::from_std(std::time::Instant::now())
 }
 

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 use std::process::Stdio;
 
-use crate::first_hour::run;
-use crate::first_hour::text;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;
+use crate::usability::run;
+use crate::usability::text;
 
 const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 
