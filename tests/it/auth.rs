@@ -1,4 +1,4 @@
-//! Attacks by name, and the world that they happen in: a server with users, asked by every kind of caller.
+//! Tests of specific attacks on authentication, and their fixture: a server with users and one caller of each kind.
 //!
 //! The matrix of all methods and all callers is in `auth_matrix.rs`.
 
@@ -52,26 +52,26 @@ use super::support::number;
 use super::tls::Authority;
 use super::tls::files;
 
-/// Messages as bytes, so that one function calls everything.
+/// A codec that leaves messages as bytes, so that one function can call every method.
 #[derive(Default)]
-struct Raw;
+struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Vec<u8>;
     type Decode = Vec<u8>;
-    type Encoder = Raw;
-    type Decoder = Raw;
+    type Encoder = RawCodec;
+    type Decoder = RawCodec;
 
-    fn encoder(&mut self) -> Raw {
-        Raw
+    fn encoder(&mut self) -> RawCodec {
+        RawCodec
     }
 
-    fn decoder(&mut self) -> Raw {
-        Raw
+    fn decoder(&mut self) -> RawCodec {
+        RawCodec
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -81,7 +81,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -92,7 +92,7 @@ impl Decoder for Raw {
     }
 }
 
-/// Sends one message and returns the first one that comes back.
+/// Sends one request message and returns the first response message.
 pub async fn call(
     channel: &Channel,
     method: Method,
@@ -101,7 +101,7 @@ pub async fn call(
 ) -> Result<Vec<u8>, Status> {
     let mut grpc = Grpc::new(channel.clone());
     grpc.ready().await.expect("a connection");
-    // A stream of requests stays open; everywhere else its end is part of the call.
+    // A bidirectional stream stays open. All other methods need the end of the request stream.
     let rest = match method.shape() {
         Shape::Bidirectional => stream::pending().left_stream(),
         _ => stream::empty().right_stream(),
@@ -112,17 +112,17 @@ pub async fn call(
         request.metadata_mut().insert("token", token);
     }
     let path = PathAndQuery::from_static(method.path());
-    let answers = grpc.streaming(request, path, Raw).await?;
+    let answers = grpc.streaming(request, path, RawCodec).await?;
     let first = answers.into_inner().message().await?;
     let first = first.ok_or_else(|| Status::unknown("no answer"))?;
     match method {
-        Method::Watch => watched(first),
+        Method::Watch => check_watch_created(first),
         _ => Ok(first),
     }
 }
 
-/// A watch that is refused says so in its first response.
-fn watched(message: Vec<u8>) -> Result<Vec<u8>, Status> {
+/// Turns a rejected watch into an error. The server reports the rejection in the first response, not as a status.
+fn check_watch_created(message: Vec<u8>) -> Result<Vec<u8>, Status> {
     let response = WatchResponse::decode(&message[..]).expect("a response");
     assert!(response.created);
     match response.canceled {
@@ -131,14 +131,14 @@ fn watched(message: Vec<u8>) -> Result<Vec<u8>, Status> {
     }
 }
 
-/// A connection over TLS, where the channel believes to speak plainly.
+/// A connector that uses TLS below a channel that is configured for plain HTTP.
 #[derive(Clone)]
-struct Secure {
+struct TlsConnector {
     dialer: Dialer,
     target: Target,
 }
 
-impl tower_service::Service<Uri> for Secure {
+impl tower_service::Service<Uri> for TlsConnector {
     type Response = TokioIo<kv::net::Stream>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
@@ -148,23 +148,23 @@ impl tower_service::Service<Uri> for Secure {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let Secure { dialer, target } = self.clone();
+        let TlsConnector { dialer, target } = self.clone();
         Box::pin(async move { Ok(TokioIo::new(dialer.connect(&target, true).await?)) })
     }
 }
 
-/// Opens connections to an https address with a certificate.
+/// Returns a channel to an https address that presents the dialer's client certificate.
 pub fn secure_channel(url: &str, dialer: Dialer) -> Channel {
     let target = Url::parse(url).expect("an address").target();
-    Endpoint::from_static("http://kv").connect_with_connector_lazy(Secure { dialer, target })
+    Endpoint::from_static("http://kv").connect_with_connector_lazy(TlsConnector { dialer, target })
 }
 
 const PASSWORD: &str = "secret";
 
-/// What a user may do with which keys, up to an end as in requests.
+/// A permission: its type, key and `range_end`.
 pub type Grant = (Type, &'static str, &'static str);
 
-/// Users, each with a role of its own name.
+/// The users and their permissions. Each user except `roleless` has a role of the same name.
 pub const USERS: [(&str, Option<Grant>); 8] = [
     ("former", Some((Type::Readwrite, "app/", "app0"))),
     ("roleless", None),
@@ -176,7 +176,7 @@ pub const USERS: [(&str, Option<Grant>); 8] = [
     ("root", None),
 ];
 
-/// The keys that there are, and the leases that they hang on.
+/// The initial keys and the leases they are attached to.
 const KEYS: [(&str, i64); 5] = [
     ("app/a", 0),
     ("app/held", 7),
@@ -185,7 +185,7 @@ const KEYS: [(&str, i64); 5] = [
     ("z/held", 8),
 ];
 
-/// One who asks, by a token or a certificate.
+/// A client that authenticates with a token, with a certificate, or not at all.
 pub struct Caller {
     pub name: &'static str,
     pub channel: Channel,
@@ -206,7 +206,7 @@ pub struct World {
 }
 
 impl World {
-    /// A server with users, keys and leases, and authentication on. Who has a certificate comes over TLS.
+    /// Starts a server with users, keys and leases, and enables authentication. Callers with a certificate use TLS.
     pub async fn new() -> World {
         let dir = TempDir::new("auth");
         let authority = Authority::new("ours");
@@ -269,7 +269,7 @@ impl World {
         world
     }
 
-    /// Writes all keys anew, as they were at the beginning.
+    /// Writes all initial keys again.
     pub async fn put_back(&self) {
         for (key, lease) in KEYS {
             self.ask(Method::Put, put(key, lease, false)).await;
@@ -323,7 +323,7 @@ impl World {
         self.caller(name)?.token.as_deref()
     }
 
-    /// Asks as whoever may: everybody, or root.
+    /// Calls a method that must succeed: as root, or anonymously before root has logged in.
     pub async fn ask(&self, method: Method, request: impl Message) -> Vec<u8> {
         let answer = call(
             &self.channel,
@@ -386,7 +386,8 @@ pub fn create(request: WatchCreateRequest) -> WatchRequest {
     }
 }
 
-/// What a caller hears: served, user name is empty, invalid token, permission denied; or `!`, another refusal.
+/// Encodes a result as one character: `.` served, `E` user name is empty, `T` invalid token, `D` permission denied, `!`
+/// any other error.
 pub fn letter(answer: &Result<Vec<u8>, Status>) -> char {
     let Err(status) = answer else {
         return '.';
@@ -401,7 +402,7 @@ pub fn letter(answer: &Result<Vec<u8>, Status>) -> char {
 }
 
 #[tokio::test]
-async fn a_token_is_worth_nothing_after_a_new_password() {
+async fn password_change_invalidates_tokens() {
     let world = World::new().await;
     let read = range("app/a", "").encode_to_vec();
     let read =
@@ -412,7 +413,7 @@ async fn a_token_is_worth_nothing_after_a_new_password() {
     assert_eq!((read(changed).await, read(other).await), ('T', '.'));
 }
 
-/// A watch of one user, and what comes next on it.
+/// Opens a watch as this user and returns the responses that follow the `created` response.
 async fn open_watch(world: &World, name: &str) -> tonic::Streaming<Vec<u8>> {
     let mut grpc = Grpc::new(world.channel.clone());
     grpc.ready().await.expect("a connection");
@@ -425,7 +426,7 @@ async fn open_watch(world: &World, name: &str) -> tonic::Streaming<Vec<u8>> {
         .expect("a header value");
     request.metadata_mut().insert("token", token);
     let path = PathAndQuery::from_static(Method::Watch.path());
-    let opened = grpc.streaming(request, path, Raw).await;
+    let opened = grpc.streaming(request, path, RawCodec).await;
     let mut responses = opened.expect("a stream").into_inner();
     let created = next(&mut responses).await.expect("a response");
     assert!(created.created && !created.canceled, "{created:?}");
@@ -440,7 +441,7 @@ async fn next(responses: &mut tonic::Streaming<Vec<u8>>) -> Result<WatchResponse
 }
 
 #[tokio::test]
-async fn a_watch_ends_when_its_user_loses_the_right() {
+async fn watch_is_cancelled_when_its_permission_is_revoked() {
     let world = World::new().await;
     let mut loser = open_watch(&world, "reader").await;
     let mut other = open_watch(&world, "owner").await;
@@ -461,9 +462,9 @@ async fn a_watch_ends_when_its_user_loses_the_right() {
     }
 }
 
-/// Whoever watches with what is no longer a password has to come back with the new one.
+/// The client has to authenticate again with the new password.
 #[tokio::test]
-async fn a_watch_does_not_outlive_the_password_that_opened_it() {
+async fn password_change_closes_watch_streams() {
     let world = World::new().await;
     let mut stream = open_watch(&world, "owner").await;
     world.change_password("owner").await;
@@ -472,9 +473,9 @@ async fn a_watch_does_not_outlive_the_password_that_opened_it() {
     assert_eq!(ended.code(), tonic::Code::Unavailable);
 }
 
-/// The second API is no way round the users of the third.
+/// The v2 API must not bypass the authentication of the v3 API.
 #[tokio::test]
-async fn the_second_api_removes_no_member_for_nobody() {
+async fn v2_member_removal_requires_v3_root() {
     let world = World::new().await;
     let ask = |line: &str, caller: Option<&str>, body: &str| {
         let caller = caller.map(|caller| format!("Authorization: {caller}\r\n"));
@@ -500,7 +501,7 @@ async fn the_second_api_removes_no_member_for_nobody() {
     ] {
         assert_eq!(ask(removal, caller, ""), status, "{caller:?}");
     }
-    // Nor where it has: they may be anybody's from before.
+    // A v2 root user cannot remove a member either: any client may have created it before v3 authentication was on.
     let (root, user) = (world.token("root"), r#"{"user":"root","password":"p"}"#);
     assert_eq!(ask("PUT /v2/auth/users/root", root, user), "201");
     assert_eq!(ask("PUT /v2/auth/enable", root, ""), "200");
@@ -509,9 +510,9 @@ async fn the_second_api_removes_no_member_for_nobody() {
     assert_eq!(ask(removal, basic, ""), "401");
 }
 
-/// A right to one key was once worth all keys behind it, to whoever watched.
+/// Regression test: permission for one key once allowed a watch on all keys after it.
 #[tokio::test]
-async fn a_right_to_one_key_watches_no_others() {
+async fn permission_for_one_key_allows_no_range_watch() {
     let world = World::new().await;
     let single = world.caller("single").expect("a caller");
     let watch = async |end| {
@@ -525,7 +526,7 @@ async fn a_right_to_one_key_watches_no_others() {
 }
 
 #[tokio::test]
-async fn no_password_is_written_anywhere() {
+async fn passwords_are_never_stored_or_logged() {
     const SECRETS: [&str; 3] = ["Canary-one-7f3a", "Canary-two-7f3a", "Canary-bad-7f3a"];
     let mut world = World::new().await;
     let user = AuthUserAddRequest {
@@ -573,13 +574,13 @@ async fn no_password_is_written_anywhere() {
                 file.display()
             );
         }
-        // Tokens are in the log of the cluster, but in none for people.
+        // Tokens are in the Raft log, but must not be in the server's text log.
         assert!(file != world.server.log_path() || !has(letters));
     }
 }
 
 #[tokio::test]
-async fn names_and_passwords_may_be_strange_but_not_long() {
+async fn names_and_passwords_are_limited_in_length_only() {
     let world = World::new().await;
     let add = async |name: &str, password: &str| {
         let user = AuthUserAddRequest {
@@ -639,18 +640,18 @@ async fn names_and_passwords_may_be_strange_but_not_long() {
     }
 }
 
-/// `KV_WRONG_LOGINS` sets how many; 100,000 take some minutes.
+/// `KV_WRONG_LOGINS` sets the number of failed logins; 100,000 take several minutes.
 #[tokio::test]
-async fn wrong_logins_hold_nobody_up() {
+async fn failed_logins_do_not_delay_reads() {
     let world = World::new().await;
-    let most = number("KV_WRONG_LOGINS").unwrap_or(1000);
-    let given = AtomicU64::new(0);
+    let attempts = number("KV_WRONG_LOGINS").unwrap_or(1000);
+    let started = AtomicU64::new(0);
     let channels: Vec<Channel> = (0..64).map(|_| world.server.channel()).collect();
     let attacks = channels.iter().map(|channel| async {
         let mut refused = 0;
         loop {
-            let attempt = given.fetch_add(1, Ordering::Relaxed);
-            if attempt >= most {
+            let attempt = started.fetch_add(1, Ordering::Relaxed);
+            if attempt >= attempts {
                 return refused;
             }
             let name = ["root", "owner", "nosuch"][attempt as usize % 3];
@@ -664,7 +665,7 @@ async fn wrong_logins_hold_nobody_up() {
     let read = range("app/a", "").encode_to_vec();
     let others = async {
         let mut reads = Vec::new();
-        while given.load(Ordering::Relaxed) < most {
+        while started.load(Ordering::Relaxed) < attempts {
             let start = Instant::now();
             assert_eq!(letter(&owner.call(Method::Range, read.clone()).await), '.');
             reads.push(start.elapsed());
@@ -673,18 +674,17 @@ async fn wrong_logins_hold_nobody_up() {
     };
     let (refused, reads) = tokio::join!(join_all(attacks), others);
     let slowest = reads.iter().max().copied().unwrap_or_default();
-    println!("{most} wrong logins; the slowest read took {slowest:?}");
-    assert_eq!(refused.into_iter().sum::<u64>(), most);
-    // A machine that stands still holds up one of them.
+    println!("{attempts} wrong logins; the slowest read took {slowest:?}");
+    assert_eq!(refused.into_iter().sum::<u64>(), attempts);
+    // A pause of the whole machine can delay single reads, so a tenth of them may be slow.
     let slow = reads.iter().filter(|took| **took > Duration::from_secs(1));
     let (slow, all) = (slow.count(), reads.len());
     assert!(slow <= all / 10, "{slow} of {all} reads were slow");
     world.login("reader").await;
 }
 
-/// A server whose tokens are signed.
 #[tokio::test]
-async fn a_signed_token_ends_with_what_it_stands_for() {
+async fn jwt_is_rejected_after_password_change_or_user_deletion() {
     let dir = TempDir::new("auth-signed");
     let key = dir.path().join("key");
     std::fs::write(&key, "a secret of some length").expect("a file");

@@ -1,7 +1,7 @@
-//! Rights that were taken away, asked of a member that has not heard of it yet.
+//! A lagging member must not grant access on the basis of stale permissions.
 //!
-//! A member is put to sleep, something is changed through the others, and the first thing that it sees when it wakes up
-//! is somebody who could do it before.
+//! The tests pause a follower with SIGSTOP and change permissions through the other members. As soon as the follower
+//! resumes, it receives a request that was allowed before the change.
 
 use std::io::Read;
 use std::io::Write;
@@ -33,11 +33,12 @@ use crate::support::TempDir;
 
 const PASSWORD: &str = "secret";
 
-/// Without a leader for a while, a member goes by what it knows. Here there always is one, which may be slow.
-const PATIENT: [&str; 1] = ["--election-timeout=5000"];
+/// A member that has no leader for a while checks permissions against its own data. The long election timeout prevents
+/// that here, even if the leader is slow.
+const LONG_ELECTION_TIMEOUT: [&str; 1] = ["--election-timeout=5000"];
 
-/// What this member answers by itself, and may not answer to everybody.
-fn guarded() -> Vec<(Method, Vec<u8>)> {
+/// Requests that need a permission and that a member checks locally, without a log entry.
+fn locally_checked_requests() -> Vec<(Method, Vec<u8>)> {
     vec![
         (Method::Snapshot, SnapshotRequest {}.encode_to_vec()),
         (
@@ -57,7 +58,7 @@ fn guarded() -> Vec<(Method, Vec<u8>)> {
     ]
 }
 
-/// Three members, the user `root` and another one, `boss`.
+/// Three members and two users with the root role: `root` and `boss`.
 struct Cluster {
     _dir: TempDir,
     servers: Vec<Server>,
@@ -112,7 +113,7 @@ impl Cluster {
         call(&self.channels[at], method, token, message).await
     }
 
-    /// Changes something through the first member, as root if anybody is asked.
+    /// Makes a change through the first member, as root if authentication is enabled.
     async fn change(&self, method: Method, request: impl Message) {
         self.change_at(0, method, request).await;
     }
@@ -124,7 +125,7 @@ impl Cluster {
         done.unwrap_or_else(|status| panic!("{}: {status}", method.path()));
     }
 
-    /// A member that follows, and another one.
+    /// Returns the indexes of the two followers.
     async fn follower(&self) -> (usize, usize) {
         let root = self.login(0, "root").await;
         let leader = eventually("a leader", async || {
@@ -158,12 +159,12 @@ fn revoke(user: &str, role: &str) -> AuthUserRevokeRoleRequest {
     }
 }
 
-/// Asks for a promotion on the port for members. Returns the status of the response.
+/// Requests a learner promotion on the peer port. Returns the HTTP status code.
 fn promote(server: &Server, token: &str) -> String {
     let address = ("127.0.0.1", server.peer_port());
     let mut stream = TcpStream::connect(address).expect("a connection");
-    let patience = Some(Duration::from_secs(20));
-    stream.set_read_timeout(patience).expect("a time-out");
+    let timeout = Some(Duration::from_secs(20));
+    stream.set_read_timeout(timeout).expect("a time-out");
     let request = format!(
         "POST /members/promote/1 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\n\r\n"
     );
@@ -174,33 +175,33 @@ fn promote(server: &Server, token: &str) -> String {
 }
 
 #[tokio::test]
-async fn who_was_root_gets_nothing_from_a_member_that_lags() {
-    let cluster = Cluster::new("lagging-root", &PATIENT).await;
+async fn lagging_member_rejects_a_revoked_root_role() {
+    let cluster = Cluster::new("lagging-root", &LONG_ELECTION_TIMEOUT).await;
     cluster
         .change(Method::AuthEnable, AuthEnableRequest {})
         .await;
-    let (sleeper, other) = cluster.follower().await;
+    let (paused, other) = cluster.follower().await;
     let boss = cluster.login(other, "boss").await;
     let ask = async |method, message: &Vec<u8>| {
         let answer = cluster
-            .ask(sleeper, boss.as_deref(), method, message.clone())
+            .ask(paused, boss.as_deref(), method, message.clone())
             .await;
         letter(&answer)
     };
-    for (method, message) in guarded() {
+    for (method, message) in locally_checked_requests() {
         assert_eq!(ask(method, &message).await, '.', "{}", method.path());
-        cluster.servers[sleeper].signal("-STOP");
+        cluster.servers[paused].signal("-STOP");
         cluster
             .change_at(other, Method::UserRevokeRole, revoke("boss", "root"))
             .await;
-        cluster.servers[sleeper].signal("-CONT");
+        cluster.servers[paused].signal("-CONT");
         assert_eq!(ask(method, &message).await, 'D', "{}", method.path());
         cluster
             .change_at(other, Method::UserGrantRole, grant("boss", "root"))
             .await;
     }
     let token = boss.as_deref().expect("a token");
-    let server = &cluster.servers[sleeper];
+    let server = &cluster.servers[paused];
     assert_eq!(promote(server, token), "404", "there is no member 1");
     server.signal("-STOP");
     cluster
@@ -210,21 +211,21 @@ async fn who_was_root_gets_nothing_from_a_member_that_lags() {
     assert_eq!(promote(server, token), "500");
 }
 
-/// While it is off, nobody is asked; a member that lags must not take it for off.
+/// A lagging member must not serve anonymous clients because it has not yet applied `AuthEnable`.
 #[tokio::test]
-async fn authentication_is_on_everywhere_at_once() {
-    let cluster = Cluster::new("lagging-off", &PATIENT).await;
-    let (sleeper, other) = cluster.follower().await;
+async fn lagging_member_rejects_anonymous_clients_after_auth_enable() {
+    let cluster = Cluster::new("lagging-off", &LONG_ELECTION_TIMEOUT).await;
+    let (paused, other) = cluster.follower().await;
     let ask = async |method, message: &Vec<u8>| {
-        letter(&cluster.ask(sleeper, None, method, message.clone()).await)
+        letter(&cluster.ask(paused, None, method, message.clone()).await)
     };
-    for (method, message) in guarded() {
+    for (method, message) in locally_checked_requests() {
         assert_eq!(ask(method, &message).await, '.', "{}", method.path());
-        cluster.servers[sleeper].signal("-STOP");
+        cluster.servers[paused].signal("-STOP");
         cluster
             .change_at(other, Method::AuthEnable, AuthEnableRequest {})
             .await;
-        cluster.servers[sleeper].signal("-CONT");
+        cluster.servers[paused].signal("-CONT");
         assert_eq!(ask(method, &message).await, 'E', "{}", method.path());
         cluster
             .change_at(other, Method::AuthDisable, AuthDisableRequest {})
@@ -232,10 +233,11 @@ async fn authentication_is_on_everywhere_at_once() {
     }
 }
 
-/// What is read without asking the others may be old. Then the rights are as old, and nothing of what came after them is told.
+/// A serializable read may be stale, and so may its permission check. It must never return data that was written after
+/// the permission was revoked.
 #[tokio::test]
-async fn an_old_read_is_no_newer_than_the_right_to_it() {
-    let cluster = Cluster::new("lagging-reads", &PATIENT).await;
+async fn stale_read_returns_nothing_written_after_a_revocation() {
+    let cluster = Cluster::new("lagging-reads", &LONG_ELECTION_TIMEOUT).await;
     cluster
         .change(Method::RoleAdd, AuthRoleAddRequest { name: "r".into() })
         .await;
@@ -248,7 +250,7 @@ async fn an_old_read_is_no_newer_than_the_right_to_it() {
     cluster
         .change(Method::AuthEnable, AuthEnableRequest {})
         .await;
-    let (sleeper, other) = cluster.follower().await;
+    let (paused, other) = cluster.follower().await;
     let boss = cluster.login(other, "boss").await;
     let value = |text: String| PutRequest {
         value: text.into(),
@@ -267,23 +269,18 @@ async fn an_old_read_is_no_newer_than_the_right_to_it() {
             .await;
         let read = async || {
             cluster
-                .ask(
-                    sleeper,
-                    boss.as_deref(),
-                    Method::Range,
-                    read.encode_to_vec(),
-                )
+                .ask(paused, boss.as_deref(), Method::Range, read.encode_to_vec())
                 .await
         };
         eventually("a read", async || read().await.ok()).await;
-        cluster.servers[sleeper].signal("-STOP");
+        cluster.servers[paused].signal("-STOP");
         cluster
             .change_at(other, Method::UserRevokeRole, revoke("boss", "r"))
             .await;
         cluster
             .change_at(other, Method::Put, value("secret".into()))
             .await;
-        cluster.servers[sleeper].signal("-CONT");
+        cluster.servers[paused].signal("-CONT");
         eventually("a refusal", async || match read().await {
             Ok(answer) => {
                 let answer = RangeResponse::decode(&answer[..]).expect("a response");
@@ -299,19 +296,19 @@ async fn an_old_read_is_no_newer_than_the_right_to_it() {
     }
 }
 
-async fn heard(responses: &mut Streaming<WatchResponse>) -> WatchResponse {
+async fn next_response(responses: &mut Streaming<WatchResponse>) -> WatchResponse {
     let response = tokio::time::timeout(Duration::from_secs(20), responses.message()).await;
     let response = response.expect("something in time").expect("no error");
     response.expect("the stream goes on")
 }
 
 #[tokio::test]
-async fn a_new_watch_on_a_member_that_lags_reports_no_old_changes() {
-    let cluster = Cluster::new("lagging-watch", &PATIENT).await;
-    let (sleeper, other) = cluster.follower().await;
+async fn new_watch_on_a_lagging_member_reports_no_old_events() {
+    let cluster = Cluster::new("lagging-watch", &LONG_ELECTION_TIMEOUT).await;
+    let (paused, other) = cluster.follower().await;
     let mut written = 0;
     for _ in 0..5 {
-        cluster.servers[sleeper].signal("-STOP");
+        cluster.servers[paused].signal("-STOP");
         for _ in 0..20 {
             cluster
                 .change_at(other, Method::Put, put("k", 0, false))
@@ -321,30 +318,30 @@ async fn a_new_watch_on_a_member_that_lags_reports_no_old_changes() {
         // A watch may report what was acknowledged shortly before its request: within a heartbeat interval, or longer if the
         // leader responds slowly.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        cluster.servers[sleeper].signal("-CONT");
-        // Several at once, as from a client that connects again.
+        cluster.servers[paused].signal("-CONT");
+        // Create several watches at once, as a client does when it reconnects.
         let creates = stream::iter((0..3).map(|_| create(watch("k", ""))));
-        let mut client = WatchClient::new(cluster.channels[sleeper].clone());
+        let mut client = WatchClient::new(cluster.channels[paused].clone());
         let opened = client.watch(creates.chain(stream::pending())).await;
         let mut responses = opened.expect("a stream").into_inner();
         for _ in 0..3 {
-            assert!(heard(&mut responses).await.created);
+            assert!(next_response(&mut responses).await.created);
         }
         cluster
             .change_at(other, Method::Put, put("k", 0, false))
             .await;
         written += 1;
         for _ in 0..3 {
-            let response = heard(&mut responses).await;
+            let response = next_response(&mut responses).await;
             let kv = response.events[0].kv.as_ref();
             assert_eq!(kv.expect("a key").version, written);
         }
     }
 }
 
-/// It is then that a backup is wanted most.
+/// A backup is needed most when the quorum is lost.
 #[tokio::test]
-async fn root_can_save_a_member_that_has_lost_the_others() {
+async fn root_can_take_a_snapshot_without_quorum() {
     let mut cluster = Cluster::new("lagging-alone", &[]).await;
     cluster
         .change(Method::RoleAdd, AuthRoleAddRequest { name: "r".into() })
@@ -362,7 +359,7 @@ async fn root_can_save_a_member_that_has_lost_the_others() {
     let ask = async |cluster: &Cluster, token: Option<&str>, method, message: &Vec<u8>| {
         letter(&cluster.ask(0, token, method, message.clone()).await)
     };
-    // So that it knows.
+    // Make sure that the member has applied the revocation.
     assert_eq!(
         ask(&cluster, boss.as_deref(), Method::Hash, &Vec::new()).await,
         'D'
@@ -370,11 +367,11 @@ async fn root_can_save_a_member_that_has_lost_the_others() {
     for other in &mut cluster.servers[1..] {
         other.kill();
     }
-    let saved = &guarded()[..3];
+    let saved = &locally_checked_requests()[..3];
     for (method, message) in saved {
         let ask = async |token| ask(&cluster, token, *method, message).await;
-        let heard = tokio::join!(ask(None), ask(boss.as_deref()), ask(root.as_deref()));
-        assert_eq!(heard, ('E', 'D', '.'), "{}", method.path());
+        let results = tokio::join!(ask(None), ask(boss.as_deref()), ask(root.as_deref()));
+        assert_eq!(results, ('E', 'D', '.'), "{}", method.path());
     }
     assert!(
         cluster.servers[0]

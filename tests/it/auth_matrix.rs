@@ -1,8 +1,8 @@
 //! The authorisation matrix: every method of the API with its options, as every kind of caller.
 //!
-//! What has to come out follows from what a call needs. That is written down here from etcd's documented rules, once for
-//! each method, and held against the users' grants by a few lines that know nothing of the server. A method without rows
-//! does not compile.
+//! Each row lists the permissions that a request needs, according to etcd's documented rules. The expected result is
+//! computed from those and the user's grants, independently of the server's code. A method without rows is a compile
+//! error.
 
 use std::collections::BTreeMap;
 
@@ -33,40 +33,40 @@ use crate::auth::put;
 use crate::auth::range;
 use crate::auth::watch;
 
-/// Cells that there have to be.
-const CELLS: usize = 5000;
+/// The test must check at least this many combinations of request and caller.
+const MIN_CELLS: usize = 5000;
 
-/// A key, or all from it up to an end as requests name it.
+/// A `key` and a `range_end`, as in requests.
 type Span = (&'static str, &'static str);
 
-/// What somebody has to have for a call to be answered.
+/// A requirement that the caller must meet.
 #[derive(Clone, Copy, Debug)]
 enum Need {
-    /// To have said who it is.
-    Name,
+    /// The caller is authenticated.
+    Authenticated,
     Root,
     Read(Span),
     Write(Span),
-    /// To be this user, or root.
-    Being(&'static str),
-    /// To have this role, or root.
-    Having(&'static str),
+    /// The caller is this user, or root.
+    IsUser(&'static str),
+    /// The caller has this role, or is root.
+    HasRole(&'static str),
 }
 
 use Need::*;
 
-/// What becomes of a call that is allowed.
+/// The outcome of a call if the caller is allowed to make it.
 #[derive(Clone, Copy, PartialEq)]
-enum End {
+enum Outcome {
     Served,
-    /// Refused for a reason of its own.
+    /// Fails for a reason other than permissions.
     Refused,
-    /// It would change what the others are asked about, so nobody who may tries.
-    Untried,
-    /// Served, but whoever may not hears no reason, as in etcd.
-    Mute,
-    /// Refused before anybody is asked who they are.
-    Early,
+    /// Success would change the state that other rows depend on, so only callers without permission make the call.
+    NotAttempted,
+    /// Served. A caller without permission gets an error that does not name the reason, as in etcd.
+    ServedOrOpaqueError,
+    /// Rejected before the caller is authenticated.
+    RejectedBeforeAuth,
 }
 
 const NOTHING: [Need; 0] = [];
@@ -74,20 +74,20 @@ const NOTHING: [Need; 0] = [];
 struct Row {
     message: Vec<u8>,
     needs: Vec<Need>,
-    end: End,
+    outcome: Outcome,
 }
 
 fn row(message: impl Message, needs: impl Into<Vec<Need>>) -> Row {
     Row {
         message: message.encode_to_vec(),
         needs: needs.into(),
-        end: End::Served,
+        outcome: Outcome::Served,
     }
 }
 
 impl Row {
-    fn ends(self, end: End) -> Row {
-        Row { end, ..self }
+    fn with_outcome(self, outcome: Outcome) -> Row {
+        Row { outcome, ..self }
     }
 }
 
@@ -113,8 +113,8 @@ fn keys() -> impl Iterator<Item = &'static str> {
         .map(|(key, _)| key)
 }
 
-/// The keys on the leases that there are: all of them have to be written by whoever uses one.
-const HELD: [(i64, Span); 2] = [(7, ("app/held", "")), (8, ("z/held", ""))];
+/// Each lease and the key attached to it. Using a lease requires write permission for all of its keys.
+const LEASED_KEYS: [(i64, Span); 2] = [(7, ("app/held", "")), (8, ("z/held", ""))];
 
 fn ranges() -> Vec<Row> {
     use range_request::SortOrder;
@@ -151,7 +151,7 @@ fn ranges() -> Vec<Row> {
     rows.collect()
 }
 
-/// Puts of every key with every option, and what each needs.
+/// Puts of every key with every option, and the permissions that each needs.
 fn puts() -> Vec<(PutRequest, Vec<Need>)> {
     let mut puts = Vec::new();
     for key in keys() {
@@ -179,7 +179,7 @@ fn puts() -> Vec<(PutRequest, Vec<Need>)> {
                 },
                 needs.clone(),
             ));
-            for (id, held) in HELD {
+            for (id, held) in LEASED_KEYS {
                 let needs = [&needs[..], &[Write(held)]].concat();
                 puts.push((put(key, id, prev_kv), needs));
             }
@@ -222,8 +222,8 @@ fn op(request: Request) -> Vec<RequestOp> {
     }]
 }
 
-/// A transaction inside of branches that are not taken. Nothing of it happens, and all of it is asked about.
-fn buried(txn: TxnRequest, depth: usize) -> TxnRequest {
+/// Nests a transaction in branches that are not taken. It is never executed, but its permissions are still checked.
+fn nest_in_untaken_branches(txn: TxnRequest, depth: usize) -> TxnRequest {
     (0..depth).fold(txn, |inner, _| TxnRequest {
         failure: op(Request::RequestTxn(inner)),
         ..Default::default()
@@ -244,20 +244,23 @@ fn txns() -> Vec<Row> {
     inner.extend(deletes.map(|(request, needs)| (Request::RequestDeleteRange(request), needs)));
     let mut rows = vec![
         row(TxnRequest::default(), NOTHING),
-        row(buried(TxnRequest::default(), 2), NOTHING),
+        row(nest_in_untaken_branches(TxnRequest::default(), 2), NOTHING),
     ];
     for depth in 0..4 {
         for span in SPANS {
-            rows.push(row(buried(compare(span), depth), [Read(span)]));
+            rows.push(row(
+                nest_in_untaken_branches(compare(span), depth),
+                [Read(span)],
+            ));
         }
         for (request, needs) in &inner {
             let mut txn = TxnRequest::default();
-            // At the top the first branch is the one that is taken.
+            // At the top level the success branch would be executed, so depth 0 uses the failure branch.
             match depth % 2 {
                 1 => txn.success = op(request.clone()),
                 _ => txn.failure = op(request.clone()),
             }
-            rows.push(row(buried(txn, depth), needs.clone()));
+            rows.push(row(nest_in_untaken_branches(txn, depth), needs.clone()));
         }
     }
     rows
@@ -283,7 +286,7 @@ fn watches() -> Vec<Row> {
     rows.collect()
 }
 
-/// Somebody who has the place of the leader, but took it at another time.
+/// A leader key with the right name but the wrong creation revision.
 fn leader() -> LeaderKey {
     LeaderKey {
         name: "app/elect".into(),
@@ -293,19 +296,20 @@ fn leader() -> LeaderKey {
     }
 }
 
-/// What is asked with a method, and what it needs.
+/// Returns the requests for a method, each with the permissions that it needs.
 fn rows(method: Method) -> Vec<Row> {
-    use End::*;
+    use Outcome::*;
     let name = |name: &str| name.to_string();
     let urls = || vec![name("http://127.0.0.1:1")];
     let alarm = |action| AlarmRequest {
         action,
         ..Default::default()
     };
-    let (prefix, place): (Span, Span) = (("app/lock/", "app/lock0"), ("app/lock/7", ""));
-    let (election, seat): (Span, Span) = (("app/elect/", "app/elect0"), ("app/elect/7", ""));
-    let held = |id: i64| HELD.into_iter().filter(move |(held, _)| *held == id);
-    let root = || [Name, Root];
+    let (prefix, lock_key): (Span, Span) = (("app/lock/", "app/lock0"), ("app/lock/7", ""));
+    let (election, election_key): (Span, Span) =
+        (("app/elect/", "app/elect0"), ("app/elect/7", ""));
+    let held = |id: i64| LEASED_KEYS.into_iter().filter(move |(held, _)| *held == id);
+    let root = || [Authenticated, Root];
     match method {
         Method::Range => ranges(),
         Method::RangeStream => {
@@ -317,7 +321,7 @@ fn rows(method: Method) -> Vec<Row> {
                     + asked.max_create_revision;
                 match asked.sort_order == 0 && filters == 0 {
                     true => it,
-                    false => it.ends(Early),
+                    false => it.with_outcome(RejectedBeforeAuth),
                 }
             };
             ranges().into_iter().map(early).collect()
@@ -334,36 +338,41 @@ fn rows(method: Method) -> Vec<Row> {
         Method::Compact => [false, true]
             .map(|physical| {
                 let revision = 1 << 40;
-                row(CompactionRequest { revision, physical }, root()).ends(Refused)
+                row(CompactionRequest { revision, physical }, root()).with_outcome(Refused)
             })
             .into(),
         Method::Watch => watches(),
-        Method::LeaseGrant => vec![row(LeaseGrantRequest { id: 0, ttl: 60 }, [Name])],
+        Method::LeaseGrant => vec![row(LeaseGrantRequest { id: 0, ttl: 60 }, [Authenticated])],
         Method::LeaseRevoke => {
-            let mut rows = vec![row(LeaseRevokeRequest { id: 9 }, [Name]).ends(Refused)];
-            let revoke = |(id, span)| row(LeaseRevokeRequest { id }, [Name, Write(span)]);
-            rows.extend(HELD.map(|held| revoke(held).ends(Untried)));
+            let mut rows =
+                vec![row(LeaseRevokeRequest { id: 9 }, [Authenticated]).with_outcome(Refused)];
+            let revoke = |(id, span)| row(LeaseRevokeRequest { id }, [Authenticated, Write(span)]);
+            rows.extend(LEASED_KEYS.map(|held| revoke(held).with_outcome(NotAttempted)));
             rows
         }
         Method::LeaseKeepAlive => {
-            let mut rows = vec![row(LeaseKeepAliveRequest { id: 9 }, [Name])];
-            let renew = |(id, span)| row(LeaseKeepAliveRequest { id }, [Name, Write(span)]);
-            rows.extend(HELD.map(renew));
+            let mut rows = vec![row(LeaseKeepAliveRequest { id: 9 }, [Authenticated])];
+            let renew =
+                |(id, span)| row(LeaseKeepAliveRequest { id }, [Authenticated, Write(span)]);
+            rows.extend(LEASED_KEYS.map(renew));
             rows
         }
         Method::LeaseTimeToLive => {
             let mut rows = Vec::new();
             for id in [7, 8, 9] {
-                rows.push(row(LeaseTimeToLiveRequest { id, keys: false }, [Name]));
+                rows.push(row(
+                    LeaseTimeToLiveRequest { id, keys: false },
+                    [Authenticated],
+                ));
                 let keys = held(id).map(|(_, span)| Read(span));
-                let needs = [Name].into_iter().chain(keys).collect::<Vec<_>>();
+                let needs = [Authenticated].into_iter().chain(keys).collect::<Vec<_>>();
                 rows.push(row(LeaseTimeToLiveRequest { id, keys: true }, needs));
             }
             rows
         }
         Method::LeaseLeases => {
-            let [one, other] = HELD.map(|(_, span)| Read(span));
-            vec![row(LeaseLeasesRequest {}, [Name, one, other])]
+            let [one, other] = LEASED_KEYS.map(|(_, span)| Read(span));
+            vec![row(LeaseLeasesRequest {}, [Authenticated, one, other])]
         }
         Method::MemberAdd => {
             let add = |is_learner| MemberAddRequest {
@@ -371,36 +380,42 @@ fn rows(method: Method) -> Vec<Row> {
                 is_learner,
             };
             vec![
-                row(MemberAddRequest::default(), NOTHING).ends(Early),
-                row(add(false), root()).ends(Untried),
-                row(add(true), root()).ends(Untried),
+                row(MemberAddRequest::default(), NOTHING).with_outcome(RejectedBeforeAuth),
+                row(add(false), root()).with_outcome(NotAttempted),
+                row(add(true), root()).with_outcome(NotAttempted),
             ]
         }
-        Method::MemberRemove => vec![row(MemberRemoveRequest { id: 1 }, root()).ends(Refused)],
+        Method::MemberRemove => {
+            vec![row(MemberRemoveRequest { id: 1 }, root()).with_outcome(Refused)]
+        }
         Method::MemberUpdate => {
             let request = MemberUpdateRequest {
                 id: 1,
                 peer_ur_ls: urls(),
             };
-            vec![row(request, root()).ends(Refused)]
+            vec![row(request, root()).with_outcome(Refused)]
         }
         Method::MemberList => [false, true]
-            .map(|linearizable| row(MemberListRequest { linearizable }, [Name]))
+            .map(|linearizable| row(MemberListRequest { linearizable }, [Authenticated]))
             .into(),
-        Method::MemberPromote => vec![row(MemberPromoteRequest { id: 1 }, root()).ends(Refused)],
+        Method::MemberPromote => {
+            vec![row(MemberPromoteRequest { id: 1 }, root()).with_outcome(Refused)]
+        }
         Method::Alarm => vec![
-            row(alarm(0), [Name]),
-            row(alarm(1), root()).ends(Untried),
+            row(alarm(0), [Authenticated]),
+            row(alarm(1), root()).with_outcome(NotAttempted),
             row(alarm(2), root()),
         ],
-        Method::Status => vec![row(StatusRequest {}, [Name])],
+        Method::Status => vec![row(StatusRequest {}, [Authenticated])],
         Method::Defragment => vec![row(DefragmentRequest {}, root())],
         Method::Hash => vec![row(HashRequest {}, root())],
         Method::HashKv => [0, 2]
             .map(|revision| row(HashKvRequest { revision }, root()))
             .into(),
         Method::Snapshot => vec![row(SnapshotRequest {}, root())],
-        Method::MoveLeader => vec![row(MoveLeaderRequest { target_id: 1 }, root()).ends(Refused)],
+        Method::MoveLeader => {
+            vec![row(MoveLeaderRequest { target_id: 1 }, root()).with_outcome(Refused)]
+        }
         Method::Downgrade => {
             let ask = |action, version: &str| DowngradeRequest {
                 action,
@@ -408,15 +423,17 @@ fn rows(method: Method) -> Vec<Row> {
             };
             vec![
                 row(ask(0, "3.6"), root()),
-                row(ask(1, "1.0"), root()).ends(Refused),
+                row(ask(1, "1.0"), root()).with_outcome(Refused),
                 row(ask(2, ""), root()),
             ]
         }
         Method::AuthEnable => vec![row(AuthEnableRequest {}, root())],
-        Method::AuthDisable => vec![row(AuthDisableRequest {}, root()).ends(Untried)],
+        Method::AuthDisable => vec![row(AuthDisableRequest {}, root()).with_outcome(NotAttempted)],
         Method::AuthStatus => vec![row(AuthStatusRequest {}, NOTHING)],
         Method::Authenticate => [("root", "wrong"), ("nosuch", "secret"), ("", "")]
-            .map(|(user, password)| row(login(user, password), NOTHING).ends(Early))
+            .map(|(user, password)| {
+                row(login(user, password), NOTHING).with_outcome(RejectedBeforeAuth)
+            })
             .into(),
         Method::UserAdd => {
             let add = |user: &str| AuthUserAddRequest {
@@ -424,23 +441,23 @@ fn rows(method: Method) -> Vec<Row> {
                 ..Default::default()
             };
             vec![
-                row(add("root"), root()).ends(Refused),
-                row(add("new"), root()).ends(Untried),
+                row(add("root"), root()).with_outcome(Refused),
+                row(add("new"), root()).with_outcome(NotAttempted),
             ]
         }
         Method::UserGet => {
             let get = |user: &str| AuthUserGetRequest { name: name(user) };
-            let users = USERS.map(|(user, _)| row(get(user), [Name, Being(user)]));
-            let nobody = row(get("nosuch"), [Name, Root]).ends(Refused);
-            users.into_iter().chain([nobody]).collect()
+            let users = USERS.map(|(user, _)| row(get(user), [Authenticated, IsUser(user)]));
+            let unknown_user = row(get("nosuch"), [Authenticated, Root]).with_outcome(Refused);
+            users.into_iter().chain([unknown_user]).collect()
         }
         Method::UserList => vec![row(AuthUserListRequest {}, root())],
         Method::UserDelete => {
             let delete = |user: &str| AuthUserDeleteRequest { name: name(user) };
             vec![
-                row(delete("nosuch"), root()).ends(Refused),
-                row(delete("root"), root()).ends(Refused),
-                row(delete("owner"), root()).ends(Untried),
+                row(delete("nosuch"), root()).with_outcome(Refused),
+                row(delete("root"), root()).with_outcome(Refused),
+                row(delete("owner"), root()).with_outcome(NotAttempted),
             ]
         }
         Method::UserChangePassword => {
@@ -449,49 +466,63 @@ fn rows(method: Method) -> Vec<Row> {
                 password: name("new"),
                 ..Default::default()
             };
-            // Nobody changes a password but root, not even the own one.
-            let users = USERS.map(|(user, _)| row(change(user), root()).ends(Untried));
-            let nobody = row(change("nosuch"), root()).ends(Refused);
-            users.into_iter().chain([nobody]).collect()
+            // Only root can change passwords. Other users cannot even change their own.
+            let users = USERS.map(|(user, _)| row(change(user), root()).with_outcome(NotAttempted));
+            let unknown_user = row(change("nosuch"), root()).with_outcome(Refused);
+            users.into_iter().chain([unknown_user]).collect()
         }
         Method::UserGrantRole => ["nosuch", "root", "owner"]
             .map(|role| {
                 let (user, role) = (name("reader"), name(role));
-                let end = if role == "nosuch" { Refused } else { Untried };
-                row(AuthUserGrantRoleRequest { user, role }, root()).ends(end)
+                let end = if role == "nosuch" {
+                    Refused
+                } else {
+                    NotAttempted
+                };
+                row(AuthUserGrantRoleRequest { user, role }, root()).with_outcome(end)
             })
             .into(),
-        Method::UserRevokeRole => [("root", Refused), ("owner", Untried)]
+        Method::UserRevokeRole => [("root", Refused), ("owner", NotAttempted)]
             .map(|(user, end)| {
                 let (name, role) = (name(user), name(user));
-                row(AuthUserRevokeRoleRequest { name, role }, root()).ends(end)
+                row(AuthUserRevokeRoleRequest { name, role }, root()).with_outcome(end)
             })
             .into(),
-        Method::RoleAdd => [("root", Refused), ("", Refused), ("new", Untried)]
-            .map(|(role, end)| row(AuthRoleAddRequest { name: name(role) }, root()).ends(end))
+        Method::RoleAdd => [("root", Refused), ("", Refused), ("new", NotAttempted)]
+            .map(|(role, end)| {
+                row(AuthRoleAddRequest { name: name(role) }, root()).with_outcome(end)
+            })
             .into(),
         Method::RoleGet => {
             let get = |role: &str| AuthRoleGetRequest { role: name(role) };
             let roles = USERS.into_iter().filter(|(role, _)| *role != "roleless");
-            let roles = roles.map(|(role, _)| row(get(role), [Name, Having(role)]));
-            let nothing = row(get("nosuch"), [Name, Root]).ends(Refused);
+            let roles = roles.map(|(role, _)| row(get(role), [Authenticated, HasRole(role)]));
+            let nothing = row(get("nosuch"), [Authenticated, Root]).with_outcome(Refused);
             roles.chain([nothing]).collect()
         }
         Method::RoleList => vec![row(AuthRoleListRequest {}, root())],
-        Method::RoleDelete => [("nosuch", Refused), ("root", Refused), ("owner", Untried)]
-            .map(|(role, end)| row(AuthRoleDeleteRequest { role: name(role) }, root()).ends(end))
+        Method::RoleDelete => [
+            ("nosuch", Refused),
+            ("root", Refused),
+            ("owner", NotAttempted),
+        ]
+        .map(|(role, end)| {
+            row(AuthRoleDeleteRequest { role: name(role) }, root()).with_outcome(end)
+        })
+        .into(),
+        Method::RoleGrantPermission => [("nosuch", Refused), ("reader", NotAttempted)]
+            .map(|(role, end)| {
+                row(allow(role, Type::Readwrite, "\0", "\0"), root()).with_outcome(end)
+            })
             .into(),
-        Method::RoleGrantPermission => [("nosuch", Refused), ("reader", Untried)]
-            .map(|(role, end)| row(allow(role, Type::Readwrite, "\0", "\0"), root()).ends(end))
-            .into(),
-        Method::RoleRevokePermission => [("nosuch", Refused), ("owner", Untried)]
+        Method::RoleRevokePermission => [("nosuch", Refused), ("owner", NotAttempted)]
             .map(|(role, end)| {
                 let request = AuthRoleRevokePermissionRequest {
                     role: name(role),
                     key: "app/".into(),
                     range_end: "app0".into(),
                 };
-                row(request, root()).ends(end)
+                row(request, root()).with_outcome(end)
             })
             .into(),
         Method::Lock => {
@@ -499,7 +530,12 @@ fn rows(method: Method) -> Vec<Row> {
                 name: "app/lock".into(),
                 lease: 7,
             };
-            let needs = [Write(place), Write(HELD[0].1), Read(place), Read(prefix)];
+            let needs = [
+                Write(lock_key),
+                Write(LEASED_KEYS[0].1),
+                Read(lock_key),
+                Read(prefix),
+            ];
             vec![row(request, needs)]
         }
         Method::Unlock => keys()
@@ -511,7 +547,12 @@ fn rows(method: Method) -> Vec<Row> {
                 lease: 7,
                 value: Vec::new(),
             };
-            let needs = [Write(seat), Write(HELD[0].1), Read(seat), Read(election)];
+            let needs = [
+                Write(election_key),
+                Write(LEASED_KEYS[0].1),
+                Read(election_key),
+                Read(election),
+            ];
             vec![row(request, needs)]
         }
         Method::Proclaim => {
@@ -519,7 +560,7 @@ fn rows(method: Method) -> Vec<Row> {
                 leader: Some(leader()),
                 value: Vec::new(),
             };
-            vec![row(request, [Read(seat), Write(seat)]).ends(Refused)]
+            vec![row(request, [Read(election_key), Write(election_key)]).with_outcome(Refused)]
         }
         Method::Leader => vec![row(
             LeaderRequest {
@@ -531,13 +572,13 @@ fn rows(method: Method) -> Vec<Row> {
             let request = LeaderRequest {
                 name: "app/elect".into(),
             };
-            vec![row(request, [Read(election)]).ends(Mute)]
+            vec![row(request, [Read(election)]).with_outcome(ServedOrOpaqueError)]
         }
         Method::Resign => {
             let request = ResignRequest {
                 leader: Some(leader()),
             };
-            vec![row(request, [Read(seat), Write(seat)])]
+            vec![row(request, [Read(election_key), Write(election_key)])]
         }
         Method::HealthCheck | Method::HealthList | Method::HealthWatch => {
             vec![row(HealthCheckRequest::default(), NOTHING)]
@@ -545,7 +586,7 @@ fn rows(method: Method) -> Vec<Row> {
     }
 }
 
-/// Where a span begins, and the first key behind it if it ends.
+/// Returns the first key of a span and its exclusive end, if it has one.
 fn bounds((key, end): Span) -> (String, Option<String>) {
     match end {
         "" => (key.into(), Some(format!("{key}\0"))),
@@ -556,20 +597,20 @@ fn bounds((key, end): Span) -> (String, Option<String>) {
 
 fn covers(grant: Span, asked: Span) -> bool {
     let ((from, to), (first, last)) = (bounds(grant), bounds(asked));
-    let ends = match (&to, &last) {
+    let ends_inside = match (&to, &last) {
         (None, _) => true,
         (Some(_), None) => false,
         (Some(to), Some(last)) => last <= to,
     };
-    first >= from && ends
+    first >= from && ends_inside
 }
 
-/// What somebody who is known hears of a need that is not met.
+/// Returns the error (see `letter`) that an authenticated caller gets if it does not meet `need`.
 fn refusal(caller: &str, need: Need) -> Option<char> {
     if caller == "root" {
         return None;
     }
-    // A certificate that names no user is told so where only users matter.
+    // If a certificate names an unknown user, checks of the user or its roles fail with a different error.
     let unknown = if caller == "stranger" { '!' } else { 'D' };
     let user = if caller == "certificate" {
         "owner"
@@ -585,37 +626,37 @@ fn refusal(caller: &str, need: Need) -> Option<char> {
         })
     };
     let (met, otherwise) = match need {
-        Name => (true, 'D'),
+        Authenticated => (true, 'D'),
         Root => (false, unknown),
-        Being(name) => (name == user, unknown),
-        Having(role) => (role == user, unknown),
+        IsUser(name) => (name == user, unknown),
+        HasRole(role) => (role == user, unknown),
         Read(span) => (has(Type::Read, span), 'D'),
         Write(span) => (has(Type::Write, span), 'D'),
     };
     (!met).then_some(otherwise)
 }
 
-/// What a caller has to hear. Nothing if it is not to try.
+/// Returns the expected result (see `letter`), or `None` if this caller must not make the call.
 fn expected(caller: &str, method: Method, row: &Row) -> Option<char> {
     let is_open = method.service() == "grpc.health.v1.Health";
     let refusal = match caller {
-        _ if row.end == End::Early => return Some('!'),
+        _ if row.outcome == Outcome::RejectedBeforeAuth => return Some('!'),
         _ if is_open => None,
-        // Another one's password was changed since, or there never was such a token.
+        // A token that never existed, and a token whose user's password was changed since.
         "forged" | "former" => Some('T'),
         "nobody" => (!row.needs.is_empty()).then_some('E'),
         _ => row.needs.iter().find_map(|need| refusal(caller, *need)),
     };
-    match (refusal, row.end) {
-        (Some(_), End::Mute) => Some('!'),
+    match (refusal, row.outcome) {
+        (Some(_), Outcome::ServedOrOpaqueError) => Some('!'),
         (Some(letter), _) => Some(letter),
-        (None, End::Refused) => Some('!'),
-        (None, End::Untried) => None,
+        (None, Outcome::Refused) => Some('!'),
+        (None, Outcome::NotAttempted) => None,
         (None, _) => Some('.'),
     }
 }
 
-/// True if a call may change keys that others are asked about.
+/// True if a call may change keys that the calls of other callers use.
 fn writes(method: Method) -> bool {
     use Method::*;
     matches!(
@@ -624,42 +665,50 @@ fn writes(method: Method) -> bool {
     )
 }
 
-async fn hear(caller: &Caller, method: Method, row: &Row) -> Option<(char, char)> {
+async fn call_and_expect(caller: &Caller, method: Method, row: &Row) -> Option<(char, char)> {
     let expected = expected(caller.name, method, row)?;
-    let heard = letter(&caller.call(method, row.message.clone()).await);
-    Some((heard, expected))
+    let actual = letter(&caller.call(method, row.message.clone()).await);
+    Some((actual, expected))
 }
 
 #[tokio::test]
-async fn every_call_is_answered_to_those_who_may() {
+async fn every_method_enforces_permissions_for_every_caller() {
     let world = World::new().await;
     let (mut cells, mut wrong) = (0, Vec::new());
     let mut counted: BTreeMap<&str, usize> = BTreeMap::new();
     for method in Method::ALL {
         let rows = rows(*method);
-        assert!(!rows.is_empty(), "nobody asks for {}", method.path());
+        assert!(!rows.is_empty(), "no rows for {}", method.path());
         for row in rows {
-            let heard = match writes(*method) {
-                // One after the other: each may find what the one before has left.
+            let actual = match writes(*method) {
+                // Run these calls sequentially, because each may see the changes of the previous one.
                 true => {
-                    let mut heard = Vec::new();
+                    let mut actual = Vec::new();
                     for caller in &world.callers {
-                        heard.push(hear(caller, *method, &row).await);
+                        actual.push(call_and_expect(caller, *method, &row).await);
                     }
-                    heard
+                    actual
                 }
-                false => join_all(world.callers.iter().map(|it| hear(it, *method, &row))).await,
+                false => {
+                    join_all(
+                        world
+                            .callers
+                            .iter()
+                            .map(|it| call_and_expect(it, *method, &row)),
+                    )
+                    .await
+                }
             };
-            for (caller, heard) in world.callers.iter().zip(heard) {
-                let Some((heard, expected)) = heard else {
+            for (caller, actual) in world.callers.iter().zip(actual) {
+                let Some((actual, expected)) = actual else {
                     continue;
                 };
                 cells += 1;
                 *counted.entry(method.name()).or_default() += 1;
-                if heard != expected {
+                if actual != expected {
                     let (name, path, needs) = (caller.name, method.path(), &row.needs);
                     wrong.push(format!(
-                        "{name} hears {heard}, not {expected}: {path} {needs:?}"
+                        "{name} got {actual}, not {expected}: {path} {needs:?}"
                     ));
                 }
             }
@@ -671,5 +720,5 @@ async fn every_call_is_answered_to_those_who_may() {
     println!("{cells} cells: {counted:?}");
     wrong.truncate(50);
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(cells >= CELLS, "only {cells} cells");
+    assert!(cells >= MIN_CELLS, "only {cells} cells");
 }

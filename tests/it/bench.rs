@@ -1,4 +1,4 @@
-//! `kv bench` measures what is there, and notices a server that is wrong.
+//! `kv bench` reports correct measurements and detects a server that returns wrong results.
 
 use std::collections::HashMap;
 use std::os::unix::process::CommandExt;
@@ -54,14 +54,14 @@ use crate::support::TempDir;
 use crate::support::binary;
 use crate::support::free_port;
 
-const LONGEST: usize = 64 << 20;
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// Every so manyth answer is wrong, if any is.
-const WRONG: usize = 40;
+/// A faulty proxy falsifies one in this many responses.
+const FAULT_INTERVAL: usize = 40;
 
 type Words<'a> = &'a [&'a str];
 
-/// Runs the program under a name, which decides in whose voice it speaks.
+/// Runs the program under `name`, which selects the output format: that of `kv bench` or of etcd's `benchmark`.
 fn call(name: &str, endpoint: &str, words: &[&str]) -> Output {
     let mut command = Command::new(binary());
     command.arg0(name);
@@ -76,7 +76,7 @@ fn call(name: &str, endpoint: &str, words: &[&str]) -> Output {
     output.expect("the program runs")
 }
 
-/// What a run that succeeds prints.
+/// Returns the output of a run that must succeed.
 fn bench(name: &str, endpoint: &str, words: &[&str]) -> String {
     let output = call(name, endpoint, words);
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -84,7 +84,7 @@ fn bench(name: &str, endpoint: &str, words: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// The figures of a run, by the names of its requests.
+/// Returns the JSON results of a run, by request name.
 fn figures(endpoint: &str, words: &[&str]) -> HashMap<String, Value> {
     let printed = bench("kv", endpoint, &[&["-w", "json"][..], words].concat());
     let lines = printed
@@ -94,7 +94,7 @@ fn figures(endpoint: &str, words: &[&str]) -> HashMap<String, Value> {
     named.collect()
 }
 
-/// The latency within which a share of the requests ended, in milliseconds.
+/// Returns a latency percentile in milliseconds.
 fn latency(figures: &HashMap<String, Value>, name: &str, percentile: &str) -> f64 {
     let latency = &figures[name]["latency_ms"][percentile];
     latency
@@ -102,7 +102,7 @@ fn latency(figures: &HashMap<String, Value>, name: &str, percentile: &str) -> f6
         .unwrap_or_else(|| panic!("{name}: {figures:?}"))
 }
 
-/// Numbers become `0` and bars go, so that what is left is the same each time.
+/// Replaces numbers with `0` and removes histogram bars, so that the result is the same in every run.
 fn shape(report: &str) -> String {
     let mut out = String::new();
     for c in report.chars().filter(|c| *c != '∎') {
@@ -115,8 +115,8 @@ fn shape(report: &str) -> String {
     out.replace("0.0", "0")
 }
 
-/// A report as [`shape`] leaves it, which has seven shares of a hundred requests, and eight of a thousand.
-fn report(shares: usize) -> String {
+/// The expected result of [`shape`]. A report has seven percentiles from 100 requests on, and eight from 1,000 on.
+fn report(percentiles: usize) -> String {
     let summary = "\nSummary:\n  Total:\t0 secs.\n  Slowest:\t0 secs.\n  Fastest:\t0 secs.\n  Average:\t0 secs.\n  \
                    Stddev:\t0 secs.\n  Requests/sec:\t0\n\nResponse time histogram:\n";
     let distribution = "\nLatency distribution:\n";
@@ -124,12 +124,12 @@ fn report(shares: usize) -> String {
     format!(
         "{summary}{}{distribution}{}",
         "  0 [0]\t|\n".repeat(11),
-        each.repeat(shares)
+        each.repeat(percentiles)
     )
 }
 
 #[test]
-fn each_load_of_etcd_prints_its_report() {
+fn each_etcd_benchmark_command_prints_its_report() {
     let dir = TempDir::new("bench-reports");
     let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
     let (few, report) = (report(7), report(8));
@@ -215,7 +215,7 @@ fn each_load_of_etcd_prints_its_report() {
         let printed = bench("benchmark", &server.client_url(), &words);
         assert_eq!(&shape(&printed), wanted, "{words:?}: {printed}");
     }
-    // How many reads there are depends on how fast the watchers are.
+    // The number of reads depends on the speed of the watchers, so only the heading is checked.
     for watchers in ["--watchers=1", "--watchers=300"] {
         let printed = bench("benchmark", &server.client_url(), &["watch-get", watchers]);
         assert!(
@@ -236,7 +236,7 @@ fn each_load_of_etcd_prints_its_report() {
 }
 
 #[test]
-fn mistakes_end_as_those_of_etcd_do() {
+fn usage_errors_match_those_of_etcd() {
     let cases: &[(Words<'_>, i32, &str)] = &[
         (
             &["put", "--key-space-size=0"],
@@ -271,51 +271,51 @@ fn mistakes_end_as_those_of_etcd_do() {
     ];
     for (words, code, wanted) in cases {
         let output = call("benchmark", "127.0.0.1:1", words);
-        let told = String::from_utf8_lossy(&output.stderr);
-        assert!(told.starts_with(wanted), "{words:?}: {told}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.starts_with(wanted), "{words:?}: {stderr}");
         assert_eq!(output.status.code(), Some(*code), "{words:?}");
     }
 }
 
-/// Stands before a server and passes calls on, in its own manner.
-struct Between {
+/// A proxy that forwards calls to a server and injects delays or wrong responses.
+struct FaultyProxy {
     client: Client,
-    manner: Manner,
-    /// When the first call came.
+    behaviour: Behaviour,
+    /// The time of the first call.
     start: OnceLock<Instant>,
     calls: Mutex<usize>,
-    /// What ranges were answered first.
+    /// The first response to each range request.
     old: Mutex<HashMap<Bytes, RangeResponse>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Manner {
-    Honest,
-    /// Each call takes 50 ms more, and every tenth 400.
+enum Behaviour {
+    Correct,
+    /// Each call is delayed by 50 ms, and every tenth by 1.5 s.
     Slow,
-    /// Nothing is answered in the second second after the first call.
+    /// No call is answered between one and two seconds after the first call.
     Stalling,
-    /// Events come 200 ms late.
+    /// Events are delayed by one second.
     LateEvents,
-    /// Now and then a read shows what was there before, as if it were now.
-    OldReads,
-    /// Now and then a put is answered and not made.
+    /// Some reads return stale data under a current header.
+    StaleReads,
+    /// Some puts are acknowledged but not forwarded.
     LostWrites,
-    /// Now and then an event is not told.
+    /// Some events are dropped.
     LostEvents,
-    /// Now and then an event is told twice.
+    /// Some events are sent twice.
     RepeatedEvents,
 }
 
 type Body = UnsyncBoxBody<Bytes, Status>;
 
-impl Between {
-    /// Listens before the server until the token is canceled. Returns the address.
-    async fn start(server: &Server, manner: Manner) -> (String, CancellationToken) {
+impl FaultyProxy {
+    /// Starts the proxy. Returns its address and a token that stops it.
+    async fn start(server: &Server, behaviour: Behaviour) -> (String, CancellationToken) {
         let config = Config::new([server.client_url()]);
-        let between = Between {
+        let proxy = FaultyProxy {
             client: Client::connect(config).await.expect("a client"),
-            manner,
+            behaviour,
             start: OnceLock::new(),
             calls: Mutex::new(0),
             old: Mutex::default(),
@@ -334,15 +334,15 @@ impl Between {
         let stop = CancellationToken::new();
         tokio::spawn(kv::net::serve(
             bound,
-            Arc::new(between),
+            Arc::new(proxy),
             settings,
             stop.clone(),
         ));
         (address, stop)
     }
 
-    /// Returns true for every so manyth call.
-    fn is_turn(&self, every: usize) -> bool {
+    /// Counts a call and returns true once in `every` calls.
+    fn is_nth_call(&self, every: usize) -> bool {
         let mut calls = self.calls.lock();
         *calls += 1;
         calls.is_multiple_of(every)
@@ -350,10 +350,10 @@ impl Between {
 
     async fn wait(&self) {
         let start = self.start.get_or_init(Instant::now);
-        let delay = match self.manner {
-            Manner::Slow if self.is_turn(10) => Duration::from_millis(1500),
-            Manner::Slow => Duration::from_millis(50),
-            Manner::Stalling if start.elapsed().as_secs() == 1 => {
+        let delay = match self.behaviour {
+            Behaviour::Slow if self.is_nth_call(10) => Duration::from_millis(1500),
+            Behaviour::Slow => Duration::from_millis(50),
+            Behaviour::Stalling if start.elapsed().as_secs() == 1 => {
                 Duration::from_secs(2).saturating_sub(start.elapsed())
             }
             _ => return,
@@ -368,11 +368,14 @@ impl Between {
         remote: &Remote,
     ) -> Response<Body> {
         let (head, mut body) = request.into_parts();
-        let asked = message::receive_frame(&mut body, LONGEST, remote)
+        let asked = message::receive_frame(&mut body, MAX_MESSAGE_BYTES, remote)
             .await
             .expect("a message");
         self.wait().await;
-        if self.manner == Manner::LostWrites && method == Method::Put && self.is_turn(WRONG) {
+        if self.behaviour == Behaviour::LostWrites
+            && method == Method::Put
+            && self.is_nth_call(FAULT_INTERVAL)
+        {
             let now = RangeRequest {
                 key: b"nothing".to_vec(),
                 ..Default::default()
@@ -389,13 +392,13 @@ impl Between {
         let answer = body.collect().await.expect("all of it");
         let trailers = answer.trailers().cloned();
         let bytes = answer.to_bytes();
-        if self.manner == Manner::OldReads && method == Method::Range {
-            let message =
-                message::unpack(bytes.clone(), Encoding::Identity, LONGEST).expect("a frame");
+        if self.behaviour == Behaviour::StaleReads && method == Method::Range {
+            let message = message::unpack(bytes.clone(), Encoding::Identity, MAX_MESSAGE_BYTES)
+                .expect("a frame");
             let new: RangeResponse = message::decode(&message).expect("a range");
             let mut old = self.old.lock();
             let old = old.entry(asked).or_insert_with(|| new.clone());
-            if self.is_turn(WRONG) {
+            if self.is_nth_call(FAULT_INTERVAL) {
                 return reply(&RangeResponse {
                     header: new.header,
                     ..old.clone()
@@ -406,16 +409,16 @@ impl Between {
         Response::from_parts(head, body.map_err(|never| match never {}).boxed_unsync())
     }
 
-    /// Gives one client of a watch stream what the server tells, after a look at the manner.
+    /// Forwards one watch stream and injects the faults into its responses.
     fn watch(self: &Arc<Self>, request: Request<Incoming>) -> Response<Body> {
         let decoder = ProstDecoder::<WatchRequest>::new(BufferSettings::default());
         let mut requests =
-            Streaming::new_request(decoder, request.into_body(), None, Some(LONGEST));
+            Streaming::new_request(decoder, request.into_body(), None, Some(MAX_MESSAGE_BYTES));
         let (answers, stream) = mpsc::unbounded_channel();
         let (output, mut events) = kv::client::Output::new(1000, 1 << 30);
-        let between = self.clone();
+        let proxy = self.clone();
         tokio::spawn(async move {
-            let watch = between.client.watch();
+            let watch = proxy.client.watch();
             loop {
                 tokio::select! {
                     request = requests.message() => match request.ok().flatten().and_then(|it| it.request_union) {
@@ -428,7 +431,7 @@ impl Between {
                     },
                     Some(response) = events.recv() => {
                         let response = response.expect("no error");
-                        if between.manner == Manner::LateEvents {
+                        if proxy.behaviour == Behaviour::LateEvents {
                             let (answers, delay) = (answers.clone(), Duration::from_secs(1));
                             tokio::spawn(async move {
                                 tokio::time::sleep(delay).await;
@@ -436,7 +439,7 @@ impl Between {
                             });
                             continue;
                         }
-                        for response in between.falsify(response) {
+                        for response in proxy.falsify(response) {
                             let _ = answers.send(response);
                         }
                     }
@@ -451,7 +454,7 @@ impl Between {
     }
 
     fn falsify(&self, mut response: WatchResponse) -> Vec<WatchResponse> {
-        // The last key of a run has no value, and says that it is over.
+        // The last event of a run has an empty value and marks the end. It must not be dropped or repeated.
         let is_change = response
             .events
             .iter()
@@ -459,12 +462,14 @@ impl Between {
         if !is_change {
             return vec![response];
         }
-        match self.manner {
-            Manner::LostEvents if self.is_turn(WRONG) => {
+        match self.behaviour {
+            Behaviour::LostEvents if self.is_nth_call(FAULT_INTERVAL) => {
                 response.events.remove(0);
                 vec![response]
             }
-            Manner::RepeatedEvents if self.is_turn(WRONG) => vec![response.clone(), response],
+            Behaviour::RepeatedEvents if self.is_nth_call(FAULT_INTERVAL) => {
+                vec![response.clone(), response]
+            }
             _ => vec![response],
         }
     }
@@ -479,13 +484,12 @@ fn reply<M: prost::Message>(message: &M) -> Response<Body> {
     head::reply(Encoding::Identity).map(|()| body)
 }
 
-/// The service needs a handle to itself for what outlives a call.
-impl Service for Between {
+impl Service for FaultyProxy {
     type Body = Body;
 
     async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
         match Method::find(request.uri().path()) {
-            Some(Method::Watch) => Arc::new(self.again()).watch(request),
+            Some(Method::Watch) => Arc::new(self.for_stream()).watch(request),
             Some(method) => self.unary(method, request, &remote).await,
             None => head::refuse(&Status::unimplemented("")).map(|()| {
                 Full::default()
@@ -496,12 +500,12 @@ impl Service for Between {
     }
 }
 
-impl Between {
-    /// The same for a stream, which counts its own calls.
-    fn again(&self) -> Between {
-        Between {
+impl FaultyProxy {
+    /// Returns a copy with its own call counter, for a stream that outlives the call.
+    fn for_stream(&self) -> FaultyProxy {
+        FaultyProxy {
             client: self.client.clone(),
-            manner: self.manner,
+            behaviour: self.behaviour,
             start: self.start.clone(),
             calls: Mutex::new(0),
             old: Mutex::default(),
@@ -509,65 +513,68 @@ impl Between {
     }
 }
 
-/// Does something that blocks beside the tasks of a test.
-async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+/// Runs `work` on a blocking thread, so that the proxy's tasks keep running.
+async fn on_blocking_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     tokio::task::spawn_blocking(work).await.expect("no panic")
 }
 
 #[tokio::test]
-async fn a_wrong_server_is_caught() {
+async fn check_detects_stale_reads_lost_writes_and_wrong_events() {
     let dir = TempDir::new("bench-check");
     let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
     let cases = [
-        (Manner::Honest, "responses and events are correct"),
-        (Manner::OldReads, "a read at revision"),
-        (Manner::LostWrites, "the watch skipped write"),
-        (Manner::LostEvents, "the watch skipped write"),
-        (Manner::RepeatedEvents, "the watch sent write"),
+        (Behaviour::Correct, "responses and events are correct"),
+        (Behaviour::StaleReads, "a read at revision"),
+        (Behaviour::LostWrites, "the watch skipped write"),
+        (Behaviour::LostEvents, "the watch skipped write"),
+        (Behaviour::RepeatedEvents, "the watch sent write"),
     ];
-    for (manner, words) in cases {
-        let (address, stop) = Between::start(&server, manner).await;
-        // A watcher of one change would wait long for one that is lost.
-        let mix = match manner {
-            Manner::LostEvents => "--mix=put=40,get=40,range=10",
+    for (behaviour, words) in cases {
+        let (address, stop) = FaultyProxy::start(&server, behaviour).await;
+        // A `watch` operation waits for one event, and would wait a long time if that event is dropped.
+        let mix = match behaviour {
+            Behaviour::LostEvents => "--mix=put=40,get=40,range=10",
             _ => "--mix=put=40,get=40,range=10,watch=10",
         };
         let flags = ["--check", mix, "--key-space-size=20"];
         let more = ["--clients=8", "--total=2000", "--zipf=1"];
-        let output = aside(move || call("kv", &address, &[&flags[..], &more].concat())).await;
+        let output =
+            on_blocking_thread(move || call("kv", &address, &[&flags[..], &more].concat())).await;
         stop.cancel();
         let printed = String::from_utf8_lossy(&output.stdout);
-        let told = String::from_utf8_lossy(&output.stderr);
-        assert!(printed.contains(words), "{manner:?}: {printed}{told}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(printed.contains(words), "{behaviour:?}: {printed}{stderr}");
         assert_eq!(
             output.status.success(),
-            manner == Manner::Honest,
-            "{manner:?}: {told}"
+            behaviour == Behaviour::Correct,
+            "{behaviour:?}: {stderr}"
         );
     }
 }
 
 #[tokio::test]
-async fn figures_are_those_of_a_server_whose_delays_are_known() {
+async fn latencies_match_injected_delays() {
     let dir = TempDir::new("bench-delays");
     let server = Server::start(dir.path(), &[]);
 
-    let (address, stop) = Between::start(&server, Manner::Slow).await;
-    let slow =
-        aside(move || figures(&address, &["range", "a", "--total=200", "--clients=10"])).await;
+    let (address, stop) = FaultyProxy::start(&server, Behaviour::Slow).await;
+    let slow = on_blocking_thread(move || {
+        figures(&address, &["range", "a", "--total=200", "--clients=10"])
+    })
+    .await;
     stop.cancel();
     let at = |percentile| latency(&slow, "range", percentile);
     assert!(at("min") >= 50.0 && at("p50") < 1000.0, "{slow:?}");
     assert!(at("p95") >= 1500.0, "{slow:?}");
 
-    let (address, stop) = Between::start(&server, Manner::LateEvents).await;
+    let (address, stop) = FaultyProxy::start(&server, Behaviour::LateEvents).await;
     let words = [
         "watch-latency",
         "--put-total=100",
         "--streams=2",
         "--watchers-per-stream=1",
     ];
-    let late = aside(move || figures(&address, &words)).await;
+    let late = on_blocking_thread(move || figures(&address, &words)).await;
     stop.cancel();
     assert!(
         latency(&late, "watch-latency-watch", "min") >= 1000.0,
@@ -579,21 +586,21 @@ async fn figures_are_those_of_a_server_whose_delays_are_known() {
     );
 }
 
-/// A server that stands still for a second delays all that was due in that second, also what a tool that waits for answers
-/// never sends.
+/// A one-second stall delays all requests that were due in that second. A tool that waits for each response never sends
+/// them, and so does not count them (coordinated omission).
 #[tokio::test]
-async fn requests_that_were_due_while_a_server_stood_still_count() {
+async fn fixed_rate_latencies_avoid_coordinated_omission() {
     let dir = TempDir::new("bench-stall");
     let server = Server::start(dir.path(), &[]);
     let words = ["put", "--rate=200", "--total=600"];
-    let (address, stop) = Between::start(&server, Manner::Stalling).await;
-    let open = aside(move || figures(&address, &words)).await;
+    let (address, stop) = FaultyProxy::start(&server, Behaviour::Stalling).await;
+    let open = on_blocking_thread(move || figures(&address, &words)).await;
     stop.cancel();
-    // A third of them waited, half a second in the middle.
+    // A third of the requests waited, on average for half a second.
     assert!(latency(&open, "put", "p90") > 300.0, "{open:?}");
 
-    let (address, stop) = Between::start(&server, Manner::Stalling).await;
-    let closed = aside(move || bench("benchmark", &address, &words)).await;
+    let (address, stop) = FaultyProxy::start(&server, Behaviour::Stalling).await;
+    let closed = on_blocking_thread(move || bench("benchmark", &address, &words)).await;
     stop.cancel();
     let row = closed
         .lines()
@@ -603,7 +610,7 @@ async fn requests_that_were_due_while_a_server_stood_still_count() {
 }
 
 #[test]
-fn runs_are_compared() {
+fn compare_fails_only_beyond_its_threshold() {
     let dir = TempDir::new("bench-compare");
     let server = Server::start(dir.path(), &[]);
     let path = |name: &str| dir.path().join(name).display().to_string();
@@ -648,7 +655,7 @@ async fn keys(client: &Client) -> Vec<(Bytes, Bytes, i64)> {
 }
 
 #[tokio::test]
-async fn a_control_plane_leaves_nothing_behind() {
+async fn k8s_workload_deletes_all_its_keys() {
     let dir = TempDir::new("bench-k8s");
     let server = Server::start(dir.path(), &[]);
     let url = server.client_url();
@@ -660,7 +667,7 @@ async fn a_control_plane_leaves_nothing_behind() {
         "--duration=2s",
         "--clients=4",
     ];
-    let measured = aside(move || figures(&url, &words)).await;
+    let measured = on_blocking_thread(move || figures(&url, &words)).await;
     for name in [
         "make cluster",
         "renew lease",
@@ -682,9 +689,9 @@ async fn a_control_plane_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_load_logs_in() {
+async fn benchmark_authenticates_as_the_given_user() {
     let dir = TempDir::new("bench-user");
-    // A login has two seconds.
+    // A login times out after two seconds, so use the cheapest bcrypt cost.
     let server = Server::start(dir.path(), &["--bcrypt-cost=4"]);
     let client = Client::connect(Config::new([server.client_url()]))
         .await
@@ -706,15 +713,15 @@ async fn a_load_logs_in() {
         .await
         .expect("authentication");
     let url = server.client_url();
-    let (nobody, root) = aside(move || {
+    let (anonymous, root) = on_blocking_thread(move || {
         let words = ["put", "--total=10"];
         let root = [&words[..], &["--user=root:secret"]].concat();
         (bench("kv", &url, &words), bench("kv", &url, &root))
     })
     .await;
     assert!(
-        nobody.contains("  [10]\tetcdserver: user name is empty\n"),
-        "{nobody}"
+        anonymous.contains("  [10]\tetcdserver: user name is empty\n"),
+        "{anonymous}"
     );
     assert!(root.contains("Requests/sec"), "{root}");
 }

@@ -1,4 +1,4 @@
-//! The program itself: one file that needs nothing else.
+//! The program is one statically linked file.
 
 use std::process::Command;
 

@@ -1,11 +1,10 @@
-//! One bit flips at rest, in any file of a member: what is served afterwards is right, or nothing is.
+//! After a bit flip in any file of a member, the member never serves wrong data.
 //!
-//! A loaded member is stopped or killed; each flip is made on a copy of its data. The member may refuse to
-//! start, fail the reads that meet the damage, or never notice, if nothing depended on the bit. It must not
-//! answer with anything else than what was there.
+//! A member is filled with data, then stopped or killed. Each flip is made on a copy of its data directory. The member
+//! may refuse to start, fail the reads that reach the damage, or not notice it if the bit was unused.
 //!
-//! `KV_FLIPS` and `KV_FLIPS_SEED` choose the number for each engine and repeat a run. With `KV_FLIPS_REPORT`
-//! wrong answers are counted instead of refused, so that another program can be put to the same test.
+//! `KV_FLIPS` sets the number of flips per engine, and `KV_FLIPS_SEED` repeats a run. With `KV_FLIPS_REPORT`, wrong
+//! responses are counted and do not fail the test, so that another program can be measured in the same way.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -33,13 +32,12 @@ use crate::support::TempDir;
 const KEYS: usize = 150;
 const WRITES: usize = 1500;
 
-/// What a flip came to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     Harmless,
     Refused,
     ReadFailed,
-    Silent,
+    WrongData,
 }
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
@@ -50,7 +48,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
         .block_on(work)
 }
 
-/// Values of all sizes, deletions, leases, and a compaction below part of the history.
+/// Writes values of several sizes, deletions and leases, and compacts part of the history.
 async fn load(channel: Channel) {
     let mut kv = KvClient::new(channel.clone());
     let mut leases = LeaseClient::new(channel);
@@ -89,8 +87,8 @@ async fn load(channel: Channel) {
     }
 }
 
-/// All keys now and at an older revision.
-async fn everything(channel: Channel) -> Result<Vec<Vec<KeyValue>>, Status> {
+/// Reads all keys at the current revision and at an older one.
+async fn read_all(channel: Channel) -> Result<Vec<Vec<KeyValue>>, Status> {
     let mut kv = KvClient::new(channel);
     let mut found = Vec::new();
     for revision in [0, WRITES as i64 / 2] {
@@ -118,7 +116,7 @@ fn copy(from: &Path, to: &Path) {
     assert!(copied.expect("cp runs").success());
 }
 
-/// The files of a member by what they are: segments of the log apart from the engine's files of each kind.
+/// Groups the non-empty files by kind: WAL segments are one group, and each kind of engine file is another.
 fn kinds(dir: &Path) -> BTreeMap<PathBuf, Vec<PathBuf>> {
     let mut kinds: BTreeMap<PathBuf, Vec<PathBuf>> = BTreeMap::new();
     for path in files_below(dir) {
@@ -132,7 +130,7 @@ fn kinds(dir: &Path) -> BTreeMap<PathBuf, Vec<PathBuf>> {
     kinds
 }
 
-/// Flips a bit of a random file of a random kind, where something is written. Returns what it was.
+/// Flips one bit in a random file of a random kind, not in the zeros at its end. Returns a description of the flip.
 fn flip(dir: &Path) -> String {
     let kinds = kinds(dir);
     let kind = fastrand::usize(..kinds.len());
@@ -163,16 +161,16 @@ fn try_flip(
         assert!(!status.success(), "{what}: ended as if all were well");
         return (Outcome::Refused, what);
     }
-    let found = block_on(async { everything(server.channel()).await });
+    let found = block_on(async { read_all(server.channel()).await });
     let outcome = match found {
         Err(_) => Outcome::ReadFailed,
         Ok(found) if found == expected => Outcome::Harmless,
-        Ok(_) => Outcome::Silent,
+        Ok(_) => Outcome::WrongData,
     };
     (outcome, what)
 }
 
-fn campaign(engine: &str) {
+fn flip_bits(engine: &str) {
     let number = |name: &str| {
         let text = std::env::var(name).ok()?;
         Some(text.parse::<u64>().expect("a number"))
@@ -194,7 +192,7 @@ fn campaign(engine: &str) {
         ],
     );
     block_on(async { load(server.channel()).await });
-    let expected = block_on(async { everything(server.channel()).await }).expect("an answer");
+    let expected = block_on(async { read_all(server.channel()).await }).expect("an answer");
     let (killed, stopped) = (dir.path().join("killed"), dir.path().join("stopped"));
     server.kill();
     copy(&server.data_dir(), &killed);
@@ -208,7 +206,7 @@ fn campaign(engine: &str) {
         if std::env::var_os("KV_FLIPS_REPORT").is_some() {
             println!("{outcome:?}: {what}");
         } else {
-            assert_ne!(outcome, Outcome::Silent, "wrong data was served: {what}");
+            assert_ne!(outcome, Outcome::WrongData, "wrong data was served: {what}");
         }
         *outcomes.entry(outcome).or_default() += 1;
     }
@@ -217,10 +215,10 @@ fn campaign(engine: &str) {
 
 #[test]
 fn flipped_bits_are_never_served_on_sled() {
-    campaign("sled");
+    flip_bits("sled");
 }
 
 #[test]
 fn flipped_bits_are_never_served_on_redb() {
-    campaign("redb");
+    flip_bits("redb");
 }

@@ -1,5 +1,5 @@
-//! A machine that restarts from a checkpoint of its index and the records after it is the one that read
-//! every record: at any later flush of the tables, whatever was compacted and reclaimed since.
+//! Restarting from an index checkpoint plus the later records gives the same state as reading all records. This holds
+//! for every later flush of the tables, regardless of what was compacted and reclaimed since the checkpoint.
 
 use kv::lease::LeaseId;
 use kv::machine::Command;
@@ -39,9 +39,9 @@ struct Run {
     keys: usize,
     tables: Memory,
     machine: Machine,
-    making: Option<(Checkpoint, Blocks)>,
+    in_progress: Option<(Checkpoint, Blocks)>,
     published: Option<Blocks>,
-    /// The tables as of one flush since the checkpoint was published. Each flush has the same chance to be it.
+    /// The tables at one flush since the checkpoint was published, chosen uniformly (reservoir sampling).
     flushed: Memory,
     flushes: usize,
 }
@@ -71,7 +71,7 @@ fn copy(tables: &Memory) -> Memory {
     copy
 }
 
-/// Compares every record with the index; returns true if nothing kept it from doing so.
+/// Compares every record with the index. Returns false if the audit had to be postponed.
 fn audit(machine: &Machine, tables: &Memory) -> bool {
     let mut from = 0;
     loop {
@@ -100,7 +100,7 @@ fn reclaim(machine: &mut Machine, tables: &Memory) {
     release(machine, tables);
 }
 
-/// Drops what was held back for an older checkpoint, as far as that is allowed now.
+/// Deletes the records that were kept for an older checkpoint and are no longer needed.
 fn release(machine: &mut Machine, tables: &Memory) {
     loop {
         let batch = machine.store.release_held();
@@ -120,7 +120,7 @@ impl Run {
             keys,
             machine: restore(&tables, None),
             tables,
-            making: None,
+            in_progress: None,
             published: None,
             flushed: Memory::new(),
             flushes: 0,
@@ -227,28 +227,28 @@ impl Run {
         self.tables.commit(&batch).expect("written");
     }
 
-    /// One more block; at the end, what was written is what a restart finds.
+    /// Writes the next block of a checkpoint. After the last block, publishes the checkpoint for restarts.
     fn checkpoint(&mut self) {
         let begin = || (Checkpoint::start(&self.machine.store), Vec::new());
-        let (mut making, mut blocks) = self.making.take().unwrap_or_else(begin);
-        match self.machine.checkpoint_block(&mut making) {
+        let (mut in_progress, mut blocks) = self.in_progress.take().unwrap_or_else(begin);
+        match self.machine.checkpoint_block(&mut in_progress) {
             Some(block) => {
                 blocks.push(block);
-                self.making = Some((making, blocks));
+                self.in_progress = Some((in_progress, blocks));
             }
             None => {
-                self.machine.store.publish_checkpoint(&making);
+                self.machine.store.publish_checkpoint(&in_progress);
                 self.flushes = 0;
                 self.flush();
                 self.published = Some(blocks);
-                self.machine.store.checkpoint_published(&making);
+                self.machine.store.checkpoint_published(&in_progress);
                 let batch = self.machine.store.release_held();
                 self.tables.commit(&batch).expect("written");
             }
         }
     }
 
-    /// Makes a whole checkpoint, and drops what was held back for it.
+    /// Writes a complete checkpoint, and deletes the records that were kept until it was published.
     fn publish(&mut self) {
         self.published = None;
         while self.published.is_none() {
@@ -257,15 +257,15 @@ impl Run {
         release(&mut self.machine, &self.tables);
     }
 
-    fn stay(&mut self) {
+    fn put_permanent_key(&mut self) {
         self.apply(Command::Put(PutRequest {
             key: b"stays".to_vec(),
             ..PutRequest::default()
         }));
     }
 
-    /// Puts a number of keys, and deletes them all.
-    fn come_and_go(&mut self, keys: usize) {
+    /// Puts `keys` keys and deletes them all.
+    fn put_and_delete(&mut self, keys: usize) {
         let names: Vec<_> = (0..keys).map(|key| format!("gone/{key:05}")).collect();
         for names in names.chunks(100) {
             let puts = names.iter().map(|name| RequestOp {
@@ -293,9 +293,10 @@ impl Run {
         }));
     }
 
-    /// Compares both ways of starting at some flush, and goes on from the checkpoint now.
+    /// Compares a start with and without the checkpoint, at a sampled flush and now. Then continues from the
+    /// checkpoint.
     fn restart(&mut self) {
-        self.making = None;
+        self.in_progress = None;
         let Some(blocks) = self.published.take() else {
             return;
         };
@@ -313,35 +314,42 @@ impl Run {
         let mut quick = restore(tables, Some(blocks));
         let other = copy(tables);
         let mut full = restore(&other, None);
-        let place = format!("seed {}, revision {}", self.seed, quick.store.revision());
-        self.same(&quick, tables, &full, &other, &place);
+        let context = format!("seed {}, revision {}", self.seed, quick.store.revision());
+        self.assert_same(&quick, tables, &full, &other, &context);
         audit(&quick, tables);
         reclaim(&mut full, &other);
         reclaim(&mut quick, tables);
-        self.same(&quick, tables, &full, &other, &place);
-        assert!(audit(&quick, tables), "{place}");
-        assert!(audit(&full, &other), "{place}");
-        // A new checkpoint lets go of the last that was held back.
+        self.assert_same(&quick, tables, &full, &other, &context);
+        assert!(audit(&quick, tables), "{context}");
+        assert!(audit(&full, &other), "{context}");
+        // A new checkpoint releases the last records that were kept for the old one.
         let checkpoint = Checkpoint::start(&quick.store);
         quick.store.checkpoint_published(&checkpoint);
         drop(checkpoint);
         reclaim(&mut quick, tables);
         let left = |tables| pairs(tables, Table::Revisions);
-        assert_eq!(left(tables), left(&other), "{place}");
-        assert_eq!(quick.store.records(), full.store.records(), "{place}");
+        assert_eq!(left(tables), left(&other), "{context}");
+        assert_eq!(quick.store.records(), full.store.records(), "{context}");
     }
 
-    fn same(&mut self, a: &Machine, of_a: &Memory, b: &Machine, of_b: &Memory, place: &str) {
+    fn assert_same(
+        &mut self,
+        a: &Machine,
+        of_a: &Memory,
+        b: &Machine,
+        of_b: &Memory,
+        context: &str,
+    ) {
         a.lessor.validate();
-        assert_eq!(a.store.revision(), b.store.revision(), "{place}");
-        assert_eq!(a.store.compacted(), b.store.compacted(), "{place}");
-        assert_eq!(a.store.live_keys(), b.store.live_keys(), "{place}");
-        assert_eq!(a.state_hash(), b.state_hash(), "{place}");
+        assert_eq!(a.store.revision(), b.store.revision(), "{context}");
+        assert_eq!(a.store.compacted(), b.store.compacted(), "{context}");
+        assert_eq!(a.store.live_keys(), b.store.live_keys(), "{context}");
+        assert_eq!(a.state_hash(), b.state_hash(), "{context}");
         for lease in (1..LEASES).map(LeaseId) {
             let keys = |machine: &Machine| -> Option<Vec<_>> {
                 Some(machine.lessor.keys(lease)?.cloned().collect())
             };
-            assert_eq!(keys(a), keys(b), "{place}: {lease:?}");
+            assert_eq!(keys(a), keys(b), "{context}: {lease:?}");
         }
         let (first, last) = (a.store.compacted().max(1), a.store.revision());
         for _ in 0..12 {
@@ -359,20 +367,20 @@ impl Run {
                 a.store.range(of_a, &request).expect("readable"),
                 b.store.range(of_b, &request).expect("readable"),
             );
-            assert_eq!(a, b, "{place}: {request:?}");
+            assert_eq!(a, b, "{context}: {request:?}");
         }
         for revision in [first, last] {
             let (a, b) = (
                 a.store.hash_kv(of_a, revision),
                 b.store.hash_kv(of_b, revision),
             );
-            assert_eq!(a.expect("a hash"), b.expect("a hash"), "{place}");
+            assert_eq!(a.expect("a hash"), b.expect("a hash"), "{context}");
         }
     }
 }
 
 #[test]
-fn a_checkpoint_and_the_records_after_it_are_all_records() {
+fn restart_from_a_checkpoint_equals_restart_from_all_records() {
     let seed = std::env::var("KV_CHECKPOINT_SEED").ok();
     let seeds = match seed.map(|text| text.parse().expect("a number")) {
         Some(seed) => seed..seed + 1,
@@ -389,16 +397,17 @@ fn a_checkpoint_and_the_records_after_it_are_all_records() {
     }
 }
 
-/// A checkpoint can be lost at any time: then every record counts, however far a compaction has come.
+/// A checkpoint can be lost at any time. The index is then rebuilt from all records, which must give the right keys at
+/// every stage of a compaction.
 #[test]
-fn no_tombstone_goes_before_what_it_deletes() {
+fn tombstone_is_reclaimed_after_the_versions_it_deletes() {
     const KEYS: usize = 20_000;
     const SLICE: usize = 1000;
     let mut run = Run::new(1, 1);
-    run.stay();
+    run.put_permanent_key();
     run.publish();
-    run.come_and_go(KEYS);
-    run.stay();
+    run.put_and_delete(KEYS);
+    run.put_permanent_key();
     run.compact_all();
     let mut left = usize::MAX;
     while run.machine.store.is_reclaiming() {
@@ -419,14 +428,14 @@ fn no_tombstone_goes_before_what_it_deletes() {
     assert_eq!(pairs(&run.tables, Table::Revisions).len(), 1);
 }
 
-/// A backup that has seen a record must find the tombstone behind it, too.
+/// A backup that has read a record must also find the later tombstone of its key.
 #[test]
-fn nothing_is_dropped_while_all_records_are_read() {
+fn tombstones_are_kept_while_a_reader_pins_all_records() {
     let mut run = Run::new(1, 1);
-    run.stay();
+    run.put_permanent_key();
     run.publish();
-    run.come_and_go(100);
-    run.stay();
+    run.put_and_delete(100);
+    run.put_permanent_key();
     run.compact_all();
     while run.machine.store.is_reclaiming() {
         let (batch, _) = run.machine.store.compact_slice();
@@ -442,20 +451,20 @@ fn nothing_is_dropped_while_all_records_are_read() {
 }
 
 #[test]
-fn tombstones_do_not_gather_while_one_compaction_follows_the_other() {
+fn tombstones_do_not_accumulate_during_consecutive_compactions() {
     const KEYS: usize = 100;
     let mut run = Run::new(1, 1);
-    run.stay();
+    run.put_permanent_key();
     run.publish();
     for round in 0..50 {
-        run.come_and_go(KEYS);
-        run.stay();
+        run.put_and_delete(KEYS);
+        run.put_permanent_key();
         let last = run.machine.store.compacted();
         run.compact_all();
         while run.machine.store.compaction_finished() < last {
             run.slice();
         }
-        // The next one is under way before anybody looks at what is held back.
+        // Start the next compaction before the records kept from the previous one are released.
         loop {
             let (batch, _) = run.machine.store.compact_at_most(1);
             run.tables.commit(&batch).expect("written");
@@ -469,7 +478,7 @@ fn tombstones_do_not_gather_while_one_compaction_follows_the_other() {
     }
 }
 
-/// A checkpoint of a store with leases, deletions and a key of many versions. Each 1024 versions of it fill a block.
+/// Returns a checkpoint of a store with leases, deletions and one key with many versions. 1024 versions fill a block.
 fn example(versions: usize) -> (Memory, Blocks) {
     let mut run = Run::new(5, 40);
     for _ in 0..400 {
@@ -502,7 +511,7 @@ fn a_key_of_many_versions_spans_blocks() {
     let (quick, full) = (restore(&tables, Some(&blocks)), restore(&tables, None));
     assert!(blocks.len() > 6, "{} blocks", blocks.len());
     let mut run = Run::new(1, 40);
-    run.same(&quick, &tables, &full, &tables, "example");
+    run.assert_same(&quick, &tables, &full, &tables, "example");
     for revision in (full.store.revision() - 3000..=full.store.revision()).step_by(97) {
         let at = |machine: &Machine| machine.store.kv_at(&tables, b"hot", revision);
         assert_eq!(at(&quick).expect("readable"), at(&full).expect("readable"));
@@ -511,13 +520,13 @@ fn a_key_of_many_versions_spans_blocks() {
 }
 
 #[test]
-fn blocks_that_are_missing_doubled_or_wrong_do_not_pass_or_panic() {
+fn missing_or_duplicate_blocks_are_rejected_and_corrupt_ones_do_not_panic() {
     let (tables, blocks) = example(1100);
     assert!(read(&blocks, &tables).is_ok());
     for at in 0..blocks.len() {
         let mut missing = blocks.clone();
         missing.remove(at);
-        // A list of nothing is no loss.
+        // A missing block cannot be detected if it held only an empty list.
         if blocks[at].len() > 1 && blocks[at][0] != b'S' && blocks[at][0] != b'T' {
             assert!(read(&missing, &tables).is_err(), "without block {at}");
         }
@@ -526,7 +535,7 @@ fn blocks_that_are_missing_doubled_or_wrong_do_not_pass_or_panic() {
             doubled.insert(at, blocks[at].clone());
             assert!(read(&doubled, &tables).is_err(), "block {at} twice");
         }
-        // The file's checksums find wrong bytes; here they only must not do harm.
+        // The file's checksums detect wrong bytes. Here they only must not cause a panic.
         for byte in 0..blocks[at].len() {
             for wrong in [0, 0xff, blocks[at][byte] ^ 0x41] {
                 let mut wrong_blocks = blocks.clone();
@@ -543,7 +552,7 @@ fn blocks_that_are_missing_doubled_or_wrong_do_not_pass_or_panic() {
 }
 
 #[test]
-fn an_audit_finds_missing_and_strange_records() {
+fn audit_finds_missing_and_unexpected_records() {
     let (tables, blocks) = example(3000);
     let machine = restore(&tables, Some(&blocks));
     let all = pairs(&tables, Table::Revisions);

@@ -1,4 +1,4 @@
-//! The client library against real servers that come and go.
+//! Tests of the client library against real servers that are killed and restarted.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ use tokio::io::AsyncReadExt;
 use crate::support::Server;
 use crate::support::TempDir;
 
-/// Long enough for a slow machine; nothing waits this long when things work.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Long enough for a slow machine. A passing test never waits this long.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn connect(server: &Server) -> Client {
     let config = Config {
-        dial_timeout: PATIENCE,
-        request_timeout: Some(PATIENCE),
+        dial_timeout: TIMEOUT,
+        request_timeout: Some(TIMEOUT),
         ..Config::new([server.client_url()])
     };
     Client::connect(config).await.expect("a client")
@@ -48,8 +48,8 @@ async fn watch_all(client: &Client) -> Watcher {
     client.watch().create(request).await.expect("a watch")
 }
 
-/// Kills a server and starts it again, while the client's tasks go on.
-async fn bounce(mut server: Server) -> Server {
+/// Kills and restarts a server on a blocking thread, so that the client's tasks keep running.
+async fn kill_and_restart(mut server: Server) -> Server {
     let bounced = tokio::task::spawn_blocking(move || {
         server.kill();
         server.restart();
@@ -58,11 +58,11 @@ async fn bounce(mut server: Server) -> Server {
     bounced.await.expect("a server again")
 }
 
-/// The revisions of the next events, as many as asked for.
+/// Returns the revisions of at least `count` next events.
 async fn revisions(watcher: &mut Watcher, count: usize) -> Vec<i64> {
     let mut seen = Vec::new();
     while seen.len() < count {
-        let response = tokio::time::timeout(PATIENCE, watcher.next()).await;
+        let response = tokio::time::timeout(TIMEOUT, watcher.next()).await;
         let response = response.expect("events in time").expect("an open watch");
         let events = response.expect("no error").events.into_iter();
         seen.extend(
@@ -75,7 +75,7 @@ async fn revisions(watcher: &mut Watcher, count: usize) -> Vec<i64> {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_after_its_server_was_killed() {
+async fn watch_resumes_after_a_server_restart() {
     let dir = TempDir::new("client-watch");
     let mut server = Server::start(dir.path(), &[]);
     let client = connect(&server).await;
@@ -85,11 +85,11 @@ async fn a_watch_goes_on_after_its_server_was_killed() {
         for key in 0..5 {
             written.push(put(&client, &format!("{round}-{key}")).await);
         }
-        // Some of the events are read before the server goes, some after.
+        // Some events are read before the server is killed, and the others after.
         let seen = revisions(&mut watcher, 3).await;
         assert_eq!(seen, written[..seen.len()], "round {round}");
         written.drain(..seen.len());
-        server = bounce(server).await;
+        server = kill_and_restart(server).await;
     }
     written.push(put(&client, "last").await);
     let seen = revisions(&mut watcher, written.len()).await;
@@ -97,7 +97,7 @@ async fn a_watch_goes_on_after_its_server_was_killed() {
 }
 
 #[tokio::test]
-async fn progress_is_told_after_a_restart_though_nothing_is_written() {
+async fn progress_request_is_answered_after_a_restart_without_writes() {
     let dir = TempDir::new("client-progress");
     let server = Server::start(dir.path(), &[]);
     let client = connect(&server).await;
@@ -110,24 +110,24 @@ async fn progress_is_told_after_a_restart_though_nothing_is_written() {
     let mut watcher = stream.create(request).await.expect("a watch");
     let last = put(&client, "a").await;
     assert_eq!(revisions(&mut watcher, 1).await, [last]);
-    let _server = bounce(server).await;
+    let _server = kill_and_restart(server).await;
     let asking = async {
         loop {
             stream.request_progress();
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let told = tokio::select! {
+    let progress = tokio::select! {
         () = asking => None,
-        told = tokio::time::timeout(PATIENCE, watcher.next()) => told.expect("an answer in time"),
+        progress = tokio::time::timeout(TIMEOUT, watcher.next()) => progress.expect("an answer in time"),
     };
-    let told = told.expect("an open watch").expect("no error");
-    assert!(told.events.is_empty(), "{told:?}");
-    assert_eq!(told.header.expect("a header").revision, last);
+    let progress = progress.expect("an open watch").expect("no error");
+    assert!(progress.events.is_empty(), "{progress:?}");
+    assert_eq!(progress.header.expect("a header").revision, last);
 }
 
 #[tokio::test]
-async fn a_lease_lives_as_long_as_its_handle() {
+async fn lease_is_renewed_until_its_handle_is_dropped() {
     let dir = TempDir::new("client-lease");
     let server = Server::start(dir.path(), &[]);
     let client = connect(&server).await;
@@ -135,7 +135,7 @@ async fn a_lease_lives_as_long_as_its_handle() {
         let grant = LeaseGrantRequest { ttl: 6, id: 0 };
         let id = client.lease().grant(grant).await.expect("a lease").id;
         let mut handle = client.lease().keep_alive(id);
-        let renewal = tokio::time::timeout(PATIENCE, handle.next()).await;
+        let renewal = tokio::time::timeout(TIMEOUT, handle.next()).await;
         assert_eq!(renewal.expect("in time").expect("a lease").ttl, 6);
         (id, handle)
     };
@@ -152,31 +152,31 @@ async fn a_lease_lives_as_long_as_its_handle() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone)
+    tokio::time::timeout(TIMEOUT, gone)
         .await
         .expect("the end of the lease");
-    // Without more renewals, the older one would have ended first.
+    // The kept lease is older, so without renewals it would have expired first.
     assert!(ttl(kept).await >= 0);
 }
 
 #[tokio::test]
-async fn who_asks_again_for_a_lock_keeps_its_place_and_waits() {
+async fn retried_lock_request_keeps_its_queue_position() {
     let dir = TempDir::new("client-lock");
     let server = Server::start(dir.path(), &[]);
     let client = connect(&server).await;
     let session = async || {
-        let session = Session::open(&client, PATIENCE).await;
+        let session = Session::open(&client, TIMEOUT).await;
         session.expect("a session")
     };
     let queue = async |session: &Session| {
         let turn = Turn::queue(session, b"lock", b"").await;
-        turn.expect("a place")
+        turn.expect("a queue position")
     };
     let (first, second) = (session().await, session().await);
     let mut holder = queue(&first).await;
-    holder.come().await.expect("nobody is before it");
+    holder.come().await.expect("the lock is free");
     let waiting = queue(&second).await;
-    // As if the answer to the first request had been lost.
+    // Retry as if the response to the first request had been lost.
     let mut again = queue(&second).await;
     assert_eq!(again.revision(), waiting.revision());
     let others = async {
@@ -189,13 +189,13 @@ async fn who_asks_again_for_a_lock_keeps_its_place_and_waits() {
         () = others => {}
     }
     holder.leave().await.expect("given up");
-    let turn = tokio::time::timeout(PATIENCE, again.come()).await;
-    let own = turn.expect("in time").expect("its turn").kvs;
+    let turn = tokio::time::timeout(TIMEOUT, again.come()).await;
+    let own = turn.expect("in time").expect("the lock").kvs;
     assert_eq!(own[0].key, again.key());
 }
 
 #[tokio::test]
-async fn keys_of_a_namespace_carry_its_prefix_on_the_server_only() {
+async fn namespace_prefix_is_visible_only_on_the_server() {
     let dir = TempDir::new("client-namespace");
     let server = Server::start(dir.path(), &[]);
     let client = connect(&server).await;
@@ -231,16 +231,20 @@ async fn keys_of_a_namespace_carry_its_prefix_on_the_server_only() {
 }
 
 #[tokio::test]
-async fn calls_wait_for_a_server_until_their_time_is_up() {
+async fn calls_wait_for_a_server_until_their_deadline() {
     let dir = TempDir::new("client-wait");
     let mut server = Server::prepare(dir.path(), &[]);
     let client = connect(&server).await;
-    let hurried = client.with_timeout(Some(Duration::from_millis(100)));
+    let short_timeout = client.with_timeout(Some(Duration::from_millis(100)));
     let request = PutRequest {
         key: b"a".to_vec(),
         ..Default::default()
     };
-    let error = hurried.kv().put(request).await.expect_err("nobody there");
+    let error = short_timeout
+        .kv()
+        .put(request)
+        .await
+        .expect_err("no server");
     assert_eq!(error, kv::client::Error::DeadlineExceeded);
     let starting = tokio::task::spawn_blocking(move || {
         server.restart();
@@ -251,20 +255,20 @@ async fn calls_wait_for_a_server_until_their_time_is_up() {
     drop(starting.await);
 }
 
-/// So does one whose certificate was revoked: TLS 1.3 has told it that all is well by then.
+/// This happens to a client with a revoked certificate: in TLS 1.3, its side of the handshake succeeds first.
 #[tokio::test]
-async fn who_is_sent_away_after_the_handshake_waits_as_well() {
-    let doorman = tokio::net::TcpListener::bind("127.0.0.1:0").await;
-    let doorman = doorman.expect("a port");
-    let address = doorman.local_addr().expect("bound").to_string();
-    let sending_away = async {
-        let mut guests = 0;
+async fn calls_keep_waiting_if_the_server_closes_after_the_handshake() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
+    let listener = listener.expect("a port");
+    let address = listener.local_addr().expect("bound").to_string();
+    let close_connections = async {
+        let mut connections = 0;
         loop {
-            let (mut guest, _) = doorman.accept().await.expect("a guest");
+            let (mut connection, _) = listener.accept().await.expect("a connection");
             let mut words = [0; 24];
-            guest.read_exact(&mut words).await.expect("HTTP/2");
-            guests += 1;
-            if guests == 3 {
+            connection.read_exact(&mut words).await.expect("HTTP/2");
+            connections += 1;
+            if connections == 3 {
                 return;
             }
         }
@@ -277,7 +281,7 @@ async fn who_is_sent_away_after_the_handshake_waits_as_well() {
     };
     let keys = client.kv();
     tokio::select! {
-        () = sending_away => {}
-        answer = keys.put(request) => panic!("nobody was there, and said {answer:?}"),
+        () = close_connections => {}
+        answer = keys.put(request) => panic!("the call ended without a server: {answer:?}"),
     }
 }

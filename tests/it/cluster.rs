@@ -1,4 +1,4 @@
-//! Three real members: what they acknowledged outlives each of them, its process and its files.
+//! Clusters of real members: acknowledged writes survive the loss of any member's process or files.
 
 use std::fs;
 use std::fs::OpenOptions;
@@ -39,8 +39,8 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::initial_cluster;
 
-/// Some lines are logged once a minute.
-const WITHIN: Duration = Duration::from_secs(180);
+/// Tests wait for log lines, and some lines are logged only once a minute.
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 pub async fn put(server: &Server, key: &str) -> Result<i64, Status> {
     let request = PutRequest {
@@ -65,7 +65,7 @@ pub async fn count(server: &Server) -> Result<i64, Status> {
     Ok(kv.range(request).await?.into_inner().count)
 }
 
-/// The hash of everything up to `revision`, from this member's own state.
+/// Returns the hash of this member's own data up to `revision`.
 async fn hash(server: &Server, revision: i64) -> Result<u32, Status> {
     let mut maintenance = MaintenanceClient::new(server.channel());
     let answer = maintenance.hash_kv(HashKvRequest { revision }).await?;
@@ -78,9 +78,9 @@ pub async fn member_id(server: &Server) -> Result<u64, Status> {
     Ok(answer.header.unwrap_or_default().member_id)
 }
 
-/// Asks again until the answer is `Some`; says what was missing when time is up.
+/// Retries `ask` until it returns `Some`. Panics with `what` on timeout.
 pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + WITHIN;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let found = tokio::time::timeout_at(deadline.into(), ask()).await;
         if let Ok(Some(found)) = found {
@@ -91,7 +91,7 @@ pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) 
     }
 }
 
-/// Waits until every member has the same data up to `revision`.
+/// Asserts that all members have the same hash at `revision`, once they have reached it.
 pub async fn same_everywhere(servers: &[Server], revision: i64) {
     let first = eventually("a hash", async || hash(&servers[0], revision).await.ok()).await;
     for server in &servers[1..] {
@@ -101,7 +101,7 @@ pub async fn same_everywhere(servers: &[Server], revision: i64) {
 }
 
 #[tokio::test]
-async fn members_killed_in_turn_lose_nothing() {
+async fn killing_each_member_loses_no_acknowledged_write() {
     let dir = TempDir::new("killed-in-turn");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     let mut acknowledged = 0;
@@ -122,11 +122,12 @@ async fn members_killed_in_turn_lose_nothing() {
         assert_eq!(found, acknowledged);
     }
     same_everywhere(&servers, revision).await;
-    comparing_takes_a_majority(&servers).await;
+    assert_compare_only_txn_needs_quorum(&servers).await;
 }
 
-/// A member that is cut off tells what it has to those who take that. Whoever only compares has to wait.
-async fn comparing_takes_a_majority(servers: &[Server]) {
+/// Without a quorum, a member still serves transactions with only serializable reads. A transaction with only
+/// comparisons is linearizable and has to wait.
+async fn assert_compare_only_txn_needs_quorum(servers: &[Server]) {
     let key = b"round-0-0".to_vec();
     let range = RangeRequest {
         key: key.clone(),
@@ -167,7 +168,7 @@ async fn comparing_takes_a_majority(servers: &[Server]) {
     assert!(compared.expect("a majority again").into_inner().succeeded);
 }
 
-/// Turns bits over in the middle of each file below `place`.
+/// Flips one bit in every 512 bytes of each file below `place`.
 pub fn rot(place: &Path) {
     for path in files_below(place) {
         let length = fs::metadata(&path).expect("a file").len();
@@ -181,7 +182,7 @@ pub fn rot(place: &Path) {
     }
 }
 
-/// One more member, which the others know, and which is to be started.
+/// Adds a member to the cluster and returns it, not yet started.
 pub async fn added(dir: &TempDir, servers: &[Server], flags: &[&str]) -> Server {
     let flags = [flags, &["--initial-cluster-state=existing"]].concat();
     let mut late = Server::prepare_member(dir.path(), servers.len(), &flags);
@@ -190,7 +191,7 @@ pub async fn added(dir: &TempDir, servers: &[Server], flags: &[&str]) -> Server 
         peer_ur_ls: vec![late.peer_url()],
         is_learner: false,
     };
-    // Members must know each other for a while first.
+    // Retry: the addition is rejected until the members have been connected for a while.
     let members = ClusterClient::new(servers[0].channel());
     let add = async || {
         let added = members.clone().member_add(addition.clone()).await;
@@ -200,14 +201,14 @@ pub async fn added(dir: &TempDir, servers: &[Server], flags: &[&str]) -> Server 
     late
 }
 
-/// The log goes on by more than it keeps while the new member is sent a snapshot.
+/// While the new member receives a snapshot, the log advances by more entries than the leader retains.
 #[tokio::test]
-async fn a_member_joins_a_cluster_that_never_rests() {
+async fn new_member_catches_up_under_continuous_writes() {
     let dir = TempDir::new("joins-under-load");
     let flags = ["--snapshot-count=100", "--snapshot-catchup-entries=20"];
     let servers = Server::start_cluster(dir.path(), 3, &flags);
     for n in 0..60 {
-        // What is put is twenty times as long.
+        // The value is twenty times as long as the key: 1 MB.
         let key = format!("{n:050000}");
         eventually("a large put", async || put(&servers[0], &key).await.ok()).await;
     }
@@ -232,11 +233,11 @@ async fn a_member_joins_a_cluster_that_never_rests() {
     writers.iter().for_each(|writer| writer.abort());
     assert!(found >= 60, "{found} keys");
     let (log, url) = (servers[0].log(), late.peer_url());
-    let told = |line: &str| line.contains(r#""added member""#) && line.contains(&url);
-    assert!(log.lines().any(told), "{log}");
+    let is_logged = |line: &str| line.contains(r#""added member""#) && line.contains(&url);
+    assert!(log.lines().any(is_logged), "{log}");
 }
 
-async fn a_damaged_member_is_replaced(damage: impl Fn(&Path)) {
+async fn assert_damaged_member_is_replaced(damage: impl Fn(&Path)) {
     let dir = TempDir::new("replaced");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--wait-for-disk=0s"]);
     let mut revision = 0;
@@ -247,7 +248,7 @@ async fn a_damaged_member_is_replaced(damage: impl Fn(&Path)) {
         .await;
     }
     let mut before = vec![member_id(&servers[2]).await.expect("an id")];
-    // Again and again within a second: what it promised in between is lost as well.
+    // Repeat within a second, so that the votes and acknowledgements made in between are lost as well.
     for _ in 0..2 {
         servers[2].kill();
         damage(&servers[2].data_dir().join("member"));
@@ -272,7 +273,8 @@ async fn a_damaged_member_is_replaced(damage: impl Fn(&Path)) {
     .await;
     assert!(members.iter().any(|member| member.id == after));
     assert!(members.iter().all(|member| !before.contains(&member.id)));
-    // It votes once it has caught up, and only who votes can lead. With another member gone, it is needed.
+    // The new member becomes a voter once it has caught up, which a leader transfer proves. After another member is
+    // killed, it is needed for the quorum.
     eventually("a new leader", async || {
         for server in &servers {
             let mut maintenance = MaintenanceClient::new(server.channel());
@@ -289,12 +291,12 @@ async fn a_damaged_member_is_replaced(damage: impl Fn(&Path)) {
 }
 
 #[tokio::test]
-async fn a_member_with_a_rotten_log_is_replaced() {
-    a_damaged_member_is_replaced(|member| rot(&member.join("wal"))).await;
+async fn member_with_a_corrupt_wal_is_replaced() {
+    assert_damaged_member_is_replaced(|member| rot(&member.join("wal"))).await;
 }
 
 #[tokio::test]
-async fn a_member_that_has_lost_its_log_is_replaced() {
+async fn member_that_lost_its_wal_is_replaced() {
     let remove = |member: &Path| {
         let mut segments = files_below(&member.join("wal"));
         segments.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
@@ -302,16 +304,16 @@ async fn a_member_that_has_lost_its_log_is_replaced() {
             fs::remove_file(segment).expect("a segment");
         }
     };
-    a_damaged_member_is_replaced(remove).await;
+    assert_damaged_member_is_replaced(remove).await;
 }
 
 #[tokio::test]
-async fn a_member_with_rotten_files_is_replaced() {
-    a_damaged_member_is_replaced(rot).await;
+async fn member_with_corrupt_files_is_replaced() {
+    assert_damaged_member_is_replaced(rot).await;
 }
 
 #[tokio::test]
-async fn members_with_the_same_history_find_no_corruption() {
+async fn corruption_checks_pass_on_identical_members() {
     let dir = TempDir::new("same-history");
     let flags = [
         "--feature-gates=CompactHashCheck=true,InitialCorruptCheck=true",
@@ -324,7 +326,8 @@ async fn members_with_the_same_history_find_no_corruption() {
         revision = eventually("a put", async || put(&servers[0], "a").await.ok()).await;
     }
     let mut kv = KvClient::new(servers[0].channel());
-    // That at 0 leaves a hash under the number that also asks for the newest one, until a member is started again.
+    // A compaction at revision 0 stores a hash under 0 until the member restarts. In a hash request, 0 also means the
+    // latest revision.
     for revision in [0, revision] {
         let request = CompactionRequest {
             revision,
@@ -336,8 +339,8 @@ async fn members_with_the_same_history_find_no_corruption() {
         "successfully checked hash on whole cluster",
         "finished peer corruption check",
     ] {
-        let told = || servers.iter().any(|server| server.log().contains(line));
-        eventually(line, async || told().then_some(())).await;
+        let is_logged = || servers.iter().any(|server| server.log().contains(line));
+        eventually(line, async || is_logged().then_some(())).await;
     }
     servers[2].stop();
     servers[2].restart();
@@ -349,14 +352,15 @@ async fn members_with_the_same_history_find_no_corruption() {
         logs.map(|log| log.matches(all).count()).sum()
     };
     let before = checks();
-    // One may have begun before the member was back.
+    // Wait for two checks, because the first may have started before the member was back.
     let two_more = async || (checks() > before + 1).then_some(());
     eventually("checks of all members", two_more).await;
     let mut maintenance = MaintenanceClient::new(servers[0].channel());
     let alarms = maintenance.alarm(AlarmRequest::default()).await;
     assert_eq!(alarms.expect("an answer").into_inner().alarms, []);
 
-    // A compaction where no key is left changes the hash, and the member that starts has not heard of it yet.
+    // A compaction that leaves no key changes the hash. The restarting member has not applied it yet, and must still
+    // pass its initial check.
     let delete = DeleteRangeRequest {
         key: b"a".to_vec(),
         ..Default::default()
@@ -372,7 +376,7 @@ async fn members_with_the_same_history_find_no_corruption() {
 }
 
 #[tokio::test]
-async fn a_member_that_removes_itself_says_who_is_left() {
+async fn member_that_removes_itself_returns_the_remaining_members() {
     let dir = TempDir::new("removes-itself");
     let servers = Server::start_cluster(dir.path(), 3, &["--strict-reconfig-check=false"]);
     let mut maintenance = MaintenanceClient::new(servers[0].channel());
@@ -389,7 +393,7 @@ async fn a_member_that_removes_itself_says_who_is_left() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_left_alone_says_whom_it_misses() {
+async fn member_without_quorum_logs_the_unreachable_members() {
     let dir = TempDir::new("alone");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     let mut cluster = ClusterClient::new(servers[2].channel());
@@ -399,16 +403,16 @@ async fn a_member_that_is_left_alone_says_whom_it_misses() {
         members.iter().all(|it| !it.name.is_empty()).then_some(())
     };
     eventually("all names", known).await;
-    // If it missed them at the start, it had no names for them yet.
+    // Skip earlier log lines: a warning from the start would not contain the names yet.
     let before = servers[2].log().len();
     servers[0].kill();
     servers[1].kill();
-    let deadline = Instant::now() + WITHIN;
+    let deadline = Instant::now() + TIMEOUT;
     let line = loop {
         let log = servers[2].log();
         let mut news = log[before..].lines();
-        let told = news.find(|line| line.contains("writes and linearizable reads wait"));
-        if let Some(line) = told {
+        let found = news.find(|line| line.contains("writes and linearizable reads wait"));
+        if let Some(line) = found {
             break line.to_string();
         }
         assert!(Instant::now() < deadline, "{log}");
@@ -425,9 +429,9 @@ async fn a_member_that_is_left_alone_says_whom_it_misses() {
     }
 }
 
-/// A follower asks the leader about each renewal, and here every word between them takes its time.
+/// A follower forwards each renewal to the leader, and this test delays all traffic between them.
 #[tokio::test]
-async fn renewals_on_one_stream_do_not_wait_for_each_other() {
+async fn lease_renewals_on_one_stream_are_pipelined() {
     const RENEWALS: u32 = 256;
     const DELAY: Duration = Duration::from_millis(50);
     let dir = TempDir::new("far-renewals");

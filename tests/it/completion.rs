@@ -1,4 +1,4 @@
-//! What TAB adds, asked as the scripts ask it, and typed into the shells that are here.
+//! Shell completion: called as the completion scripts call it, and typed into the installed shells.
 
 use std::io::Read;
 use std::io::Write;
@@ -18,14 +18,14 @@ use crate::usability::text;
 
 const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 
-/// A directory in which the program has all its names.
-fn names(dir: &Path) {
+/// Creates a symbolic link to the program in `dir` for each of its names.
+fn link_names(dir: &Path) {
     for name in NAMES {
         symlink(binary(), dir.join(name)).expect("a link");
     }
 }
 
-/// The words that may come next, as the program tells fish. A busy machine may take longer than people wait.
+/// Returns the completions offered to fish. The timeout is raised, because the default is too short for a busy machine.
 fn offered(dir: &Path, line: &str) -> Vec<String> {
     let name = line.split(' ').next().unwrap_or_default();
     let output = Command::new(dir.join(name))
@@ -42,9 +42,9 @@ fn offered(dir: &Path, line: &str) -> Vec<String> {
 }
 
 #[test]
-fn each_program_knows_its_words() {
+fn each_program_completes_commands_flags_and_values() {
     let dir = TempDir::new("words");
-    names(dir.path());
+    link_names(dir.path());
     std::fs::create_dir_all(dir.path().join("data/member")).expect("directories");
     std::fs::write(dir.path().join("data/backup.db"), "").expect("a file");
     let cases: &[(&str, &[&str])] = &[
@@ -79,21 +79,21 @@ fn each_program_knows_its_words() {
 }
 
 #[test]
-fn scripts_of_etcdctl_are_answered() {
+fn etcdctl_supports_cobra_completion_scripts() {
     let dir = TempDir::new("cobra");
-    names(dir.path());
+    link_names(dir.path());
     let output = Command::new(dir.path().join("etcdctl"))
         .args(["__complete", "lease", "gr"])
         .output()
         .expect("the program runs");
-    let told = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(told, "grant\tCreates leases\n:4\n");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(stdout, "grant\tCreates leases\n:4\n");
 }
 
 #[test]
-fn what_is_in_the_cluster_is_offered() {
+fn keys_leases_members_and_users_are_completed_from_the_cluster() {
     let dir = TempDir::new("live");
-    names(dir.path());
+    link_names(dir.path());
     let server = Server::start(dir.path(), &[]);
     let at = format!("--endpoints={}", server.client_url());
     let sh = |line: &str| {
@@ -137,7 +137,7 @@ fn what_is_in_the_cluster_is_offered() {
     }
 }
 
-/// A shell at a terminal, and what it has shown.
+/// A shell on a pseudo-terminal, and its output so far.
 pub struct Shell {
     child: Child,
     output: mpsc::Receiver<Vec<u8>>,
@@ -176,7 +176,7 @@ impl Shell {
         }
     }
 
-    /// Waits until `text` has been shown, and forgets what was before.
+    /// Waits until the output contains `text`, and discards the output up to its end.
     pub fn shows(&mut self, text: &str) {
         while !self.shown.contains(text) {
             match self.output.recv_timeout(Duration::from_secs(60)) {
@@ -190,7 +190,7 @@ impl Shell {
 
     pub fn types(&mut self, text: &str) {
         let input = self.child.stdin.as_mut().expect("a keyboard");
-        input.write_all(text.as_bytes()).expect("somebody reads");
+        input.write_all(text.as_bytes()).expect("a running shell");
     }
 }
 
@@ -201,7 +201,7 @@ impl Drop for Shell {
     }
 }
 
-fn is_here(shell: &str) -> bool {
+fn is_installed(shell: &str) -> bool {
     let found = Command::new(shell).arg("--version").output();
     found.is_ok_and(|output| output.status.success())
 }
@@ -209,7 +209,7 @@ fn is_here(shell: &str) -> bool {
 #[test]
 fn tab_completes_in_the_real_shells() {
     let dir = TempDir::new("shells");
-    names(dir.path());
+    link_names(dir.path());
     let server = Server::start(dir.path(), &[]);
     let at = server.client_url();
     run(
@@ -237,7 +237,7 @@ fn tab_completes_in_the_real_shells() {
             "NAME completion fish | source\n",
         ),
     ];
-    for (shell, command, set_up) in shells.iter().filter(|(shell, ..)| is_here(shell)) {
+    for (shell, command, set_up) in shells.iter().filter(|(shell, ..)| is_installed(shell)) {
         for name in ["kv", "etcdctl"] {
             let mut shell_session = Shell::start(command, dir.path(), &at);
             shell_session.shows("ready> ");
@@ -256,7 +256,7 @@ fn tab_completes_in_the_real_shells() {
 #[test]
 fn the_client_shell_completes_commands_and_keeps_its_history() {
     let dir = TempDir::new("client-shell");
-    names(dir.path());
+    link_names(dir.path());
     let server = Server::start(dir.path(), &[]);
     let at = server.client_url();
     run(
@@ -270,7 +270,7 @@ fn the_client_shell_completes_commands_and_keeps_its_history() {
     session.shows("kv> ");
     session.types("exit\r");
     session.shows("exit");
-    // The file is written when the session ends.
+    // The history file is written when the session ends.
     session.child.wait().expect("an end");
     let mut session = Shell::start("kv shell", dir.path(), &at);
     session.shows("kv> ");

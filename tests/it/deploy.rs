@@ -1,4 +1,4 @@
-//! What is under `docs/deploy/` for Kubernetes, without one: `make chart` asks its own schemas.
+//! Checks the Kubernetes manifest in `docs/deploy/` without a cluster. `make chart` checks it against the real schemas.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -8,9 +8,9 @@ use serde_json::Value;
 
 use crate::support::binary;
 
-/// The plain form of the chart.
+/// The rendered Helm chart.
 const MANIFEST: &str = include_str!("../../docs/deploy/statefulset.yaml");
-/// A line for each object that stands in it, with the fields that it may have; `*` if any.
+/// One line for each object in the manifest, with the fields that it may have; `*` allows any field.
 const FIELDS: &str = include_str!("../golden/kubernetes.txt");
 
 fn documents() -> Vec<Value> {
@@ -19,7 +19,7 @@ fn documents() -> Vec<Value> {
     documents.collect()
 }
 
-/// Fields that Kubernetes does not know.
+/// Collects the fields that Kubernetes does not know in `found`.
 fn unknown(known: &BTreeMap<&str, &str>, value: &Value, path: &str, found: &mut Vec<String>) {
     match value {
         Value::Array(items) => {
@@ -43,7 +43,7 @@ fn unknown(known: &BTreeMap<&str, &str>, value: &Value, path: &str, found: &mut 
 }
 
 #[test]
-fn kubernetes_knows_each_field() {
+fn manifest_uses_only_known_kubernetes_fields() {
     let known = FIELDS.lines().filter_map(|line| line.split_once(": "));
     let known: BTreeMap<&str, &str> = known.collect();
     let mut found = Vec::new();
@@ -55,7 +55,7 @@ fn kubernetes_knows_each_field() {
 }
 
 #[test]
-fn its_members_have_flags_that_exist() {
+fn manifest_uses_only_existing_server_flags() {
     let help = Command::new(binary()).args(["server", "--help"]).output();
     let help = String::from_utf8(help.expect("the program").stdout).expect("text");
     let documents = documents();

@@ -1,4 +1,5 @@
-//! Members that find each other: by a service of our own, and by records of a domain, from a name server on loopback.
+//! Cluster discovery: through the built-in discovery service, and through DNS SRV records from a name server on
+//! loopback.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -15,11 +16,11 @@ use crate::v2::ask_until;
 
 const DOMAIN: &str = "kv.test";
 
-/// A record of a service: priority, weight, port. Its target is this machine.
-type Place = (u16, u16, u16);
+/// Priority, weight and port of an SRV record. Its target is `localhost`.
+type SrvRecord = (u16, u16, u16);
 
-/// Answers questions for services until the process ends. Returns what has to be in the environment of whoever asks.
-fn serve_names(services: Vec<(String, Vec<Place>)>) -> String {
+/// Answers SRV queries until the process ends. Returns the environment variable that makes `kv` use this name server.
+fn serve_names(services: Vec<(String, Vec<SrvRecord>)>) -> String {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
     let address = socket.local_addr().expect("it is bound");
     thread::spawn(move || {
@@ -32,7 +33,7 @@ fn serve_names(services: Vec<(String, Vec<Place>)>) -> String {
     format!("KV_NAME_SERVERS={address}")
 }
 
-fn answer(question: &[u8], services: &[(String, Vec<Place>)]) -> Vec<u8> {
+fn answer(question: &[u8], services: &[(String, Vec<SrvRecord>)]) -> Vec<u8> {
     let (mut name, mut at) = (Vec::new(), 12);
     while question[at] != 0 {
         let end = at + 1 + usize::from(question[at]);
@@ -40,17 +41,17 @@ fn answer(question: &[u8], services: &[(String, Vec<Place>)]) -> Vec<u8> {
         at = end;
     }
     let known = services.iter().find(|(it, _)| *it == name.join("."));
-    let places = known.map_or(&[][..], |(_, places)| places);
-    // An answer; without records, that there is no such name.
+    let records = known.map_or(&[][..], |(_, records)| records);
+    // Response code NOERROR, or NXDOMAIN for an unknown name.
     let code = if known.is_some() { 0x80 } else { 0x83 };
     let mut answer = [
         &question[..2],
-        &[0x81, code, 0, 1, 0, places.len() as u8, 0, 0, 0, 0],
+        &[0x81, code, 0, 1, 0, records.len() as u8, 0, 0, 0, 0],
     ]
     .concat();
     answer.extend(&question[12..at + 5]);
-    for (priority, weight, port) in places {
-        // The name that was asked for, a service, for a minute.
+    for (priority, weight, port) in records {
+        // A pointer to the queried name, type SRV, class IN, a TTL of 60 seconds, and 17 bytes of data.
         answer.extend([0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 60, 0, 17]);
         for number in [priority, weight, port] {
             answer.extend(number.to_be_bytes());
@@ -60,8 +61,8 @@ fn answer(question: &[u8], services: &[(String, Vec<Place>)]) -> Vec<u8> {
     answer
 }
 
-/// Two members that know a domain and nothing else.
-fn seekers(dir: &TempDir, scheme: &str) -> Vec<Server> {
+/// Prepares two members that are configured only with the discovery domain.
+fn prepare_srv_members(dir: &TempDir, scheme: &str) -> Vec<Server> {
     let members = (0..2).map(|number| {
         let mut server = Server::prepare_member(dir.path(), number, &["--initial-cluster="]);
         let port = server.peer_port();
@@ -77,7 +78,7 @@ fn seekers(dir: &TempDir, scheme: &str) -> Vec<Server> {
     members.collect()
 }
 
-fn begin(mut servers: Vec<Server>) -> Vec<Server> {
+fn start_cluster(mut servers: Vec<Server>) -> Vec<Server> {
     servers.iter_mut().for_each(Server::spawn);
     for server in &mut servers {
         assert_eq!(server.wait_ready_or_end(), Ok(()), "{}", server.log());
@@ -92,12 +93,12 @@ fn service(name: &str) -> String {
 }
 
 #[test]
-fn a_domain_names_members_and_where_clients_find_them() {
+fn members_and_clients_use_srv_records() {
     let dir = TempDir::new("srv");
-    // Ports are chosen before the records are.
-    let members = seekers(&dir, "http");
+    // Prepare the members first, because the records need their ports.
+    let members = prepare_srv_members(&dir, "http");
     let peers = members.iter().map(|member| (0, 0, member.peer_port()));
-    // The first choice of clients is not there.
+    // The client record with the best priority points to a closed port.
     let clients = vec![(20, 0, members[1].client_port()), (10, 9, free_port())];
     let names = serve_names(vec![
         (service("etcd-server"), peers.collect()),
@@ -106,7 +107,7 @@ fn a_domain_names_members_and_where_clients_find_them() {
     let environment = ["env".to_string(), names.clone()];
     let members = members.into_iter();
     let members = members.map(|member| member.behind(environment.to_vec()));
-    let _members = begin(members.collect());
+    let _members = start_cluster(members.collect());
 
     let (name, value) = names.split_once('=').expect("a variable");
     let put = Command::new(binary())
@@ -118,16 +119,16 @@ fn a_domain_names_members_and_where_clients_find_them() {
     assert_eq!(put.stdout, b"OK\n", "{complaint}");
 }
 
-/// Their certificates name the domain and no host, and no flag says whom to trust.
+/// The certificates name only the domain, not a host. No flag names a CA, so the system's roots are used.
 #[test]
-fn members_of_a_domain_show_its_certificates() {
+fn srv_discovery_accepts_peer_certificates_for_the_domain() {
     let dir = TempDir::new("srv-tls");
     let authority = Authority::new("ours");
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (cert, key, trusted) = (path("cert"), path("key"), path("trusted"));
     authority.issue_for(DOMAIN, "member", &cert, &key);
     fs::write(&trusted, &authority.pem).expect("written");
-    let members = seekers(&dir, "https");
+    let members = prepare_srv_members(&dir, "https");
     let peers = members.iter().map(|member| (0, 0, member.peer_port()));
     let names = serve_names(vec![(service("etcd-server-ssl"), peers.collect())]);
     let environment = ["env".into(), names, format!("SSL_CERT_FILE={trusted}")];
@@ -137,14 +138,14 @@ fn members_of_a_domain_show_its_certificates() {
         member.add_flag(format!("--peer-key-file={key}"));
         member
     });
-    begin(members.collect());
+    start_cluster(members.collect());
 }
 
 #[test]
-fn a_service_of_our_own_brings_members_together_and_sends_others_before_them() {
+fn discovery_service_forms_a_cluster_and_extra_members_become_proxies() {
     let dir = TempDir::new("discovery");
     let service = Server::start(dir.path(), &["--serve-discovery"]);
-    // Whoever invents an address fills nothing.
+    // A made-up discovery URL must not store any data.
     let invented = "PUT /0123456789abcdef0123456789abcdef/a";
     let refusal = ask(&service, invented, "value=a");
     assert!(refusal.starts_with("HTTP/1.1 404 "), "{refusal}");
@@ -153,19 +154,19 @@ fn a_service_of_our_own_brings_members_together_and_sends_others_before_them() {
     let url = || {
         let answer = ask(&service, "GET /new?size=2", "");
         let (_, url) = answer.split_once("\r\n\r\n").expect("a body");
-        // The request named no port.
+        // The `Host` header of the request was `x`, without a port.
         url.replace("http://x", &service.client_url())
     };
     let (found, other) = (url(), url());
     assert_ne!(found, other);
-    let seeker = |number: usize| {
+    let prepare_member = |number: usize| {
         let mut server = Server::prepare_member(dir.path(), number, &["--initial-cluster="]);
         server.add_flag(format!("--discovery={found}"));
         server
     };
-    let members = begin((0..2).map(seeker).collect());
+    let members = start_cluster((0..2).map(prepare_member).collect());
 
-    let mut late = seeker(2);
+    let mut late = prepare_member(2);
     late.add_flag("--discovery-fallback=proxy".into());
     late.spawn();
     ask_until(
@@ -176,7 +177,7 @@ fn a_service_of_our_own_brings_members_together_and_sends_others_before_them() {
     let answer = ask(&late, "PUT /v2/keys/a", "value=1");
     assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
     assert!(ask(&members[1], "GET /v2/keys/a?quorum=true", "").contains(r#""value":"1""#));
-    // What it was it stays, whether there is still a service or not.
+    // After a restart the server is still a proxy, even without the discovery service.
     late.stop();
     drop(service);
     late.spawn();

@@ -1,5 +1,7 @@
-//! Damage is refused, not served: each kind gets one clear line that names the file, a non-zero exit,
-//! and leaves the data as it was.
+//! Corrupt files, full disks and locked or read-only directories.
+//!
+//! A member that refuses to start logs one clear line that names the file, exits with a non-zero status, and leaves the
+//! data unchanged.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -35,7 +37,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
     runtime.expect("a runtime").block_on(work)
 }
 
-/// Puts keys `from..to`, `bytes` each; stops at the first refusal and returns how many were acknowledged.
+/// Puts keys `from..to` with `bytes` bytes each, until a put fails. Returns the number acknowledged, and the error.
 fn fill(server: &Server, from: usize, to: usize, bytes: usize) -> (usize, Option<Status>) {
     block_on(async {
         let mut kv = KvClient::new(server.channel());
@@ -96,8 +98,8 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
         .collect()
 }
 
-/// The files below `dir` but for sled's journal of where its values are: sled folds that when it is opened,
-/// which is before the damage to a value shows.
+/// Reads the files below `dir`, except sled's metadata journal. sled compacts that journal when it opens, before it can
+/// detect a damaged value.
 fn values(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = contents(dir);
     files.retain(|path, _| {
@@ -108,7 +110,7 @@ fn values(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Asserts that the files below `dir` are what they were, but for the empty lock files.
+/// Asserts that the files below `dir` are unchanged, ignoring the empty lock files.
 fn assert_untouched(dir: &Path, before: &BTreeMap<PathBuf, Vec<u8>>) {
     assert_same(before, &contents(dir));
 }
@@ -121,7 +123,7 @@ fn assert_same(before: &BTreeMap<PathBuf, Vec<u8>>, after: &BTreeMap<PathBuf, Ve
     assert!(changed.is_empty(), "a refused start changed {changed:?}");
 }
 
-/// Starts the server and expects it to refuse: non-zero exit, and a last word that has every part of `says`.
+/// Starts the server and expects a non-zero exit status and a log line that contains all parts of `says`.
 fn assert_refused(server: &mut Server, says: &[&str]) {
     server.spawn();
     let status = server.wait_exit(Duration::from_secs(60));
@@ -161,14 +163,14 @@ fn flip_bit(path: &Path, offset: u64) {
 }
 
 #[test]
-fn flipped_bit_inside_the_log_is_refused_by_file_and_offset() {
+fn wal_corruption_is_reported_with_the_file_name() {
     for engine in ENGINES {
         let dir = TempDir::new("wal-flip");
         let mut server = Server::start(dir.path(), &[&format!("--storage-engine={engine}")]);
         assert_eq!(fill(&server, 0, 300, 100).0, 300);
         server.kill();
         let segment = newest_wal(&server);
-        // Three hundred entries of more than a hundred bytes each lie behind this offset.
+        // The 300 entries have over 100 bytes each, so valid entries follow this offset.
         flip_bit(&segment, 12_345);
         let before = contents(&server.data_dir());
         let name = segment
@@ -248,7 +250,7 @@ fn engine_is_not_opened_by_another_engine() {
 }
 
 #[test]
-fn a_successor_waits_for_its_data_directory() {
+fn second_process_waits_for_the_data_directory_lock() {
     let dir = TempDir::new("two");
     let mut first = Server::start(dir.path(), &[]);
     let elsewhere = TempDir::new("two-log");
@@ -264,7 +266,7 @@ fn a_successor_waits_for_its_data_directory() {
     assert_eq!(fill(&second, 0, 1, 10).0, 1);
 }
 
-/// A mount namespace of its own with an empty file system of limited size on `dir`.
+/// A separate mount namespace with an empty file system of limited size on `dir`.
 struct SmallDisk {
     holder: Child,
 }
@@ -280,14 +282,14 @@ impl SmallDisk {
             .spawn()
             .expect("unshare");
         let disk = SmallDisk { holder };
-        while !disk.see(dir).join("mounted").exists() {
+        while !disk.outside_path(dir).join("mounted").exists() {
             std::thread::sleep(Duration::from_millis(5));
         }
         disk
     }
 
-    /// Where the outside finds `path` of the namespace.
-    fn see(&self, path: &Path) -> PathBuf {
+    /// Returns the path under which `path` is reachable from outside the namespace.
+    fn outside_path(&self, path: &Path) -> PathBuf {
         let inside = path.strip_prefix("/").expect("an absolute path");
         PathBuf::from(format!("/proc/{}/root", self.holder.id())).join(inside)
     }
@@ -299,7 +301,7 @@ impl SmallDisk {
             .to_vec()
     }
 
-    /// Runs a command inside and returns what it printed.
+    /// Runs a command in the namespace and returns its output.
     fn run(&self, words: &[&str]) -> String {
         let enter = self.enter();
         let mut inside = Command::new(&enter[0]);
@@ -325,7 +327,6 @@ fn fill_disk(filler: &Path) {
     while std::io::Write::write_all(&mut file, &[0; 1 << 12]).is_ok() {}
 }
 
-/// Deletes these keys.
 async fn delete(server: &Server, key: Vec<u8>, range_end: Vec<u8>) -> DeleteRangeResponse {
     let request = DeleteRangeRequest {
         key,
@@ -359,11 +360,11 @@ fn on_small_disk(dir: &Path, engine: &str, mebibytes: u32) -> (SmallDisk, PathBu
     let data = format!("--data-dir={}", small.join("data").display());
     let flags = [data.as_str(), &format!("--storage-engine={engine}")];
     let server = Server::prepare(dir, &flags).behind(disk.enter());
-    let filler = disk.see(&small).join("filler");
+    let filler = disk.outside_path(&small).join("filler");
     (disk, filler, server)
 }
 
-/// Puts a key again and again, until the server accepts or refuses it.
+/// Repeats a put until it succeeds (`is_accepted`) or fails (otherwise).
 fn put_until(server: &Server, is_accepted: bool) -> Option<Status> {
     loop {
         let (done, refusal) = fill(server, 0, 1, 10);
@@ -409,7 +410,7 @@ fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
         assert_eq!(fill(&server, 0, 100, 10_000).0, 100);
         // A storage engine that runs out of space while it writes is started again, and the member waits before it serves.
         block_on(defragment(&server)).expect("all is written");
-        let reserve = disk.see(&dir.path().join("small/data/member/.reserve"));
+        let reserve = disk.outside_path(&dir.path().join("small/data/member/.reserve"));
         while fs::metadata(&reserve).expect("a reserve").len() > 0 {
             fill_disk(&filler);
             std::thread::sleep(Duration::from_millis(50));
@@ -476,9 +477,9 @@ fn disk_filled_by_data_has_space_for_a_compaction() {
     }
 }
 
-/// The log has a file system of its own, whose directory nobody can rename.
+/// The WAL directory is a mount point, so it cannot be renamed.
 #[test]
-fn a_member_with_its_log_elsewhere_is_replaced_once() {
+fn member_with_a_corrupt_separate_wal_dir_is_replaced_once() {
     let dir = TempDir::new("log-elsewhere");
     let log = dir.path().join("log");
     fs::create_dir(&log).expect("a mount point");
@@ -491,20 +492,20 @@ fn a_member_with_its_log_elsewhere_is_replaced_once() {
     servers.push(Server::prepare_member(dir.path(), 2, &flags).behind(disk.enter()));
     let mut servers = Server::found(servers);
     assert_eq!(fill(&servers[0], 0, 50, 100).0, 50);
-    let begins_again = "joined the cluster again under a new ID";
+    let rejoined = "joined the cluster again under a new ID";
     for replaced in [true, false] {
         servers[2].kill();
         if replaced {
-            rot(&disk.see(&log));
+            rot(&disk.outside_path(&log));
         }
         servers[2].restart();
         assert_eq!(count(&servers[2]), 50);
-        assert_eq!(servers[2].log().contains(begins_again), replaced);
+        assert_eq!(servers[2].log().contains(rejoined), replaced);
     }
 }
 
 #[test]
-fn one_of_two_members_is_not_replaced() {
+fn corrupt_member_is_not_replaced_if_the_quorum_needs_it() {
     let dir = TempDir::new("one-of-two");
     let mut servers = Server::start_cluster(dir.path(), 2, &[]);
     assert_eq!(fill(&servers[0], 0, 50, 100).0, 50);
@@ -517,7 +518,7 @@ fn one_of_two_members_is_not_replaced() {
 }
 
 #[test]
-fn read_only_directory_is_named() {
+fn read_only_data_directory_is_reported() {
     let dir = TempDir::new("read-only");
     let small = dir.path().join("small");
     fs::create_dir(&small).expect("a mount point");

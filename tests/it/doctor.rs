@@ -1,4 +1,5 @@
-//! What the doctor finds, made for real: clusters that are full, halved, misnamed, slow, overrun, left open.
+//! Tests of `kv doctor` against real clusters that are full, without quorum, misconfigured, slow, overloaded or
+//! unprotected.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -39,22 +40,22 @@ use crate::usability::run;
 use crate::usability::text;
 
 /// Long enough for a slow machine.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A cluster, and how the shell is told of it.
-struct Patient(String);
+/// A shell prefix that points commands at a cluster.
+struct Target(String);
 
-impl Patient {
-    fn of<'a>(servers: impl IntoIterator<Item = &'a Server>) -> Patient {
+impl Target {
+    fn of<'a>(servers: impl IntoIterator<Item = &'a Server>) -> Target {
         let urls: Vec<String> = servers.into_iter().map(Server::client_url).collect();
-        Patient(format!("export ETCDCTL_ENDPOINTS={}; ", urls.join(",")))
+        Target(format!("export ETCDCTL_ENDPOINTS={}; ", urls.join(",")))
     }
 
     fn sh(&self, line: &str) -> String {
         text(&run(&format!("{}{line}", self.0), false))
     }
 
-    /// The conditions that the doctor sees.
+    /// Returns the names of the conditions that `kv doctor` reports.
     fn conditions(&self) -> BTreeSet<String> {
         let output = run(&format!("{}kv doctor -w json", self.0), false);
         let report: Value = serde_json::from_slice(&output.stdout).expect("a report");
@@ -66,10 +67,10 @@ impl Patient {
         names
     }
 
-    /// Asks the doctor until he has seen all of these, each at some time.
-    fn has(&self, wanted: &[&str]) {
+    /// Runs `kv doctor` until it has reported each of these conditions at least once.
+    fn wait_for(&self, wanted: &[&str]) {
         let mut missing: BTreeSet<&str> = wanted.iter().copied().collect();
-        let (deadline, mut last) = (Instant::now() + PATIENCE, BTreeSet::new());
+        let (deadline, mut last) = (Instant::now() + TIMEOUT, BTreeSet::new());
         while !missing.is_empty() {
             assert!(Instant::now() < deadline, "no {missing:?}, but {last:?}");
             last = self.conditions();
@@ -80,7 +81,7 @@ impl Patient {
 
 async fn client(server: &Server) -> Client {
     let config = Config {
-        request_timeout: Some(PATIENCE),
+        request_timeout: Some(TIMEOUT),
         ..Config::new([server.client_url()])
     };
     Client::connect(config).await.expect("a client")
@@ -95,33 +96,33 @@ fn put(key: String) -> PutRequest {
 }
 
 #[test]
-fn a_store_that_fills_up() {
+fn reports_a_nearly_full_and_a_full_store() {
     let dir = TempDir::new("doctor-full");
     let server = Server::start(dir.path(), &["--quota-backend-bytes=1000000"]);
-    let patient = Patient::of([&server]);
+    let target = Target::of([&server]);
     let alone = BTreeSet::from(["single-member".to_string()]);
-    // A read that is slow for a moment is a finding as well.
-    ask_until(|| patient.conditions(), |seen| *seen == alone);
-    patient.sh("for n in 1 2 3 4 5 6 7 8 9; do head -c 95000 /dev/urandom | kv put key$n; done");
-    patient.has(&["nearly-full", "never-compacted"]);
-    patient.sh(
+    // Retry, because one slow read would be reported as well.
+    ask_until(|| target.conditions(), |seen| *seen == alone);
+    target.sh("for n in 1 2 3 4 5 6 7 8 9; do head -c 95000 /dev/urandom | kv put key$n; done");
+    target.wait_for(&["nearly-full", "never-compacted"]);
+    target.sh(
         "n=0; while head -c 95000 /dev/urandom | kv put more$n 2>/dev/null; do n=$((n+1)); done",
     );
-    patient.has(&["no-space"]);
+    target.wait_for(&["no-space"]);
 }
 
 #[test]
-fn a_cluster_that_loses_its_members() {
+fn reports_unreachable_members_and_lost_quorum() {
     let dir = TempDir::new("doctor-lost");
     let quick = ["--heartbeat-interval=50", "--election-timeout=500"];
     let mut servers = Server::start_cluster(dir.path(), 3, &quick);
-    let patient = Patient::of(&servers);
+    let target = Target::of(&servers);
     servers[2].kill();
-    patient.has(&["unreachable", "no-redundancy"]);
+    target.wait_for(&["unreachable", "no-redundancy"]);
     servers[1].kill();
-    patient.has(&["no-quorum"]);
+    target.wait_for(&["no-quorum"]);
 
-    // Nobody decides on what is written now.
+    // Without a quorum, these proposals cannot be committed.
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let client = runtime.block_on(client(&servers[0]));
     for number in 0..2000 {
@@ -132,12 +133,12 @@ fn a_cluster_that_loses_its_members() {
             }
         });
     }
-    patient.has(&["proposals-wait", "proposals-fail"]);
+    target.wait_for(&["proposals-wait", "proposals-fail"]);
     runtime.shutdown_background();
 }
 
 #[test]
-fn members_that_were_set_up_by_accident() {
+fn reports_misconfigured_members() {
     let dir = TempDir::new("doctor-odd");
     let mut servers: Vec<Server> = (0..2)
         .map(|number| {
@@ -147,43 +148,43 @@ fn members_that_were_set_up_by_accident() {
     let elsewhere = format!("http://127.0.0.2:{}", servers[1].client_port());
     servers[1].add_flag(format!("--advertise-client-urls={elsewhere}"));
     let mut servers = Server::found(servers);
-    let patient = Patient::of(&servers);
-    patient.has(&[
+    let target = Target::of(&servers);
+    target.wait_for(&[
         "even-members",
         "wrong-address",
         "local-address",
         "unguarded",
     ]);
 
-    let added = patient.sh("kv member add later --learner --peer-urls=http://127.0.0.1:1");
+    let added = target.sh("kv member add later --learner --peer-urls=http://127.0.0.1:1");
     assert!(added.contains("added as learner"), "{added}");
-    patient.has(&["never-started", "learner"]);
+    target.wait_for(&["never-started", "learner"]);
 
     let id = |name: &str| {
         let line = format!("kv member list | grep ' {name},' | cut -d, -f1");
-        patient.sh(&line).trim().to_string()
+        target.sh(&line).trim().to_string()
     };
     for name in ["m1", "m0", "m1", "m0", "m1"] {
-        patient.sh(&format!("kv move-leader {}", id(name)));
+        target.sh(&format!("kv move-leader {}", id(name)));
     }
-    patient.has(&["elections"]);
+    target.wait_for(&["elections"]);
     servers[1].stop();
     servers[1].add_flag("--name=m0".into());
     servers[1].restart();
-    patient.has(&["same-name"]);
+    target.wait_for(&["same-name"]);
 
-    let began = patient.sh("kv downgrade enable 3.6");
+    let began = target.sh("kv downgrade enable 3.6");
     assert!(began.contains("Downgrade enable success"), "{began}");
-    patient.has(&["downgrade"]);
+    target.wait_for(&["downgrade"]);
 }
 
 #[test]
-fn a_member_that_is_overrun() {
+fn reports_an_overloaded_member() {
     let dir = TempDir::new("doctor-overrun");
     let small = vec!["prlimit".into(), "--nofile=2000:2000".into()];
     let mut server = Server::prepare(dir.path(), &[]).behind(small);
     server.restart();
-    let patient = Patient::of([&server]);
+    let target = Target::of([&server]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let writer = runtime.block_on(client(&server));
     runtime.block_on(async {
@@ -199,7 +200,7 @@ fn a_member_that_is_overrun() {
             writer.kv().txn(request).await.expect("a transaction");
         }
     });
-    patient.has(&["heavy-prefix"]);
+    target.wait_for(&["heavy-prefix"]);
 
     let unread = runtime.block_on(async {
         let all = WatchCreateRequest {
@@ -212,7 +213,7 @@ fn a_member_that_is_overrun() {
     });
     let writers = tokio::runtime::Runtime::new().expect("a runtime");
     keep_writing(&writers, &writer, 64);
-    patient.has(&["watchers-behind"]);
+    target.wait_for(&["watchers-behind"]);
     writers.shutdown_background();
     drop(unread);
 
@@ -223,42 +224,42 @@ fn a_member_that_is_overrun() {
             while lease.grant(request).await.is_ok() {}
         });
     }
-    patient.has(&["lease-storm"]);
+    target.wait_for(&["lease-storm"]);
     runtime.shutdown_background();
 
     let address = ("127.0.0.1", server.client_port());
     let files = format!("/proc/{}/fd", server.pid());
     let open = std::fs::read_dir(&files).expect("its files").count();
-    // More than four in five files, and not all places for connections: the doctor needs some.
+    // Use over 80% of the file descriptors, but stay below the connection limit: the doctor has to connect too.
     let idle = (open..1620).map(|_| TcpStream::connect(address).expect("a connection"));
     let idle: Vec<TcpStream> = idle.collect();
-    patient.has(&["few-files"]);
+    target.wait_for(&["few-files"]);
     drop(idle);
 }
 
 #[test]
-fn a_disk_that_is_slow() {
+fn reports_a_slow_disk() {
     let dir = TempDir::new("doctor-slow");
     let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
         return println!("left out: no FUSE here");
     };
     let mut server = Server::start(disk.path(), &["--backend-batch-interval=100ms"]);
-    let patient = Patient::of([&server]);
+    let target = Target::of([&server]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let writer = runtime.block_on(client(&server));
     disk.slow_down(Duration::from_millis(300));
     keep_writing(&runtime, &writer, 8);
-    patient.has(&["slow-log", "slow-storage"]);
+    target.wait_for(&["slow-log", "slow-storage"]);
     runtime.shutdown_background();
     disk.slow_down(Duration::ZERO);
     server.kill();
 }
 
 #[test]
-fn a_member_behind_a_slow_network() {
+fn reports_a_slow_network_and_a_lagging_member() {
     let dir = TempDir::new("doctor-far");
-    // The doctor counts log entries, and concurrent writes share one. So the log has few writers and does not wait for the
-    // disk, and the network needs half a second for an entry.
+    // The doctor measures lag in log entries, and concurrent writes share one entry. To build up lag, use few writers,
+    // no fsync, and a network that needs half a second per entry.
     let near = Server::prepare_member(dir.path(), 0, &["--unsafe-no-fsync"]);
     let near = Server::found(vec![near]).remove(0);
     let mut far = Server::prepare_member(dir.path(), 1, &["--initial-cluster-state=existing"]);
@@ -266,23 +267,23 @@ fn a_member_behind_a_slow_network() {
         std::thread::sleep(Duration::from_millis(100 + bytes.len() as u64 / 10));
     }));
     far.add_flag(initial_cluster([&near, &far]));
-    let patient = Patient::of([&near, &far]);
-    patient.sh(&format!(
+    let target = Target::of([&near, &far]);
+    target.sh(&format!(
         "kv member add m1 --learner --peer-urls={}",
         far.peer_url()
     ));
     far.restart();
-    patient.has(&["slow-network"]);
+    target.wait_for(&["slow-network"]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let writer = runtime.block_on(client(&near));
     keep_writing(&runtime, &writer, 2);
-    patient.has(&["lagging"]);
+    target.wait_for(&["lagging"]);
     runtime.shutdown_background();
 }
 
-/// A proxy changes what the first member answers: its clock, its version and the hash of its data.
+/// A proxy falsifies the first member's responses: its clock, its version and the hash of its data.
 #[test]
-fn members_that_differ() {
+fn reports_differing_clocks_versions_and_hashes() {
     let dir = TempDir::new("doctor-time");
     let servers = Server::start_cluster(dir.path(), 3, &[]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -312,11 +313,11 @@ fn members_that_differ() {
     let urls = servers[1..].iter().map(Server::client_url);
     let urls: Vec<String> = urls.collect();
     let endpoints = format!("http://127.0.0.1:{port},{}", urls.join(","));
-    let patient = Patient(format!("export ETCDCTL_ENDPOINTS={endpoints}; "));
-    patient.has(&["clock", "versions-differ", "data-differs"]);
+    let target = Target(format!("export ETCDCTL_ENDPOINTS={endpoints}; "));
+    target.wait_for(&["clock", "versions-differ", "data-differs"]);
 }
 
-/// Puts keys of four kilobytes, `together` at a time, as long as the runtime runs.
+/// Keeps putting 4 KiB values from `together` concurrent writers until the runtime shuts down.
 fn keep_writing(runtime: &tokio::runtime::Runtime, writer: &Client, together: usize) {
     for number in 0..together {
         let kv = writer.kv();
@@ -330,7 +331,8 @@ fn keep_writing(runtime: &tokio::runtime::Runtime, writer: &Client, together: us
     }
 }
 
-/// Connects whoever comes to a port of this machine, and does something to all bytes on the way.
+/// Starts a TCP proxy to a local port and returns the proxy's port. `pass` can change or delay the bytes in both
+/// directions.
 pub fn between(port: u16, pass: impl Fn(&mut [u8]) + Clone + Send + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let own = listener.local_addr().expect("an address").port();
@@ -342,14 +344,14 @@ pub fn between(port: u16, pass: impl Fn(&mut [u8]) + Clone + Send + 'static) -> 
             let copies = [&client, &server].map(|it| it.try_clone().expect("a socket"));
             for (from, to) in copies.into_iter().zip([server, client]) {
                 let pass = pass.clone();
-                std::thread::spawn(move || carry(from, to, pass));
+                std::thread::spawn(move || forward(from, to, pass));
             }
         }
     });
     own
 }
 
-fn carry(mut from: TcpStream, mut to: TcpStream, pass: impl Fn(&mut [u8])) {
+fn forward(mut from: TcpStream, mut to: TcpStream, pass: impl Fn(&mut [u8])) {
     let mut buffer = vec![0; 16 << 10];
     while let Ok(length @ 1..) = from.read(&mut buffer) {
         pass(&mut buffer[..length]);
@@ -360,7 +362,7 @@ fn carry(mut from: TcpStream, mut to: TcpStream, pass: impl Fn(&mut [u8])) {
     let _ = to.shutdown(Shutdown::Both);
 }
 
-/// Changes what stands where `words` do.
+/// Calls `change` at each occurrence of `words`, with the bytes from there to the end.
 fn overwrite(bytes: &mut [u8], words: &[u8], change: impl Fn(&mut [u8])) {
     let starts = bytes.windows(words.len());
     let places: Vec<usize> = starts
@@ -373,29 +375,29 @@ fn overwrite(bytes: &mut [u8], words: &[u8], change: impl Fn(&mut [u8])) {
 }
 
 #[test]
-fn servers_that_do_not_belong_together() {
+fn reports_endpoints_of_different_clusters() {
     let dirs = [TempDir::new("doctor-one"), TempDir::new("doctor-other")];
     let servers = dirs.each_ref().map(|dir| Server::start(dir.path(), &[]));
-    let patient = Patient::of(&servers);
-    patient.has(&["clusters-differ", "leaders-differ"]);
+    let target = Target::of(&servers);
+    target.wait_for(&["clusters-differ", "leaders-differ"]);
 }
 
 #[test]
-fn members_whose_data_differs_and_passwords_that_anybody_reads() {
+fn reports_plaintext_passwords_and_the_corrupt_alarm() {
     let dir = TempDir::new("doctor-corrupt");
     let mut server = Server::prepare(dir.path(), &[]);
-    // What never leaves the machine is read by nobody, but for all that is known of this address it does.
+    // Passwords sent to the usual loopback address are not reported. The doctor treats 127.0.0.2 as a network address.
     let port = server.client_port();
     let urls = format!("http://127.0.0.1:{port},http://127.0.0.2:{port}");
     server.add_flag(format!("--listen-client-urls={urls}"));
     server.add_flag(format!("--advertise-client-urls=http://127.0.0.2:{port}"));
     server.restart();
-    let patient = Patient::of([&server]);
-    patient.sh("kv user add root:secret; kv user grant-role root root; kv auth enable");
-    patient.has(&["unknown-caller"]);
-    let root = Patient(format!("{}export ETCDCTL_USER=root:secret; ", patient.0));
-    root.has(&["plain-passwords"]);
-    patient.sh("kv --user=root:secret auth disable");
+    let target = Target::of([&server]);
+    target.sh("kv user add root:secret; kv user grant-role root root; kv auth enable");
+    target.wait_for(&["unknown-caller"]);
+    let root = Target(format!("{}export ETCDCTL_USER=root:secret; ", target.0));
+    root.wait_for(&["plain-passwords"]);
+    target.sh("kv --user=root:secret auth disable");
 
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
@@ -407,7 +409,7 @@ fn members_whose_data_differs_and_passwords_that_anybody_reads() {
         };
         maintenance.alarm(raise).await.expect("an alarm");
     });
-    patient.has(&["corrupt"]);
+    target.wait_for(&["corrupt"]);
 }
 
 /// Neither command may wait for its timeout: another attempt would fail as well.
@@ -476,7 +478,7 @@ fn rejected_certificates_are_reported_at_once() {
 }
 
 #[test]
-fn a_member_with_a_peer_certificate_of_another_authority() {
+fn reports_a_peer_certificate_from_another_ca() {
     let dir = TempDir::new("doctor-peers");
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let own = files(dir.path(), "own", &ours, &ours);
@@ -503,10 +505,10 @@ fn a_member_with_a_peer_certificate_of_another_authority() {
         own.trusted_ca, own.cert, own.key
     );
     let url = servers[0].client_url().replace("http", "https");
-    let patient = Patient(format!(
+    let target = Target(format!(
         "kv() {{ command kv \"$@\" {flags} --endpoints={url}; }}; "
     ));
-    patient.has(&["peer-certificates"]);
+    target.wait_for(&["peer-certificates"]);
 
     // The member retries many times a second, and is logged once a minute.
     let log = servers[0].log();
@@ -518,14 +520,14 @@ fn a_member_with_a_peer_certificate_of_another_authority() {
 }
 
 #[test]
-fn a_certificate_that_ends_and_a_disk_that_is_small() {
+fn reports_an_expiring_certificate_and_low_disk_space() {
     let dir = TempDir::new("doctor-disk");
     let made = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 9 -subj /CN=member";
     let path = dir.path().display();
     let files = format!("-keyout {path}/key.pem -out {path}/cert.pem");
     run(&format!("{made} {files}"), false);
 
-    // A disk of its own, which ends with the server.
+    // Mount a small file system that exists only as long as the server runs.
     std::fs::create_dir(dir.path().join("data")).expect("a directory");
     let mount = format!("mount -t tmpfs -o size=300m none {path}/data && exec \"$@\"");
     let words = ["unshare", "-rm", "sh", "-c", &mount, "-"];
@@ -540,6 +542,6 @@ fn a_certificate_that_ends_and_a_disk_that_is_small() {
     server.add_flag(format!("--advertise-client-urls={url}"));
     server.restart();
     let flags = "export ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true";
-    let patient = Patient(format!("export ETCDCTL_ENDPOINTS={url}; {flags}; "));
-    patient.has(&["certificate", "disk-full"]);
+    let target = Target(format!("export ETCDCTL_ENDPOINTS={url}; {flags}; "));
+    target.wait_for(&["certificate", "disk-full"]);
 }

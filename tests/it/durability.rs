@@ -1,11 +1,10 @@
-//! SIGKILL and power cuts at random moments under load: nothing acknowledged is lost, nothing seen twice.
+//! SIGKILL and power cuts at random moments under load: no acknowledged write is lost, and no event is sent twice.
 //!
-//! Writers put, delete, commit transactions, grant leases and compact; one watcher follows the whole
-//! key space and resumes after each kill where it stopped. What it saw, taken together, must be one
-//! gapless history: it holds every acknowledged change at the revision it was acknowledged with, and
-//! played from the start it gives exactly the store that the restarted server serves.
+//! Writers put, delete, commit transactions, grant leases and compact. One watcher follows all keys and resumes after
+//! each kill. Its events must form a history without gaps that contains every acknowledged change at the acknowledged
+//! revision. Replaying that history must give exactly the data that the restarted server serves.
 //!
-//! `KV_CRASH_CYCLES` and `KV_CRASH_SEED` choose the length and repeat a run.
+//! `KV_CRASH_CYCLES` sets the number of crashes, and `KV_CRASH_SEED` repeats a run.
 
 mod steps;
 
@@ -47,10 +46,10 @@ const WRITERS: usize = 8;
 const KEYS_PER_WRITER: usize = 24;
 const LONG_TTL: i64 = 3600;
 
-/// One change as a client or the watcher knows it: a key, and its value or its deletion.
+/// A key and its new value, or `None` for a deletion.
 type Change = (Vec<u8>, Option<Vec<u8>>);
 
-/// All that was acknowledged and all that was seen, over every life of the server.
+/// All acknowledged writes and all watch events, across restarts of the server.
 #[derive(Default)]
 struct Record {
     acknowledged: Vec<(i64, Vec<Change>)>,
@@ -83,7 +82,7 @@ fn put(key: Vec<u8>, value: Vec<u8>, lease: i64) -> PutRequest {
     }
 }
 
-/// One write of writer `id`; a refused or broken call is no acknowledgement and proves nothing.
+/// Makes one random write as writer `id`. A failed call is not recorded, because its outcome is unknown.
 async fn write_once(channel: Channel, id: usize, record: &Shared) -> Result<(), Status> {
     let mut kv = KvClient::new(channel.clone());
     let key = |n: usize| format!("w{id}/{n:03}").into_bytes();
@@ -158,7 +157,7 @@ async fn write_once(channel: Channel, id: usize, record: &Shared) -> Result<(), 
     Ok(())
 }
 
-/// Compacts well below what the watcher has seen, so that it never loses its place.
+/// Compacts 100 revisions behind the watcher, so that the watcher can always resume.
 async fn compact_now_and_then(channel: Channel, record: Shared) {
     let mut kv = KvClient::new(channel);
     loop {
@@ -169,8 +168,8 @@ async fn compact_now_and_then(channel: Channel, record: Shared) {
     }
 }
 
-/// Follows every key from the first revision not seen yet; ends when the server does.
-async fn follow(channel: Channel, record: Shared) -> Result<(), Status> {
+/// Watches all keys from the first revision not yet seen, until the server is killed.
+async fn watch_all(channel: Channel, record: Shared) -> Result<(), Status> {
     let create = WatchCreateRequest {
         key: vec![0],
         range_end: vec![0],
@@ -209,8 +208,8 @@ async fn follow(channel: Channel, record: Shared) -> Result<(), Status> {
     Ok(())
 }
 
-/// Loads the server until the kill, and takes a hash that the next life must repeat.
-async fn live_and_die(server: &mut Server, record: &Shared) -> Option<(i64, i64, u32)> {
+/// Runs the load, then kills the server. Returns a hash that the server must report again after its restart.
+async fn load_then_kill(server: &mut Server, record: &Shared) -> Option<(i64, i64, u32)> {
     let mut tasks = Vec::new();
     for id in 0..WRITERS {
         let (channel, record) = (server.channel(), record.clone());
@@ -222,7 +221,7 @@ async fn live_and_die(server: &mut Server, record: &Shared) -> Option<(i64, i64,
         server.channel(),
         record.clone(),
     )));
-    let watch = tokio::task::spawn_local(follow(server.channel(), record.clone()));
+    let watch = tokio::task::spawn_local(watch_all(server.channel(), record.clone()));
     tokio::time::sleep(Duration::from_millis(fastrand::u64(30..400))).await;
 
     let revision = record.borrow().last_seen();
@@ -290,10 +289,10 @@ async fn caught_up(
     }
 }
 
-/// Holds the restarted server against everything acknowledged and seen so far.
+/// Checks the restarted server against all acknowledged writes and watch events so far.
 async fn verify(server: &Server, record: &Shared, hash: Option<(i64, i64, u32)>) {
-    let watch = tokio::task::spawn_local(follow(server.channel(), record.clone()));
-    // Short leases may expire while we look: read until two reads agree with what was seen.
+    let watch = tokio::task::spawn_local(watch_all(server.channel(), record.clone()));
+    // Short leases may expire during the check. Repeat until the read and the watcher are at the same revision.
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
         let (revision, kvs) = whole_store(server.channel()).await;
@@ -347,14 +346,14 @@ fn check_history(record: &Record, revision: i64) {
 }
 
 fn check_store(record: &Record, kvs: &[KeyValue]) {
-    let mut played: BTreeMap<&[u8], &KeyValue> = BTreeMap::new();
+    let mut replayed: BTreeMap<&[u8], &KeyValue> = BTreeMap::new();
     for ((key, value), kv) in record.seen.values().flatten() {
         match value {
-            Some(_) => played.insert(key, kv),
-            None => played.remove(&key[..]),
+            Some(_) => replayed.insert(key, kv),
+            None => replayed.remove(&key[..]),
         };
     }
-    let expected: Vec<&KeyValue> = played.into_values().collect();
+    let expected: Vec<&KeyValue> = replayed.into_values().collect();
     assert_eq!(
         expected,
         kvs.iter().collect::<Vec<_>>(),
@@ -362,9 +361,8 @@ fn check_store(record: &Record, kvs: &[KeyValue]) {
     );
 }
 
-/// Kills a loaded server over and over; `after_kill` is what else happens to its disk, and returns the bytes
-/// that it lost.
-fn campaign(engine: &str, dir: &Path, default_cycles: u32, after_kill: impl Fn() -> usize) {
+/// Repeatedly kills a server under load. `after_kill` can simulate a power cut, and returns the number of bytes lost.
+fn crash_repeatedly(engine: &str, dir: &Path, default_cycles: u32, after_kill: impl Fn() -> usize) {
     let number = |name: &str| {
         std::env::var(name)
             .ok()
@@ -374,8 +372,7 @@ fn campaign(engine: &str, dir: &Path, default_cycles: u32, after_kill: impl Fn()
     let seed = number("KV_CRASH_SEED").unwrap_or_else(|| fastrand::u64(..));
     println!("engine {engine}, seed {seed}, {cycles} cycles");
     fastrand::seed(seed);
-    // A short interval between snapshots makes the log purge itself under the kills, and every start finds
-    // a checkpoint of the index and writes another.
+    // With frequent snapshots, kills also hit log purges. Every start loads an index checkpoint and writes a new one.
     let engine_flag = format!("--storage-engine={engine}");
     let flags = [
         &engine_flag,
@@ -393,7 +390,7 @@ fn campaign(engine: &str, dir: &Path, default_cycles: u32, after_kill: impl Fn()
     let mut lost_bytes = 0;
     LocalSet::new().block_on(&runtime, async {
         for _ in 0..cycles {
-            let hash = live_and_die(&mut server, &record).await;
+            let hash = load_then_kill(&mut server, &record).await;
             lost_bytes += after_kill();
             let start = Instant::now();
             server.restart();
@@ -415,7 +412,7 @@ fn campaign(engine: &str, dir: &Path, default_cycles: u32, after_kill: impl Fn()
 
 fn kills(engine: &str) {
     let dir = TempDir::new("crash");
-    campaign(engine, dir.path(), 20, || 0);
+    crash_repeatedly(engine, dir.path(), 20, || 0);
 }
 
 fn power_cuts(engine: &str) {
@@ -423,25 +420,25 @@ fn power_cuts(engine: &str) {
     let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
         return println!("left out: no FUSE here");
     };
-    campaign(engine, disk.path(), 10, || disk.cut());
+    crash_repeatedly(engine, disk.path(), 10, || disk.cut());
 }
 
 #[test]
-fn killed_server_keeps_what_it_acknowledged_on_sled() {
+fn sigkill_loses_no_acknowledged_write_on_sled() {
     kills("sled");
 }
 
 #[test]
-fn killed_server_keeps_what_it_acknowledged_on_redb() {
+fn sigkill_loses_no_acknowledged_write_on_redb() {
     kills("redb");
 }
 
 #[test]
-fn power_cut_costs_nothing_acknowledged_on_sled() {
+fn power_cut_loses_no_acknowledged_write_on_sled() {
     power_cuts("sled");
 }
 
 #[test]
-fn power_cut_costs_nothing_acknowledged_on_redb() {
+fn power_cut_loses_no_acknowledged_write_on_redb() {
     power_cuts("redb");
 }

@@ -1,5 +1,5 @@
-//! Failures that people meet, each made on a running server: the cause, the state that was seen, the command to type.
-//! And to whoever calls `etcdctl`, etcd's line and nothing else.
+//! Error messages for common failures, each provoked on a running server. `kv` prints the cause, the relevant cluster
+//! state and a command that helps. `etcdctl` prints only etcd's error line.
 
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
@@ -11,30 +11,30 @@ use crate::support::free_port;
 use crate::usability::run;
 use crate::usability::text;
 
-/// Where the program has all its names, and a shell that knows the cluster.
-struct Desk {
+/// A directory with links named `kv` and `etcdctl`, and a shell prefix that points commands at the cluster.
+struct Fixture {
     dir: TempDir,
     prefix: String,
 }
 
-impl Desk {
-    fn new(name: &str) -> Desk {
+impl Fixture {
+    fn new(name: &str) -> Fixture {
         let dir = TempDir::new(name);
         for name in ["kv", "etcdctl"] {
             symlink(binary(), dir.path().join(name)).expect("a link");
         }
         let path = dir.path().display().to_string();
-        Desk {
+        Fixture {
             dir,
             prefix: format!("export PATH={path}:$PATH; cd {path}; "),
         }
     }
 
-    /// Where a server can be.
-    fn place(&self) -> PathBuf {
-        let place = self.dir.path().join("one");
-        std::fs::create_dir(&place).expect("a directory");
-        place
+    /// Creates a directory for a server.
+    fn server_dir(&self) -> PathBuf {
+        let server_dir = self.dir.path().join("one");
+        std::fs::create_dir(&server_dir).expect("a directory");
+        server_dir
     }
 
     fn at(&mut self, endpoints: &str) {
@@ -45,9 +45,9 @@ impl Desk {
         text(&run(&format!("{}{line}", self.prefix), false))
     }
 
-    /// Types a line that fails, and returns what is printed. What the cluster does not tell in time is left out, so the
-    /// line is typed again while something is missing.
-    fn tells(&self, line: &str, wanted: &[&str]) -> String {
+    /// Runs a failing command and returns its output, which must contain all of `wanted`. Retries, because the message
+    /// omits cluster state that does not arrive in time.
+    fn assert_prints(&self, line: &str, wanted: &[&str]) -> String {
         let mut attempts = 1..5;
         loop {
             let shown = self.sh(line);
@@ -63,27 +63,28 @@ impl Desk {
         }
     }
 
-    /// Each failure is told with what was seen and what to type; etcd's name gets its first line alone.
-    fn explains(&self, cases: &[(&str, &[&str])]) {
+    /// Asserts that `kv` prints the wanted details for each failure, and that `etcdctl` prints only the `Error:` line.
+    fn assert_explains(&self, cases: &[(&str, &[&str])]) {
         for (line, wanted) in cases {
-            let shown = self.tells(line, wanted);
+            let shown = self.assert_prints(line, wanted);
             let error = shown.lines().find(|line| line.starts_with("Error: "));
             // etcd's client also logs each attempt.
             let same = self.sh(&line.replace("kv ", "etcdctl "));
-            let told: Vec<&str> = same.lines().filter(|line| !line.starts_with('{')).collect();
-            assert_eq!(told, [error.unwrap_or_default()], "{line}");
+            let lines_shown: Vec<&str> =
+                same.lines().filter(|line| !line.starts_with('{')).collect();
+            assert_eq!(lines_shown, [error.unwrap_or_default()], "{line}");
         }
     }
 }
 
 #[test]
-fn a_refusal_comes_with_the_state_that_led_to_it() {
-    let mut desk = Desk::new("advice");
-    let server = Server::start(&desk.place(), &["--quota-backend-bytes=3000000"]);
-    desk.at(&server.client_url());
-    desk.sh("for n in 1 2 3 4 5; do kv put greeting $n; done; kv compaction 4");
+fn errors_show_the_cluster_state_that_caused_them() {
+    let mut fixture = Fixture::new("advice");
+    let server = Server::start(&fixture.server_dir(), &["--quota-backend-bytes=3000000"]);
+    fixture.at(&server.client_url());
+    fixture.sh("for n in 1 2 3 4 5; do kv put greeting $n; done; kv compaction 4");
     let peer = format!("kv member add b --peer-urls={}", server.peer_url());
-    desk.explains(&[
+    fixture.assert_explains(&[
         (
             "kv put x y --lease=123",
             &[
@@ -147,8 +148,8 @@ fn a_refusal_comes_with_the_state_that_led_to_it() {
         ),
     ]);
 
-    desk.sh("while head -c 1000000 /dev/urandom | kv put key$((n+=1)); do :; done");
-    desk.explains(&[(
+    fixture.sh("while head -c 1000000 /dev/urandom | kv put key$((n+=1)); do :; done");
+    fixture.assert_explains(&[(
         "kv put x y",
         &[
             "database space exceeded",
@@ -160,16 +161,16 @@ fn a_refusal_comes_with_the_state_that_led_to_it() {
 }
 
 #[test]
-fn who_may_not_is_told_what_he_may() {
-    let mut desk = Desk::new("rights");
-    let server = Server::start(&desk.place(), &["--bcrypt-cost=4"]);
-    desk.at(&server.client_url());
-    desk.sh(
+fn permission_errors_show_the_users_roles() {
+    let mut fixture = Fixture::new("rights");
+    let server = Server::start(&fixture.server_dir(), &["--bcrypt-cost=4"]);
+    fixture.at(&server.client_url());
+    fixture.sh(
         "kv user add root:secret; kv user grant-role root root; kv role add reader; \
          kv role grant-permission reader read greeting; kv user add alice:pass; \
          kv user grant-role alice reader; kv auth enable",
     );
-    desk.explains(&[
+    fixture.assert_explains(&[
         (
             "kv put greeting x --user=alice:pass",
             &[
@@ -187,14 +188,14 @@ fn who_may_not_is_told_what_he_may() {
 }
 
 #[test]
-fn silence_comes_with_who_is_silent() {
-    let mut desk = Desk::new("silence");
-    let mut servers = Server::start_cluster(&desk.place(), 3, &[]);
+fn timeouts_name_the_unreachable_members() {
+    let mut fixture = Fixture::new("silence");
+    let mut servers = Server::start_cluster(&fixture.server_dir(), 3, &[]);
     let endpoints: Vec<String> = servers.iter().map(Server::client_url).collect();
-    desk.at(&endpoints.join(","));
+    fixture.at(&endpoints.join(","));
     servers[1].kill();
     servers[2].kill();
-    desk.prefix += "export ETCDCTL_COMMAND_TIMEOUT=2s; ";
+    fixture.prefix += "export ETCDCTL_COMMAND_TIMEOUT=2s; ";
     let wanted = [
         "Error: ",
         "m0 (",
@@ -202,17 +203,17 @@ fn silence_comes_with_who_is_silent() {
         "does not respond on http://127.0.0.1:",
         "kv doctor",
     ];
-    desk.tells("kv put x y", &wanted);
+    fixture.assert_prints("kv put x y", &wanted);
 }
 
 #[test]
-fn a_server_that_cannot_start_says_who_is_in_the_way() {
-    let desk = Desk::new("taken");
-    let server = Server::start(&desk.place(), &[]);
+fn port_in_use_error_names_the_other_process() {
+    let fixture = Fixture::new("taken");
+    let server = Server::start(&fixture.server_dir(), &[]);
     let line = format!(
         "{}kv server --data-dir=other --listen-peer-urls=http://127.0.0.1:{} --listen-client-urls={url} \
          --advertise-client-urls={url}",
-        desk.prefix,
+        fixture.prefix,
         free_port(),
         url = server.client_url()
     );
@@ -228,49 +229,49 @@ fn a_server_that_cannot_start_says_who_is_in_the_way() {
 }
 
 #[test]
-fn a_certificate_that_does_not_fit_is_named() {
-    let desk = Desk::new("names");
+fn tls_errors_name_the_mismatch() {
+    let fixture = Fixture::new("names");
     let made = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 9 -subj /CN=other \
                 -addext subjectAltName=DNS:other.example -keyout key.pem -out cert.pem";
-    desk.sh(made);
-    let path = desk.dir.path().display();
+    fixture.sh(made);
+    let path = fixture.dir.path().display();
     let mut server = Server::prepare(
-        &desk.place(),
+        &fixture.server_dir(),
         &[
             &format!("--cert-file={path}/cert.pem"),
             &format!("--key-file={path}/key.pem"),
         ],
     );
-    let place = format!("127.0.0.1:{}", server.client_port());
-    server.add_flag(format!("--listen-client-urls=https://{place}"));
-    server.add_flag(format!("--advertise-client-urls=https://{place}"));
+    let address = format!("127.0.0.1:{}", server.client_port());
+    server.add_flag(format!("--listen-client-urls=https://{address}"));
+    server.add_flag(format!("--advertise-client-urls=https://{address}"));
     server.restart();
     let cases = [
         (
-            format!("https://{place} --cacert=cert.pem"),
+            format!("https://{address} --cacert=cert.pem"),
             ["other.example", "Use an address from the certificate"],
         ),
         (
-            format!("https://{place}"),
+            format!("https://{address}"),
             ["signed by unknown authority", "--cacert=server.crt"],
         ),
         (
-            format!("http://{place}"),
+            format!("http://{address}"),
             ["server preface", "If it uses TLS"],
         ),
     ];
     for (endpoint, wanted) in cases {
         let line = format!("kv get x --command-timeout=2s --endpoints={endpoint}");
-        desk.tells(&line, &wanted);
+        fixture.assert_prints(&line, &wanted);
     }
 }
 
 #[test]
 fn tls_on_a_plain_port_fails_at_once() {
-    let desk = Desk::new("plain");
-    let server = Server::start(&desk.place(), &[]);
+    let fixture = Fixture::new("plain");
+    let server = Server::start(&fixture.server_dir(), &[]);
     let port = server.client_port();
-    let shown = desk.sh(&format!(
+    let shown = fixture.sh(&format!(
         "kv get x --command-timeout=60s --endpoints=https://127.0.0.1:{port}"
     ));
     let missing = "The server does not use TLS on this port";

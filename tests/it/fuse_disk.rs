@@ -1,9 +1,8 @@
-//! A file system that forgets what was not synced.
+//! An in-memory FUSE file system that simulates power cuts.
 //!
-//! Mounted through FUSE and kept in memory. Every write is visible at once; what a power cut leaves of
-//! it is decided by [`LossyDisk::cut`]: synced contents stay, of each write since then a random part of
-//! its sectors does. Names behave as on a journalling file system: any sync makes all earlier creations,
-//! renames and removals durable, and without one they may or may not survive.
+//! Every write is visible at once. [`LossyDisk::cut`] keeps all synced contents, and a random subset of the sectors of
+//! each later write. Directories behave as on a journalling file system: any sync makes all earlier creations, renames
+//! and removals durable. Without a sync, they may or may not survive.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -47,8 +46,8 @@ use fuser::WriteFlags;
 
 const ROOT: u64 = 1;
 const SECTOR: usize = 512;
-/// Nothing may be remembered by the kernel: a cut changes files behind its back.
-const FORGET: Duration = Duration::ZERO;
+/// The kernel must not cache entries or attributes, because a cut changes files without notifying it.
+const CACHE_TTL: Duration = Duration::ZERO;
 
 /// A change of a file that no sync has covered yet.
 enum Unsynced {
@@ -75,7 +74,7 @@ impl Contents {
         }
     }
 
-    /// Leaves what a power cut would; returns the bytes that got lost.
+    /// Simulates a power cut. Returns the number of bytes lost.
     fn cut(&mut self) -> usize {
         let survives = [0.0, 0.5, 0.9, 1.0][fastrand::usize(..4)];
         let mut lost = 0;
@@ -131,15 +130,15 @@ fn sectors(offset: usize, data: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
 
 type Names = BTreeMap<OsString, u64>;
 
-/// Everything on the disk.
+/// All files and directories on the disk.
 struct Tree {
     files: BTreeMap<u64, Contents>,
     modes: BTreeMap<u64, u16>,
     dirs: BTreeMap<u64, Names>,
     durable_dirs: BTreeMap<u64, Names>,
     next: u64,
-    sync_takes: Duration,
-    /// Changes until the power goes.
+    sync_duration: Duration,
+    /// Number of changes until the power fails.
     changes_left: u64,
 }
 
@@ -153,7 +152,7 @@ impl Tree {
             durable_dirs: dirs.clone(),
             dirs,
             next: ROOT + 1,
-            sync_takes: Duration::ZERO,
+            sync_duration: Duration::ZERO,
             changes_left: u64::MAX,
         }
     }
@@ -219,12 +218,12 @@ impl Tree {
         } else {
             self.sync_names();
         }
-        self.forget_nameless();
+        self.remove_unlinked();
         self.files.values_mut().map(Contents::cut).sum()
     }
 
-    /// Drops what no name leads to; nobody has it open after a cut.
-    fn forget_nameless(&mut self) {
+    /// Deletes files that no directory refers to. After a cut, no process has them open.
+    fn remove_unlinked(&mut self) {
         let dirs = [&self.dirs, &self.durable_dirs];
         let named: BTreeSet<u64> = dirs
             .into_iter()
@@ -245,7 +244,7 @@ impl Disk {
             .expect("no thread failed with the tree in hand")
     }
 
-    /// The same for a change; `None` once the power has gone.
+    /// Locks the tree and counts one change. Returns `None` after the power has failed.
     fn tree_to_change(&self) -> Option<MutexGuard<'_, Tree>> {
         let mut tree = self.tree();
         tree.changes_left = tree.changes_left.checked_sub(1)?;
@@ -261,7 +260,7 @@ pub struct LossyDisk {
 }
 
 impl LossyDisk {
-    /// Mounts an empty disk on `path`; `None` where FUSE is not to be had.
+    /// Mounts an empty disk on `path`. Returns `None` if FUSE is not available.
     pub fn mount(path: &Path) -> Option<LossyDisk> {
         fs::create_dir_all(path).expect("a mount point");
         let disk = Disk(Arc::new(Mutex::new(Tree::new())));
@@ -277,13 +276,13 @@ impl LossyDisk {
         &self.path
     }
 
-    /// From now on, each sync takes so long.
+    /// Sets the duration of each later file sync.
     pub fn slow_down(&self, sync: Duration) {
-        self.disk.tree().sync_takes = sync;
+        self.disk.tree().sync_duration = sync;
     }
 
-    /// The power goes after so many more changes, syncs among them. What would be the next one is refused, and so are
-    /// all after it, until [`LossyDisk::cut`].
+    /// Makes the power fail after `changes` more changes, including syncs. All later changes fail until
+    /// [`LossyDisk::cut`] is called.
     pub fn fail_after(&self, changes: u64) {
         self.disk.tree().changes_left = changes;
     }
@@ -292,7 +291,7 @@ impl LossyDisk {
         self.disk.tree().changes_left > 0
     }
 
-    /// The power fails: returns how many written bytes were lost.
+    /// Simulates a power cut and restores the power. Returns the number of written bytes that were lost.
     pub fn cut(&self) -> usize {
         self.disk.tree().cut()
     }
@@ -310,14 +309,14 @@ impl Filesystem for Disk {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let tree = self.tree();
         match tree.find(parent, name).and_then(|ino| tree.attributes(ino)) {
-            Some(attributes) => reply.entry(&FORGET, &attributes, Generation(0)),
+            Some(attributes) => reply.entry(&CACHE_TTL, &attributes, Generation(0)),
             None => reply.error(Errno::ENOENT),
         }
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         match self.tree().attributes(ino.0) {
-            Some(attributes) => reply.attr(&FORGET, &attributes),
+            Some(attributes) => reply.attr(&CACHE_TTL, &attributes),
             None => reply.error(Errno::ENOENT),
         }
     }
@@ -351,7 +350,7 @@ impl Filesystem for Disk {
             file.change(Unsynced::Resize(size as usize));
         }
         match tree.attributes(ino.0) {
-            Some(attributes) => reply.attr(&FORGET, &attributes),
+            Some(attributes) => reply.attr(&CACHE_TTL, &attributes),
             None => reply.error(Errno::ENOENT),
         }
     }
@@ -371,7 +370,7 @@ impl Filesystem for Disk {
         };
         let ino = tree.add(parent, name, mode, true);
         reply.entry(
-            &FORGET,
+            &CACHE_TTL,
             &tree.attributes(ino).expect("just made"),
             Generation(0),
         );
@@ -395,7 +394,7 @@ impl Filesystem for Disk {
         let ino = tree.add(parent, name, mode, false);
         let attributes = tree.attributes(ino).expect("just made");
         reply.created(
-            &FORGET,
+            &CACHE_TTL,
             &attributes,
             Generation(0),
             FileHandle(0),
@@ -542,9 +541,9 @@ impl Filesystem for Disk {
             file.sync();
         }
         tree.sync_names();
-        match tree.sync_takes {
+        match tree.sync_duration {
             Duration::ZERO => reply.ok(),
-            // Whoever writes meanwhile does not wait.
+            // Reply from another thread, so that concurrent writes do not wait.
             takes => drop(std::thread::spawn(move || {
                 std::thread::sleep(takes);
                 reply.ok();
@@ -595,7 +594,7 @@ impl Filesystem for Disk {
 }
 
 #[test]
-fn cut_forgets_what_was_not_synced_and_nothing_else() {
+fn power_cut_loses_only_unsynced_data() {
     let dir = crate::support::TempDir::new("lossy");
     let Some(disk) = LossyDisk::mount(&dir.path().join("disk")) else {
         return println!("left out: no FUSE here");

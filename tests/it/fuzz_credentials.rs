@@ -1,6 +1,6 @@
-//! Tokens, certificates and lists of revocations, changed where only a decoder looks: they open nothing and break nothing.
+//! Fuzzes tokens, certificates and revocation lists. Mutated credentials must never grant access or crash the server.
 //!
-//! `KV_MUTANTS_SECONDS` makes each of these a long run, `KV_MUTANTS_SEED` repeats one.
+//! `KV_MUTANTS_SECONDS` sets the duration of each test, and `KV_MUTANTS_SEED` repeats a run.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -23,8 +23,8 @@ use crate::tls::files;
 use crate::tls::greet;
 use crate::tls::replace;
 
-/// Where to begin and when to end.
-fn plan() -> (Rng, Instant) {
+/// Returns the seeded random generator and the time at which to stop.
+fn seed_and_deadline() -> (Rng, Instant) {
     let seed = number("KV_MUTANTS_SEED").unwrap_or_else(|| fastrand::u64(..));
     println!("KV_MUTANTS_SEED={seed}");
     let seconds = number("KV_MUTANTS_SECONDS").unwrap_or(1);
@@ -32,8 +32,8 @@ fn plan() -> (Rng, Instant) {
     (Rng::with_seed(seed), end)
 }
 
-/// Changes some bytes. Those that stand for lengths and types are as likely as others to be hit.
-fn change(random: &mut Rng, original: &[u8]) -> Vec<u8> {
+/// Mutates random bytes. Length and type bytes are as likely to be hit as any others.
+fn mutate(random: &mut Rng, original: &[u8]) -> Vec<u8> {
     let mut bytes = original.to_vec();
     for _ in 0..random.u32(1..4) {
         let at = random.usize(..bytes.len().max(1));
@@ -65,18 +65,18 @@ fn pem(label: &str, der: &[u8]) -> String {
 }
 
 #[tokio::test]
-async fn changed_tokens_open_nothing() {
+async fn mutated_tokens_are_rejected() {
     let world = World::new().await;
     let root = world.caller("root").expect("a caller");
     let token = root.token.clone().expect("a token");
-    let (mut random, end) = plan();
+    let (mut random, end) = seed_and_deadline();
     let mut tried = 0;
     while Instant::now() < end || tried < 100 {
-        let mut changed = change(&mut random, token.as_bytes());
+        let mut changed = mutate(&mut random, token.as_bytes());
         if random.bool() {
             changed.splice(..0, *b"Bearer ");
         }
-        // What is no header never leaves.
+        // Skip tokens that cannot be sent as a header value.
         let Ok(changed) = String::from_utf8(changed) else {
             continue;
         };
@@ -94,17 +94,17 @@ async fn changed_tokens_open_nothing() {
 }
 
 #[tokio::test]
-async fn changed_certificates_open_nothing() {
+async fn mutated_certificates_are_rejected() {
     let dir = TempDir::new("forged-certificates");
     let authority = Authority::new("ours");
     let target = greet(&files(dir.path(), "server", &authority, &authority));
     let alice = files(dir.path(), "alice", &authority, &authority);
     let good = std::fs::read_to_string(&alice.cert).expect("a file");
     let original = der(&good);
-    let (mut random, end) = plan();
+    let (mut random, end) = seed_and_deadline();
     let mut tried = 0;
     while Instant::now() < end || tried < 20 {
-        let changed = change(&mut random, &original);
+        let changed = mutate(&mut random, &original);
         if changed == original {
             continue;
         }
@@ -118,21 +118,21 @@ async fn changed_certificates_open_nothing() {
     assert_eq!(ask(&target, alice).await, Ok("alice".into()));
 }
 
-/// Whether one can be read or not, the server is told and goes on.
+/// Loading either succeeds or returns an error with a reason. It never panics.
 #[test]
-fn changed_lists_and_authorities_break_nothing() {
+fn mutated_crls_and_ca_files_cause_no_panic() {
     let dir = TempDir::new("forged-lists");
     let authority = Authority::new("ours");
     let mut server = files(dir.path(), "server", &authority, &authority);
     server.crl = dir.path().join("crl").display().to_string();
     let list = der(&authority.revoke(&[&server.cert]));
     let trusted = der(&authority.pem);
-    let (mut random, end) = plan();
+    let (mut random, end) = seed_and_deadline();
     let (mut read, mut refused) = (0, 0);
     while Instant::now() < end || read + refused < 100 {
         let (lists, authorities) = match random.bool() {
-            true => (change(&mut random, &list), trusted.clone()),
-            false => (list.clone(), change(&mut random, &trusted)),
+            true => (mutate(&mut random, &list), trusted.clone()),
+            false => (list.clone(), mutate(&mut random, &trusted)),
         };
         match random.bool() {
             true => std::fs::write(&server.crl, &lists).expect("a file"),

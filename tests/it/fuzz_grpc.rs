@@ -1,9 +1,9 @@
-//! A client that knows protobuf and means no good: real requests, changed where only a decoder looks.
+//! Fuzzes gRPC with valid requests whose protobuf encoding is mutated.
 //!
-//! Whatever they are answered, nothing may get into the log that cannot be read from it. So afterwards all members
-//! run, hold the same, start again from what they have, and serve.
+//! Any response is acceptable, but the log must never get an entry that cannot be decoded again. After the run, all
+//! members must be alive, have the same data, restart from their files, and serve requests.
 //!
-//! `KV_MUTANTS_SECONDS` makes it a long run, `KV_MUTANTS_SEED` sends the mutants of another run again.
+//! `KV_MUTANTS_SECONDS` sets the duration, and `KV_MUTANTS_SEED` repeats a run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,24 +54,24 @@ use crate::support::TempDir;
 use crate::support::number;
 
 const FLAGS: [&str; 2] = ["--max-txn-ops=1000", "--bcrypt-cost=4"];
-/// Both runs and what is looked at after them take a minute.
+/// With this default, both tests and their final checks take about a minute together.
 const SECONDS: u64 = 25;
 const CLIENTS: u64 = 8;
-/// Longer than a member takes to give up on a request.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Longer than a member's request timeout.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const START_GROUP: u64 = 3;
 const END_GROUP: u64 = 4;
 const BYTES: u64 = 2;
 
-/// A field as it stands on the wire: its number and type, and what follows, without a length.
+/// A protobuf field: its key (number and wire type), and its content without a length prefix.
 #[derive(Clone)]
 struct Field {
     key: u64,
     content: Vec<u8>,
 }
 
-/// The fields of a message, if it is one without groups.
+/// Splits a message into fields. Returns `None` if it is malformed or contains groups.
 fn fields(mut message: &[u8]) -> Option<Vec<Field>> {
     let mut fields = Vec::new();
     while !message.is_empty() {
@@ -103,7 +103,7 @@ fn message(fields: &[Field]) -> Vec<u8> {
     message
 }
 
-/// A group of a number that may be known or not, with others inside of it.
+/// Returns a protobuf group with a known or unknown field number, and possibly nested groups.
 fn group(random: &mut Rng) -> Field {
     let number = random.u64(1..20) << 3;
     let depth = [0, 0, 0, 1, 98, 99, 100, 101, 5000][random.usize(..9)];
@@ -120,7 +120,7 @@ fn group(random: &mut Rng) -> Field {
     }
 }
 
-/// Changes one thing about a message, or about one inside of it.
+/// Makes one random change to a message or to a message nested in it.
 fn mutate(random: &mut Rng, original: &[u8]) -> Vec<u8> {
     let mut parts = match fields(original) {
         Some(parts) if !parts.is_empty() => parts,
@@ -203,7 +203,7 @@ fn txn_request(random: &mut Rng) -> Vec<u8> {
         success: operations[..random.usize(1..=3)].to_vec(),
         failure: operations[..random.usize(..=3)].to_vec(),
     };
-    // Around our own limit, and around that of generated code: a hundred messages, two for each transaction.
+    // Test depths near our own limit, and near that of generated decoders: 100 messages, two per transaction.
     let depth = match random.u32(..4) {
         0 => 0,
         1 => random.usize(..60),
@@ -221,7 +221,7 @@ fn txn_request(random: &mut Rng) -> Vec<u8> {
     }
 }
 
-/// Changes users and roles. Nobody is called root, so that they never matter.
+/// Returns a request that changes users or roles. No user is named root, so authentication can never be enabled.
 fn auth_request(random: &mut Rng) -> (&'static str, Vec<u8>) {
     let name = format!("name-{}", random.u32(..3));
     let role = format!("role-{}", random.u32(..3));
@@ -276,7 +276,7 @@ fn auth_request(random: &mut Rng) -> (&'static str, Vec<u8>) {
     }
 }
 
-/// A method and a request for it; most of them are mutants.
+/// Returns a method and a request for it. Most requests are mutated.
 fn request(random: &mut Rng) -> (&'static str, Vec<u8>) {
     let id = random.i64(..3);
     let (method, mut request) = match random.u32(..24) {
@@ -353,7 +353,7 @@ impl Client<'_> {
     }
 }
 
-/// Sends mutants until `end`, and returns how many were answered with which status.
+/// Sends mutated requests until `end`. Returns the number of responses per gRPC status.
 async fn send(servers: &[Server], seed: u64, end: Instant) -> BTreeMap<i32, usize> {
     let mut random = Rng::with_seed(seed);
     let client = |server| Client {
@@ -365,7 +365,7 @@ async fn send(servers: &[Server], seed: u64, end: Instant) -> BTreeMap<i32, usiz
     while Instant::now() < end {
         let (method, request) = request(&mut random);
         let client = &mut clients[random.usize(..servers.len())];
-        let call = tokio::time::timeout(PATIENCE, client.call(method, &request)).await;
+        let call = tokio::time::timeout(CALL_TIMEOUT, client.call(method, &request)).await;
         let shown = &request[..request.len().min(1000)];
         let status = call.unwrap_or_else(|_| panic!("no answer to {method} {shown:02x?}"));
         *answers.entry(status).or_default() += 1;
@@ -379,7 +379,7 @@ async fn hash(server: &Server, revision: i64) -> u32 {
     answer.expect("a hash").into_inner().hash
 }
 
-async fn attack(mut servers: Vec<Server>) {
+async fn fuzz(mut servers: Vec<Server>) {
     let seconds = number("KV_MUTANTS_SECONDS").unwrap_or(SECONDS);
     let seed = number("KV_MUTANTS_SEED").unwrap_or_else(|| fastrand::u64(..));
     println!("KV_MUTANTS_SEED={seed}, {} members", servers.len());
@@ -410,15 +410,15 @@ async fn attack(mut servers: Vec<Server>) {
 }
 
 #[tokio::test]
-async fn one_member_survives_mutants() {
+async fn one_member_survives_mutated_requests() {
     let dir = TempDir::new("mutants-one");
     let server = Server::start(dir.path(), &FLAGS);
-    attack(vec![server]).await;
+    fuzz(vec![server]).await;
 }
 
 #[tokio::test]
-async fn three_members_survive_mutants() {
+async fn three_members_survive_mutated_requests() {
     let dir = TempDir::new("mutants-three");
     let servers = Server::start_cluster(dir.path(), 3, &FLAGS);
-    attack(servers).await;
+    fuzz(servers).await;
 }

@@ -1,7 +1,7 @@
-//! HTTP requests and files of settings that are almost right, and clients that read or write too slowly: whoever means
-//! well is served all the while.
+//! Fuzzes HTTP requests and configuration files, and tests clients that read or write too slowly. Well-behaved clients
+//! must be served throughout.
 //!
-//! `KV_MUTANTS_SECONDS` makes it a long run, `KV_MUTANTS_SEED` sends the same requests again.
+//! `KV_MUTANTS_SECONDS` sets the duration, and `KV_MUTANTS_SEED` repeats a run.
 
 use std::io::Read;
 use std::io::Write;
@@ -20,8 +20,8 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::number;
 
-/// What is put into a request or a file where it does not belong.
-const BITS: &[&[u8]] = &[
+/// Fragments that are inserted at random positions of a request or a file.
+const FRAGMENTS: &[&[u8]] = &[
     b"\r\n",
     b"\r\n\r\n",
     b"\n",
@@ -65,8 +65,8 @@ const BITS: &[&[u8]] = &[
     b"\t",
 ];
 
-/// Changes a few places of a text: something is put in, left out, repeated, cut off or made another byte.
-fn scramble(random: &mut Rng, text: &[u8]) -> Vec<u8> {
+/// Makes one to three random changes: inserts, deletes, repeats, truncates or replaces bytes.
+fn mutate(random: &mut Rng, text: &[u8]) -> Vec<u8> {
     let mut text = text.to_vec();
     for _ in 0..random.usize(1..4) {
         let at = random.usize(..=text.len());
@@ -80,12 +80,12 @@ fn scramble(random: &mut Rng, text: &[u8]) -> Vec<u8> {
             2 => text.truncate(at),
             3 if at < text.len() => text[at] = random.u8(..),
             4 => {
-                let bit = BITS[random.usize(..BITS.len())];
-                text.splice(at..at, bit.repeat(random.usize(1..3000)));
+                let fragment = FRAGMENTS[random.usize(..FRAGMENTS.len())];
+                text.splice(at..at, fragment.repeat(random.usize(1..3000)));
             }
             _ => {
-                let bit = BITS[random.usize(..BITS.len())];
-                text.splice(at..end, bit.iter().copied());
+                let fragment = FRAGMENTS[random.usize(..FRAGMENTS.len())];
+                text.splice(at..end, fragment.iter().copied());
             }
         }
     }
@@ -97,7 +97,7 @@ fn with_body(line: &str, body: &str) -> String {
     format!("{line} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}")
 }
 
-/// Requests of every kind that is served, none of which stops the server.
+/// Valid requests for every kind of endpoint. None of them stops the server.
 fn requests() -> Vec<String> {
     let calls = [
         ("/v3/kv/put", r#"{"key":"YQ==","value":"Yg==","lease":"0"}"#),
@@ -146,13 +146,13 @@ fn requests() -> Vec<String> {
 fn connect(server: &Server) -> TcpStream {
     let stream = TcpStream::connect(("127.0.0.1", server.client_port()));
     let stream = stream.expect("the server runs");
-    let patience = Some(Duration::from_secs(30));
-    stream.set_read_timeout(patience).expect("a time-out");
-    stream.set_write_timeout(patience).expect("a time-out");
+    let timeout = Some(Duration::from_secs(30));
+    stream.set_read_timeout(timeout).expect("a time-out");
+    stream.set_write_timeout(timeout).expect("a time-out");
     stream
 }
 
-/// Puts a key with an honest client, and fails if that takes long.
+/// Puts a key as a well-behaved client. Panics if that takes over 30 seconds.
 fn put(server: &Server, key: &str, value: &str) {
     let mut stream = connect(server);
     let request = with_body(&format!("PUT /v1/kv/{key}"), value);
@@ -166,8 +166,8 @@ fn put(server: &Server, key: &str, value: &str) {
     );
 }
 
-/// The most memory that the server ever had, in MiB.
-fn peak(server: &Server) -> usize {
+/// Returns the server's peak resident memory in MiB.
+fn peak_memory_mib(server: &Server) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid()));
     let status = status.expect("the server runs");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -176,16 +176,16 @@ fn peak(server: &Server) -> usize {
 }
 
 #[test]
-fn scrambled_requests_end_nothing_but_themselves() {
+fn mutated_requests_do_not_affect_other_clients() {
     let dir = TempDir::new("scrambled");
     let mut server = Server::start(dir.path(), &[]);
     let seconds = number("KV_MUTANTS_SECONDS").unwrap_or(2);
     let seed = number("KV_MUTANTS_SEED").unwrap_or_else(|| fastrand::u64(..));
     println!("KV_MUTANTS_SEED={seed}");
     put(&server, "before", "");
-    let before = peak(&server);
+    let before = peak_memory_mib(&server);
     let end = Instant::now() + Duration::from_secs(seconds);
-    // A slow server needs longer for as many answers as are wanted below.
+    // A slow server gets extra time to send the number of responses that is asserted below.
     let latest = end + Duration::from_secs(60);
     let answered = std::thread::scope(|scope| {
         let clients = (0..4).map(|client| {
@@ -195,13 +195,14 @@ fn scrambled_requests_end_nothing_but_themselves() {
                 let mut answered = 0;
                 while Instant::now() < end || answered < 6 && Instant::now() < latest {
                     let request = &requests[random.usize(..requests.len())];
-                    let request = scramble(&mut random, request.as_bytes());
+                    let request = mutate(&mut random, request.as_bytes());
                     let mut stream = connect(server);
-                    // Some are refused before they are out, and streams do not end by themselves.
+                    // Ignore write errors: the server rejects some requests before they are complete. Streams never
+                    // end, so read only briefly.
                     let _ = stream.write_all(&request);
                     let _ = stream.shutdown(Shutdown::Write);
-                    let patience = Some(Duration::from_millis(50));
-                    stream.set_read_timeout(patience).expect("a time-out");
+                    let timeout = Some(Duration::from_millis(50));
+                    stream.set_read_timeout(timeout).expect("a time-out");
                     let mut answer = [0; 4096];
                     answered += usize::from(stream.read(&mut answer).is_ok_and(|read| read > 0));
                 }
@@ -219,18 +220,18 @@ fn scrambled_requests_end_nothing_but_themselves() {
         answered.sum::<usize>()
     });
     assert!(answered > 20, "{answered} answers");
-    let grown = peak(&server) - before;
+    let grown = peak_memory_mib(&server) - before;
     assert!(grown < 200, "grew by {grown} MiB");
     let log = server.log();
     assert!(!log.contains("panic"), "{log}");
-    // What came into the log can be read from it.
+    // A restart shows that all log entries can be decoded.
     server.kill();
     server.restart();
     put(&server, "after", "");
 }
 
 #[test]
-fn scrambled_settings_are_read_or_refused() {
+fn mutated_config_files_are_accepted_or_rejected_with_a_reason() {
     let dir = TempDir::new("scrambled-settings");
     let path = dir.path().join("kv.yaml");
     let example = include_str!("../../docs/deploy/kv.yaml").replace("# client-tr", "client-tr");
@@ -239,7 +240,7 @@ fn scrambled_settings_are_read_or_refused() {
     let mut random = Rng::with_seed(seed);
     let (mut good, mut refused) = (0, 0);
     for _ in 0..3000 {
-        let settings = scramble(&mut random, example.as_bytes());
+        let settings = mutate(&mut random, example.as_bytes());
         std::fs::write(&path, &settings).expect("a file");
         let checked = file::load(&path).and_then(|typed| Config::check(&typed).map(|_| ()));
         match checked {
@@ -257,17 +258,17 @@ fn scrambled_settings_are_read_or_refused() {
 }
 
 #[test]
-fn nobody_waits_for_slow_readers_and_writers() {
+fn slow_clients_block_no_writes_and_use_bounded_memory() {
     const CLIENTS: usize = 40;
     let dir = TempDir::new("scrambled-slow");
     let server = Server::start(dir.path(), &["--value-cache-bytes=1000000"]);
     let megabyte = "v".repeat(1 << 20);
     let write = |times| (0..times).for_each(|_| put(&server, "large", &megabyte));
-    // As much as is written below, so that what is kept anyhow is there already.
+    // Warm up with as much data as is written below, so that caches and buffers are part of the baseline.
     write(60);
-    let before = peak(&server);
+    let before = peak_memory_mib(&server);
 
-    // Those who hear of each change and never read, and those who never come to an end.
+    // Two kinds of watchers that never read, and two kinds of requests that are never completed.
     let requests = [
         with_body("POST /v3/watch", r#"{"create_request":{"key":"bGFyZ2U="}}"#),
         "GET /v1/kv/large?watch HTTP/1.1\r\nHost: x\r\n\r\n".to_string(),
@@ -283,7 +284,7 @@ fn nobody_waits_for_slow_readers_and_writers() {
     let mut slow: Vec<TcpStream> = (0..CLIENTS).map(open).collect();
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        // The writers go on, a byte at a time.
+        // The clients with an incomplete body keep sending one byte at a time.
         scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
                 for stream in slow.iter_mut().skip(2).step_by(4) {
@@ -295,8 +296,8 @@ fn nobody_waits_for_slow_readers_and_writers() {
         write(60);
         done.store(true, Ordering::Relaxed);
     });
-    let grown = peak(&server) - before;
-    // Twenty watchers have 60 MiB to read each. Those who fall behind a little are given up to 16 MiB at once, until
-    // 256 MiB wait for all of them.
+    let grown = peak_memory_mib(&server) - before;
+    // Each of the 20 watchers has 60 MiB to read. A slightly lagging watcher gets up to 16 MiB at once, until 256 MiB
+    // are queued for all watchers together.
     assert!(grown < 600, "grew by {grown} MiB");
 }

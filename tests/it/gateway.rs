@@ -1,4 +1,4 @@
-//! JSON over HTTP as it comes from programs that are in no hurry, mean no good, or leave.
+//! The JSON gateway, WebSockets and the plain HTTP API, including clients that are malicious or disconnect.
 
 use std::io::ErrorKind;
 use std::io::Read;
@@ -13,8 +13,8 @@ use crate::support::TempDir;
 fn connect(server: &Server) -> TcpStream {
     let address = ("127.0.0.1", server.client_port());
     let stream = TcpStream::connect(address).expect("a connection");
-    let patience = Some(Duration::from_secs(20));
-    stream.set_read_timeout(patience).expect("a time-out");
+    let timeout = Some(Duration::from_secs(20));
+    stream.set_read_timeout(timeout).expect("a time-out");
     stream
 }
 
@@ -23,7 +23,7 @@ fn post(path: &str, body: &str) -> String {
     format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n{body}")
 }
 
-/// Reads until there is `text`, and returns all that has come.
+/// Reads until `text` has arrived, and returns everything read.
 fn read_to(stream: &mut TcpStream, text: &str) -> String {
     let mut read = Vec::new();
     while !read.windows(text.len()).any(|part| part == text.as_bytes()) {
@@ -54,7 +54,7 @@ fn metric(server: &Server, name: &str) -> String {
 }
 
 #[test]
-fn a_watch_ends_when_its_client_goes() {
+fn watch_ends_when_its_client_disconnects() {
     let dir = TempDir::new("gateway-watch");
     let server = Server::start(dir.path(), &[]);
     let streams = || metric(&server, "etcd_debugging_mvcc_watch_stream_total");
@@ -78,7 +78,7 @@ fn a_watch_ends_when_its_client_goes() {
     }
 }
 
-/// Bytes of a frame with a text, as a client sends it.
+/// Encodes a masked WebSocket frame, as a client sends it.
 fn frame(opcode: u8, text: &str) -> Vec<u8> {
     let mask = [1, 2, 3, 4];
     let length = u8::try_from(text.len()).expect("a short text");
@@ -120,7 +120,7 @@ fn upgrade(server: &Server, path: &str) -> TcpStream {
 }
 
 #[test]
-fn messages_keep_their_order_however_long_they_are() {
+fn stream_messages_keep_their_order_regardless_of_size() {
     let dir = TempDir::new("gateway-long");
     let server = Server::start(dir.path(), &[]);
     let blanks = " ".repeat(300_000);
@@ -136,31 +136,31 @@ fn a_websocket_carries_both_directions() {
     let dir = TempDir::new("gateway-socket");
     let server = Server::start(dir.path(), &[]);
     let mut stream = upgrade(&server, "/v3/watch");
-    let mut say = |text: &str| stream.write_all(&frame(TEXT, text)).expect("a message");
-    say(r#"{"create_request":{"key":"YQ=="}}"#);
-    let mut hear = |wanted: &str| {
+    let mut send = |text: &str| stream.write_all(&frame(TEXT, text)).expect("a message");
+    send(r#"{"create_request":{"key":"YQ=="}}"#);
+    let mut expect_message = |wanted: &str| {
         let (head, payload) = read_frame(&mut stream);
         let text = String::from_utf8_lossy(&payload);
         assert!(head == 0x81 && text.contains(wanted), "{head:x} {text}");
     };
-    hear(r#""created":true"#);
+    expect_message(r#""created":true"#);
     let put = ask(
         &server,
         &post("/v3/kv/put", r#"{"key":"YQ==","value":"MQ=="}"#),
     );
     assert!(put.contains(r#""revision":"2""#), "{put}");
-    hear(r#""value":"MQ==""#);
-    let mut say = |opcode, text: &str| stream.write_all(&frame(opcode, text)).expect("a message");
-    say(TEXT, r#"{"cancel_request":{}}"#);
-    say(9, "there?");
-    let mut heard = [read_frame(&mut stream), read_frame(&mut stream)];
-    heard.sort();
-    assert!(String::from_utf8_lossy(&heard[0].1).contains(r#""canceled":true"#));
-    assert_eq!(heard[1], (0x8a, b"there?".to_vec()));
+    expect_message(r#""value":"MQ==""#);
+    let mut send = |opcode, text: &str| stream.write_all(&frame(opcode, text)).expect("a message");
+    send(TEXT, r#"{"cancel_request":{}}"#);
+    send(9, "there?");
+    let mut frames = [read_frame(&mut stream), read_frame(&mut stream)];
+    frames.sort();
+    assert!(String::from_utf8_lossy(&frames[0].1).contains(r#""canceled":true"#));
+    assert_eq!(frames[1], (0x8a, b"there?".to_vec()));
     stream.write_all(&frame(8, "")).expect("a message");
     assert_eq!(read_frame(&mut stream).0, 0x88);
 
-    // A call with one answer ends by itself.
+    // After a unary call, the server closes the WebSocket.
     let mut stream = upgrade(&server, "/v3/kv/range");
     let ask = frame(TEXT, r#"{"key":"YQ=="}"#);
     stream.write_all(&ask).expect("a message");
@@ -169,8 +169,8 @@ fn a_websocket_carries_both_directions() {
     assert_eq!(read_frame(&mut stream), (0x88, vec![0x03, 0xe8]));
 }
 
-/// Megabytes that the server has had in memory at most.
-fn peak(server: &Server) -> usize {
+/// Returns the server's peak resident memory in MiB.
+fn peak_memory_mib(server: &Server) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid()));
     let status = status.expect("a process");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -179,10 +179,10 @@ fn peak(server: &Server) -> usize {
 }
 
 #[test]
-fn bodies_without_an_end_cost_little() {
+fn oversized_bodies_are_rejected_with_bounded_memory() {
     let dir = TempDir::new("gateway-endless");
     let server = Server::start(dir.path(), &[]);
-    let before = peak(&server);
+    let before = peak_memory_mib(&server);
     let chunk = vec![b'a'; 1 << 20];
     let begins = [
         ("POST /v3/kv/put", r#"{"key":""#, "429"),
@@ -196,7 +196,7 @@ fn bodies_without_an_end_cost_little() {
             format!("{request} HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n{begin}");
         stream.write_all(head.as_bytes()).expect("a request");
         let mut sent = 0;
-        // It is cut off long before its end; until then, it may be sent.
+        // Keep sending until the server closes the connection, which must happen long before the end of the body.
         while sent < 1000 {
             match stream.write_all(&chunk) {
                 Ok(()) => sent += 1,
@@ -211,20 +211,20 @@ fn bodies_without_an_end_cost_little() {
         let mut answer = Vec::new();
         let _ = stream.read_to_end(&mut answer);
         let answer = String::from_utf8_lossy(&answer);
-        // What was on its way when the connection ended may have swallowed the answer.
+        // The response may be lost if unread request data causes a connection reset.
         assert!(
             answer.is_empty() || answer.contains(status),
             "{request}: {answer}"
         );
     }
-    let grown = peak(&server) - before;
+    let grown = peak_memory_mib(&server) - before;
     assert!(grown < 64, "{grown} MB more");
     let put = ask(&server, &post("/v3/kv/put", r#"{"key":"YQ=="}"#));
     assert!(put.starts_with("HTTP/1.1 200 "), "{put}");
 }
 
 #[test]
-fn a_token_says_what_may_be_done_over_http() {
+fn permissions_are_enforced_over_http() {
     let dir = TempDir::new("gateway-token");
     let server = Server::start(dir.path(), &["--bcrypt-cost=4"]);
     let steps = [
@@ -274,7 +274,7 @@ fn a_token_says_what_may_be_done_over_http() {
     let add = serde_json::json!({ "peerURLs": urls }).to_string();
     let answer = ask(&server, &post("/v3/cluster/member/add", &add));
     assert!(answer.contains("request is too large"), "{answer}");
-    // Also not by the port of the members.
+    // The peer port does not bypass authentication either.
     for header in ["", &token] {
         let mut stream = TcpStream::connect(("127.0.0.1", server.peer_port())).expect("a member");
         let request = format!("POST /members/promote/1 HTTP/1.1\r\nHost: x\r\n{header}\r\n");
@@ -284,7 +284,7 @@ fn a_token_says_what_may_be_done_over_http() {
 }
 
 #[test]
-fn a_leader_that_names_no_lease_leads_for_a_while() {
+fn proclaim_without_a_lease_attaches_a_new_lease() {
     let dir = TempDir::new("gateway-proclaim");
     let server = Server::start(dir.path(), &[]);
     let call = |path: &str, body: &str| {
@@ -306,7 +306,7 @@ fn a_leader_that_names_no_lease_leads_for_a_while() {
 }
 
 #[test]
-fn everywhere_is_both_kinds_of_addresses() {
+fn wildcard_address_accepts_ipv6_too() {
     let dir = TempDir::new("gateway-everywhere");
     let mut server = Server::prepare(dir.path(), &[]);
     let port = server.client_port();
@@ -322,7 +322,7 @@ fn everywhere_is_both_kinds_of_addresses() {
 }
 
 #[test]
-fn room_that_a_compaction_has_made_counts_at_once() {
+fn space_freed_by_compaction_is_usable_at_once() {
     let dir = TempDir::new("gateway-room");
     let server = Server::start(dir.path(), &["--quota-backend-bytes=8000000"]);
     let put = serde_json::json!({ "key": "YQ==", "value": "YWJj".repeat(50_000) }).to_string();

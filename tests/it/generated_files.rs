@@ -31,7 +31,7 @@ fn committed_completions_and_man_pages_are_current() {
 }
 
 #[test]
-fn a_man_page_has_no_mistake_that_groff_finds() {
+fn man_pages_cause_no_groff_warnings() {
     for name in NAMES {
         let mut groff = match Command::new("groff")
             .args(["-man", "-ww", "-Wbreak", "-z", "-Tutf8", "-Kutf8"])
@@ -40,7 +40,7 @@ fn a_man_page_has_no_mistake_that_groff_finds() {
             .spawn()
         {
             Ok(groff) => groff,
-            // It is not on every machine.
+            // Skip the test if groff is not installed.
             Err(_) => return,
         };
         let mut input = groff.stdin.take().expect("its input");
@@ -52,7 +52,7 @@ fn a_man_page_has_no_mistake_that_groff_finds() {
     }
 }
 
-/// The examples of a page, as somebody copies them.
+/// Returns the example commands of a man page, without markup.
 fn examples(name: &str) -> Vec<String> {
     let page = printed(&["man", name]);
     let section = page.split(".SH \"EXAMPLES\"\n").nth(1).expect("examples");
@@ -70,14 +70,14 @@ fn the_examples_of_the_man_pages_work() {
         let link = dir.path().join(name);
         std::os::unix::fs::symlink(binary(), link).expect("a link");
     }
-    let place = format!(
+    let prefix = format!(
         "cd {dir}; export PATH={dir}:$PATH ETCDCTL_ENDPOINTS={at}; ",
         dir = dir.path().display(),
         at = server.client_url()
     );
     let mut count = 0;
     for name in ["etcdctl", "etcdutl", "benchmark", "kv"] {
-        // Servers run until they are stopped; the guides start them.
+        // Skip `kv server`, which runs until it is stopped. The tests of the guides cover it.
         let examples = examples(name)
             .into_iter()
             .filter(|line| line != "kv server");
@@ -85,7 +85,7 @@ fn the_examples_of_the_man_pages_work() {
             if name == "benchmark" {
                 line.push_str(&format!(" --endpoints={}", server.client_url()));
             }
-            let output = run(&format!("{place}{line}"), false);
+            let output = run(&format!("{prefix}{line}"), false);
             assert!(output.status.success(), "{line}: {}", text(&output));
             count += 1;
         }

@@ -1,9 +1,9 @@
-//! Overwriting the same keys for ever takes neither more memory nor more disk, without a defragmentation.
+//! Overwriting the same keys indefinitely does not increase memory or disk usage, even without defragmentation.
 //!
-//! Transactions of a hundred puts go round over the keys while the server compacts by itself. What it takes
-//! is looked at in ten steps: after the first ones it must stand still.
+//! Transactions of 100 puts cycle through the keys, with auto-compaction enabled. Usage is measured after each of ten
+//! steps, and must stay level after the warm-up steps.
 //!
-//! `KV_GROWTH_WRITES` and `KV_GROWTH_KEYS` make the run a long one.
+//! `KV_GROWTH_WRITES` and `KV_GROWTH_KEYS` set the size of the run.
 
 use std::time::Instant;
 
@@ -21,11 +21,11 @@ use crate::support::TempDir;
 
 const TXN_PUTS: usize = 100;
 const VALUE_BYTES: usize = 256;
-/// Entries between two snapshots and those kept below one, by default.
+/// The most entries that the log holds by default: those between two snapshots, plus the catch-up entries.
 const LOG_ENTRIES: u64 = 15_000;
 const WRITERS: usize = 8;
 const STEPS: usize = 10;
-/// Steps in which caches fill and the first compactions come due.
+/// Warm-up steps, in which the caches fill and the first compactions run.
 const WARM_STEPS: usize = 5;
 
 /// Bytes of memory and of disk.
@@ -43,7 +43,7 @@ impl Size {
         let line = status.lines().find(|line| line.starts_with("VmRSS:"));
         let kib = line.and_then(|line| line.split_whitespace().nth(1));
         let files = files_below(&server.data_dir()).into_iter();
-        // A file may go away while the directory is read.
+        // A file may be deleted while the directory is read.
         let blocks = files.filter_map(|path| Some(std::fs::metadata(path).ok()?.blocks()));
         Size {
             memory: kib.expect("a size").parse::<u64>().expect("a number") << 10,
@@ -90,7 +90,7 @@ async fn step(server: &Server, keys: usize, writes: usize) {
     }
 }
 
-fn campaign(engine: &str) {
+fn assert_no_growth(engine: &str) {
     let number = |name: &str, default: usize| {
         std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
     };
@@ -125,13 +125,13 @@ fn campaign(engine: &str) {
         sizes.push(size);
     }
     let (warm, late) = sizes.split_at(WARM_STEPS);
-    let most = |sizes: &[Size], of: fn(&Size) -> u64| sizes.iter().map(of).max().unwrap_or(0);
+    let max_of = |sizes: &[Size], of: fn(&Size) -> u64| sizes.iter().map(of).max().unwrap_or(0);
     for (what, of) in [
         ("memory", (|size| size.memory) as fn(&Size) -> u64),
         ("disk", |size| size.disk),
     ] {
-        let (early, late) = (most(warm, of), most(late, of));
-        // The log is kept for `LOG_ENTRIES`, and goes up and down by as much.
+        let (early, late) = (max_of(warm, of), max_of(late, of));
+        // The log holds up to `LOG_ENTRIES` entries, so its size varies by that much.
         let record = (VALUE_BYTES + 74) as u64;
         let log = (LOG_ENTRIES * TXN_PUTS as u64 * record).min(writes as u64 * record / 4);
         assert!(
@@ -154,10 +154,10 @@ fn campaign(engine: &str) {
 
 #[test]
 fn overwrites_do_not_grow_on_sled() {
-    campaign("sled");
+    assert_no_growth("sled");
 }
 
 #[test]
 fn overwrites_do_not_grow_on_redb() {
-    campaign("redb");
+    assert_no_growth("redb");
 }

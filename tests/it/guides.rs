@@ -1,4 +1,5 @@
-//! The guides, typed as they stand there: each on a network of its own, where all ports are free.
+//! Runs the commands in the guides and compares their output. Each guide gets its own network namespace, where all
+//! ports are free.
 
 use std::fmt::Write;
 use std::fs;
@@ -9,8 +10,8 @@ use std::process::Stdio;
 use crate::support::TempDir;
 use crate::support::binary;
 
-/// A line that was typed or shown; `…` is for what differs from run to run.
-fn fits(shown: &str, wanted: &str) -> bool {
+/// True if a line of output matches the line in the guide, in which `…` matches any text.
+fn matches_pattern(shown: &str, wanted: &str) -> bool {
     let mut parts = wanted.split('…');
     let first = parts.next().unwrap_or_default();
     let Some(mut rest) = shown.strip_prefix(first) else {
@@ -25,13 +26,14 @@ fn fits(shown: &str, wanted: &str) -> bool {
         rest = &rest[at + part.len()..];
     }
     match last {
-        // What comes after the last gap is the end.
+        // The text after the last `…` must be at the end of the line.
         Some(last) => last.is_empty() || rest.is_empty() || shown.ends_with(last),
         None => rest.is_empty(),
     }
 }
 
-/// The commands of a page, each shown before it is run. Lines behind `> ` go on with the one before.
+/// Builds a script that prints and then runs each command of a page. A line that starts with `> ` continues the
+/// command.
 fn script(before: &str, lines: &[&str]) -> String {
     let mut script = format!("ip link set lo up\n{before}\n");
     let mut lines = lines.iter().peekable();
@@ -50,13 +52,13 @@ fn script(before: &str, lines: &[&str]) -> String {
     script
 }
 
-/// The blocks of a page in which something is typed. A block is set in, and may have empty lines.
+/// Returns the lines of all indented blocks that contain a command. A block may contain empty lines.
 fn typed(page: &str) -> Vec<&str> {
     let is_text = |line: &&str| !line.is_empty() && !line.starts_with("    ");
     let lines: Vec<&str> = page.lines().collect();
     let blocks = lines.split(is_text);
-    let set_in = blocks.map(|block| block.iter().filter_map(|line| line.strip_prefix("    ")));
-    let blocks = set_in.map(Iterator::collect::<Vec<&str>>);
+    let indented = blocks.map(|block| block.iter().filter_map(|line| line.strip_prefix("    ")));
+    let blocks = indented.map(Iterator::collect::<Vec<&str>>);
     blocks
         .filter(|block| block.iter().any(|line| line.starts_with("$ ")))
         .flatten()
@@ -68,16 +70,16 @@ fn read(path: &str) -> String {
     fs::read_to_string(page).expect("a page")
 }
 
-/// Types a guide. A busy machine needs longer until a server listens or a user is logged in.
-fn follow(name: &str) {
+/// Runs a guide, with long timeouts: on a busy machine, starting a server and logging in take longer.
+fn run_guide(name: &str) {
     let page = read(&format!("docs/guides/{name}"));
-    let patience = "export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s";
-    type_all(&page, patience);
+    let timeouts = "export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s";
+    run_page(&page, timeouts);
 }
 
-/// Types what a page shows, after `before`, and compares what comes back. A member that a busy machine stops for two
-/// seconds is in the output of `kv doctor`, so there is a second attempt.
-fn type_all(page: &str, before: &str) {
+/// Runs `before` and the commands of a page, and compares the output. Retries once, because `kv doctor` reports a
+/// member that a busy machine has paused for two seconds.
+fn run_page(page: &str, before: &str) {
     let typed = typed(page);
     assert!(typed.len() > 5, "{typed:?}");
     if let Err(first) = attempt(&typed, before) {
@@ -86,15 +88,15 @@ fn type_all(page: &str, before: &str) {
     }
 }
 
-/// Types lines in a directory and a network of their own. Fails with what is shown if that is not what the page shows. A page
-/// that waits in vain is given up.
+/// Runs the commands in their own directory and network namespace, for at most ten minutes. Returns the actual output
+/// as the error if it differs from the page.
 fn attempt(typed: &[&str], before: &str) -> Result<(), String> {
     let dir = TempDir::new("guide");
     let programs = binary().parent().expect("a directory").to_path_buf();
     let path = std::env::var("PATH").unwrap_or_default();
     let output = Command::new("timeout")
         .args([
-            // Whoever is the first in a namespace ignores other signals.
+            // PID 1 of a namespace ignores other signals.
             "--signal=KILL",
             "600",
             "unshare",
@@ -118,7 +120,7 @@ fn attempt(typed: &[&str], before: &str) -> Result<(), String> {
     let differs = typed
         .iter()
         .zip(&shown)
-        .position(|(wanted, shown)| !fits(shown, wanted));
+        .position(|(wanted, shown)| !matches_pattern(shown, wanted));
     match all && differs.is_none() {
         true => Ok(()),
         false => Err(format!(
@@ -130,47 +132,47 @@ fn attempt(typed: &[&str], before: &str) -> Result<(), String> {
 }
 
 #[test]
-fn a_backup_can_be_restored() {
-    follow("backup.md");
+fn backup_guide_works() {
+    run_guide("backup.md");
 }
 
 #[test]
-fn a_cluster_grows_and_loses_a_machine() {
-    follow("members.md");
+fn members_guide_works() {
+    run_guide("members.md");
 }
 
 #[test]
-fn members_find_each_other() {
-    follow("discovery.md");
+fn discovery_guide_works() {
+    run_guide("discovery.md");
 }
 
 #[test]
-fn certificates_are_made_used_and_renewed() {
-    follow("certificates.md");
+fn certificates_guide_works() {
+    run_guide("certificates.md");
 }
 
 #[test]
-fn members_are_renewed_one_after_the_other() {
-    follow("upgrade.md");
+fn upgrade_guide_works() {
+    run_guide("upgrade.md");
 }
 
 #[test]
-fn a_member_tells_how_it_is() {
-    follow("monitoring.md");
+fn monitoring_guide_works() {
+    run_guide("monitoring.md");
 }
 
 #[test]
-fn a_service_starts_from_its_file() {
-    follow("systemd.md");
+fn systemd_guide_works() {
+    run_guide("systemd.md");
 }
 
 #[test]
-fn a_server_for_programs_starts() {
-    follow("clients.md");
+fn clients_guide_works() {
+    run_guide("clients.md");
 }
 
 #[test]
-fn the_programs_that_are_shown_are_those_that_run() {
+fn clients_guide_shows_the_tested_programs() {
     let page = read("docs/guides/clients.md");
     let programs = [
         ("go", "go/main.go"),
@@ -187,28 +189,28 @@ fn the_programs_that_are_shown_are_those_that_run() {
 }
 
 #[test]
-fn users_may_do_what_their_roles_say() {
-    follow("users.md");
+fn users_guide_works() {
+    run_guide("users.md");
 }
 
 #[test]
-fn a_container_holds_one_file() {
-    follow("containers.md");
+fn containers_guide_works() {
+    run_guide("containers.md");
 }
 
 #[test]
-fn objects_of_kubernetes_can_be_read() {
-    follow("kubernetes.md");
+fn kubernetes_guide_works() {
+    run_guide("kubernetes.md");
 }
 
 #[test]
-fn a_cluster_breaks_and_mends_as_the_readme_says() {
+fn readme_local_cluster_section_works() {
     let readme = read("README.md");
     let section = readme.split("## A cluster on your machine").nth(1);
     let other = section.and_then(|text| text.split("In another terminal").nth(1));
     let other = other.and_then(|text| text.split("\n## ").next());
-    // Longer than an election on a busy machine. The read without a majority takes as long.
+    // The timeout is longer than an election on a busy machine. The read without quorum waits for all of it.
     let first = "export ETCDCTL_COMMAND_TIMEOUT=15s; kv local up --members 3 >up.log & \
         until grep -q Ready: up.log; do sleep 0.1; done";
-    type_all(other.expect("another terminal"), first);
+    run_page(other.expect("another terminal"), first);
 }

@@ -1,4 +1,4 @@
-//! What programs around Kubernetes ask of etcd, with the flags, names and certificates that they use.
+//! Replays how kubeadm and Kamaji use etcd, with their flags, names and certificates.
 
 use std::fs::File;
 use std::net::TcpStream;
@@ -33,13 +33,13 @@ use crate::tls::Authority;
 use crate::tls::files;
 use crate::tls::named;
 
-/// How long a call may take. kubeadm gives it two seconds, and tries again.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for a call. kubeadm itself waits two seconds and then retries.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a probe may take; the next one comes soon.
-const PROBE_PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for a health probe. It is short because probes are retried.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The static pod of one node. Nodes have addresses of their own on the loopback network.
+/// The static pod of one node. Each node has its own loopback address.
 struct Pod {
     name: String,
     dir: PathBuf,
@@ -51,7 +51,7 @@ struct Pod {
 }
 
 impl Pod {
-    /// Makes the certificates of `/etc/kubernetes/pki/etcd`.
+    /// Creates the certificates that kubeadm keeps in `/etc/kubernetes/pki/etcd`.
     fn prepare(dir: &Path, number: usize, authority: &Authority) -> Pod {
         let name = format!("node-{number}");
         let own = dir.join(&name);
@@ -91,7 +91,7 @@ impl Pod {
         format!("https://{}:{}", self.ip, self.client_port)
     }
 
-    /// The flags that kubeadm writes, in its order.
+    /// Starts the member with the flags that kubeadm writes, in the same order.
     fn start(&mut self, cluster: &str, is_new: bool) {
         let Pod { ip, name, .. } = &*self;
         let (client, peer) = (self.client_url(), self.peer_url());
@@ -137,11 +137,11 @@ impl Pod {
         self.child = Some(child.expect("etcd starts"));
     }
 
-    /// What the kubelet asks: over plain HTTP, on this machine alone.
+    /// Probes as the kubelet does, over plain HTTP on localhost. Returns the status code.
     async fn probe(&self, path: &str) -> Option<u16> {
         let url = format!("http://127.0.0.1:{}", self.metrics_port);
         let target = Url::parse(&url).expect("an address").target();
-        let page = Dialer::default().get(&target, path, PROBE_PATIENCE).await;
+        let page = Dialer::default().get(&target, path, PROBE_TIMEOUT).await;
         Some(page.ok()?.status.as_u16())
     }
 
@@ -168,12 +168,12 @@ impl Drop for Pod {
 async fn client(urls: &[String], files: &Options) -> Client {
     let mut config = Config::new(urls);
     config.dialer = Dialer::new(files.clone());
-    config.request_timeout = Some(PATIENCE);
+    config.request_timeout = Some(CALL_TIMEOUT);
     Client::connect(config).await.expect("a client")
 }
 
 #[tokio::test]
-async fn kubeadm_founds_joins_and_resets() {
+async fn kubeadm_init_join_and_reset_work() {
     let dir = TempDir::new("kubeadm");
     let authority = Authority::new("etcd-ca");
     let checker = files(
@@ -198,7 +198,7 @@ async fn kubeadm_founds_joins_and_resets() {
             };
             match client.cluster().add(learner).await {
                 Ok(added) => Some(added),
-                // Refused until the members have known each other for a while.
+                // Rejected until the members have been connected for a while.
                 Err(error) => {
                     assert!(!error.is(ApiError::TooManyLearners), "{error:?}");
                     None
@@ -207,7 +207,7 @@ async fn kubeadm_founds_joins_and_resets() {
         })
         .await;
         let id = added.member.expect("a member").id;
-        // Who has not begun yet has no name.
+        // A member that has not started yet has no name in the list.
         let cluster = added.members.iter().map(|member| {
             let name = if member.id == id {
                 &pod.name
@@ -246,15 +246,15 @@ async fn kubeadm_founds_joins_and_resets() {
             .await
             .expect("a put");
     }
-    // Its pre-flight check, where etcd is not its own.
+    // kubeadm's pre-flight check for an external etcd.
     let target = Url::parse(&urls[0]).expect("an address").target();
     let page = Dialer::new(checker.clone())
-        .get(&target, "/version", PATIENCE)
+        .get(&target, "/version", CALL_TIMEOUT)
         .await;
     let text = page.expect("a page").text();
     assert!(text.contains(r#""etcdserver":"3."#), "{text}");
 
-    // As `kubeadm reset` does it, on the node that goes.
+    // Remove a member as `kubeadm reset` does.
     let client = client(&urls[..2], &checker).await;
     let list = MemberListRequest { linearizable: true };
     let members = client.cluster().list(list).await.expect("a list").members;
@@ -264,7 +264,7 @@ async fn kubeadm_founds_joins_and_resets() {
     );
     let gone = members.iter().find(|member| member.name == "node-2");
     let id = gone.expect("a member").id;
-    // Refused until the others have been seen for a while; kubeadm tries again.
+    // Rejected until the other members have been connected for a while. kubeadm retries too.
     let removed = eventually("a removal", async || {
         let removed = client.cluster().remove(MemberRemoveRequest { id }).await;
         removed.ok()
@@ -281,9 +281,9 @@ async fn kubeadm_founds_joins_and_resets() {
     assert!(TcpStream::connect((&*last.ip, last.peer_port)).is_err());
 }
 
-/// One etcd for the control planes of many clusters, each with a certificate that names its user.
+/// One etcd serves the control planes of many clusters. Each authenticates with the common name of its certificate.
 #[tokio::test]
-async fn kamaji_keeps_tenants_apart() {
+async fn kamaji_tenants_are_isolated() {
     let dir = TempDir::new("kamaji");
     let authority = Authority::new("etcd-ca");
     let own = files(dir.path(), "server", &authority, &authority);
@@ -320,10 +320,10 @@ async fn kamaji_keeps_tenants_apart() {
         .expect("a role");
     auth.enable(AuthEnableRequest {})
         .await
-        .expect("users that matter");
+        .expect("authentication enabled");
 
     for tenant in ["green", "red"] {
-        // It asks first, and goes by the text of the refusal.
+        // Kamaji first checks whether the user and role exist, and relies on the error text.
         let missing = auth
             .user_get(AuthUserGetRequest {
                 name: tenant.into(),
@@ -342,7 +342,7 @@ async fn kamaji_keeps_tenants_apart() {
         })
         .await
         .expect("a role");
-        // Two characters, not a zero byte: up to a backslash, as it happens.
+        // Kamaji sends the two characters `\0`, not a zero byte, so the range ends at a backslash.
         let keys = allow(tenant, Type::Readwrite, &format!("/{tenant}/"), "\\0");
         auth.role_grant_permission(keys)
             .await
@@ -352,10 +352,10 @@ async fn kamaji_keeps_tenants_apart() {
             .expect("a role");
     }
     let (green, red) = (connect("green").await, connect("red").await);
-    let stranger = connect("stranger").await;
-    for client in [&green, &stranger] {
+    let unknown_user = connect("stranger").await;
+    for client in [&green, &unknown_user] {
         let status = client.auth().status(AuthStatusRequest {}).await;
-        assert!(status.expect("anybody may ask").enabled);
+        assert!(status.expect("needs no permission").enabled);
     }
     green
         .kv()
@@ -374,7 +374,9 @@ async fn kamaji_keeps_tenants_apart() {
     assert!(is_denied(red.kv().range(range("/green/", "/green0")).await));
     assert!(is_denied(red.kv().range(range("\0", "\0")).await));
     assert!(is_denied(green.kv().range(range("/a", "")).await));
-    assert!(is_denied(stranger.kv().range(range("/green/", "")).await));
+    assert!(is_denied(
+        unknown_user.kv().range(range("/green/", "")).await
+    ));
     assert!(
         red.kv()
             .put(put("/green/registry/a", 0, false))
@@ -382,7 +384,7 @@ async fn kamaji_keeps_tenants_apart() {
             .is_err()
     );
 
-    // A tenant that is taken away has nothing from then on.
+    // A deleted tenant loses access at once.
     auth.user_delete(AuthUserDeleteRequest {
         name: "green".into(),
     })

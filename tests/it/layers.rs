@@ -1,10 +1,11 @@
-//! Imports point down, the cores stay pure, and nothing unfinished is left in the sources.
+//! Checks of the source tree: modules import only lower layers, core modules are deterministic, and no to-do markers
+//! remain.
 
 use std::fs;
 use std::path::Path;
 use std::path::PathBuf;
 
-/// Bottom row first.
+/// The layers, lowest first. A module may import only modules of earlier rows.
 const LAYERS: &[&[&str]] = &[
     &["error", "util"],
     &["proto", "net"],
@@ -73,11 +74,11 @@ fn modules_import_only_downwards() {
     );
 }
 
-/// What a command does to the data depends on nothing but the command and the data.
+/// The effect of a command must depend only on the command and the data, so that all members get the same result.
 #[test]
-fn cores_know_no_file_task_clock_or_chance() {
+fn core_modules_use_no_io_tasks_clocks_or_randomness() {
     let cores = ["mvcc", "lease", "auth", "cluster", "v2", "machine"];
-    let world = [
+    let forbidden = [
         "std::fs",
         "std::thread",
         "std::net",
@@ -96,7 +97,7 @@ fn cores_know_no_file_task_clock_or_chance() {
         }
         let text = fs::read_to_string(&path).expect("readable source");
         let code = text.split("mod tests {").next().unwrap_or_default();
-        for name in world {
+        for name in forbidden {
             if code.contains(name) {
                 found.push(format!("{}: {name}", path.display()));
             }
@@ -106,7 +107,7 @@ fn cores_know_no_file_task_clock_or_chance() {
 }
 
 #[test]
-fn nothing_unfinished_is_left() {
+fn sources_contain_no_unfinished_code_markers() {
     let marks = [
         "todo!(",
         "unimplemented!(",

@@ -1,6 +1,6 @@
-//! What arrives broken, half or on purpose: it ends its own call or connection and nothing else.
+//! Malformed, incomplete and abusive requests affect only their own call or connection, and use bounded memory.
 //!
-//! The refusals are those that grpc-go gives in etcd 3.7.1, asked of the real one.
+//! The expected errors were recorded from etcd 3.7.1, where grpc-go produces them.
 
 use std::io::Read;
 use std::io::Write;
@@ -65,12 +65,12 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
         .block_on(work)
 }
 
-/// One call over a connection of its own.
+/// One gRPC call on its own connection.
 struct Call<'a> {
     path: &'a str,
     headers: &'a [(&'a str, &'a str)],
     body: Vec<u8>,
-    /// What happens between the headers and the body.
+    /// Runs after the headers are sent and before the body is.
     meanwhile: Pin<Box<dyn Future<Output = ()> + Send + 'a>>,
 }
 
@@ -92,7 +92,7 @@ impl<'a> Call<'a> {
         Call { path, ..self }
     }
 
-    /// The HTTP status, the gRPC status and its text.
+    /// Sends the call. Returns the HTTP status, the gRPC status and the gRPC message.
     async fn answer(self, server: &Server) -> (u16, i32, String) {
         let address = server.client_url();
         let address = address.strip_prefix("http://").expect("a plain URL");
@@ -147,13 +147,13 @@ impl<'a> Call<'a> {
     }
 }
 
-/// A call may be begun long before it says what it wants, and its caller lose the right in between.
+/// A client may send the headers long before the request message, and lose its permission in between.
 #[test]
-fn who_may_do_what_is_asked_when_the_question_is_there() {
+fn permissions_are_checked_when_the_request_body_arrives() {
     let dir = TempDir::new("late");
     let server = Server::start(dir.path(), &["--bcrypt-cost=4"]);
     let enable = async {
-        // The headers are there by then.
+        // Wait until the server has received the headers.
         tokio::time::sleep(Duration::from_millis(300)).await;
         let channel = server.channel();
         let root = AuthUserAddRequest {
@@ -169,7 +169,9 @@ fn who_may_do_what_is_asked_when_the_question_is_there() {
         };
         auth.user_grant_role(role).await.expect("a role");
         let enable = AuthEnableRequest {};
-        auth.auth_enable(enable).await.expect("users count");
+        auth.auth_enable(enable)
+            .await
+            .expect("authentication enabled");
     };
     let snapshot = Call {
         meanwhile: Box::pin(enable),
@@ -337,7 +339,7 @@ fn gzipped(request: &impl Message) -> Vec<u8> {
 }
 
 #[test]
-fn streams_take_compressed_requests() {
+fn streams_accept_compressed_requests() {
     let dir = TempDir::new("hostile-gzip");
     let server = Server::start(dir.path(), &[]);
     let renewal = gzipped(&LeaseKeepAliveRequest { id: 7 });
@@ -350,7 +352,7 @@ fn streams_take_compressed_requests() {
             gzipped(&SnapshotRequest {}),
             0,
         ),
-        // These go on until their time is over.
+        // These streams stay open until their deadline.
         ("/etcdserverpb.Watch/Watch", watch, 4),
         ("/grpc.health.v1.Health/Watch", health, 4),
     ];
@@ -367,7 +369,7 @@ fn streams_take_compressed_requests() {
     });
 }
 
-/// A transaction with `depth` others inside each other, the innermost of which puts.
+/// Returns a transaction with `depth` nested transactions. The innermost one puts a key.
 fn nested(depth: usize) -> TxnRequest {
     let operation = |request| RequestOp {
         request: Some(request),
@@ -388,14 +390,14 @@ fn nested(depth: usize) -> TxnRequest {
 }
 
 #[test]
-fn transactions_nest_as_deep_as_the_log_can_be_read_back() {
+fn txn_nesting_is_limited_to_what_the_log_can_decode() {
     let dir = TempDir::new("hostile-nested");
     let mut server = Server::start(dir.path(), &["--max-txn-ops=1000"]);
     block_on(async {
         let mut kv = KvClient::new(server.channel());
         kv.txn(nested(MAX_DEPTH)).await.expect("an answer");
         for depth in [1, 48, 49, MAX_DEPTH] {
-            // A group that nobody knows comes first.
+            // Start with an unknown protobuf group, which must not confuse the depth check.
             let hidden = [&[0x7b, 0x7c], &nested(depth).encode_to_vec()[..]].concat();
             let call = Call::range(message(&hidden)).to("/etcdserverpb.KV/Txn");
             assert_eq!(call.answer(&server).await, (200, 0, String::new()));
@@ -422,10 +424,10 @@ fn transactions_nest_as_deep_as_the_log_can_be_read_back() {
 }
 
 #[test]
-fn a_put_does_not_wait_for_all_transactions_that_compare_much() {
+fn expensive_txn_comparisons_do_not_starve_a_put() {
     const CALLS: u32 = 200;
     let dir = TempDir::new("hostile-compared");
-    // The last one waits for all others.
+    // The last transaction waits for all the others, so it needs a long request timeout.
     let server = Server::start(dir.path(), &[LONG_REQUESTS]);
     block_on(async {
         let mut kv = KvClient::new(server.channel());
@@ -463,7 +465,7 @@ fn a_put_does_not_wait_for_all_transactions_that_compare_much() {
             let kvs = found.expect("an answer").into_inner().kvs;
             kvs.first().map_or(0, |kv| kv.version)
         };
-        // A busy machine can stop this test until all are done.
+        // Try three times: a busy machine can pause this test until all transactions are done.
         let mut was_served = false;
         for round in 0..3 {
             let calls = (0..CALLS).map(|n| call(2 * n + 1, path, Some("x"), &request));
@@ -489,22 +491,23 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// Sends bytes on a connection of their own, and reads what comes back until the server closes it or nothing
-/// more comes.
-fn throw(server: &Server, bytes: &[u8]) {
+/// Sends bytes on a new connection, then reads until the server closes it or is silent for 300 ms.
+fn send_raw(server: &Server, bytes: &[u8]) {
     let address = server.client_url();
     let address = address.strip_prefix("http://").expect("a plain URL");
     let mut stream = TcpStream::connect(address).expect("a connection");
-    let patience = |millis| Some(Duration::from_millis(millis));
-    stream.set_read_timeout(patience(300)).expect("a timeout");
-    stream.set_write_timeout(patience(2000)).expect("a timeout");
-    // The server may hang up before everything is out.
+    let timeout_of = |millis| Some(Duration::from_millis(millis));
+    stream.set_read_timeout(timeout_of(300)).expect("a timeout");
+    stream
+        .set_write_timeout(timeout_of(2000))
+        .expect("a timeout");
+    // The server may close the connection before everything is sent.
     let _ = stream.write_all(bytes);
     let mut answer = [0; 16 << 10];
     while matches!(stream.read(&mut answer), Ok(read) if read > 0) {}
 }
 
-/// The most memory that the server ever had.
+/// Returns the server's peak resident memory in bytes.
 pub fn peak(server: &Server) -> usize {
     let status = std::fs::read_to_string(format!("/proc/{}/status", server.pid()));
     let status = status.expect("the status of a process");
@@ -514,14 +517,14 @@ pub fn peak(server: &Server) -> usize {
 }
 
 #[test]
-fn broken_and_flooded_connections_leave_the_others_alone() {
+fn malformed_frames_and_floods_do_not_affect_other_connections() {
     let dir = TempDir::new("hostile-frames");
     let server = Server::start(dir.path(), &[]);
     let http2 = |frames: &[u8]| [PREFACE, frames].concat();
     let many = |frame: &dyn Fn(u32) -> Vec<u8>, count: u32| {
         http2(&(0..count).flat_map(frame).collect::<Vec<_>>())
     };
-    // `:method POST, :scheme http, :path /, :authority x` out of the static table.
+    // `:method POST, :scheme http, :path /, :authority x`, encoded with HPACK's static table.
     let head: &[u8] = &[0x83, 0x86, 0x84, 0x41, 0x01, b'x'];
     let no_path: &[u8] = &[0x83, 0x86, 0x41, 0x01, b'x'];
     let reset = |n: u32| {
@@ -626,8 +629,8 @@ fn broken_and_flooded_connections_leave_the_others_alone() {
         kv.range(request()).await.expect("an answer");
         let before = peak(&server);
         for (what, bytes) in &attacks {
-            throw(&server, bytes);
-            // The connection that was there before still serves.
+            send_raw(&server, bytes);
+            // The existing connection must still work.
             let answer = kv.range(request()).await;
             assert!(answer.is_ok(), "after {what}: {answer:?}");
         }
@@ -639,14 +642,14 @@ fn broken_and_flooded_connections_leave_the_others_alone() {
 }
 
 #[test]
-fn there_is_an_end_to_the_head_of_a_request() {
+fn request_header_size_is_limited() {
     let dir = TempDir::new("hostile-head");
     let server = Server::start(dir.path(), &[]);
     for (length, want) in [(60_000, "200"), (140_000, "431")] {
         let mut stream = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a server");
         let query = "a".repeat(length);
         let request = format!("GET /version?{query} HTTP/1.1\r\nHost: x\r\n\r\n");
-        // The server may hang up before everything is out.
+        // The server may close the connection before everything is sent.
         let _ = stream.write_all(request.as_bytes());
         let mut answer = [0; 12];
         stream.read_exact(&mut answer).expect("a status");
@@ -654,13 +657,13 @@ fn there_is_an_end_to_the_head_of_a_request() {
     }
 }
 
-/// A call in frames.
+/// Encodes a call as HTTP/2 frames.
 fn call(stream: u32, path: &str, authority: Option<&str>, request: &impl Message) -> Vec<u8> {
     let body = message(&request.encode_to_vec());
     call_with(stream, path, authority, &[], &body)
 }
 
-/// A call with compressed messages.
+/// Encodes a call whose messages are compressed with gzip.
 fn gzipped_call(stream: u32, path: &str, messages: &[u8]) -> Vec<u8> {
     let encoding = b"\x00\x0dgrpc-encoding\x04gzip";
     call_with(stream, path, Some("x"), encoding, messages)
@@ -675,7 +678,7 @@ fn call_with(
 ) -> Vec<u8> {
     let field = |name: &[u8], value: &str| [name, &[value.len() as u8], value.as_bytes()].concat();
     let head = [
-        // `:method POST, :scheme http`, then names out of the static table with values of our own.
+        // `:method POST, :scheme http`, then header names from HPACK's static table with literal values.
         vec![0x83, 0x86],
         field(&[0x04], path),
         authority.map_or_else(Vec::new, |authority| field(&[0x01], authority)),
@@ -690,7 +693,7 @@ fn call_with(
 }
 
 #[test]
-fn a_call_is_served_only_by_its_whole_path() {
+fn call_is_served_only_at_its_exact_path() {
     let dir = TempDir::new("hostile-paths");
     let server = Server::start(dir.path(), &[]);
     let address = format!("127.0.0.1:{}", server.client_port());
@@ -742,18 +745,18 @@ fn a_call_is_served_only_by_its_whole_path() {
     });
 }
 
-/// Makes the same call many times, with a window that lets nothing out.
+/// Makes the same call 500 times with a flow-control window of zero, so that the server cannot send the responses.
 fn ask_and_read_nothing(server: &Server, path: &str, request: &impl Message) {
     const CALLS: u32 = 500;
     let calls = (0..CALLS).map(|n| call(2 * n + 1, path, Some("x"), request));
     let calls = calls.collect::<Vec<_>>().concat();
     // SETTINGS_INITIAL_WINDOW_SIZE 0.
     let window = frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
-    throw(server, &[PREFACE, &window, &calls].concat());
+    send_raw(server, &[PREFACE, &window, &calls].concat());
 }
 
 #[test]
-fn answers_that_nobody_reads_do_not_pile_up() {
+fn unread_range_responses_use_bounded_memory() {
     let dir = TempDir::new("hostile-unread");
     let server = Server::start(dir.path(), &[]);
     block_on(async {
@@ -780,9 +783,9 @@ fn answers_that_nobody_reads_do_not_pile_up() {
     });
 }
 
-/// Each call begins before any of them says what it wants, and so before anything is unread.
+/// All headers are sent before any body, so every call is admitted before there is an unread response.
 #[test]
-fn answers_to_changes_that_nobody_reads_do_not_pile_up() {
+fn unread_write_responses_use_bounded_memory() {
     const CALLS: u32 = 600;
     let dir = TempDir::new("hostile-changes");
     let server = Server::start(dir.path(), &[LONG_REQUESTS]);
@@ -839,9 +842,10 @@ fn answers_to_changes_that_nobody_reads_do_not_pile_up() {
     });
 }
 
-/// The keys of a lease, writes with a range in their response, and transactions that compare the values of a range.
+/// The waiting calls are those that can load much data: the keys of a lease, writes with a range in their response, and
+/// transactions that compare the values of a range.
 #[test]
-fn calls_that_wait_for_a_leader_keep_no_read_waiting() {
+fn calls_waiting_for_a_leader_do_not_block_serializable_reads() {
     let dir = TempDir::new("hostile-leaderless");
     let mut servers = Server::start_cluster(dir.path(), 2, &[]);
     servers[1].kill();
@@ -904,9 +908,9 @@ fn calls_that_wait_for_a_leader_keep_no_read_waiting() {
     });
 }
 
-/// A member that has others asks them whether it may tell the keys, and holds them meanwhile.
+/// In a cluster, a member holds the keys in memory while it confirms with the quorum that it may return them.
 #[test]
-fn the_keys_of_a_lease_do_not_pile_up() {
+fn unread_lease_key_lists_use_bounded_memory() {
     const KEYS: usize = 100;
     let dir = TempDir::new("hostile-lease");
     let servers = Server::start_cluster(dir.path(), 2, &[LONG_REQUESTS]);
@@ -914,7 +918,7 @@ fn the_keys_of_a_lease_do_not_pile_up() {
         let mut leases = LeaseClient::new(servers[0].channel());
         let grant = LeaseGrantRequest { id: 7, ttl: 6000 };
         leases.lease_grant(grant).await.expect("a lease");
-        // A megabyte of names.
+        // The keys total 1 MB.
         let puts = (0..KEYS).map(|n| RequestOp {
             request: Some(Request::RequestPut(put(&format!("{n:010000}"), 7, false))),
         });
@@ -928,16 +932,16 @@ fn the_keys_of_a_lease_do_not_pile_up() {
             let before = peak(server);
             let asked = LeaseTimeToLiveRequest { id: 7, keys: true };
             ask_and_read_nothing(server, "/etcdserverpb.Lease/LeaseTimeToLive", &asked);
-            let told = leases.lease_time_to_live(asked).await.expect("an answer");
-            assert_eq!(told.into_inner().keys.len(), KEYS);
+            let response = leases.lease_time_to_live(asked).await.expect("an answer");
+            assert_eq!(response.into_inner().keys.len(), KEYS);
             let grown = peak(server) - before;
             assert!(grown < 300 << 20, "grew by {grown} bytes");
         }
     });
 }
 
-/// Makes the same call many times, with a window that lets one byte out, and returns by how much the server has grown.
-/// `read` makes it as well, and reads: that takes longer than the first byte of any of those that came before.
+/// Makes the same call 1,000 times with a flow-control window of one byte. Returns the growth of the server's peak
+/// memory. `read` makes the call once more and reads the response; by then, all earlier calls have started theirs.
 async fn growth_by_unread(
     server: &Server,
     (service, method): (&str, &str),
@@ -966,7 +970,7 @@ async fn growth_by_unread(
 }
 
 #[test]
-fn snapshots_that_nobody_reads_do_not_pile_up() {
+fn unread_snapshots_use_bounded_memory() {
     let dir = TempDir::new("hostile-snapshots");
     let server = Server::start(dir.path(), &[]);
     block_on(async {
@@ -990,9 +994,9 @@ fn snapshots_that_nobody_reads_do_not_pile_up() {
     });
 }
 
-/// All of them wait for the same question to the leader, and go on before any has an answer.
+/// All calls wait for the same read index request, and resume together before any of them has built a response.
 #[test]
-fn streams_of_ranges_that_nobody_reads_do_not_pile_up() {
+fn unread_range_streams_use_bounded_memory() {
     let dir = TempDir::new("hostile-streams");
     let server = Server::start(dir.path(), &[]);
     block_on(async {
@@ -1020,7 +1024,7 @@ fn streams_of_ranges_that_nobody_reads_do_not_pile_up() {
 }
 
 #[test]
-fn leaders_that_nobody_reads_do_not_pile_up() {
+fn unread_observe_streams_use_bounded_memory() {
     let dir = TempDir::new("hostile-observed");
     let server = Server::start(dir.path(), &[]);
     block_on(async {
@@ -1047,7 +1051,7 @@ fn leaders_that_nobody_reads_do_not_pile_up() {
     });
 }
 
-/// A message that is short on its way: two megabytes of a field that only few requests have, behind a name.
+/// Returns a message that is small when compressed: a name, then 2 MB in a field that most requests do not have.
 fn padded(name: &str) -> Vec<u8> {
     gzipped(&AuthUserAddRequest {
         name: name.into(),
@@ -1056,11 +1060,11 @@ fn padded(name: &str) -> Vec<u8> {
     })
 }
 
-/// Sends calls on a connection of their own, which stays open as long as it is kept.
+/// Sends calls on a new connection, which stays open until the result is dropped.
 fn begin(address: &str, calls: impl Iterator<Item = Vec<u8>>) -> TcpStream {
     let mut stream = TcpStream::connect(address).expect("a connection");
     stream.write_all(PREFACE).expect("an open connection");
-    // More than 64 KiB may only be sent once the window is larger.
+    // Wait for a WINDOW_UPDATE frame: the initial window allows only 64 KiB.
     let mut head = [0; 9];
     while head[3] != 8 {
         stream.read_exact(&mut head).expect("a frame");
@@ -1073,7 +1077,7 @@ fn begin(address: &str, calls: impl Iterator<Item = Vec<u8>>) -> TcpStream {
 }
 
 #[test]
-fn a_stream_does_not_take_the_room_of_its_longest_message() {
+fn idle_stream_frees_the_buffer_of_its_largest_message() {
     const STREAMS: u32 = 300;
     let dir = TempDir::new("hostile-idle");
     let server = Server::start(dir.path(), &[]);
@@ -1089,10 +1093,10 @@ fn a_stream_does_not_take_the_room_of_its_longest_message() {
     assert!(grown < 200 << 20, "grew by {grown} bytes");
 }
 
-/// What a lock needs is a name, and the rest of its request is not kept while it waits.
+/// A waiting lock call keeps only the name, not the rest of its request.
 #[test]
-fn who_waits_for_a_lock_takes_no_room_from_others() {
-    // Together they are more than may wait.
+fn waiting_lock_calls_do_not_hold_the_request_budget() {
+    // Together, the requests exceed the memory budget for waiting requests.
     const CALLS: u32 = 540;
     let dir = TempDir::new("hostile-locks");
     let server = Server::start(dir.path(), &[]);
@@ -1101,14 +1105,14 @@ fn who_waits_for_a_lock_takes_no_room_from_others() {
     let _waiting = begin(&format!("127.0.0.1:{}", server.client_port()), calls);
     block_on(async {
         let mut kv = KvClient::new(server.channel());
-        let places = RangeRequest {
+        let queue = RangeRequest {
             key: "lock/".into(),
             range_end: "lock0".into(),
             count_only: true,
             ..Default::default()
         };
         eventually("all wait", async || {
-            let found = kv.range(places.clone()).await.expect("an answer");
+            let found = kv.range(queue.clone()).await.expect("an answer");
             found.into_inner().count == i64::from(CALLS)
         })
         .await;
@@ -1121,9 +1125,10 @@ fn who_waits_for_a_lock_takes_no_room_from_others() {
     });
 }
 
-/// Begins more calls that never end than the member takes on a connection, and renews and watches in many names.
+/// Opens more endless calls than the member allows on one connection, including renewals and watches with many
+/// different tokens.
 #[test]
-fn who_waits_behind_a_proxy_stops_nobody_else() {
+fn long_lived_calls_through_a_proxy_do_not_block_other_clients() {
     const CALLS: u32 = 600;
     let dir = TempDir::new("hostile-waiting");
     let server = Server::start(dir.path(), &["--max-concurrent-streams=200"]);
@@ -1143,7 +1148,7 @@ fn who_waits_behind_a_proxy_stops_nobody_else() {
         }
     });
     let _waiting = begin(&proxy.address, calls);
-    // Renewals take two streams to the member in each name, and so do watches.
+    // For each token, the proxy opens two streams to the member for renewals, and two for watches.
     let begun = [
         ("LeaseKeepAlive", "etcdserverpb.Lease", "bidi_stream", 2),
         ("Watch", "etcdserverpb.Watch", "bidi_stream", 2),
@@ -1166,9 +1171,9 @@ fn who_waits_behind_a_proxy_stops_nobody_else() {
     });
 }
 
-/// Asks a proxy for more than its connection to the member has room for, with a window that lets nothing out.
+/// Requests more data than fits into the window of the proxy's connection to the member, and reads none of it.
 #[test]
-fn who_reads_nothing_from_a_proxy_stops_nobody_else() {
+fn unread_proxy_responses_do_not_block_other_clients() {
     const CALLS: u32 = 10_000;
     let dir = TempDir::new("hostile-proxy");
     let server = Server::start(dir.path(), &[]);
@@ -1202,13 +1207,13 @@ fn who_reads_nothing_from_a_proxy_stops_nobody_else() {
             .await;
             // On a busy machine, the responses take half a minute or more to arrive at the proxy.
             let client = client.with_timeout(None);
-            let patience = Duration::from_secs(300);
-            let first = tokio::time::timeout(patience, client.kv().range(range.clone())).await;
+            let limit = Duration::from_secs(300);
+            let first = tokio::time::timeout(limit, client.kv().range(range.clone())).await;
             first.expect("other clients are served").expect("an answer");
             let until = Instant::now() + Duration::from_secs(5);
             while Instant::now() < until {
-                let patience = Duration::from_secs(30);
-                let read = tokio::time::timeout(patience, client.kv().range(range.clone())).await;
+                let limit = Duration::from_secs(30);
+                let read = tokio::time::timeout(limit, client.kv().range(range.clone())).await;
                 assert_eq!(read.expect("in time").expect("an answer").count, 1);
             }
         });

@@ -1,4 +1,4 @@
-//! A cluster on this machine, as a person runs it: one terminal that shows it, others that act on it.
+//! Tests of `kv local`: one process runs the cluster with `kv local up`, and other commands control it.
 
 use std::io::BufRead;
 use std::io::BufReader;
@@ -19,7 +19,7 @@ use crate::support::ask_until;
 use crate::support::binary;
 use crate::support::free_ports;
 
-/// A `kv local up` and the lines it shows.
+/// A running `kv local up` and its output lines.
 struct Up {
     dir: PathBuf,
     child: Child,
@@ -28,7 +28,7 @@ struct Up {
 }
 
 impl Up {
-    /// Starts a cluster and waits until it says that it is ready.
+    /// Starts a cluster and waits until it reports that it is ready.
     fn start(dir: &Path, flags: &[&str]) -> Up {
         let mut child = command(dir, "up", flags)
             .stdout(Stdio::piped())
@@ -64,12 +64,12 @@ impl Up {
         }
     }
 
-    /// What another command says of this cluster.
+    /// Runs another `kv local` subcommand on this cluster and returns its output.
     fn local(&self, word: &str, rest: &[&str]) -> String {
-        said(&self.dir, word, rest)
+        output_of(&self.dir, word, rest)
     }
 
-    /// The members, once each that runs has told its role.
+    /// Returns the status of all members, once every running member has reported its role.
     fn members(&self) -> Vec<Value> {
         let ask = || -> Vec<Value> {
             let text = self.local("status", &["-w", "json"]);
@@ -91,7 +91,7 @@ impl Up {
 
 impl Drop for Up {
     fn drop(&mut self) {
-        // Its members go with it.
+        // The members exit when `kv local up` does.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -112,8 +112,8 @@ fn ctl(endpoints: &str, words: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// All that a command prints, by whichever way.
-fn said(dir: &Path, word: &str, rest: &[&str]) -> String {
+/// Runs a `kv local` subcommand and returns its stdout and stderr.
+fn output_of(dir: &Path, word: &str, rest: &[&str]) -> String {
     let output = command(dir, word, rest).output().expect("it ends");
     let text = [output.stdout, output.stderr].concat();
     String::from_utf8_lossy(&text).into_owned()
@@ -125,17 +125,17 @@ fn signal(signal: &str, pid: u64) {
     assert!(sent.expect("kill runs").success());
 }
 
-fn runs(pid: u64) -> bool {
+fn is_running(pid: u64) -> bool {
     Path::new(&format!("/proc/{pid}")).exists()
 }
 
-/// The flag for the first of as many free ports as `members` need.
+/// Returns a `--base-port` flag with enough consecutive free ports for `members` members.
 fn base_port(members: u32) -> String {
     format!("--base-port={}", free_ports(2 * members))
 }
 
 #[test]
-fn members_stop_die_and_come_back_with_their_data() {
+fn stopped_and_killed_members_restart_with_their_data() {
     let dir = TempDir::new("local-members");
     let mut up = Up::start(dir.path(), &["--members=1", &base_port(1)]);
     assert_eq!(up.ctl(&["put", "greeting", "hello"]), "OK\n");
@@ -146,7 +146,7 @@ fn members_stop_die_and_come_back_with_their_data() {
     for (word, state) in [("stop", "stopped"), ("kill", "killed")] {
         let pid = up.pid(0);
         assert_eq!(up.local(word, &["leader"]), format!("infra1: {state}\n"));
-        assert!(!runs(pid));
+        assert!(!is_running(pid));
         assert_eq!(up.members()[0]["state"], state);
         up.shows(&format!("infra1 | {state}"));
         assert_eq!(up.local("start", &["infra1"]), "infra1: running\n");
@@ -156,11 +156,11 @@ fn members_stop_die_and_come_back_with_their_data() {
     signal("-INT", up.child.id().into());
     up.shows("infra1 | stopped");
     assert!(up.child.wait().expect("an end").success());
-    assert!(!runs(pid));
+    assert!(!is_running(pid));
 }
 
 #[test]
-fn a_cluster_goes_on_without_its_leader_and_takes_it_back() {
+fn cluster_survives_a_killed_leader_which_then_rejoins() {
     let dir = TempDir::new("local-leader");
     let up = Up::start(dir.path(), &[&base_port(3)]);
     up.ctl(&["put", "greeting", "hello"]);
@@ -185,7 +185,7 @@ fn a_cluster_goes_on_without_its_leader_and_takes_it_back() {
 }
 
 #[test]
-fn a_member_that_ends_by_itself_stays_down_until_it_is_started() {
+fn crashed_member_is_not_restarted_automatically() {
     let dir = TempDir::new("local-failed");
     let up = Up::start(dir.path(), &["--members=1", &base_port(1)]);
     signal("-KILL", up.pid(0));
@@ -195,14 +195,14 @@ fn a_member_that_ends_by_itself_stays_down_until_it_is_started() {
 }
 
 #[test]
-fn no_member_outlives_up_and_the_next_up_finds_everything() {
+fn members_exit_with_up_and_the_next_up_reuses_their_data() {
     let dir = TempDir::new("local-orphans");
     let mut killed = Up::start(dir.path(), &["--members=1", &base_port(1)]);
     killed.ctl(&["put", "greeting", "hello"]);
     let pid = killed.pid(0);
     killed.child.kill().expect("a process to kill");
     let deadline = Instant::now() + Duration::from_secs(10);
-    while runs(pid) {
+    while is_running(pid) {
         assert!(Instant::now() < deadline, "process {pid} is left");
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -220,7 +220,7 @@ fn no_member_outlives_up_and_the_next_up_finds_everything() {
 }
 
 #[test]
-fn what_cannot_work_is_told_in_one_line_before_anything_starts() {
+fn invalid_commands_fail_early_with_a_one_line_error() {
     let dir = TempDir::new("local-refusals");
     let up = Up::start(dir.path(), &["--members=1", &base_port(1)]);
     let port = format!(
@@ -228,7 +228,7 @@ fn what_cannot_work_is_told_in_one_line_before_anything_starts() {
         up.endpoints.rsplit(':').next().unwrap_or_default()
     );
     let refused = |dir: &Path, word, rest: &[&str], wanted: &str| {
-        let text = said(dir, word, rest);
+        let text = output_of(dir, word, rest);
         assert!(
             text.starts_with("Error: ") && text.contains(wanted),
             "{word} {rest:?}: {text}"

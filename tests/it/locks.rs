@@ -1,4 +1,5 @@
-//! The Lock and Election services: who is told to have the turn has it, and whoever goes leaves nothing behind.
+//! The Lock service with retried and cancelled calls: a call that succeeds holds the lock, and a cancelled call leaves
+//! no key behind.
 
 use std::future::Future;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::support::LONG_REQUESTS;
 use crate::support::Server;
 use crate::support::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn lease(channel: &Channel) -> i64 {
     let request = LeaseGrantRequest { ttl: 1000, id: 0 };
@@ -27,7 +28,7 @@ async fn lease(channel: &Channel) -> i64 {
     granted.expect("a lease").into_inner().id
 }
 
-/// Asks for the lock; the key is the answer.
+/// Acquires the lock and returns its key.
 fn lock(
     channel: &Channel,
     lease: i64,
@@ -46,8 +47,8 @@ async fn unlock(channel: &Channel, key: Vec<u8>) {
     unlocked.expect("an answer");
 }
 
-/// The places of the line, in the order of their turns.
-async fn places(channel: &Channel) -> Vec<KeyValue> {
+/// Returns the keys of the holder and the waiters, in queue order.
+async fn queue_entries(channel: &Channel) -> Vec<KeyValue> {
     let request = RangeRequest {
         key: b"lock/".into(),
         range_end: b"lock0".into(),
@@ -59,19 +60,19 @@ async fn places(channel: &Channel) -> Vec<KeyValue> {
     kvs
 }
 
-async fn line(channel: &Channel) -> Vec<Vec<u8>> {
-    let places = places(channel).await.into_iter();
-    places.map(|kv| kv.key.to_vec()).collect()
+async fn queue_keys(channel: &Channel) -> Vec<Vec<u8>> {
+    let queue_entries = queue_entries(channel).await.into_iter();
+    queue_entries.map(|kv| kv.key.to_vec()).collect()
 }
 
 async fn until_waiting(channel: &Channel, count: usize) {
-    let come = async { while line(channel).await.len() != count {} };
-    tokio::time::timeout(PATIENCE, come).await.expect("in time");
+    let come = async { while queue_keys(channel).await.len() != count {} };
+    tokio::time::timeout(TIMEOUT, come).await.expect("in time");
 }
 
-/// The first call is cleaned up after by its member while the second one, at another member, counts on the same key.
+/// One member cleans up after the cancelled first call, while the retry at another member uses the same key.
 #[tokio::test]
-async fn a_call_repeated_at_another_member_has_the_lock_when_it_is_told_so() {
+async fn lock_call_retried_at_another_member_holds_the_lock_if_it_succeeds() {
     let dir = TempDir::new("locks-repeated");
     let servers = Server::start_cluster(dir.path(), 3, &[LONG_REQUESTS]);
     let [one, two, three] = [0, 1, 2].map(|number: usize| servers[number].channel());
@@ -83,40 +84,41 @@ async fn a_call_repeated_at_another_member_has_the_lock_when_it_is_told_so() {
         until_waiting(&one, 2).await;
         let other = three.clone();
         let waiting = tokio::spawn(async move {
-            let key = lock(&other, rival).await.expect("its turn");
+            let key = lock(&other, rival).await.expect("the lock");
             unlock(&other, key).await;
         });
         until_waiting(&one, 3).await;
-        // All at once: the holder goes, the first call is given up, the second one comes.
+        // Concurrently: the holder unlocks, the first call is cancelled, and the second call starts.
         let second = tokio::spawn(lock(&two, client));
         if round % 2 == 0 {
             tokio::task::yield_now().await;
         }
         first.abort();
         unlock(&three, held).await;
-        let told = tokio::time::timeout(PATIENCE, second).await;
-        match told.expect("in time").expect("no panic") {
+        let result = tokio::time::timeout(TIMEOUT, second).await;
+        match result.expect("in time").expect("no panic") {
             Ok(key) => {
-                // Whatever the first call still does is over by then, or finds the key changed.
+                // By now, the cleanup of the first call has either finished or will find the key changed.
                 assert!(lock(&one, client).await.is_ok());
-                assert_eq!(line(&two).await.first(), Some(&key), "round {round}");
+                assert_eq!(queue_keys(&two).await.first(), Some(&key), "round {round}");
                 unlock(&two, key).await;
             }
-            // Its place went with the first call, and it was told so.
+            // The key was deleted with the first call, and the second call reports that.
             Err(status) => assert_eq!(status.message(), "mutex: session is expired"),
         }
-        let rival = tokio::time::timeout(PATIENCE, waiting).await;
-        rival.expect("in time").expect("its turn");
+        let rival = tokio::time::timeout(TIMEOUT, waiting).await;
+        rival.expect("in time").expect("the lock");
         until_waiting(&one, 0).await;
     }
 }
 
-/// One lease asks at two members, and gives one call up once the other has the lock. The member of that call lags.
+/// The same lease waits for the lock at two members. One call gets the lock. The other is cancelled at a lagging
+/// member, which must not delete the key.
 #[tokio::test]
-async fn a_call_that_is_given_up_leaves_the_lock_to_one_that_has_it() {
+async fn cancelled_call_does_not_release_a_lock_held_by_the_same_lease() {
     let dir = TempDir::new("locks-parallel");
     let mut servers = Server::start_cluster(dir.path(), 3, &[LONG_REQUESTS]);
-    // Nothing goes on without the one that leads.
+    // Pause a follower: pausing the leader would block all writes.
     let follows = (leader(&servers).await + 1) % 3;
     let mut lagging = servers.remove(follows);
     let (here, there) = (servers[0].channel(), lagging.channel());
@@ -125,17 +127,17 @@ async fn a_call_that_is_given_up_leaves_the_lock_to_one_that_has_it() {
     let first = tokio::spawn(lock(&here, client));
     until_waiting(&here, 2).await;
     let second = tokio::spawn(lock(&there, client));
-    let written_anew = async { while places(&here).await[1].version != 2 {} };
-    let written_anew = tokio::time::timeout(PATIENCE, written_anew).await;
-    written_anew.expect("in time");
+    let rewritten = async { while queue_entries(&here).await[1].version != 2 {} };
+    let rewritten = tokio::time::timeout(TIMEOUT, rewritten).await;
+    rewritten.expect("in time");
     lagging.signal("-STOP");
     second.abort();
     unlock(&here, held).await;
-    let told = tokio::time::timeout(PATIENCE, first).await;
-    let key = told.expect("in time").expect("no panic");
+    let result = tokio::time::timeout(TIMEOUT, first).await;
+    let key = result.expect("in time").expect("no panic");
     lagging.signal("-CONT");
-    // A member that stops cleans up first.
+    // A graceful stop waits for the cleanup.
     let stopped = tokio::task::spawn_blocking(move || lagging.stop()).await;
     stopped.expect("an end");
-    assert_eq!(line(&here).await, [key.expect("its turn")]);
+    assert_eq!(queue_keys(&here).await, [key.expect("the lock")]);
 }

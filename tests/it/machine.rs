@@ -1,6 +1,6 @@
-//! The machine without consensus: commands in, replies, events and tables out.
+//! Tests of the state machine without consensus: commands go in; replies, events and table writes come out.
 //!
-//! Golden texts in `tests/golden/machine`; below them, seeded runs of two machines over one log.
+//! The golden files are in `tests/golden/machine`. Seeded tests apply the same log to two machines and compare them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -85,10 +85,10 @@ const TABLES: [Table; 7] = [
     Table::Roles,
 ];
 
-/// As with etcd's default election timeout and heartbeat.
+/// The minimum lease TTL in seconds with etcd's default election timeout and heartbeat interval.
 const MIN_TTL: i64 = 2;
 
-/// One member without consensus: what is applied is committed to a memory engine at once.
+/// A member without consensus. Each applied entry is committed to a memory engine at once.
 struct Member {
     engine: Memory,
     machine: Machine,
@@ -156,7 +156,7 @@ impl Member {
             .expect("memory takes everything");
     }
 
-    /// Stops and starts again from the tables.
+    /// Restores a new machine from the tables.
     fn restart(self) -> Member {
         let (hash, revision) = (self.machine.state_hash(), self.machine.store.revision());
         let (now, size) = (self.now, self.size);
@@ -171,8 +171,8 @@ impl Member {
         member
     }
 
-    /// Goes on in a member that was made from a snapshot of this one.
-    fn transplant(self) -> Member {
+    /// Returns a member that has installed a snapshot of this one.
+    fn reload_from_snapshot(self) -> Member {
         let (bytes, _) = export(&self.machine, &self.engine);
         let (now, size) = (self.now, self.size);
         let mut member = Member::on(import(&bytes), self.options.clone());
@@ -184,7 +184,7 @@ impl Member {
         member
     }
 
-    /// Goes on in the first member of another cluster, which was made from a snapshot of this one.
+    /// Returns the first member of a new cluster, restored from a snapshot of this member.
     fn found(self, members: &Membership, skipped: u64) -> Member {
         let (bytes, _) = export(&self.machine, &self.engine);
         let engine = Memory::default();
@@ -292,7 +292,7 @@ struct Session {
     member: Member,
 }
 
-/// The words of a command line: those with `=` by name, the others in order.
+/// The arguments of a command: `name=value` pairs by name, the others by position.
 struct Words<'a> {
     plain: Vec<&'a str>,
     named: HashMap<&'a str, &'a str>,
@@ -349,7 +349,7 @@ impl Session {
                 let outcomes = self.member.apply(&commands.collect::<Vec<_>>());
                 outcomes.iter().map(render_outcome).collect()
             }
-            // A user, or a user as of an auth revision, or nobody: `as u@3 put a=1`.
+            // Runs a command as a user, as a user at an auth revision (`as u@3 put a=1`), or anonymously (`as nobody`).
             "as" => {
                 let (name, line) = rest.split_once(' ').expect("a command");
                 let (name, revision) = match name.split_once('@') {
@@ -369,13 +369,13 @@ impl Session {
                     let outcomes = self.member.apply(&[proposal(command)]);
                     outcomes.iter().map(render_outcome).collect()
                 }
-                None => self.look(name, &Words::new(rest)),
+                None => self.run_local(name, &Words::new(rest)),
             },
         }
     }
 
-    /// Everything that is not a command of the log.
-    fn look(&mut self, name: &str, words: &Words<'_>) -> String {
+    /// Runs a command that is not proposed to the log, such as a read or a clock tick.
+    fn run_local(&mut self, name: &str, words: &Words<'_>) -> String {
         let member = &mut self.member;
         let now = member.now;
         match name {
@@ -486,7 +486,7 @@ impl Session {
             "snapshot" => {
                 let (bytes, _) = export(&member.machine, &member.engine);
                 let status = snapshot::status(&mut &bytes[..]).expect("a sound snapshot");
-                self.replace(Member::transplant);
+                self.replace(Member::reload_from_snapshot);
                 let (revision, keys) = (status.revision, status.total_keys);
                 format!(
                     "revision={revision} keys={keys} version={}\n",
@@ -514,7 +514,8 @@ fn ids(ids: impl Iterator<Item = i64>) -> String {
     format!("[{}]", texts.join(" "))
 }
 
-/// `key=value` is a put's first word; `lease=`, `prev` and the like follow.
+/// Parses a command that is proposed to the log. A put starts with `key=value`; options such as `lease=` and `prev`
+/// follow.
 fn parse_command(line: &str) -> Option<Command> {
     let (name, rest) = line.split_once(' ').unwrap_or((line, ""));
     let words = Words::new(rest);
@@ -670,18 +671,18 @@ fn parse_ops(text: &str) -> Vec<RequestOp> {
 fn parse_alarm(words: &Words<'_>) -> AlarmRequest {
     let action = ["get", "activate", "deactivate"];
     let kinds = ["none", "nospace", "corrupt"];
-    let place = |names: &[&str], word: &str| {
+    let enum_value = |names: &[&str], word: &str| {
         let found = names.iter().position(|name| *name == word);
         found.map_or_else(|| number(word) as i32, |at| at as i32)
     };
     AlarmRequest {
-        action: place(&action, words.text(0)),
+        action: enum_value(&action, words.text(0)),
         member_id: words.named("member") as u64,
-        alarm: place(&kinds, words.named.get("type").unwrap_or(&"none")),
+        alarm: enum_value(&kinds, words.named.get("type").unwrap_or(&"none")),
     }
 }
 
-/// `nodes=1,2,3 voters=1,2`, and `joint=` for the voters that come next.
+/// Parses `nodes=1,2,3 voters=1,2`. In a joint configuration, `joint=` lists the new voters.
 fn parse_membership(words: &Words<'_>) -> Membership {
     let configs = ["voters", "joint"].map(|name| words.list(name));
     let node = |id: u64| Node {
@@ -811,7 +812,7 @@ fn render_event(event: &Arc<Event>) -> String {
 
 // Two machines over one log
 
-/// A random log entry; mostly writes of few keys, so that leases, revisions and compactions meet.
+/// Returns a random log entry. Most commands write to a few keys, so that leases, revisions and compactions interact.
 fn random_entry(random: &mut fastrand::Rng, revision: i64) -> Vec<Proposal> {
     let count = random.usize(1..4);
     (0..count)
@@ -844,7 +845,7 @@ fn random_command(random: &mut fastrand::Rng, revision: i64) -> Command {
         6 => Command::Alarm(AlarmRequest {
             action: random.i32(0..3),
             member_id: random.u64(1..3),
-            // Rarely one that stops writes, and then not for long.
+            // Rarely raise NOSPACE (1), which blocks writes until the next arm of this match clears it.
             alarm: if random.u32(..10) == 0 { 1 } else { 7 },
         }),
         7 => Command::Alarm(AlarmRequest {
@@ -964,7 +965,7 @@ fn random_delete(random: &mut fastrand::Rng) -> DeleteRangeRequest {
 }
 
 #[test]
-fn two_members_stay_equal_whatever_befalls_one_of_them() {
+fn restarts_snapshots_and_local_state_do_not_affect_replicated_data() {
     for seed in 0..12 {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut steady = Member::new(Options {
@@ -972,7 +973,7 @@ fn two_members_stay_equal_whatever_befalls_one_of_them() {
             quota_bytes: -1,
             ..Options::default()
         });
-        let mut shaken = Member::new(Options {
+        let mut disturbed = Member::new(Options {
             cache_bytes: 4096,
             quota_bytes: 1 << 40,
             ..Options::default()
@@ -980,8 +981,8 @@ fn two_members_stay_equal_whatever_befalls_one_of_them() {
         for _ in 0..400 {
             let entry = random_entry(&mut random, steady.machine.store.revision());
             let replies = steady.apply(&entry);
-            shaken.size = if random.bool() { 0 } else { 1 << 40 };
-            let others = shaken.apply(&entry);
+            disturbed.size = if random.bool() { 0 } else { 1 << 40 };
+            let others = disturbed.apply(&entry);
             for (one, other) in replies.iter().zip(&others) {
                 assert_eq!(one.revision, other.revision, "seed {seed}");
                 assert_eq!(one.events.len(), other.events.len(), "seed {seed}");
@@ -993,25 +994,25 @@ fn two_members_stay_equal_whatever_befalls_one_of_them() {
             }
             assert_eq!(
                 steady.machine.state_hash(),
-                shaken.machine.state_hash(),
+                disturbed.machine.state_hash(),
                 "seed {seed}, entry {}",
                 steady.index
             );
-            shaken = befall(&mut random, shaken);
+            disturbed = disturb(&mut random, disturbed);
         }
         steady.reclaim();
-        shaken.reclaim();
-        assert_eq!(steady.hash_kv(), shaken.hash_kv(), "seed {seed}");
-        assert_eq!(steady.tables(), shaken.tables(), "seed {seed}");
+        disturbed.reclaim();
+        assert_eq!(steady.hash_kv(), disturbed.hash_kv(), "seed {seed}");
+        assert_eq!(steady.tables(), disturbed.tables(), "seed {seed}");
     }
 }
 
-/// Something that must not show in the data.
-fn befall(random: &mut fastrand::Rng, mut member: Member) -> Member {
+/// Applies a random local event that must not affect the replicated data.
+fn disturb(random: &mut fastrand::Rng, mut member: Member) -> Member {
     member.now = member.now + Duration::from_millis(random.u64(..100_000));
     match random.u32(..30) {
         0 => member.restart(),
-        1 => member.transplant(),
+        1 => member.reload_from_snapshot(),
         2 => {
             let now = member.now;
             member.machine.lessor.promote(now, Duration::from_secs(1));
@@ -1041,7 +1042,7 @@ fn befall(random: &mut fastrand::Rng, mut member: Member) -> Member {
 
 // Snapshots
 
-/// Puts one key after the other, 700 of them in turn, each with a value of `length` bytes.
+/// Makes `count` puts that cycle through 700 keys, each with a value of `length` bytes.
 fn put_many(member: &mut Member, count: usize, length: usize) {
     for number in 0..count {
         let request = PutRequest {
@@ -1053,9 +1054,9 @@ fn put_many(member: &mut Member, count: usize, length: usize) {
     }
 }
 
-/// Revisions stream while the machine goes on, and none of what came later is in the snapshot.
+/// The machine keeps applying writes during the export. None of them may be in the snapshot.
 #[test]
-fn a_snapshot_is_of_one_moment() {
+fn snapshot_excludes_writes_applied_during_the_export() {
     let mut member = Member::new(Options {
         cache_bytes: 1 << 20,
         quota_bytes: -1,
@@ -1073,7 +1074,7 @@ fn a_snapshot_is_of_one_moment() {
     let mut export = snapshot::Export::begin(&member.machine, &member.engine).expect("begun");
     put_many(&mut member, 10, 1500);
     while !export.measure(&member.engine).expect("countable") {
-        // Reclaiming waits for the export.
+        // Reclaiming must not delete records that the export still needs.
         let (batch, _) = member.machine.store.compact_slice();
         member
             .engine
@@ -1099,7 +1100,7 @@ fn a_snapshot_is_of_one_moment() {
 }
 
 #[test]
-fn a_piece_of_a_snapshot_is_short_whatever_was_in_those_before() {
+fn snapshot_chunks_stay_small_when_value_sizes_jump() {
     let mut member = Member::new(Options {
         cache_bytes: 1 << 20,
         quota_bytes: -1,
@@ -1113,7 +1114,7 @@ fn a_piece_of_a_snapshot_is_short_whatever_was_in_those_before() {
     }
 }
 
-/// Tables whose tree of the second API nobody may read.
+/// A view that panics if the v2 table is scanned.
 struct WithoutTree<'a>(&'a Memory);
 
 impl View for WithoutTree<'_> {
@@ -1134,7 +1135,7 @@ impl View for WithoutTree<'_> {
 }
 
 #[test]
-fn the_old_tree_is_streamed_as_it_was_when_a_snapshot_began() {
+fn snapshot_contains_the_v2_tree_as_of_its_start() {
     let mut member = Member::new(Options::default());
     let change = |member: &mut Member, action: V2Action, path: String| {
         let request = V2Request {
@@ -1148,7 +1149,7 @@ fn the_old_tree_is_streamed_as_it_was_when_a_snapshot_began() {
         assert!(matches!(outcomes[0].reply, Ok(Reply::V2(Ok(_)))));
     };
     let whole = |engine: &Memory| engine.scan(Table::V2, &[], None, usize::MAX);
-    // More than the history keeps, and more than one step reads.
+    // More changes than the event history keeps, and more keys than one export step reads.
     for number in 0..1500 {
         let path = format!("/1/d{}/k{number}", number % 7);
         change(&mut member, V2Action::Set, path);
@@ -1171,9 +1172,9 @@ fn the_old_tree_is_streamed_as_it_was_when_a_snapshot_began() {
     assert_eq!(whole(&import(&bytes)).expect("readable"), before);
 }
 
-/// Checksums vouch for what was sent, not for what was not.
+/// Checksums cover only the data that is present, so the number of keys must be checked separately.
 #[test]
-fn no_cluster_is_founded_on_a_snapshot_that_lacks_keys() {
+fn restore_rejects_a_snapshot_with_missing_keys() {
     let mut member = Member::new(Options::default());
     for key in ["a", "b", "c"] {
         let request = PutRequest {
@@ -1201,7 +1202,7 @@ fn no_cluster_is_founded_on_a_snapshot_that_lacks_keys() {
     assert_eq!(reason, "damaged data in snapshot: found 2 keys, expected 3");
 }
 
-/// Nothing that fits into a request is too long for anything behind it.
+/// No internal format has a lower length limit than a request.
 #[test]
 fn names_and_values_may_be_as_long_as_a_request() {
     let mut member = Member::new(Options::default());
@@ -1211,7 +1212,7 @@ fn names_and_values_may_be_as_long_as_a_request() {
         user: name.clone(),
         ..Origin::default()
     };
-    // More than fit into one leaf of the index.
+    // More keys than fit into one leaf of the index.
     for number in 0..70 {
         let key = [&long(b'k')[..100_000], &[number]].concat();
         let put = PutRequest {
@@ -1232,7 +1233,7 @@ fn names_and_values_may_be_as_long_as_a_request() {
     });
     member.skip(Some(&parse_membership(&Words::new("nodes=1 voters=1"))));
     assert!(member.apply(&[proposal(publish)])[0].reply.is_ok());
-    let member = member.restart().transplant();
+    let member = member.restart().reload_from_snapshot();
     assert_eq!(member.machine.store.live_keys(), 70);
     assert_eq!(member.machine.member_list()[0].name.len(), 1 << 20);
 }

@@ -1,4 +1,5 @@
-//! Everything that needs more than one module, or a process. One binary, so that linking stays cheap.
+//! Integration tests: those that need several modules or a real process. They form one binary, so that they are linked
+//! only once.
 
 mod auth;
 mod auth_consistency;

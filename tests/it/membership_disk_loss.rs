@@ -1,5 +1,7 @@
-//! A member that has lost its disk has also lost what it promised. It must not help anybody to lead who lacks
-//! what was acknowledged.
+//! Members that start with an empty data directory.
+//!
+//! A member that lost its disk also lost its votes and the entries it acknowledged. It must not help to elect a leader
+//! that lacks acknowledged writes.
 
 use std::fs;
 use std::time::Duration;
@@ -22,11 +24,11 @@ use crate::support::initial_cluster;
 
 const KEYS: i64 = 20;
 
-/// How long it is looked whether members elect somebody who should not lead.
-const LOOK: Duration = Duration::from_secs(3);
+/// How long the tests wait to see whether a member without the latest writes is elected.
+const OBSERVATION_TIME: Duration = Duration::from_secs(3);
 
-/// Three members, of which the second one lacks the last writes and is stopped.
-async fn one_behind(dir: &TempDir) -> Vec<Server> {
+/// Starts three members. The second one is stopped and lacks the latest writes.
+async fn cluster_with_a_stale_member(dir: &TempDir) -> Vec<Server> {
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     servers[1].stop();
     for n in 0..KEYS {
@@ -36,9 +38,9 @@ async fn one_behind(dir: &TempDir) -> Vec<Server> {
     servers
 }
 
-/// Looks for a while whether anybody answers for the cluster, and whether all keys are there then.
-async fn look(servers: &[&Server]) {
-    let until = Instant::now() + LOOK;
+/// Reads from these members for a while. Reads may fail, but every successful read must return all keys.
+async fn assert_no_stale_leader(servers: &[&Server]) {
+    let until = Instant::now() + OBSERVATION_TIME;
     while Instant::now() < until {
         for server in servers {
             let asked = tokio::time::timeout(Duration::from_millis(300), count(server)).await;
@@ -51,24 +53,24 @@ async fn look(servers: &[&Server]) {
 }
 
 #[tokio::test]
-async fn a_member_with_an_empty_disk_joins_under_another_id() {
+async fn member_with_an_empty_disk_rejoins_under_a_new_id() {
     let dir = TempDir::new("forgotten-existing");
-    let mut servers = one_behind(&dir).await;
+    let mut servers = cluster_with_a_stale_member(&dir).await;
     let before = member_id(&servers[2]).await.expect("an id");
     servers[2].kill();
     fs::remove_dir_all(servers[2].data_dir()).expect("a directory");
     servers[2].add_flag("--initial-cluster-state=existing".into());
     servers[2].add_flag("--wait-for-disk=0s".into());
     servers[2].spawn();
-    // Time enough to begin as who it was.
+    // Give the member time to start under its old ID, which would be the bug.
     let asked = || servers[2].log().contains("serving peer traffic");
-    let until = Instant::now() + LOOK;
+    let until = Instant::now() + OBSERVATION_TIME;
     while !asked() && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     servers[0].kill();
     servers[1].spawn();
-    look(&[&servers[1], &servers[2]]).await;
+    assert_no_stale_leader(&[&servers[1], &servers[2]]).await;
 
     servers[0].spawn();
     for server in &servers {
@@ -79,9 +81,9 @@ async fn a_member_with_an_empty_disk_joins_under_another_id() {
     assert_ne!(after, before, "it voted as another one");
 }
 
-/// Whoever goes through the members one by one takes away the next one as soon as this one serves.
+/// In a rolling replacement, the operator takes down the next member as soon as this one serves clients.
 #[tokio::test]
-async fn a_member_with_an_empty_disk_votes_before_it_serves() {
+async fn member_with_an_empty_disk_is_a_voter_before_it_serves() {
     let dir = TempDir::new("forgotten-rolling");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     eventually("a put", async || put(&servers[0], "before").await.ok()).await;
@@ -95,7 +97,7 @@ async fn a_member_with_an_empty_disk_votes_before_it_serves() {
 }
 
 #[tokio::test]
-async fn a_copy_of_a_members_flags_does_not_take_its_place() {
+async fn process_with_copied_flags_does_not_replace_a_running_member() {
     let dir = TempDir::new("copied-existing");
     let servers = Server::start_cluster(dir.path(), 3, &[]);
     let before = member_id(&servers[1]).await.expect("an id");
@@ -113,22 +115,22 @@ async fn a_copy_of_a_members_flags_does_not_take_its_place() {
     assert_eq!(member_id(&servers[1]).await.expect("an id"), before);
 }
 
-/// As after a power cut: whoever has the writes takes longest to come back.
+/// As after a power cut, the only member with the latest writes is the last to restart.
 #[tokio::test]
-async fn a_founder_with_an_empty_disk_waits_for_the_others() {
+async fn initial_member_with_an_empty_disk_elects_no_stale_leader() {
     let dir = TempDir::new("forgotten-new");
-    let mut servers = one_behind(&dir).await;
+    let mut servers = cluster_with_a_stale_member(&dir).await;
     servers[0].kill();
     servers[2].kill();
     fs::remove_dir_all(servers[2].data_dir()).expect("a directory");
     servers[2].add_flag("--wait-for-disk=0s".into());
     servers[2].spawn();
-    let until = Instant::now() + LOOK;
+    let until = Instant::now() + OBSERVATION_TIME;
     while !servers[2].log().contains("starting a new cluster") && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     servers[1].spawn();
-    look(&[&servers[1], &servers[2]]).await;
+    assert_no_stale_leader(&[&servers[1], &servers[2]]).await;
 
     servers[0].spawn();
     for server in &servers {
@@ -137,14 +139,14 @@ async fn a_founder_with_an_empty_disk_waits_for_the_others() {
     }
 }
 
-/// Once before the other members have replaced it, and once after.
+/// The disk is mounted once before the cluster has replaced the member, and once after.
 #[tokio::test]
 async fn a_member_continues_when_its_disk_is_mounted_late() {
     let dir = TempDir::new("late-disk");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     eventually("a put", async || put(&servers[0], "key").await.ok()).await;
     let (data, disk) = (servers[2].data_dir(), dir.path().join("disk"));
-    // As with a real disk, there is always a directory at the path.
+    // As with a real mount point, there is always a directory at the path.
     let mount = || fs::rename(&disk, &data).expect("an empty directory");
     let unmount = || {
         fs::rename(&data, &disk).expect("a directory");
@@ -184,7 +186,7 @@ async fn a_member_continues_when_its_disk_is_mounted_late() {
 }
 
 #[tokio::test]
-async fn a_founder_may_come_late() {
+async fn initial_member_can_start_late_and_keeps_its_id() {
     let dir = TempDir::new("late-founder");
     let prepared = (0..3).map(|number| Server::prepare_member(dir.path(), number, &[]));
     let mut servers: Vec<Server> = prepared.collect();
@@ -215,23 +217,26 @@ async fn a_founder_may_come_late() {
     same_everywhere(&servers, revision).await;
     let after = eventually("the members", async || members(&servers[2]).await).await;
     assert_eq!(after, before, "it is the one that was planned");
-    // Its vote counts as soon as it has caught up.
+    // The member becomes a voter as soon as it has caught up.
     let votes = || servers.iter().any(|it| it.log().contains("is now a voter"));
     eventually("its vote", async || votes().then_some(())).await;
     servers[0].kill();
     put(&servers[2], "with its vote").await;
 }
 
-/// What a metrics address has at `path`, and the status.
+/// Returns the status code and body of `path` at a metrics address.
 async fn ask(metrics: &str, path: &str) -> Option<(u16, String)> {
     let target = Url::parse(metrics).expect("an address").target();
-    let page = Dialer::default().get(&target, path, LOOK).await.ok()?;
+    let page = Dialer::default()
+        .get(&target, path, OBSERVATION_TIME)
+        .await
+        .ok()?;
     let text = String::from_utf8_lossy(&page.body).into_owned();
     Some((page.status.as_u16(), text))
 }
 
 #[tokio::test]
-async fn a_founder_with_the_flags_of_another_one_ends() {
+async fn initial_member_with_copied_flags_exits() {
     let dir = TempDir::new("copied-founder");
     let prepared = (0..3).map(|number| Server::prepare_member(dir.path(), number, &[]));
     let mut servers: Vec<Server> = prepared.collect();
@@ -246,9 +251,9 @@ async fn a_founder_with_the_flags_of_another_one_ends() {
     assert!(copy.log().contains("has the same ID as this one"));
 }
 
-/// Who gets no answer from it would end it, again and again.
+/// Without a response to its liveness probe, a supervisor would restart the member repeatedly.
 #[tokio::test]
-async fn a_founder_that_waits_is_alive() {
+async fn initial_member_without_quorum_is_live_but_not_ready() {
     let dir = TempDir::new("waiting-founder");
     let prepared = (0..3).map(|number| Server::prepare_member(dir.path(), number, &[]));
     let mut servers: Vec<Server> = prepared.collect();
@@ -277,9 +282,9 @@ async fn a_founder_that_waits_is_alive() {
     eventually("a cluster", ready).await;
 }
 
-/// It could read its own data, but clients are let in only once the others know it.
+/// The member could read its own data, but it accepts clients only after the cluster has confirmed it.
 #[tokio::test]
-async fn a_member_that_waits_for_the_others_is_alive_and_not_ready() {
+async fn restarted_member_without_quorum_is_live_but_not_ready() {
     let dir = TempDir::new("waiting-member");
     let mut servers = Server::start_cluster(dir.path(), 2, &[]);
     servers.iter_mut().for_each(Server::kill);

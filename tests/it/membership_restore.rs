@@ -1,4 +1,5 @@
-//! Clusters that are made from old data, while members of the earlier cluster still have theirs: they must never mix.
+//! A cluster restored from a snapshot must never exchange data with members of the earlier cluster that still have
+//! their data.
 
 use std::fs;
 use std::path::Path;
@@ -18,7 +19,7 @@ use crate::support::TempDir;
 use crate::support::binary;
 use crate::support::initial_cluster;
 
-/// What a member without a leader logs about members of another cluster.
+/// The text that a member without a leader logs about members of another cluster.
 const OTHER_CLUSTER: &str = "other members belong to another cluster";
 
 fn run(words: &[&str]) {
@@ -32,7 +33,7 @@ fn save(server: &Server, file: &str) {
     run(&["ctl", &endpoint, "snapshot", "save", file]);
 }
 
-/// Gives a member that does not run the data of a snapshot.
+/// Replaces the data directory of a stopped member with one restored from a snapshot.
 fn restore(servers: &[Server], number: usize, file: &str) {
     let server = &servers[number];
     fs::remove_dir_all(server.data_dir()).expect("a directory");
@@ -48,8 +49,8 @@ fn restore(servers: &[Server], number: usize, file: &str) {
     ]);
 }
 
-/// Has a member lead. Each change of leaders also gives the cluster a higher term.
-async fn lead(servers: &[Server], number: usize) {
+/// Transfers leadership to a member. Each transfer also raises the term.
+async fn move_leader_to(servers: &[Server], number: usize) {
     let target_id = member_id(&servers[number]).await.expect("it runs");
     let asked = async |server: &Server| {
         let mut maintenance = MaintenanceClient::new(server.channel());
@@ -71,8 +72,8 @@ async fn until_logged(server: &Server, text: &str) {
     eventually(text, async || server.log().contains(text).then_some(())).await;
 }
 
-/// In the first round, the third member has the data from before the restore. In the second one, the same file is restored
-/// again, and the third member has the data of the first restored cluster.
+/// In the first round, the third member has the data from before the restore. In the second round, the same file is
+/// restored again, and the third member has the data of the first restored cluster.
 #[tokio::test]
 async fn an_old_member_does_not_undo_a_restore() {
     let dir = TempDir::new("restore-undone");
@@ -83,9 +84,9 @@ async fn an_old_member_does_not_undo_a_restore() {
     save(&servers[0], file);
 
     for _ in 0..2 {
-        // Of two clusters, the one with the higher term and the longer log would win.
+        // Give the old cluster the higher term and the longer log, so that it would win an election.
         for number in [0, 2] {
-            lead(&servers, number).await;
+            move_leader_to(&servers, number).await;
         }
         for n in 0..20 {
             let key = format!("lost-{n}");
@@ -109,7 +110,7 @@ async fn an_old_member_does_not_undo_a_restore() {
             assert_eq!(count(server).await.expect("an answer"), 12);
         }
 
-        // The operator does what the log says.
+        // Follow the advice in the log: delete the data and rejoin.
         servers[2].kill();
         fs::remove_dir_all(servers[2].data_dir()).expect("a directory");
         servers[2].add_flag("--initial-cluster-state=existing".into());
@@ -118,7 +119,7 @@ async fn an_old_member_does_not_undo_a_restore() {
         assert_eq!(count(&servers[2]).await.expect("an answer"), 12);
     }
 
-    // A member is restored while the others run on.
+    // Restore one member while the others keep running.
     servers[0].kill();
     restore(&servers, 0, file);
     servers[0].spawn();
@@ -150,9 +151,9 @@ async fn a_member_of_another_cluster_does_not_stop_a_single_member() {
     assert_eq!(count(&servers[0]).await.expect("an answer"), 2);
 }
 
-/// The names and URLs of the copies lead to the cluster that the backup was made from.
+/// The restored copies have the names and peer URLs of the original cluster, so they connect to it.
 #[tokio::test]
-async fn a_cluster_is_not_advised_to_give_way_to_restored_copies() {
+async fn running_cluster_rejects_restored_copies_of_its_members() {
     let dir = TempDir::new("restored-copies");
     let servers = Server::start_cluster(dir.path(), 3, &[]);
     eventually("a put", async || put(&servers[0], "saved").await.ok()).await;

@@ -1,8 +1,8 @@
-//! Golden texts of the store: `tests/golden/mvcc/*.txt`.
+//! Golden tests of the MVCC store, in `tests/golden/mvcc`.
 //!
-//! Keys are written `a`, `[a,c)`, `[a,)` (from a on) or `a*` (prefix). A transaction is
-//! `txn COMPARE & COMPARE ? OP ; OP : OP`, a comparison `TARGET KEY OPERATOR OPERAND`, a nested
-//! transaction one in parentheses.
+//! Keys are written `a`, `[a,c)`, `[a,)` (from `a` on) or `a*` (prefix). A transaction is written
+//! `txn COMPARE & COMPARE ? OP ; OP : OP`, and a comparison `TARGET KEY OPERATOR OPERAND`. A nested transaction is
+//! enclosed in parentheses.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -46,10 +46,10 @@ use crate::transcript_command::Line;
 use crate::transcript_command::unescape;
 
 #[test]
-fn golden() {
+fn golden_texts() {
     transcript::replay("tests/golden/mvcc", || {
-        let mut bench = Bench::new();
-        move |command| bench.run(&mut Line::parse(command))
+        let mut fixture = Fixture::new();
+        move |command| fixture.run(&mut Line::parse(command))
     });
 }
 
@@ -57,15 +57,15 @@ const CACHE_BYTES: usize = 64 << 10;
 const MAX_TXN_OPS: usize = 128;
 const MAX_REQUEST_BYTES: usize = 1536 << 10;
 
-/// A store over tables in memory, and the leases that exist.
-struct Bench {
+/// A store on in-memory tables, and the IDs of the existing leases.
+struct Fixture {
     tables: Memory,
     store: Store,
     leases: BTreeSet<i64>,
     pins: BTreeMap<i64, Pin>,
 }
 
-impl Bench {
+impl Fixture {
     fn run(&mut self, line: &mut Line) -> String {
         let printed = match line.command.as_str() {
             "put" => self.put(line),
@@ -105,11 +105,11 @@ impl Bench {
 
 type Printed = Result<String, Error>;
 
-impl Bench {
-    fn new() -> Bench {
+impl Fixture {
+    fn new() -> Fixture {
         let tables = Memory::new();
         let store = Store::restore(&tables, CACHE_BYTES).expect("an empty store");
-        Bench {
+        Fixture {
             tables,
             store,
             leases: BTreeSet::new(),
@@ -117,7 +117,7 @@ impl Bench {
         }
     }
 
-    /// Runs one command, writes its changes, and holds its events against the history they make.
+    /// Runs one command and commits its changes. Asserts that its events equal those read back from the history.
     fn write<T>(
         &mut self,
         command: impl FnOnce(&mut Store, &mut Batch, &dyn Fn(i64) -> bool) -> Result<T, Error>,
@@ -147,7 +147,7 @@ impl Bench {
         result
     }
 
-    /// The same for a command that depends on `stored` values, or has some in its response.
+    /// Like `write`, for a command that depends on `stored` values or returns stored values.
     fn answer<T: Fill>(
         &mut self,
         stored: &[(&[u8], &[u8])],
@@ -233,7 +233,7 @@ impl Bench {
         Ok(out)
     }
 
-    /// Deletes single keys in one revision, as the end of a lease does.
+    /// Deletes several keys in one revision, as a lease revocation does.
     fn expire(&mut self, line: &mut Line) -> Printed {
         let keys: Vec<Vec<u8>> = line.rest().iter().map(|word| unescape(word)).collect();
         let origin = Origin::default();
@@ -292,7 +292,8 @@ impl Bench {
         Ok(format!("{progress:?}").to_lowercase())
     }
 
-    /// The whole of what a member does in the background: first the hash, if it is wanted, then the records.
+    /// Does one step of a member's background work after a compaction: computes the hash if `hashed`, then reclaims a
+    /// slice of records.
     fn reclaim_slice(&mut self, hashed: bool) -> Result<Progress, Error> {
         let scan = self.store.compaction_hash().filter(|_| hashed);
         if let Some(mut scan) = scan {
@@ -377,7 +378,7 @@ impl Bench {
     }
 }
 
-/// Reads a key or range as etcd's pair of key and range end.
+/// Parses a key or range into etcd's `key` and `range_end`.
 fn selector(word: &str) -> (Vec<u8>, Vec<u8>) {
     if let Some(inside) = word
         .strip_prefix('[')
@@ -413,7 +414,7 @@ fn put_request(line: &mut Line) -> PutRequest {
     }
 }
 
-/// `x*3` is `xxx`, for values that are too long to write down.
+/// Expands `x*3` to `xxx`, for values that are too long to write out.
 fn repeated(value: &str) -> Vec<u8> {
     match value.split_once('*') {
         Some((unit, times)) => unescape(unit).repeat(times.parse().expect("a number")),
@@ -459,7 +460,7 @@ fn range_request(line: &mut Line) -> RangeRequest {
     }
 }
 
-/// The number of an enum's name; a number stands for itself, known or not.
+/// Returns the enum value for a name. A number is passed through, so that tests can use unknown values.
 fn number_of(names: &[&str], name: &str) -> i32 {
     match names.iter().position(|other| *other == name) {
         Some(at) => at as i32,
@@ -473,7 +474,7 @@ fn next<'a>(words: &mut &'a [String]) -> &'a str {
     first
 }
 
-/// `COMPARE & COMPARE ? OPS : OPS`, up to the end or a closing parenthesis.
+/// Parses `COMPARE & COMPARE ? OPS : OPS`, up to the end or a closing parenthesis.
 fn txn_request(words: &mut &[String]) -> TxnRequest {
     let mut request = TxnRequest::default();
     while words.first().is_some_and(|word| word != "?") {
@@ -491,7 +492,7 @@ fn txn_request(words: &mut &[String]) -> TxnRequest {
     request
 }
 
-/// `TARGET KEY OPERATOR OPERAND`; an operand `mod:5` is one of another kind.
+/// Parses `TARGET KEY OPERATOR OPERAND`. An operand such as `mod:5` has a type that can differ from the target.
 fn compare(words: &mut &[String]) -> Compare {
     const TARGETS: &[&str] = &["version", "create", "mod", "value", "lease"];
     let target = next(words);
@@ -545,7 +546,7 @@ fn ops(words: &mut &[String]) -> Vec<RequestOp> {
     }
 }
 
-/// One operation; `put a=1 * 3` is three times the same.
+/// Parses one operation. `put a=1 * 3` repeats it three times.
 fn op_of(words: &[String]) -> Vec<RequestOp> {
     let (words, times) = match words {
         [words @ .., star, times] if star == "*" => (words, times.parse().expect("a number")),
@@ -562,7 +563,7 @@ fn op_of(words: &[String]) -> Vec<RequestOp> {
     vec![RequestOp { request }; times]
 }
 
-/// Bytes as text that [`unescape`] reads back; long runs of one byte are counted.
+/// Escapes bytes in the format of [`unescape`]. Over 40 identical bytes are written as `byte*count`.
 fn text(bytes: &[u8]) -> String {
     if bytes.len() > 40 && bytes.iter().all(|byte| *byte == bytes[0]) {
         return format!("{}*{}", text(&bytes[..1]), bytes.len());
@@ -615,7 +616,7 @@ pub fn load_values(
     }
 }
 
-/// Answers a transaction that only reads in one go.
+/// Executes a read-only transaction to completion.
 pub fn read_txn(
     store: &Store,
     tables: &Memory,
@@ -628,7 +629,7 @@ pub fn read_txn(
     Ok(response)
 }
 
-/// Reads ranges to their end.
+/// Executes range scans to completion.
 pub fn read_ranges(
     store: &Store,
     tables: &Memory,
@@ -677,7 +678,7 @@ fn print_txn(out: &mut String, indent: &str, response: &TxnResponse) {
     }
 }
 
-/// The next chunk of what was found, decoded.
+/// Encodes the next chunk of a range stream and returns it decoded.
 pub fn next_chunk(chunks: &mut Chunks, view: &dyn View) -> Result<RangeResponse, Error> {
     let header = ResponseHeader {
         revision: chunks.began_at(),

@@ -1,8 +1,8 @@
-//! The store against a model in plain maps, step by step, from seeds.
+//! Compares the store with a model made of plain maps, on seeded random commands.
 //!
-//! Two stores run the same commands: one reclaims each compaction at once, the other in slices between the
-//! commands, held back by pins and restarted now and then, often from a checkpoint that was made block by
-//! block between commands. Nobody must be able to tell them apart.
+//! Two stores run the same commands and must behave identically. One reclaims records immediately after each
+//! compaction. The other reclaims in slices between commands, is held back by pins, and restarts occasionally, often
+//! from a checkpoint that was written block by block between commands.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -55,8 +55,8 @@ use crate::mvcc::read_txn;
 const STEPS: usize = 5_000;
 
 #[test]
-fn the_store_does_what_the_model_does() {
-    // Seed and number of keys: few keys collide, many make a deep index.
+fn store_matches_the_model() {
+    // Seed and number of keys. Few keys cause conflicts, and many keys give a deep index.
     for (seed, keys) in [(1, 6), (2, 40), (3, 400), (4, 4000)] {
         let mut run = Run::new(seed, keys);
         for step in 0..STEPS {
@@ -75,15 +75,15 @@ struct Entry {
     kv: Option<KeyValue>,
 }
 
-/// The store as etcd's documents describe it, without any thought of speed.
+/// The store as etcd's documentation describes it, with no optimisations.
 #[derive(Default)]
 struct Model {
     revision: i64,
     compacted: i64,
-    /// Everything that ever happened, in order.
+    /// Every change ever made, by revision.
     log: BTreeMap<(i64, u32), Entry>,
     by_key: BTreeMap<Vec<u8>, Vec<(i64, u32)>>,
-    /// What a compacted store would still hold.
+    /// The changes that remain after compaction.
     stored: BTreeMap<(i64, u32), Entry>,
     hashes: VecDeque<HashKv>,
 }
@@ -95,7 +95,7 @@ fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-/// Where a transaction is: its revision, and how many changes it has made.
+/// A transaction in progress: its revision, and the number of changes so far.
 struct Change {
     main: i64,
     sub: u32,
@@ -294,7 +294,7 @@ impl Model {
         })
     }
 
-    /// Settles the branches on the state before, and refuses what cannot run.
+    /// Chooses the branches from the state before the transaction. Fails if an operation in them would fail.
     fn path(&self, request: &TxnRequest, path: &mut Vec<bool>) -> Result<(), ApiError> {
         let succeeded = request.compare.iter().all(|compare| self.holds(compare));
         path.push(succeeded);
@@ -356,7 +356,8 @@ impl Model {
         Ok(response)
     }
 
-    /// The newest stored version of each key up to `revision`; tombstones only if `with_tombstones` at it.
+    /// Returns the newest version of each key up to `revision`. Tombstones are omitted, except those at exactly
+    /// `revision` if `with_tombstones` is set.
     fn keep(&self, revision: i64, with_tombstones: bool) -> Vec<(i64, u32)> {
         let newest = self.by_key.values().filter_map(|changes| {
             let at = *changes.iter().rev().find(|(main, _)| *main <= revision)?;
@@ -434,7 +435,7 @@ struct Member {
     tables: Memory,
     store: Store,
     pins: Vec<Pin>,
-    making: Option<(Checkpoint, Vec<Vec<u8>>)>,
+    in_progress: Option<(Checkpoint, Vec<Vec<u8>>)>,
     checkpoint: Option<Vec<Vec<u8>>>,
 }
 
@@ -445,35 +446,35 @@ impl Member {
             store: Store::restore(&tables, 16 << 10).expect("an empty store"),
             tables,
             pins: Vec::new(),
-            making: None,
+            in_progress: None,
             checkpoint: None,
         }
     }
 
-    /// Makes the next block of a checkpoint, or begins one, or completes it.
+    /// Starts a checkpoint, writes its next block, or publishes it.
     fn checkpoint(&mut self) {
         let begin = || (Checkpoint::start(&self.store), Vec::new());
-        let (mut making, mut blocks) = self.making.take().unwrap_or_else(begin);
+        let (mut in_progress, mut blocks) = self.in_progress.take().unwrap_or_else(begin);
         let lease = |key: &[u8]| {
             let newest = self.store.kv_at(&self.tables, key, self.store.revision());
             newest.expect("readable").map_or(0, |kv| kv.lease)
         };
-        match making.block(&self.store, &lease) {
+        match in_progress.block(&self.store, &lease) {
             Some(block) => {
                 blocks.push(block);
-                self.making = Some((making, blocks));
+                self.in_progress = Some((in_progress, blocks));
             }
             None => {
-                self.store.publish_checkpoint(&making);
+                self.store.publish_checkpoint(&in_progress);
                 self.checkpoint = Some(blocks);
-                self.store.checkpoint_published(&making);
+                self.store.checkpoint_published(&in_progress);
             }
         }
     }
 
-    /// Drops tombstones that were held back.
+    /// Deletes the tombstones that were kept for an older checkpoint.
     fn release(&mut self) {
-        if self.making.is_none() {
+        if self.in_progress.is_none() {
             let batch = self.store.release_held();
             self.tables.commit(&batch).expect("written");
         }
@@ -489,7 +490,7 @@ impl Member {
         refusal(result)
     }
 
-    /// The same for a command that depends on `stored` values, or has some in its response.
+    /// Like `write`, for a command that depends on `stored` values or returns stored values.
     fn answer<T: Fill>(
         &mut self,
         stored: &[(&[u8], &[u8])],
@@ -520,7 +521,7 @@ impl Member {
 
     fn restart(&mut self) {
         self.pins.clear();
-        self.making = None;
+        self.in_progress = None;
         let mut blocks = self.checkpoint.clone().map(Vec::into_iter);
         let loaded = blocks.as_mut().map(|blocks| {
             Loaded::read(&mut || Ok(blocks.next()), &self.tables).expect("a sound checkpoint")
@@ -535,7 +536,7 @@ impl Member {
     }
 }
 
-/// Every record must be what the index says, unless something is being reclaimed.
+/// Checks every record against the index. Does nothing while records are being reclaimed.
 fn audit(store: &Store, tables: &Memory) {
     let mut from = 0;
     while let Next::Begun(mut audit) = Audit::start(store, from, store.revision()) {
@@ -561,7 +562,7 @@ struct Run {
     random: fastrand::Rng,
     keys: usize,
     model: Model,
-    prompt: Member,
+    eager: Member,
     lazy: Member,
 }
 
@@ -577,7 +578,7 @@ impl Run {
                 compacted: -1,
                 ..Model::default()
             },
-            prompt: Member::new(),
+            eager: Member::new(),
             lazy: Member::new(),
         }
     }
@@ -596,14 +597,14 @@ impl Run {
             980..997 => self.compact(),
             _ => self.restart(),
         }
-        let place = self.place();
-        for member in [&self.prompt, &self.lazy] {
-            assert_eq!(member.store.revision(), self.model.revision, "{place}");
-            assert_eq!(member.store.compacted(), self.model.compacted, "{place}");
+        let context = self.context();
+        for member in [&self.eager, &self.lazy] {
+            assert_eq!(member.store.revision(), self.model.revision, "{context}");
+            assert_eq!(member.store.compacted(), self.model.compacted, "{context}");
         }
     }
 
-    fn place(&self) -> String {
+    fn context(&self) -> String {
         format!("seed {}, step {}", self.seed, self.step)
     }
 
@@ -611,7 +612,7 @@ impl Run {
         format!("k{}", self.random.usize(..self.keys)).into_bytes()
     }
 
-    /// A key and a range end: mostly short ranges, sometimes one key, everything or nothing.
+    /// Returns a key and a range end: usually one key or a short range, sometimes all keys or an empty range.
     fn pair(&mut self) -> (Vec<u8>, Vec<u8>) {
         let (key, other) = (self.key(), self.key());
         match self.random.u32(0..20) {
@@ -700,13 +701,13 @@ impl Run {
             self.model.revision = change.current();
             response
         });
-        let place = self.place();
-        for member in [&mut self.prompt, &mut self.lazy] {
+        let context = self.context();
+        for member in [&mut self.eager, &mut self.lazy] {
             let stored = txn::stored_by_put(&request);
             let actual = member.answer(stored.as_slice(), |store, batch, values| {
                 store.put(batch, &request, &lease_exists, &Origin::default(), values)
             });
-            assert_eq!(actual, expected, "{place}: {request:?}");
+            assert_eq!(actual, expected, "{context}: {request:?}");
         }
     }
 
@@ -727,12 +728,12 @@ impl Run {
         let mut change = self.model.begin();
         let expected = Ok(self.model.delete(&mut change, &request));
         self.model.revision = change.current();
-        let place = self.place();
-        for member in [&mut self.prompt, &mut self.lazy] {
+        let context = self.context();
+        for member in [&mut self.eager, &mut self.lazy] {
             let actual = member.answer(&[], |store, batch, _| {
                 Ok(store.delete_range(batch, &request, &Origin::default()))
             });
-            assert_eq!(actual, expected, "{place}: {request:?}");
+            assert_eq!(actual, expected, "{context}: {request:?}");
         }
     }
 
@@ -785,14 +786,15 @@ impl Run {
 
     fn txn(&mut self) {
         let request = self.txn_request(2);
-        // The model knows nothing of keys deleted and then reused, which etcd does not survive.
+        // Skip transactions that may delete a key and then reuse its value or lease. They crash etcd, so the model does
+        // not define them.
         let reuse = |put: &PutRequest| put.ignore_value || put.ignore_lease;
         if txn::check(&request, 128).is_err() || (any_put(&request, &reuse) && deletes(&request)) {
             return;
         }
         let expected = self.model.txn(&request);
-        let place = self.place();
-        for member in [&mut self.prompt, &mut self.lazy] {
+        let context = self.context();
+        for member in [&mut self.eager, &mut self.lazy] {
             let actual = if txn::is_read_only(&request) {
                 refusal(read_txn(&member.store, &member.tables, &request))
             } else {
@@ -800,21 +802,21 @@ impl Run {
                     store.txn(batch, &request, &lease_exists, &Origin::default(), values)
                 })
             };
-            assert_eq!(actual, expected, "{place}: {request:?}");
+            assert_eq!(actual, expected, "{context}: {request:?}");
         }
     }
 
     fn range(&mut self) {
         let request = self.range_request();
         let expected = self.model.range(self.model.revision, &request);
-        let place = self.place();
-        for member in [&self.prompt, &self.lazy] {
+        let context = self.context();
+        for member in [&self.eager, &self.lazy] {
             let actual = refusal(member.store.range(&member.tables, &request));
-            assert_eq!(actual, expected, "{place}: {request:?}");
+            assert_eq!(actual, expected, "{context}: {request:?}");
         }
     }
 
-    /// A stream, put together again, and slices are both the range.
+    /// The concatenated chunks of a range stream must equal the range.
     fn chunks(&mut self) {
         let mut request = self.range_request();
         request = RangeRequest {
@@ -827,10 +829,10 @@ impl Run {
             ..RangeRequest::default()
         };
         let expected = self.model.range(self.model.revision, &request);
-        let place = self.place();
-        for member in [&self.prompt, &self.lazy] {
+        let context = self.context();
+        for member in [&self.eager, &self.lazy] {
             let actual = stream(member, &request);
-            assert_eq!(actual, expected, "{place}: {request:?}");
+            assert_eq!(actual, expected, "{context}: {request:?}");
         }
     }
 
@@ -856,18 +858,22 @@ impl Run {
                 ..KeyValue::default()
             }));
         }
-        let place = self.place();
-        for member in [&self.prompt, &self.lazy] {
+        let context = self.context();
+        for member in [&self.eager, &self.lazy] {
             let found = member
                 .store
                 .events(&member.tables, from, i64::MAX, revisions, usize::MAX);
             let (events, after) = refusal(found).expect("not compacted");
             let kvs: Vec<_> = events.iter().map(|event| event.kv.clone()).collect();
-            assert_eq!((kvs, after), (expected.clone(), next.max(from)), "{place}");
+            assert_eq!(
+                (kvs, after),
+                (expected.clone(), next.max(from)),
+                "{context}"
+            );
         }
     }
 
-    /// The lazy one reclaims a slice, or starts or ends a long read.
+    /// The lazy store reclaims a slice, or pins or unpins a revision as a long read does.
     fn background(&mut self) {
         match self.random.u32(0..4) {
             0 => {
@@ -894,33 +900,33 @@ impl Run {
                 .i64(self.model.compacted.max(0)..=self.model.revision),
         };
         let expected = self.model.compact(revision);
-        let place = self.place();
-        for member in [&mut self.prompt, &mut self.lazy] {
+        let context = self.context();
+        for member in [&mut self.eager, &mut self.lazy] {
             let actual = member.write(|store, batch| store.compact(batch, revision));
-            assert_eq!(actual, expected, "{place}: compact {revision}");
+            assert_eq!(actual, expected, "{context}: compact {revision}");
         }
-        while self.prompt.reclaim() == Progress::More {}
+        while self.eager.reclaim() == Progress::More {}
         if self.step.is_multiple_of(3) {
             self.compare_hashes();
         }
         let stored = self
-            .prompt
+            .eager
             .tables
             .scan(Table::Revisions, b"", None, usize::MAX);
-        // Of the compacted revision we keep everything, etcd only what is to be seen at its end.
+        // The store keeps every record of the compaction revision. etcd keeps only those that are visible at its end.
         let compacted = (self.model.compacted, 0);
         let older = self.model.stored.range(..compacted).count();
         let kept = older + self.model.log.range(compacted..).count();
-        assert_eq!(stored.expect("readable").len(), kept, "{place}");
+        assert_eq!(stored.expect("readable").len(), kept, "{context}");
     }
 
     fn compare_hashes(&mut self) {
-        let place = self.place();
+        let context = self.context();
         let mut restored = Member {
             tables: copy(&self.lazy.tables),
             store: Store::restore(&self.lazy.tables, 0).expect("readable"),
             pins: Vec::new(),
-            making: None,
+            in_progress: None,
             checkpoint: None,
         };
         let recent = self.model.revision - 5..=self.model.revision;
@@ -929,8 +935,12 @@ impl Run {
                 continue;
             }
             let expected = Ok(self.model.hash_kv(revision));
-            for member in [&self.prompt, &self.lazy, &restored] {
-                assert_eq!(member.hash(revision), expected, "{place}: hash {revision}");
+            for member in [&self.eager, &self.lazy, &restored] {
+                assert_eq!(
+                    member.hash(revision),
+                    expected,
+                    "{context}: hash {revision}"
+                );
             }
         }
         while restored.reclaim() == Progress::More {}
@@ -939,14 +949,14 @@ impl Run {
             assert_eq!(
                 restored.hash(now),
                 Ok(self.model.hash_kv(now)),
-                "{place}: reclaimed"
+                "{context}: reclaimed"
             );
         }
         for hash in &self.model.hashes {
             assert_eq!(
-                self.prompt.hash(hash.hash_revision),
+                self.eager.hash(hash.hash_revision),
                 Ok(*hash),
-                "{place}: remembered"
+                "{context}: remembered"
             );
         }
     }
@@ -991,7 +1001,7 @@ fn deletes(request: &TxnRequest) -> bool {
 }
 
 fn stream(member: &Member, request: &RangeRequest) -> Result<RangeResponse, ApiError> {
-    // A small request limit, so that the size of the chunks goes down as well as up.
+    // Use a small request limit, so that the chunk size shrinks as well as grows.
     let mut chunks = Chunks::start(&member.store, request, 500)?;
     let mut merged = RangeResponse::default();
     while !chunks.is_done() {

@@ -1,4 +1,4 @@
-//! Clients behind a proxy see what they would see at the cluster, whatever happens between.
+//! Clients of the gRPC proxy see the same behaviour as clients of a member, also when the member fails.
 
 use std::fs;
 use std::fs::File;
@@ -45,16 +45,16 @@ use crate::support::TempDir;
 use crate::support::binary;
 use crate::support::free_port;
 
-/// Long enough for a slow machine; nothing waits this long when things work.
+/// A timeout long enough for a slow machine. A passing test never waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Stands for the proxy's own address in the words it is started with.
-const ITSELF: &str = "ITSELF";
+/// Placeholder for the proxy's own address in its arguments.
+const OWN_ADDRESS: &str = "ITSELF";
 
-/// The log says so once systemd has been told that a proxy serves.
+/// The log line that follows the readiness notification to systemd.
 const NOTIFIED: &str = "successfully notified init daemon";
 
-/// A proxy of its own.
+/// A proxy process, killed on drop.
 pub struct Proxy {
     pub address: String,
     log: PathBuf,
@@ -62,12 +62,12 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts `kv proxy` with these words, and waits until it takes connections.
+    /// Starts `kv proxy` with these arguments, and waits until its log contains `ready`.
     pub fn start(dir: &Path, words: &[&str], ready: &str) -> Proxy {
         let address = format!("127.0.0.1:{}", free_port());
         let log = dir.join(format!("proxy-{address}.log"));
         let file = File::create(&log).expect("a log file");
-        let words = words.iter().map(|word| word.replace(ITSELF, &address));
+        let words = words.iter().map(|word| word.replace(OWN_ADDRESS, &address));
         let child = Command::new(binary())
             .arg("proxy")
             .args(words)
@@ -144,7 +144,7 @@ pub async fn put(client: &Client, key: &str) -> i64 {
     response.header.expect("a header").revision
 }
 
-/// Watches everything below `a`, from a revision on or from now.
+/// Watches the prefix `a` from `start_revision`, or from now if that is 0.
 pub async fn watch(client: &Client, start_revision: i64) -> Watcher {
     let request = WatchCreateRequest {
         key: b"a".to_vec(),
@@ -155,7 +155,7 @@ pub async fn watch(client: &Client, start_revision: i64) -> Watcher {
     client.watch().create(request).await.expect("a watch")
 }
 
-/// The revisions of the next events, as many as asked for.
+/// Returns the revisions of at least `count` next events.
 pub async fn revisions(watcher: &mut Watcher, count: usize) -> Vec<i64> {
     let mut seen = Vec::new();
     while seen.len() < count {
@@ -169,7 +169,7 @@ pub async fn revisions(watcher: &mut Watcher, count: usize) -> Vec<i64> {
     seen
 }
 
-/// What a member measures.
+/// Returns the value of one of a member's metrics.
 pub async fn metric(server: &Server, name: &str) -> f64 {
     let endpoint = Config::new([server.client_url()]).endpoint(&server.client_url());
     let text = endpoint.http_get("/metrics", PATIENCE).await;
@@ -189,9 +189,10 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Returns once the proxy has what the client's tasks were to send. It answers this itself, whatever the cluster does.
-async fn arrived(client: &Client) {
-    // The first may overtake what is only about to be sent.
+/// Waits until the proxy has received the client's pending requests. The proxy answers MemberList itself, even if the
+/// cluster is down.
+async fn wait_until_received(client: &Client) {
+    // Call twice, because the first call may overtake requests that are about to be sent.
     for _ in 0..2 {
         let members = client.cluster().list(MemberListRequest::default()).await;
         members.expect("members");
@@ -199,7 +200,7 @@ async fn arrived(client: &Client) {
 }
 
 #[tokio::test]
-async fn every_kind_of_call_passes() {
+async fn forwards_unary_and_streaming_calls() {
     let dir = TempDir::new("proxy-calls");
     let server = Server::start(dir.path(), &[]);
     let proxy = Proxy::before(&server, dir.path(), &[]);
@@ -224,14 +225,14 @@ async fn every_kind_of_call_passes() {
     let refused = client.kv().put(PutRequest::default()).await;
     let refused = refused.expect_err("no key").to_string();
     assert_eq!(refused, "etcdserver: key is not provided");
-    // Who asks for the cluster's addresses stays with the proxy.
+    // MemberList returns the proxy's address, so that clients that sync their endpoints keep using the proxy.
     let request = MemberListRequest::default();
     let members = client.cluster().list(request).await.expect("members");
     assert_eq!(members.members[0].client_ur_ls, ["127.0.0.1:23790"]);
 }
 
 #[tokio::test]
-async fn many_watchers_of_a_range_are_one_for_the_cluster() {
+async fn watchers_of_the_same_range_share_one_upstream_watch() {
     let dir = TempDir::new("proxy-share");
     let server = Server::start(dir.path(), &[]);
     let proxy = Proxy::before(&server, dir.path(), &[]);
@@ -247,7 +248,7 @@ async fn many_watchers_of_a_range_are_one_for_the_cluster() {
     for watcher in &mut watchers {
         assert_eq!(revisions(watcher, written.len()).await, written);
     }
-    // One that comes late reads what the others have had.
+    // A watcher that starts at an older revision gets the same events.
     let mut late = watch(&clients[1], written[50]).await;
     assert_eq!(revisions(&mut late, 50).await, written[50..]);
     let name = "etcd_debugging_mvcc_watcher_total";
@@ -257,7 +258,7 @@ async fn many_watchers_of_a_range_are_one_for_the_cluster() {
 }
 
 #[tokio::test]
-async fn who_watches_with_others_is_told_how_far_things_are() {
+async fn shared_watch_answers_progress_requests() {
     let dir = TempDir::new("proxy-progress");
     let server = Server::start(dir.path(), &[]);
     let proxy = Proxy::before(&server, dir.path(), &[]);
@@ -282,7 +283,7 @@ async fn who_watches_with_others_is_told_how_far_things_are() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        let hearing = async {
+        let receiving = async {
             loop {
                 let response = watcher.next().await.expect("open").expect("no error");
                 assert!(response.events.is_empty());
@@ -293,16 +294,16 @@ async fn who_watches_with_others_is_told_how_far_things_are() {
         };
         tokio::select! {
             () = asking => {}
-            () = hearing => {}
-            () = tokio::time::sleep(PATIENCE) => panic!("nothing is told"),
+            () = receiving => {}
+            () = tokio::time::sleep(PATIENCE) => panic!("no progress notification"),
         }
     }
 }
 
-/// Writers and watchers of all ages while the member is killed and comes back. Each watcher must see every change once,
-/// in order.
+/// Watchers with different start revisions run during writes, while the member is killed and restarted. Each watcher
+/// must see every change once, in order.
 #[tokio::test]
-async fn no_watcher_misses_or_repeats_a_change_when_the_cluster_comes_and_goes() {
+async fn watchers_get_each_event_once_across_member_restarts() {
     let dir = TempDir::new("proxy-judge");
     let mut server = Server::start(dir.path(), &[]);
     let proxy = Proxy::before(&server, dir.path(), &[]);
@@ -328,7 +329,7 @@ async fn no_watcher_misses_or_repeats_a_change_when_the_cluster_comes_and_goes()
                 key: format!("a{round}").into(),
                 ..Default::default()
             };
-            // One that fails may have been written all the same; its revision shows in the history.
+            // A failed put may still have been applied, so the expected revisions are read from the history.
             let _ = writer.kv().put(request).await;
             put_elsewhere(&writer).await;
         }
@@ -343,7 +344,7 @@ async fn no_watcher_misses_or_repeats_a_change_when_the_cluster_comes_and_goes()
     }
 }
 
-/// Moves the revision without a change in the range.
+/// Advances the revision without changing the watched range.
 async fn put_elsewhere(client: &Client) {
     let request = PutRequest {
         key: b"elsewhere".to_vec(),
@@ -352,7 +353,7 @@ async fn put_elsewhere(client: &Client) {
     let _ = client.kv().put(request).await;
 }
 
-/// Every change since `from`, as the member itself tells it.
+/// Returns the revisions of all changes since `from`, read directly from the member.
 async fn history(server: &Server, from: i64) -> Vec<i64> {
     let client = connect(&server.client_url()).await;
     let last = put(&client, "a").await;
@@ -365,7 +366,7 @@ async fn history(server: &Server, from: i64) -> Vec<i64> {
 }
 
 #[tokio::test]
-async fn a_compacted_watch_ends_and_says_so() {
+async fn compacted_watch_is_cancelled_with_the_compact_revision() {
     let dir = TempDir::new("proxy-compact");
     let server = Server::start(dir.path(), &[]);
     let proxy = Proxy::before(&server, dir.path(), &[]);
@@ -384,7 +385,7 @@ async fn a_compacted_watch_ends_and_says_so() {
 }
 
 #[tokio::test]
-async fn leases_are_renewed_while_the_cluster_comes_back() {
+async fn pending_lease_renewals_survive_a_member_restart() {
     let dir = TempDir::new("proxy-lease");
     let mut server = Server::start(dir.path(), &[]);
     let proxy = Proxy::before(&server, dir.path(), &[]);
@@ -393,17 +394,17 @@ async fn leases_are_renewed_while_the_cluster_comes_back() {
     for _ in 0..20 {
         let grant = LeaseGrantRequest { ttl: 60, id: 0 };
         let id = client.lease().grant(grant).await.expect("a lease").id;
-        let mut renewing = Renewing::open(&client);
+        let mut renewing = KeepAliveStream::open(&client);
         assert_eq!(renewing.renew(id).await, Ok(60));
         leases.push((id, renewing));
     }
-    // It is asked once more, and killed before it answers.
+    // The member receives one more renewal per lease, and is killed before it responds.
     server.signal("-STOP");
     let renewals = leases
         .into_iter()
         .map(|(id, mut renewing)| tokio::spawn(async move { renewing.renew(id).await }));
     let renewals: Vec<_> = renewals.collect();
-    arrived(&client).await;
+    wait_until_received(&client).await;
     server = tokio::task::spawn_blocking(move || {
         server.kill();
         server.restart();
@@ -419,7 +420,7 @@ async fn leases_are_renewed_while_the_cluster_comes_back() {
 }
 
 #[tokio::test]
-async fn a_namespace_is_all_that_its_clients_see() {
+async fn clients_see_only_their_namespace() {
     let dir = TempDir::new("proxy-namespace");
     let server = Server::start(dir.path(), &[]);
     let proxy = Proxy::before(&server, dir.path(), &["--namespace", "app/"]);
@@ -478,7 +479,7 @@ fn range(serializable: bool) -> RangeRequest {
 }
 
 #[tokio::test]
-async fn proxies_find_each_other_and_leave() {
+async fn proxies_register_and_deregister_in_the_member_list() {
     let dir = TempDir::new("proxy-registry");
     let server = Server::start(dir.path(), &[]);
     let start = |name: &str| {
@@ -508,7 +509,7 @@ async fn proxies_find_each_other_and_leave() {
 }
 
 #[tokio::test]
-async fn pages_tell_how_cluster_and_proxy_are() {
+async fn serves_health_and_metrics_of_cluster_and_proxy() {
     let dir = TempDir::new("proxy-pages");
     let mut server = Server::start(dir.path(), &[]);
     let address = format!("127.0.0.1:{}", free_port());
@@ -533,7 +534,7 @@ async fn pages_tell_how_cluster_and_proxy_are() {
         assert!(own.contains("\netcd_grpc_proxy_watchers_coalescing_total 0\n"));
         assert!(!own.contains("etcd_server_"));
     }
-    // Where only pages are shown, no call passes.
+    // The metrics address serves no API calls.
     assert_eq!(read_in_json(&address).await.status(), 405);
     let client = connect(&address).await;
     let keys = client.kv();
@@ -557,7 +558,7 @@ async fn pages_tell_how_cluster_and_proxy_are() {
     );
 }
 
-/// Reads the key `a` as a client does that knows no gRPC.
+/// Reads the key `a` through the JSON gateway.
 pub async fn read_in_json(address: &str) -> http::Response<hyper::body::Incoming> {
     let question = http_body_util::Full::<bytes::Bytes>::from(r#"{"key":"YQ=="}"#);
     let request = http::Request::post("/v3/kv/range").body(question);
@@ -568,11 +569,11 @@ pub async fn read_in_json(address: &str) -> http::Response<hyper::body::Incoming
 }
 
 #[tokio::test]
-async fn a_proxy_finds_itself_healthy_also_behind_tls() {
+async fn proxy_health_check_works_with_and_without_tls() {
     let dir = TempDir::new("proxy-health");
     let server = Server::start(dir.path(), &[]);
     let data = format!("--data-dir={}", dir.path().display());
-    let name = format!("--advertise-client-url={ITSELF}");
+    let name = format!("--advertise-client-url={OWN_ADDRESS}");
     for words in [&[&*name][..], &[&*name, "--auto-tls", &*data]] {
         let proxy = Proxy::before(&server, dir.path(), words);
         let config = Config {
@@ -595,11 +596,11 @@ async fn a_proxy_finds_itself_healthy_also_behind_tls() {
 }
 
 #[tokio::test]
-async fn a_gateway_passes_on_connections() {
+async fn tcp_gateway_forwards_to_a_reachable_endpoint() {
     let dir = TempDir::new("proxy-gateway");
     let server = Server::start(dir.path(), &[]);
-    let nobody = format!("127.0.0.1:{}", free_port());
-    let endpoints = format!("{nobody},{}", server.client_url());
+    let closed_port = format!("127.0.0.1:{}", free_port());
+    let endpoints = format!("{closed_port},{}", server.client_url());
     let words = ["gateway", "--endpoints", &endpoints];
     let gateway = Proxy::start(dir.path(), &words, NOTIFIED);
     for _ in 0..3 {
@@ -609,8 +610,9 @@ async fn a_gateway_passes_on_connections() {
 
 const PASSWORD: &str = "secret";
 
-/// A server with authentication on, whose user `reader` may read what begins with `a`; and a client of `root`.
-async fn guarded(dir: &Path, flags: &[&str]) -> (Server, Client) {
+/// Starts a server with authentication enabled, whose user `reader` may read the prefix `a`. Also returns a client for
+/// `root`.
+async fn start_with_auth(dir: &Path, flags: &[&str]) -> (Server, Client) {
     let server = Server::start(dir, &[&["--bcrypt-cost=4"], flags].concat());
     let client = connect(&server.client_url()).await;
     let auth = client.auth();
@@ -653,9 +655,9 @@ async fn login(client: &Client, name: &str) -> Client {
 }
 
 #[tokio::test]
-async fn what_somebody_may_no_longer_see_is_not_shown() {
+async fn revoked_permission_ends_reads_and_shared_watches() {
     let dir = TempDir::new("proxy-rights");
-    let (server, root) = guarded(dir.path(), &[]).await;
+    let (server, root) = start_with_auth(dir.path(), &[]).await;
     let proxy = Proxy::before(&server, dir.path(), &[]);
     put(&root, "a").await;
     let reader = login(&proxy.client().await, "reader").await;
@@ -686,17 +688,17 @@ async fn what_somebody_may_no_longer_see_is_not_shown() {
     }
 }
 
-/// Renews a lease over and over on one stream, and says what becomes of it.
-struct Renewing {
+/// One keep-alive stream, on which the test sends renewals one at a time.
+struct KeepAliveStream {
     asks: tokio::sync::mpsc::Sender<LeaseKeepAliveRequest>,
     answers: futures_util::stream::BoxStream<'static, kv::client::Result<LeaseKeepAliveResponse>>,
 }
 
-impl Renewing {
-    fn open(client: &Client) -> Renewing {
+impl KeepAliveStream {
+    fn open(client: &Client) -> KeepAliveStream {
         let (asks, requests) = tokio::sync::mpsc::channel(1);
         let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
-        Renewing {
+        KeepAliveStream {
             asks,
             answers: client.lease().renewals(requests),
         }
@@ -712,20 +714,20 @@ impl Renewing {
 }
 
 #[tokio::test]
-async fn a_token_that_has_ended_renews_nothing() {
+async fn expired_token_cannot_renew_on_a_new_stream() {
     let dir = TempDir::new("proxy-token");
-    let (server, root) = guarded(dir.path(), &["--auth-token-ttl=5"]).await;
+    let (server, root) = start_with_auth(dir.path(), &["--auth-token-ttl=5"]).await;
     let grant = LeaseGrantRequest { ttl: 60, id: 7 };
     root.lease().grant(grant).await.expect("a lease");
     let proxy = Proxy::before(&server, dir.path(), &[]);
     let reader = login(&proxy.client().await, "reader").await;
-    let mut early = Renewing::open(&reader);
+    let mut early = KeepAliveStream::open(&reader);
     assert_eq!(early.renew(7).await, Ok(60));
-    // Each question that is answered gives the token another five seconds.
+    // Each successful use extends the token by five seconds.
     eventually("the end of the token", async || {
         let until = Instant::now() + Duration::from_millis(5100);
         while Instant::now() < until {
-            // As at a member, the stream outlives the token.
+            // As on a member, an open stream outlives its token.
             assert_eq!(early.renew(7).await, Ok(60));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -733,13 +735,13 @@ async fn a_token_that_has_ended_renews_nothing() {
         refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken))
     })
     .await;
-    let refused = Renewing::open(&reader).renew(7).await;
+    let refused = KeepAliveStream::open(&reader).renew(7).await;
     assert!(refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken)));
     assert_eq!(early.renew(7).await, Ok(60));
 }
 
 #[tokio::test]
-async fn who_does_not_read_holds_up_nobody_and_misses_nothing() {
+async fn slow_watcher_blocks_no_other_and_misses_no_event() {
     let dir = TempDir::new("proxy-slow");
     let server = Server::start(dir.path(), &[]);
     let proxy = Proxy::before(&server, dir.path(), &[]);
@@ -749,7 +751,7 @@ async fn who_does_not_read_holds_up_nobody_and_misses_nothing() {
         key: b"a".to_vec(),
         ..Default::default()
     };
-    // It takes one response at a time.
+    // The slow client buffers only one response.
     let (output, mut unread) = Output::new(1, 1 << 20);
     let slow = slow.watch();
     slow.feed(request, output).expect("a watch");
@@ -757,7 +759,7 @@ async fn who_does_not_read_holds_up_nobody_and_misses_nothing() {
     assert!(created.created);
     let mut quick = watch(&quick, 0).await;
     let mut written = Vec::new();
-    // More than may be on its way to a client, and then several times what the proxy keeps of a range.
+    // Write more than can be in flight to a client, plus several times the history that the proxy keeps per range.
     for _ in 0..200 {
         let request = PutRequest {
             key: b"a".to_vec(),

@@ -1,4 +1,4 @@
-//! Three members behind a proxy: whatever becomes of one, the proxy's clients notice latency at most.
+//! Three members behind a proxy. If one member fails, the proxy's clients notice only higher latency.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -22,7 +22,7 @@ use crate::proxy::watch;
 use crate::support::Server;
 use crate::support::TempDir;
 
-/// Which of the members leads.
+/// Returns the index of the leader.
 pub async fn leader(servers: &[Server]) -> usize {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -35,7 +35,7 @@ pub async fn leader(servers: &[Server]) -> usize {
                 return at;
             }
         }
-        assert!(Instant::now() < deadline, "nobody leads");
+        assert!(Instant::now() < deadline, "no leader");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -47,13 +47,13 @@ async fn calls(server: &Server, method: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn changes_go_to_whoever_leads_and_reads_to_all_that_are_near() {
+async fn writes_go_to_the_leader_and_reads_to_all_nearby_members() {
     let dir = TempDir::new("proxy-leader");
     let servers = Server::start_cluster(dir.path(), 3, &[]);
     let proxy = Proxy::before_all(&servers, dir.path(), &[]);
     let client = proxy.client().await;
     for round in 0..2 {
-        // The proxy may have to find out first.
+        // Retry, because the proxy may not know the leader yet.
         eventually("twenty changes at the leader", async || {
             let leads = leader(&servers).await;
             let others = async || {
@@ -110,18 +110,18 @@ async fn read(client: &Client) -> i64 {
     answer.kvs.first().map_or(0, |kv| kv.mod_revision)
 }
 
-/// What may happen to a leader.
+/// How the leader fails.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Trouble {
+enum Fault {
     Killed,
-    /// Its connections stay open, and it says nothing.
-    Asleep,
+    /// Stopped with SIGSTOP: its connections stay open, but it does not respond.
+    Paused,
 }
 
-/// The leader fails under readers, a writer, watchers and a lease. None of them hears an error, but for the writer whose
-/// change was on its way; and nobody waits for as long as the leader is gone.
+/// The leader fails while there are readers, a writer, watchers and a lease. Only a write in flight may get an error,
+/// and no client waits for the old leader to return.
 #[tokio::test]
-async fn a_lost_leader_costs_no_more_than_a_moment() {
+async fn leader_failure_causes_only_a_short_delay() {
     let dir = TempDir::new("proxy-failover");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     let proxy = Proxy::before_all(&servers, dir.path(), &[]);
@@ -134,7 +134,7 @@ async fn a_lost_leader_costs_no_more_than_a_moment() {
     let grant = LeaseGrantRequest { ttl: 20, id: 7 };
     client.lease().grant(grant).await.expect("a lease");
     let mut renewals = client.lease().keep_alive(7);
-    for trouble in [Trouble::Killed, Trouble::Asleep] {
+    for fault in [Fault::Killed, Fault::Paused] {
         let lost = leader(&servers).await;
         let reader = tokio::spawn({
             let client = proxy.client().await;
@@ -147,11 +147,11 @@ async fn a_lost_leader_costs_no_more_than_a_moment() {
                 }
             }
         });
-        match trouble {
-            Trouble::Killed => servers[lost].kill(),
-            Trouble::Asleep => servers[lost].signal("-STOP"),
+        match fault {
+            Fault::Killed => servers[lost].kill(),
+            Fault::Paused => servers[lost].signal("-STOP"),
         }
-        // The leader is not there again before all of this has happened.
+        // The following checks must all pass while the old leader is still down.
         eventually("a change without the old leader", async || {
             let request = PutRequest {
                 key: b"a".to_vec(),
@@ -171,15 +171,11 @@ async fn a_lost_leader_costs_no_more_than_a_moment() {
         }
         let renewed = tokio::time::timeout(PATIENCE, renewals.next()).await;
         assert_eq!(renewed.expect("in time").expect("a lease").id, 7);
-        assert!(
-            !reader.is_finished(),
-            "{:?} after {trouble:?}",
-            reader.await
-        );
+        assert!(!reader.is_finished(), "{:?} after {fault:?}", reader.await);
         reader.abort();
-        match trouble {
-            Trouble::Killed => servers[lost].restart(),
-            Trouble::Asleep => servers[lost].signal("-CONT"),
+        match fault {
+            Fault::Killed => servers[lost].restart(),
+            Fault::Paused => servers[lost].signal("-CONT"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What the documentation shows, typed as it stands there.
+//! Runs the commands in the README and in `docs/http.md`, and compares their output.
 
 use std::fmt::Write;
 use std::fs;
@@ -11,19 +11,19 @@ use crate::support::TempDir;
 use crate::support::binary;
 
 #[test]
-fn the_first_session_goes_as_the_readme_says() {
+fn readme_first_session_works() {
     let readme = page("README.md");
     let session = readme.split("## A first session").nth(1);
     let session = session.and_then(|text| text.split("\n## ").next());
-    // Here it is built, and runs.
+    // Skip the commands that build and start the server: the test does that itself.
     let session = session.and_then(|text| text.split("In another terminal:").nth(1));
-    type_all(session.expect("a first session"), "$ ETCD=");
+    run_commands(session.expect("a first session"), "$ ETCD=");
 }
 
 #[test]
-fn http_answers_as_its_page_says() {
-    // Here the address is another one.
-    type_all(&page("docs/http.md"), "$ ETCD=");
+fn http_page_examples_work() {
+    // The test sets `ETCD` to its own server's address.
+    run_commands(&page("docs/http.md"), "$ ETCD=");
 }
 
 fn page(path: &str) -> String {
@@ -31,8 +31,8 @@ fn page(path: &str) -> String {
     fs::read_to_string(path).expect("a page")
 }
 
-/// Types what a text shows, all but the lines that begin with `without`, and compares what comes back.
-fn type_all(text: &str, without: &str) {
+/// Runs the commands in `text`, except lines that start with `without`, and compares the output.
+fn run_commands(text: &str, without: &str) {
     let lines = text.lines().filter_map(|line| line.strip_prefix("    "));
     let typed: Vec<&str> = lines.filter(|line| !line.starts_with(without)).collect();
     assert!(typed.len() > 15, "{typed:?}");
@@ -42,7 +42,7 @@ fn type_all(text: &str, without: &str) {
     let commands = typed.iter().filter_map(|line| line.strip_prefix("$ "));
     let script = commands.fold(String::new(), |mut script, command| {
         let shown = command.replace('\'', r"'\''");
-        // A second is long for people, and short for a slow machine.
+        // One second is too short for a slow machine.
         let command = command.replace("--max-time 1 ", "--max-time 4 ");
         writeln!(script, "printf '%s\\n' '$ {shown}'\n{command}").expect("a string");
         script
@@ -59,7 +59,7 @@ fn type_all(text: &str, without: &str) {
         .output()
         .expect("a shell");
     let shown = String::from_utf8_lossy(&output.stdout);
-    // Empty lines end a block of the text.
+    // Ignore empty lines, which the indented blocks of the text cannot contain.
     let shown: Vec<&str> = shown.lines().filter(|line| !line.is_empty()).collect();
     assert_eq!(shown, typed, "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -1,4 +1,4 @@
-//! The server as a process: what it refuses to start with, how clients hear from it, how it ends.
+//! Tests of a single server process: invalid flags, startup, basic client requests and shutdown.
 
 use std::future::Future;
 use std::io::Read;
@@ -47,9 +47,9 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
     runtime.expect("a runtime").block_on(work)
 }
 
-/// Service managers and shells give 1024 files to whoever does not ask for more.
+/// Service managers and shells set a soft limit of 1024 open files, which a process has to raise itself.
 #[test]
-fn the_limit_of_open_files_is_raised_as_far_as_it_goes() {
+fn open_file_limit_is_raised_to_the_hard_limit() {
     let dir = TempDir::new("files");
     let words = ["sh", "-c", "ulimit -S -n 200; exec \"$@\"", "sh"];
     let words = words.map(String::from).to_vec();
@@ -64,9 +64,9 @@ fn the_limit_of_open_files_is_raised_as_far_as_it_goes() {
     assert_eq!(words[3], words[4], "{limits}");
 }
 
-/// The program `sync` waits for every disk of the machine, also for one that is slow or dead.
+/// The `sync` program waits for every disk of the machine, including slow or dead ones, so it must never be run.
 #[test]
-fn nobody_waits_for_the_disks_of_others() {
+fn the_sync_program_is_never_run() {
     let dir = TempDir::new("disks");
     let (sync, ran) = (dir.path().join("sync"), dir.path().join("ran"));
     let script = format!("#!/bin/sh\n: > '{}'\n", ran.display());
@@ -87,7 +87,7 @@ fn nobody_waits_for_the_disks_of_others() {
 
 fn run(args: &[&str], variables: &[(&str, &str)]) -> Output {
     let mut command = Command::new(binary());
-    // Called by this name, it says what etcd says.
+    // Under this name, the program prints etcd's messages.
     command.arg0("etcd").args(args);
     command.envs(variables.iter().copied());
     command.output().expect("the server ends by itself")
@@ -111,7 +111,7 @@ fn range(key: &str) -> RangeRequest {
     }
 }
 
-/// A watch stream and the way to ask it for more.
+/// Both directions of a watch stream.
 struct Watch {
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
@@ -120,7 +120,7 @@ struct Watch {
 impl Watch {
     async fn open(channel: &Channel) -> Watch {
         let (requests, stream) = mpsc::channel(16);
-        // History comes in responses of up to a thousand revisions.
+        // A response with past events holds up to 1,000 revisions, which can exceed the default size limit.
         let mut client = WatchClient::new(channel.clone()).max_decoding_message_size(1 << 30);
         let opened = client.watch(ReceiverStream::new(stream)).await;
         Watch {
@@ -147,7 +147,7 @@ impl Watch {
     }
 }
 
-/// One HTTP/1.1 exchange on a connection of its own.
+/// Sends one HTTP request on a new connection and returns the response.
 fn http(server: &Server, request: &str) -> String {
     let address = server.client_url().replace("http://", "");
     let mut stream = TcpStream::connect(address).expect("a connection");
@@ -185,9 +185,9 @@ fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// By them `kv top` tells who asks most.
+/// `kv top` uses these counters to show the busiest clients.
 #[test]
-fn calls_of_a_client_are_counted_whichever_way_they_come() {
+fn grpc_and_http_calls_are_counted_per_client() {
     let dir = TempDir::new("callers");
     let server = Server::start(dir.path(), &[]);
     let calls = || metric(&server, r#"kv_client_calls_total{client="127.0.0.1"}"#);
@@ -199,12 +199,12 @@ fn calls_of_a_client_are_counted_whichever_way_they_come() {
         .env("ETCDCTL_ENDPOINTS", server.client_url())
         .status();
     assert!(asked.expect("it runs").success());
-    // The last is the page itself.
+    // The third call is the request for the metrics.
     assert_eq!(calls(), before + 3.0);
 }
 
 #[test]
-fn refused_command_lines_end_with_etcds_codes_and_words() {
+fn invalid_flags_give_etcds_exit_codes_and_messages() {
     let cases: &[(&[&str], i32, &str)] = &[
         (
             &["--no-such-flag"],
@@ -259,7 +259,7 @@ fn version_and_help_are_printed() {
 }
 
 #[test]
-fn the_log_of_a_start_has_the_lines_that_tools_wait_for() {
+fn startup_log_has_the_lines_that_tools_wait_for() {
     let dir = TempDir::new("server-log");
     let mut server = Server::start(dir.path(), &[]);
     server.stop();
@@ -292,7 +292,7 @@ fn the_log_of_a_start_has_the_lines_that_tools_wait_for() {
 }
 
 #[test]
-fn a_signal_ends_streams_as_unavailable_and_the_process_by_itself() {
+fn sigterm_closes_streams_with_unavailable_and_ends_the_process() {
     let dir = TempDir::new("server-stop");
     let mut server = Server::start(dir.path(), &[]);
     block_on(async {
@@ -301,7 +301,7 @@ fn a_signal_ends_streams_as_unavailable_and_the_process_by_itself() {
         watch.create("a", 0).await;
         assert!(watch.next().await.created);
         let start = Instant::now();
-        // The connection must be able to answer meanwhile.
+        // Stop on a blocking thread, so that the client connection can still respond during the shutdown.
         let stopped = tokio::task::spawn_blocking(move || server.stop()).await;
         let status = stopped.expect("an end");
         assert_eq!(status.signal(), Some(15));
@@ -352,7 +352,7 @@ fn keys_leases_and_history_survive_a_restart() {
 }
 
 #[test]
-fn ten_thousand_watches_come_and_go() {
+fn closed_watch_streams_leak_no_watchers() {
     let dir = TempDir::new("server-watches");
     let server = Server::start(dir.path(), &[]);
     block_on(async {
@@ -373,7 +373,7 @@ fn ten_thousand_watches_come_and_go() {
 }
 
 #[test]
-fn a_client_that_never_reads_does_not_hold_what_it_was_sent() {
+fn unread_watch_streams_use_bounded_memory() {
     let dir = TempDir::new("server-unread");
     let flags = ["--value-cache-bytes=1000000", "--unsafe-no-fsync"];
     let server = Server::start(dir.path(), &flags);
@@ -382,7 +382,7 @@ fn a_client_that_never_reads_does_not_hold_what_it_was_sent() {
         let channel = server.channel();
         let mut unread = Vec::new();
         for _ in 0..50 {
-            // A connection each: one that is not read would hold up the others.
+            // Use one connection per watch: an unread stream would block the others on its connection.
             let mut watch = Watch::open(&server.channel()).await;
             watch.create("big", 0).await;
             assert!(watch.next().await.created);
@@ -431,7 +431,7 @@ fn one_port_serves_grpc_and_http() {
 }
 
 #[test]
-fn the_headers_of_requests_are_shown_on_demand() {
+fn godebug_http2debug_logs_request_headers() {
     let dir = TempDir::new("server-headers");
     let shown = ["env", "GODEBUG=http2debug=2"].map(String::from).to_vec();
     let mut server = Server::prepare(dir.path(), &[]).behind(shown);
@@ -443,7 +443,7 @@ fn the_headers_of_requests_are_shown_on_demand() {
 }
 
 #[test]
-fn a_stream_sorts_as_a_range_does() {
+fn range_stream_sorts_like_range() {
     let dir = TempDir::new("server-stream");
     let server = Server::start(dir.path(), &[]);
     block_on(async {
@@ -469,7 +469,7 @@ fn a_stream_sorts_as_a_range_does() {
 }
 
 #[test]
-fn too_large_messages_are_refused_in_the_words_of_grpc_go() {
+fn oversized_requests_get_the_errors_of_etcd_and_grpc_go() {
     let dir = TempDir::new("server-large");
     let server = Server::start(dir.path(), &["--max-request-bytes=1000"]);
     block_on(async {
@@ -500,7 +500,7 @@ fn too_large_messages_are_refused_in_the_words_of_grpc_go() {
 }
 
 #[test]
-fn leases_end_by_themselves_and_take_their_keys() {
+fn lease_expiry_deletes_attached_keys() {
     let dir = TempDir::new("server-lease");
     let server = Server::start(dir.path(), &[]);
     block_on(async {
@@ -544,7 +544,7 @@ fn leases_end_by_themselves_and_take_their_keys() {
 }
 
 #[test]
-fn a_lease_without_an_id_gets_one_that_is_free() {
+fn generated_lease_id_skips_ids_in_use() {
     let dir = TempDir::new("server-lease-id");
     let server = Server::start(dir.path(), &[]);
     block_on(async {
@@ -554,14 +554,14 @@ fn a_lease_without_an_id_gets_one_that_is_free() {
             granted.await.expect("a lease").into_inner().id
         };
         let first = grant(0).await;
-        // As another member may have given it, which makes the same ones.
+        // Take the next ID explicitly, as if another member had generated the same one.
         assert_eq!(grant(first + 1).await, first + 1);
         assert_eq!(grant(0).await, first + 2);
     });
 }
 
 #[test]
-fn a_physical_compaction_answers_when_it_is_done() {
+fn physical_compaction_responds_after_it_finishes() {
     let dir = TempDir::new("server-compact");
     let server = Server::start(dir.path(), &[]);
     block_on(async {
@@ -589,7 +589,7 @@ fn a_physical_compaction_answers_when_it_is_done() {
 }
 
 #[test]
-fn a_physical_compaction_that_is_refused_waits_for_the_one_before() {
+fn rejected_physical_compaction_waits_for_the_previous_one() {
     let dir = TempDir::new("server-compact-again");
     let slowly = [
         "--compaction-batch-limit=1",

@@ -1,7 +1,7 @@
-//! Three members as busy as this machine lets them be, and none of them ever stops.
+//! Soak test: three members under full load must not crash or hang.
 //!
-//! Clients write as fast as they are answered, snapshots and purges come all the time, something else wants the
-//! processors too, and members fall asleep in turn. `KV_SOAK_SECONDS=3600` makes it a long run.
+//! Clients write as fast as possible, so snapshots and log purges are frequent. A busy loop competes for the CPU, and
+//! the members are paused one after another. `KV_SOAK_SECONDS=3600` makes it a long run.
 
 use std::process::Command;
 use std::process::Stdio;
@@ -19,11 +19,11 @@ use crate::support::binary;
 use crate::support::number;
 
 const SECONDS: u64 = 5;
-/// Writes between two looks at everything.
-const ROUND: u64 = 100_000;
-const ROUND_OF_A_SHORT_RUN: u64 = 5000;
+/// Writes per run of the load generator.
+const WRITES_PER_ROUND: u64 = 100_000;
+const WRITES_PER_SHORT_ROUND: u64 = 5000;
 
-/// Writes with a hundred clients; returns the writes a second, as the load generator tells them.
+/// Writes with 100 clients. Returns the line of the load generator's report with the throughput.
 fn load(servers: &[Server], writes: u64) -> String {
     let endpoints: Vec<String> = servers.iter().map(Server::client_url).collect();
     let output = Command::new(binary())
@@ -40,10 +40,10 @@ fn load(servers: &[Server], writes: u64) -> String {
 }
 
 #[tokio::test]
-async fn busy_members_go_on_and_on() {
+async fn members_survive_sustained_load_and_pauses() {
     let long = number("KV_SOAK_SECONDS");
     let seconds = long.unwrap_or(SECONDS);
-    let round = long.map_or(ROUND_OF_A_SHORT_RUN, |_| ROUND);
+    let round = long.map_or(WRITES_PER_SHORT_ROUND, |_| WRITES_PER_ROUND);
     let dir = TempDir::new("soak");
     let flags = [
         "--auto-compaction-mode=periodic",
@@ -60,13 +60,13 @@ async fn busy_members_go_on_and_on() {
             }
         });
         scope.spawn(|| {
-            for sleeper in servers.iter().cycle() {
+            for paused in servers.iter().cycle() {
                 if stop.load(Ordering::Relaxed) {
                     return;
                 }
-                sleeper.signal("-STOP");
+                paused.signal("-STOP");
                 thread::sleep(Duration::from_secs(2));
-                sleeper.signal("-CONT");
+                paused.signal("-CONT");
                 thread::sleep(Duration::from_secs(seconds.min(20)));
             }
         });

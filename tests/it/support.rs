@@ -1,4 +1,4 @@
-//! Real servers on loopback: start, kill, stop, start again on the same data.
+//! Test helpers that start, kill, stop and restart real servers on loopback.
 
 use std::fmt::Debug;
 use std::fs;
@@ -18,7 +18,7 @@ use std::time::Instant;
 use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 
-/// The line that says a server takes requests.
+/// The log line that shows that a server accepts requests.
 const READY: &str = "ready to serve client requests";
 
 /// Returns the program under test: `KV_BIN`, or the one built with the tests.
@@ -33,18 +33,18 @@ pub fn number(name: &str) -> Option<u64> {
     Some(parsed.unwrap_or_else(|_| panic!("{name}={text} is no number")))
 }
 
-/// Ports that the kernel gives to nobody on its own: not to connections, nor to those who ask for any port.
+/// Ports below the kernel's ephemeral range, so that outgoing connections and binds to port 0 never take them.
 const PORTS: std::ops::Range<u32> = 13_000..22_000;
 
-/// Returns a port that nobody listens on just now, and no port twice.
+/// Returns a port that is currently free. Successive calls return different ports.
 pub fn free_port() -> u16 {
     free_ports(1)
 }
 
-/// Returns the first of `count` such ports that follow each other.
+/// Returns the first of `count` consecutive free ports.
 pub fn free_ports(count: u32) -> u16 {
     static GIVEN: AtomicU32 = AtomicU32::new(0);
-    // Processes side by side begin in different places.
+    // Concurrent test processes start at different offsets.
     let first = std::process::id().wrapping_mul(997);
     loop {
         let next = first.wrapping_add(GIVEN.fetch_add(count, Ordering::Relaxed));
@@ -57,7 +57,7 @@ pub fn free_ports(count: u32) -> u16 {
     }
 }
 
-/// A directory of its own for one test, removed when the test passes.
+/// A temporary directory for one test. It is kept if the test fails.
 pub struct TempDir(PathBuf);
 
 impl TempDir {
@@ -81,7 +81,7 @@ impl Drop for TempDir {
     }
 }
 
-/// The flag that names members `m0`, `m1` and so on.
+/// Returns the `--initial-cluster` flag for these servers, named `m0`, `m1` and so on.
 pub fn initial_cluster<'a>(servers: impl IntoIterator<Item = &'a Server>) -> String {
     let members = servers.into_iter().enumerate();
     let cluster: Vec<String> = members
@@ -90,10 +90,11 @@ pub fn initial_cluster<'a>(servers: impl IntoIterator<Item = &'a Server>) -> Str
     format!("--initial-cluster={}", cluster.join(","))
 }
 
-/// Gives each request 45 seconds and not 7: five, and two election time-outs. The first election waits for none.
+/// Raises the request timeout (5 s plus two election timeouts) from 7 s to 45 s. The first election is not delayed by
+/// it.
 pub const LONG_REQUESTS: &str = "--election-timeout=20000";
 
-/// Asks until the answer is as wanted, and returns it. If it never is, the last one is shown.
+/// Retries `ask` until its result is wanted, and returns that result. After 60 seconds, panics with the last result.
 pub fn ask_until<T: Debug>(mut ask: impl FnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
@@ -105,15 +106,15 @@ pub fn ask_until<T: Debug>(mut ask: impl FnMut() -> T, is_wanted: impl Fn(&T) ->
     }
 }
 
-/// One member of its own, and where its data and log are.
+/// A server process, with its ports, data directory and log file.
 pub struct Server {
     dir: PathBuf,
     args: Vec<String>,
-    /// Words in front of the program: how to enter a namespace, say.
+    /// A command that wraps the program, such as `nsenter`.
     wrapper: Vec<String>,
     client_port: u16,
     peer_port: u16,
-    /// Where the other members reach this one.
+    /// The advertised peer port. It differs from `peer_port` if a proxy is in between.
     gate: u16,
     child: Option<Child>,
 }
@@ -126,7 +127,7 @@ impl Server {
         server
     }
 
-    /// Chooses ports and flags, and starts nothing yet.
+    /// Chooses ports and flags without starting the process.
     pub fn prepare(dir: &Path, args: &[&str]) -> Server {
         let peer_port = free_port();
         Server {
@@ -171,13 +172,13 @@ impl Server {
         servers
     }
 
-    /// Runs the program behind other words, such as `nsenter` and its flags.
+    /// Runs the program through a wrapper command, such as `nsenter` with its flags.
     pub fn behind(mut self, wrapper: Vec<String>) -> Server {
         self.wrapper = wrapper;
         self
     }
 
-    /// Lets the other members come through another port. Before the first start.
+    /// Advertises another peer port, such as that of a proxy. Call this before the first start.
     pub fn set_gate(&mut self, port: u16) {
         self.gate = port;
     }
@@ -202,7 +203,7 @@ impl Server {
         self.peer_port
     }
 
-    /// Where the other members reach this one.
+    /// The advertised peer URL.
     pub fn peer_url(&self) -> String {
         format!("http://127.0.0.1:{}", self.gate)
     }
@@ -211,7 +212,7 @@ impl Server {
         self.client_port
     }
 
-    /// Adds a flag for the next start; the last one of a name counts.
+    /// Adds a flag for the next start. If a flag is repeated, the last value is used.
     pub fn add_flag(&mut self, flag: String) {
         self.args.push(flag);
     }
@@ -243,7 +244,7 @@ impl Server {
     /// Starts the process and does not wait.
     pub fn spawn(&mut self) {
         assert!(self.child.is_none(), "already running");
-        // The log of the previous run is kept beside it for whoever reads a failure.
+        // Keep the log of the previous run, to help with debugging a failure.
         let _ = fs::rename(self.log_path(), self.dir.join("server.log.old"));
         let log = File::create(self.log_path()).expect("a log file");
         let program = binary().to_string_lossy().into_owned();
@@ -274,7 +275,7 @@ impl Server {
         ]
     }
 
-    /// Waits until the process takes requests or has ended; `Err` is how it ended.
+    /// Waits until the server accepts requests. Returns the exit status as the error if it exits first.
     pub fn wait_ready_or_end(&mut self) -> Result<(), ExitStatus> {
         let deadline = Instant::now() + Duration::from_secs(120);
         while !self.log().contains(READY) {
@@ -294,7 +295,7 @@ impl Server {
             .and_then(|child| child.try_wait().expect("a child to ask"))
     }
 
-    /// Waits for the process to end by itself, at most `within`.
+    /// Waits up to `within` for the process to exit by itself.
     pub fn wait_exit(&mut self, within: Duration) -> ExitStatus {
         let deadline = Instant::now() + within;
         loop {
@@ -328,11 +329,11 @@ impl Server {
         assert!(sent.expect("kill runs").success(), "no process {pid}");
     }
 
-    /// Opens a connection; it connects when first used.
+    /// Returns a channel that connects on first use.
     pub fn channel(&self) -> Channel {
         Endpoint::from_shared(self.client_url())
             .expect("a valid URL")
-            // A test that hangs would not say where.
+            // Without a timeout, a hanging test would not show which call hangs.
             .timeout(Duration::from_secs(300))
             .connect_lazy()
     }

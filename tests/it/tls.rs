@@ -1,4 +1,4 @@
-//! TLS: who is let in, and how certificates are replaced while everything runs.
+//! TLS: which certificates are accepted, and how they are rotated without a restart.
 
 use std::fs;
 use std::path::Path;
@@ -48,9 +48,9 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::free_port;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Signs certificates.
+/// A certificate authority.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pub pem: String,
@@ -70,7 +70,7 @@ impl Authority {
         }
     }
 
-    /// A list with the certificates in these files.
+    /// Returns a certificate revocation list for the certificates in these files.
     pub fn revoke(&self, certs: &[&str]) -> String {
         let now = rcgen::date_time_ymd(2026, 1, 1);
         let revoked = certs.iter().map(|path| {
@@ -96,7 +96,7 @@ impl Authority {
         signed.pem().expect("text")
     }
 
-    /// Writes a certificate for this machine and its key.
+    /// Writes a certificate for 127.0.0.1 and its key.
     pub fn issue(&self, common_name: &str, cert: &str, key: &str) {
         self.issue_for("127.0.0.1", common_name, cert, key);
     }
@@ -105,7 +105,7 @@ impl Authority {
         self.sign(named(common_name, &[host]), cert, key);
     }
 
-    /// Writes a certificate and its key, in the order in which a careful operator does.
+    /// Writes a new key and then its certificate, in the order that a careful operator uses.
     pub fn sign(&self, params: CertificateParams, cert: &str, key: &str) {
         let own = KeyPair::generate().expect("a key");
         let signed = params.signed_by(&own, &self.issuer).expect("a signature");
@@ -114,7 +114,7 @@ impl Authority {
     }
 }
 
-/// What a certificate says: whom it is for, and the hosts that are its.
+/// Returns certificate parameters with this common name and these hosts.
 pub fn named(common_name: &str, hosts: &[&str]) -> CertificateParams {
     let hosts: Vec<String> = hosts.iter().map(|host| host.to_string()).collect();
     let mut params = CertificateParams::new(hosts).expect("hosts");
@@ -124,14 +124,14 @@ pub fn named(common_name: &str, hosts: &[&str]) -> CertificateParams {
     params
 }
 
-/// Puts a new file in the place of an old one, at once.
+/// Replaces a file atomically.
 pub fn replace(path: &str, text: &str) {
     let new = format!("{path}.new");
     fs::write(&new, text).expect("a file");
     fs::rename(new, path).expect("a file");
 }
 
-/// Files in `dir` with a certificate by `authority`, and whom to trust.
+/// Writes a certificate signed by `authority`, its key, and a CA file that trusts `trusted`.
 pub fn files(dir: &Path, name: &str, authority: &Authority, trusted: &Authority) -> Options {
     let path = |end: &str| dir.join(format!("{name}.{end}")).display().to_string();
     let options = Options {
@@ -146,7 +146,7 @@ pub fn files(dir: &Path, name: &str, authority: &Authority, trusted: &Authority)
     options
 }
 
-/// Tells clients what their certificates call them.
+/// Responds with the common name of the client's certificate.
 struct Greeter;
 
 impl Service for Greeter {
@@ -178,13 +178,13 @@ pub fn greet(options: &Options) -> Target {
 }
 
 pub async fn ask(target: &Target, options: Options) -> Result<String, String> {
-    let page = Dialer::new(options).get(target, "/", PATIENCE).await;
+    let page = Dialer::new(options).get(target, "/", TIMEOUT).await;
     page.map(|page| page.text())
         .map_err(|error| error.to_string())
 }
 
 #[tokio::test]
-async fn who_shows_a_certificate_of_the_authority_is_let_in_by_name() {
+async fn trusted_client_certificate_is_accepted_with_its_common_name() {
     let dir = TempDir::new("tls-names");
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let target = greet(&files(dir.path(), "server", &ours, &ours));
@@ -195,19 +195,21 @@ async fn who_shows_a_certificate_of_the_authority_is_let_in_by_name() {
     ask(&target, mallory)
         .await
         .expect_err("a foreign certificate");
-    let nobody = Options {
+    let no_certificate = Options {
         trusted_ca: alice.trusted_ca.clone(),
         ..Options::default()
     };
-    ask(&target, nobody).await.expect_err("no certificate");
+    ask(&target, no_certificate)
+        .await
+        .expect_err("no certificate");
     let trusting = files(dir.path(), "trusting", &ours, &theirs);
     let refusal = ask(&target, trusting).await.expect_err("a foreign server");
     assert!(refusal.contains("signed by unknown authority"), "{refusal}");
 }
 
-/// Each is signed by the authority that is asked for, and wrong in one thing.
+/// Each certificate is signed by the trusted CA and is wrong in exactly one respect.
 #[tokio::test]
-async fn certificates_that_are_no_longer_or_not_for_this_are_refused() {
+async fn certificates_with_wrong_dates_usage_or_name_are_rejected() {
     let dir = TempDir::new("tls-wrong");
     let authority = Authority::new("ours");
     let mut server = files(dir.path(), "server", &authority, &authority);
@@ -227,23 +229,23 @@ async fn certificates_that_are_no_longer_or_not_for_this_are_refused() {
     assert_eq!(ask(&usage).await, Ok("alice".into()));
     type Change<'a> = &'a dyn Fn(&mut CertificateParams);
     let wrong: [(&str, Change<'_>); 4] = [
-        ("its time is over", &|it| it.not_after = day(2020, 1, 1)),
-        ("its time comes", &|it| it.not_before = day(3000, 1, 1)),
+        ("it has expired", &|it| it.not_after = day(2020, 1, 1)),
+        ("it is not valid yet", &|it| it.not_before = day(3000, 1, 1)),
         ("it is for servers", &|it| {
             it.extended_key_usages = vec![ServerAuth]
         }),
-        ("it is for somebody else", &|it| {
+        ("it has another common name", &|it| {
             it.distinguished_name.push(DnType::CommonName, "bob");
         }),
     ];
     for (why, change) in wrong {
-        assert!(ask(change).await.is_err(), "let in, although {why}");
+        assert!(ask(change).await.is_err(), "accepted, although {why}");
     }
 }
 
-/// Whatever listens asks the list: etcd once forgot gRPC where pages have an address of their own.
+/// Every listener must check the CRL. etcd once skipped it for gRPC when HTTP had a separate address.
 #[tokio::test]
-async fn a_revoked_certificate_opens_no_door() {
+async fn revoked_certificate_is_rejected_on_every_listener() {
     let dir = TempDir::new("tls-doors");
     let authority = Authority::new("ours");
     let own = files(dir.path(), "server", &authority, &authority);
@@ -280,7 +282,7 @@ async fn a_revoked_certificate_opens_no_door() {
         let target = Url::parse(&url).expect("an address").target();
         let get = async |options: &Options| {
             Dialer::new(options.clone())
-                .get(&target, path, PATIENCE)
+                .get(&target, path, TIMEOUT)
                 .await
         };
         let page = get(&good).await.expect("a page");
@@ -296,9 +298,9 @@ async fn a_revoked_certificate_opens_no_door() {
     check(&bad).await.expect_err("a revoked certificate");
 }
 
-/// Nobody without a certificate by the cluster's own authority says anything to a member.
+/// The peer port accepts only clients with a certificate from the cluster's own CA.
 #[tokio::test]
-async fn members_of_another_authority_are_strangers() {
+async fn peers_from_another_ca_are_rejected() {
     let dir = TempDir::new("tls-strangers");
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let own = files(dir.path(), "server", &ours, &ours);
@@ -308,25 +310,21 @@ async fn members_of_another_authority_are_strangers() {
     server.add_flag(format!("--initial-cluster=default={peers}"));
     server.restart();
     let target = Url::parse(&peers).expect("an address").target();
-    let get = async |options: Options| {
-        Dialer::new(options)
-            .get(&target, "/members", PATIENCE)
-            .await
-    };
+    let get = async |options: Options| Dialer::new(options).get(&target, "/members", TIMEOUT).await;
     let page = get(own.clone()).await.expect("a page");
     assert!(page.text().contains("default"), "{}", page.text());
-    let stranger = files(dir.path(), "stranger", &theirs, &ours);
-    assert!(get(stranger).await.is_err());
-    let nobody = Options {
+    let foreign = files(dir.path(), "stranger", &theirs, &ours);
+    assert!(get(foreign).await.is_err());
+    let no_certificate = Options {
         trusted_ca: own.trusted_ca.clone(),
         ..Options::default()
     };
-    assert!(get(nobody).await.is_err());
+    assert!(get(no_certificate).await.is_err());
     let plain = Url::parse(&server.peer_url()).expect("an address").target();
-    let plain = Dialer::default().get(&plain, "/members", PATIENCE).await;
+    let plain = Dialer::default().get(&plain, "/members", TIMEOUT).await;
     assert_eq!(plain.expect("a page").status, 400);
 
-    // It has the right addresses, and takes part in nothing.
+    // A member with the right addresses but a certificate from another CA cannot join.
     let other = files(dir.path(), "other", &theirs, &theirs);
     let mut member = Server::prepare_member(dir.path(), 1, &["--initial-cluster-state=existing"]);
     secure(&mut member, &other);
@@ -343,7 +341,7 @@ async fn members_of_another_authority_are_strangers() {
 }
 
 #[tokio::test]
-async fn a_revoked_certificate_is_refused_from_then_on() {
+async fn updated_crl_takes_effect_without_a_restart() {
     let dir = TempDir::new("tls-revoked");
     let authority = Authority::new("ours");
     let mut server = files(dir.path(), "server", &authority, &authority);
@@ -361,7 +359,7 @@ async fn a_revoked_certificate_is_refused_from_then_on() {
 }
 
 #[tokio::test]
-async fn a_certificate_made_on_the_fly_is_kept_and_can_be_trusted() {
+async fn auto_tls_certificate_is_reused_and_can_be_trusted() {
     let dir = TempDir::new("tls-made");
     let make = || make_certificate(dir.path(), &["127.0.0.1".into()], 1).expect("a certificate");
     let (cert, key) = make();
@@ -379,11 +377,11 @@ async fn a_certificate_made_on_the_fly_is_kept_and_can_be_trusted() {
     };
     assert_eq!(ask(&target, trusting).await, Ok(String::new()));
     let refusal = ask(&target, Options::default()).await;
-    refusal.expect_err("a certificate nobody vouches for");
+    refusal.expect_err("an untrusted certificate");
 }
 
 #[tokio::test]
-async fn bad_files_change_nothing_and_good_ones_are_used_at_once() {
+async fn reload_ignores_invalid_files_and_applies_valid_ones_at_once() {
     let dir = TempDir::new("tls-reload");
     let (old, new) = (Authority::new("old"), Authority::new("new"));
     let server = files(dir.path(), "server", &old, &old);
@@ -407,7 +405,7 @@ async fn bad_files_change_nothing_and_good_ones_are_used_at_once() {
 }
 
 #[tokio::test]
-async fn who_must_not_be_named_shows_no_name_after_a_reload_either() {
+async fn nameless_dialer_never_presents_a_common_name() {
     let dir = TempDir::new("tls-nameless");
     let authority = Authority::new("ours");
     let target = greet(&files(dir.path(), "server", &authority, &authority));
@@ -425,7 +423,7 @@ async fn who_must_not_be_named_shows_no_name_after_a_reload_either() {
     let dialer = Dialer::new(options.clone());
     let greeted = async || {
         dialer
-            .get(&target, "/", PATIENCE)
+            .get(&target, "/", TIMEOUT)
             .await
             .expect("a page")
             .text()
@@ -436,7 +434,7 @@ async fn who_must_not_be_named_shows_no_name_after_a_reload_either() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_says_nothing_is_let_go() {
+async fn silent_connections_time_out_in_the_handshake() {
     let dir = TempDir::new("tls-silent");
     let authority = Authority::new("ours");
     let target = greet(&files(dir.path(), "server", &authority, &authority));
@@ -458,7 +456,7 @@ async fn who_says_nothing_is_let_go() {
     );
 }
 
-/// Flags of a member that uses TLS for clients and peers.
+/// Adds the flags that enable TLS for clients and peers.
 pub fn secure(server: &mut Server, options: &Options) {
     let client = server.client_url().replace("http", "https");
     let peer = server.peer_url().replace("http", "https");
@@ -491,7 +489,7 @@ async fn put(servers: &[Server], dialer: &Dialer) {
     for server in servers {
         let mut config = Config::new([server.client_url().replace("http", "https")]);
         config.dialer = dialer.clone();
-        config.request_timeout = Some(PATIENCE);
+        config.request_timeout = Some(TIMEOUT);
         let client = Client::connect(config).await.expect("a client");
         let request = PutRequest {
             key: b"k".to_vec(),
@@ -502,7 +500,7 @@ async fn put(servers: &[Server], dialer: &Dialer) {
 }
 
 #[tokio::test]
-async fn a_cluster_changes_its_authority_without_a_failed_request() {
+async fn ca_rotation_causes_no_failed_request() {
     let dir = TempDir::new("tls-cluster");
     let (old, new) = (Authority::new("old"), Authority::new("new"));
     let name = |number: usize| format!("m{number}");
@@ -525,21 +523,21 @@ async fn a_cluster_changes_its_authority_without_a_failed_request() {
     let dialer = Dialer::new(client.clone());
     put(&servers, &dialer).await;
 
-    let everybody: Vec<&Options> = all.iter().chain([&client]).collect();
+    let all_options: Vec<&Options> = all.iter().chain([&client]).collect();
     let both = format!("{}{}", old.pem, new.pem);
-    for options in &everybody {
+    for options in &all_options {
         replace(&options.trusted_ca, &both);
         put(&servers, &dialer).await;
     }
-    for options in &everybody {
+    for options in &all_options {
         new.issue("renewed", &options.cert, &options.key);
         put(&servers, &dialer).await;
     }
-    for options in &everybody {
+    for options in &all_options {
         replace(&options.trusted_ca, &new.pem);
         put(&servers, &dialer).await;
     }
-    // Members keep their connections. One that comes back needs new ones, to both sides.
+    // Existing peer connections survive the rotation. Restart a member to test new connections in both directions.
     servers[0].stop();
     servers[0].restart();
     put(&servers, &dialer).await;

@@ -1,4 +1,4 @@
-//! Distributed tracing: a collector hears of the calls whose callers trace.
+//! Distributed tracing: calls with a sampled `traceparent` header are exported to the collector.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -28,9 +28,9 @@ use tokio::sync::mpsc;
 use crate::support::Server;
 use crate::support::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Listens as a collector does, and passes on what comes.
+/// Starts an OTLP collector. Returns its port and a channel with the exports that it receives.
 async fn collector() -> (u16, mpsc::UnboundedReceiver<Export>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let port = listener.local_addr().expect("an address").port();
@@ -87,13 +87,13 @@ async fn a_traced_call_reaches_the_collector() {
         let mut client = KvClient::new(server.channel());
         async move { client.put(request).await.expect("a put") }
     };
-    // Nobody traces this one, and none is picked by chance.
+    // This call has no trace context and the sampling rate is zero, so it is not exported.
     put(None).await;
     put(Some(
         "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
     ))
     .await;
-    let export = tokio::time::timeout(PATIENCE, exports.recv()).await;
+    let export = tokio::time::timeout(TIMEOUT, exports.recv()).await;
     let export = export.expect("in time").expect("spans");
     let resource = &export.resources[0];
     let spans: Vec<&Span> = resource.scopes.iter().flat_map(|it| &it.spans).collect();
@@ -101,9 +101,9 @@ async fn a_traced_call_reaches_the_collector() {
     assert_eq!(spans[0].name, "etcdserverpb.KV/Put");
     assert_eq!(spans[0].trace_id[..2], [0x0a, 0xf7]);
     assert_eq!(spans[0].parent_span_id[..2], [0xb7, 0xad]);
-    let told = format!("{:?}", resource.resource);
+    let attributes = format!("{:?}", resource.resource);
     assert!(
-        told.contains("service.instance.id") && told.contains("one"),
-        "{told}"
+        attributes.contains("service.instance.id") && attributes.contains("one"),
+        "{attributes}"
     );
 }

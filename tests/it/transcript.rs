@@ -1,7 +1,7 @@
-//! Golden texts: commands, `---`, output. `REWRITE=1` writes down what comes out instead of comparing.
+//! Runs golden files: commands, `---`, expected output. `REWRITE=1` updates the files instead of comparing.
 //!
-//! A file opens with what it proves. A block is lines that begin with `> `, a line `---`, and the output of
-//! these commands up to the next blank line. The state lives on from block to block, and ends with the file.
+//! A file starts with a description of what it tests. Each block has command lines that start with `> `, a line `---`,
+//! and the output of these commands up to the next blank line. All blocks of a file share one state.
 
 use std::env;
 use std::fmt::Write;
@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Output;
 
-/// Replays every file in `dir`. `begin` makes a fresh state for each and returns what runs one command on it.
+/// Replays every file in `dir`. `begin` is called once per file, and returns a function that runs one command.
 pub fn replay<F>(dir: &str, begin: impl Fn() -> F)
 where
     F: FnMut(&str) -> String,
@@ -38,13 +38,14 @@ where
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// What a program said, and its exit code unless that is 0. Errors stand behind `! `, without log lines.
+/// Formats a program's output for a golden file: stdout, then stderr prefixed with `! ` and without log lines, then the
+/// exit code unless it is 0.
 pub fn told(output: &Output) -> String {
     let shown = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     let mut text = String::new();
     for line in shown.lines() {
-        // A blank line would end the output of a golden text.
+        // A blank line would end the block in the golden file.
         text.push_str(if line.is_empty() { "." } else { line });
         text.push('\n');
     }
@@ -58,7 +59,7 @@ pub fn told(output: &Output) -> String {
     text
 }
 
-/// The same text with the output that its commands produce now.
+/// Returns `text` with the expected output replaced by the actual output.
 fn run(text: &str, mut execute: impl FnMut(&str) -> String) -> String {
     let mut result = String::new();
     let mut commands: Vec<&str> = Vec::new();

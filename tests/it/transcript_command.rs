@@ -1,8 +1,8 @@
-//! One command of a golden text: a name, words, options and flags in any order.
+//! Parses one command of a golden file: a name, followed by arguments, options and flags in any order.
 
 use std::str::FromStr;
 
-/// One command: its name and its words.
+/// A command name and the arguments that have not been consumed yet.
 pub struct Line {
     pub command: String,
     words: Vec<String>,
@@ -29,7 +29,7 @@ impl Line {
         Line::of(words)
     }
 
-    /// A command whose words are split already.
+    /// Builds a command from words that are already split.
     pub fn of(mut words: Vec<String>) -> Line {
         assert!(!words.is_empty(), "an empty command");
         Line {
@@ -43,7 +43,7 @@ impl Line {
         (!self.words.is_empty()).then(|| self.words.remove(0))
     }
 
-    /// Takes the next word, which must be there and of type `T`.
+    /// Takes the next word and parses it. Panics if it is missing or invalid.
     pub fn need<T: FromStr>(&mut self) -> T {
         let word = self
             .word()
@@ -51,7 +51,7 @@ impl Line {
         self.convert(&word)
     }
 
-    /// Takes the word `name=value`, wherever it stands.
+    /// Takes the word `name=value` from any position.
     pub fn option<T: FromStr>(&mut self, name: &str) -> Option<T> {
         let at = self.words.iter().position(|word| {
             word.strip_prefix(name)
@@ -61,7 +61,7 @@ impl Line {
         Some(self.convert(&word[name.len() + 1..]))
     }
 
-    /// Takes the bare word `name`, wherever it stands.
+    /// Takes the bare word `name` from any position.
     pub fn flag(&mut self, name: &str) -> bool {
         let at = self.words.iter().position(|word| word == name);
         at.map(|at| self.words.remove(at)).is_some()
@@ -78,7 +78,7 @@ impl Line {
     }
 }
 
-/// Reads `\xHH`, `\n` and `\\` in a word.
+/// Decodes the escapes `\xHH`, `\n` and `\\`.
 pub fn unescape(word: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut rest = word.as_bytes();

@@ -1,4 +1,4 @@
-//! What somebody sees who has just found the program: at a terminal, with no server, with a slip of the finger.
+//! What a new user sees: output at a terminal, errors without a server, and suggestions after a typing mistake.
 
 use std::process::Command;
 use std::process::Output;
@@ -11,7 +11,7 @@ use crate::support::ask_until;
 use crate::support::binary;
 use crate::support::free_port;
 
-/// Runs a line of a shell in which `kv` is the program; with `terminal`, as if typed at one of 100 columns.
+/// Runs a shell line with `kv` on the PATH. With `terminal`, it runs on a pseudo-terminal of 100 columns.
 pub fn run(line: &str, terminal: bool) -> Output {
     let programs = binary().parent().expect("a directory").to_path_buf();
     let path = std::env::var("PATH").unwrap_or_default();
@@ -34,14 +34,14 @@ pub fn run(line: &str, terminal: bool) -> Output {
         .expect("a shell")
 }
 
-/// All that was printed, with plain ends of lines.
+/// Returns stdout and stderr, with CRLF converted to LF.
 pub fn text(output: &Output) -> String {
     let both = [&output.stdout[..], &output.stderr[..]].concat();
     String::from_utf8_lossy(&both).replace("\r\n", "\n")
 }
 
 #[test]
-fn mistakes_are_answered_with_what_to_type() {
+fn usage_errors_suggest_the_right_command() {
     let port = free_port();
     let cases = [
         (
@@ -84,7 +84,7 @@ fn mistakes_are_answered_with_what_to_type() {
 }
 
 #[test]
-fn a_server_at_a_terminal_says_three_lines() {
+fn server_prints_three_lines_at_a_terminal() {
     let dir = TempDir::new("calm");
     let (client, peer) = (free_port(), free_port());
     let data = dir.path().join("data");
@@ -96,7 +96,7 @@ fn a_server_at_a_terminal_says_three_lines() {
     let put = format!("kv put greeting hello --endpoints=127.0.0.1:{client} >/dev/null 2>&1");
     let line = format!("kv server {flags} & until {put}; do :; done; kill $!; wait");
     let shown = text(&run(&line, true));
-    // What takes long at the start is warned of first.
+    // Ignore warnings about slow operations, which a busy machine can cause during startup.
     let is_slow = |line: &str| line.starts_with("warn: ") && line.contains("-duration=");
     let lines = shown.split_inclusive('\n');
     let calm: String = lines.filter(|line| !is_slow(line)).collect();
@@ -111,7 +111,7 @@ fn a_server_at_a_terminal_says_three_lines() {
 }
 
 #[test]
-fn a_command_of_the_client_needs_no_program() {
+fn client_commands_work_without_the_ctl_prefix() {
     let dir = TempDir::new("short");
     let server = Server::start(dir.path(), &[]);
     let line = format!(
@@ -121,13 +121,13 @@ fn a_command_of_the_client_needs_no_program() {
     assert_eq!(text(&run(&line, false)), "OK\ngreeting\nhello\n");
 }
 
-/// The address of a server as an option, and its name for the shell.
+/// Returns a shell prefix that points commands at `server`.
 fn at(server: &Server) -> String {
     format!("export ETCDCTL_ENDPOINTS={}; ", server.client_url())
 }
 
 #[test]
-fn a_terminal_shows_what_people_can_read() {
+fn output_formats_are_readable_at_a_terminal() {
     let dir = TempDir::new("terminal");
     let server = Server::start(dir.path(), &[]);
     let at = at(&server);
@@ -201,7 +201,7 @@ fn a_terminal_shows_what_people_can_read() {
 }
 
 #[test]
-fn many_keys_are_deleted_after_a_look_at_them() {
+fn range_delete_supports_dry_run_and_yes() {
     let dir = TempDir::new("delete");
     let server = Server::start(dir.path(), &[]);
     let at = at(&server);
@@ -229,12 +229,12 @@ fn many_keys_are_deleted_after_a_look_at_them() {
 }
 
 #[test]
-fn the_doctor_finds_what_was_broken() {
+fn doctor_reports_a_full_store_and_lost_members() {
     let dir = TempDir::new("doctor");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--quota-backend-bytes=300000"]);
     let endpoints: Vec<String> = servers.iter().map(Server::client_url).collect();
     let at = format!("export ETCDCTL_ENDPOINTS={}; ", endpoints.join(","));
-    // Who stands still for a moment is found as well, and not at the next look.
+    // Retry, because the doctor also reports a member that was paused for a moment.
     let doctor_says = |wanted: &dyn Fn(&str, bool) -> bool| {
         let ask = || {
             let output = run(&format!("{at} kv doctor"), false);
@@ -247,7 +247,7 @@ fn the_doctor_finds_what_was_broken() {
         shown.contains("3 of 3 members answer, m") && well && !complains
     });
 
-    // Until the store is full.
+    // Write until the quota is exceeded.
     let fill = "for n in $(seq 100); do shown=$(head -c 100000 /dev/urandom | kv put key 2>&1); \
                 case $shown in *exceeded*) break;; esac; done; echo \"$shown\"";
     let shown = text(&run(&format!("{at}{fill}"), false));
@@ -261,13 +261,13 @@ fn the_doctor_finds_what_was_broken() {
     doctor_says(&|shown, _| shown.contains("If one more member fails"));
     servers[1].kill();
     doctor_says(&|shown, well| {
-        // The cause comes first.
+        // The root cause must be the first finding.
         shown.contains("\n\nbroken: No quorum: 1 of 3 members answer, 2 are needed") && !well
     });
 }
 
 #[test]
-fn a_shell_and_a_look_at_the_members_work_without_a_terminal_too() {
+fn shell_and_top_work_without_a_terminal() {
     let dir = TempDir::new("shell");
     let server = Server::start(dir.path(), &[]);
     let at = at(&server);
@@ -285,7 +285,7 @@ fn a_shell_and_a_look_at_the_members_work_without_a_terminal_too() {
 }
 
 #[test]
-fn keys_move_through_what_the_members_do() {
+fn top_switches_views_on_key_presses() {
     let dir = TempDir::new("top");
     std::os::unix::fs::symlink(binary(), dir.path().join("kv")).expect("a link");
     let server = Server::start(dir.path(), &[]);

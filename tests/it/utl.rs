@@ -1,5 +1,4 @@
-//! The offline tool: golden texts over its command line in `tests/golden/utl`, and servers that start from
-//! what it made.
+//! Tests of `etcdutl`: golden files in `tests/golden/utl`, and servers that start from the data it restores.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -42,9 +41,9 @@ use crate::support::TempDir;
 use crate::support::binary;
 use crate::transcript;
 
-/// Runs a program of the family in `dir` and returns what it says, and how it ended.
+/// Runs `etcdctl` or `etcdutl` (the first word is `ctl` or `utl`) in `dir`. Returns its output and exit code.
 fn run(dir: &Path, words: &[&str]) -> String {
-    // Called by this name, it says what etcd's tool says.
+    // Under this name, the program prints the messages of etcd's tool.
     let name = format!("etcd{}", words[0]);
     let output = Process::new(binary())
         .arg0(name)
@@ -104,7 +103,7 @@ fn save(path: &Path, steps: &[&str]) {
     fs::write(path, bytes).expect("a writable file");
 }
 
-/// Who a data directory belongs to, where its log stands, and what is in its tables.
+/// Describes a data directory: its member and cluster IDs, its log positions and the contents of its tables.
 fn describe(data_dir: &Path) -> String {
     let nothing = |fault: &kv::error::Fault| panic!("{fault}");
     let options = wal::Options::default();
@@ -215,7 +214,7 @@ fn golden_texts() {
     });
 }
 
-/// Makes sure that `etcdutl` logs these messages with their fields, in this order; others may be between them.
+/// Asserts that `etcdutl` logs these messages with their fields, in this order. Other messages may be between them.
 fn check_log(dir: &Path, words: &str, expected: &[&str]) {
     let output = Process::new(binary())
         .arg0("etcdutl")
@@ -234,7 +233,7 @@ fn check_log(dir: &Path, words: &str, expected: &[&str]) {
 }
 
 #[test]
-fn logs_say_what_those_of_etcdutl_say() {
+fn log_messages_match_those_of_etcdutl() {
     let dir = TempDir::new("utl-log");
     let dir = dir.path();
     save(&dir.join("snap.db"), &["a=1"]);
@@ -266,7 +265,7 @@ fn ctl(server: &Server, words: &str) -> String {
     )
 }
 
-/// Restores `file` into the directory of a server that is prepared.
+/// Restores `file` into the data directory of a server that is not started yet.
 fn restore(file: &Path, server: &Server, flags: &[&str]) -> String {
     let url = server.peer_url();
     let words = [
@@ -304,7 +303,7 @@ fn a_restored_member_serves_what_was_saved() {
         let hash = ctl(&old, "endpoint hashkv --rev 4").replace(&old.client_url(), "");
         let leases = ctl(&old, "lease list");
 
-        // The directory of a member that runs is nobody's.
+        // The data directory of a running member is locked.
         let db = old.data_dir().join("member/snap/db");
         let db = db.to_string_lossy();
         let data = old.data_dir().display().to_string();
@@ -328,13 +327,13 @@ fn a_restored_member_serves_what_was_saved() {
         assert_eq!(restored, hash);
         assert_eq!(ctl(&new, "lease list"), leases);
         assert_eq!(ctl(&new, "put c 1"), "OK\n");
-        // What a restart reads back is what a first start was given.
+        // The restored data also survives a restart.
         new.stop();
         new.restart();
         assert_eq!(ctl(&new, "get c"), "c\n1\n");
         new.stop();
 
-        // The files of a member that does not run are a database like any other.
+        // The offline commands also work on the database of a stopped member.
         let db = new.data_dir().join("member/snap/db");
         let status = run(
             dir.path(),
@@ -348,9 +347,9 @@ fn a_restored_member_serves_what_was_saved() {
     });
 }
 
-/// A member answers a write once it is in the log, and brings it to its tables later.
+/// A member acknowledges a write once it is in the WAL, and writes it to the tables later.
 #[test]
-fn a_restore_says_if_the_log_of_a_crashed_member_has_more() {
+fn restore_warns_if_the_wal_of_a_crashed_member_has_newer_writes() {
     let dir = TempDir::new("utl-crashed");
     let place = |name: &str| {
         let place = dir.path().join(name);
@@ -360,7 +359,7 @@ fn a_restore_says_if_the_log_of_a_crashed_member_has_more() {
     let mut old = Server::start(&place("old"), &[]);
     assert_eq!(ctl(&old, "put a 1"), "OK\n");
     old.stop();
-    // From now on the tables get nothing before the member stops.
+    // From now on, the tables are written only when the member stops cleanly.
     old.add_flag("--backend-batch-interval=1h".into());
     old.restart();
     assert_eq!(ctl(&old, "put a 2"), "OK\n");
@@ -369,18 +368,21 @@ fn a_restore_says_if_the_log_of_a_crashed_member_has_more() {
     let db = old.data_dir().join("member/snap/db");
     let restored = |name: &str| {
         let mut new = Server::prepare(&place(name), &[]);
-        let told = restore(&db, &new, &["--skip-hash-check"]);
+        let output = restore(&db, &new, &["--skip-hash-check"]);
         new.restart();
-        (told, ctl(&new, "get a"))
+        (output, ctl(&new, "get a"))
     };
-    let (told, found) = restored("lacking");
+    let (output, found) = restored("lacking");
     assert!(
-        told.starts_with("! Warning: the write-ahead log in "),
-        "{told}"
+        output.starts_with("! Warning: the write-ahead log in "),
+        "{output}"
     );
-    assert!(told.contains("start and stop the member once"), "{told}");
-    // One line, and no exit code.
-    assert_eq!((told.lines().count(), &*found), (1, "a\n1\n"));
+    assert!(
+        output.contains("start and stop the member once"),
+        "{output}"
+    );
+    // The warning is one line, and the exit code is 0.
+    assert_eq!((output.lines().count(), &*found), (1, "a\n1\n"));
 
     old.restart();
     assert_eq!(ctl(&old, "get a"), "a\n2\n");
@@ -389,7 +391,7 @@ fn a_restore_says_if_the_log_of_a_crashed_member_has_more() {
 }
 
 #[test]
-fn a_cluster_that_skipped_revisions_refuses_the_old_ones() {
+fn bumped_restore_rejects_old_revisions_as_compacted() {
     let dir = TempDir::new("utl-bump");
     let file = dir.path().join("snap.db");
     save(&file, &["a=1", "a=2", "b=1", "-b"]);
@@ -410,9 +412,9 @@ fn a_cluster_that_skipped_revisions_refuses_the_old_ones() {
     assert!(put.contains("\"revision\":1006,"), "{put}");
 }
 
-/// Whoever starts a server on what a killed restore has left hears of it, and does not get half of the data.
+/// A server started on the remains of a killed restore must fail with an error, not serve part of the data.
 #[test]
-fn a_restore_that_was_killed_leaves_no_member() {
+fn server_refuses_to_start_from_an_interrupted_restore() {
     let dir = TempDir::new("utl-killed");
     let file = dir.path().join("snap.db");
     let value = "v".repeat(100_000);
@@ -460,9 +462,9 @@ fn a_restore_that_was_killed_leaves_no_member() {
     assert!(status.contains("they are incomplete"), "{status}");
 }
 
-/// Checksums vouch for what is there, and not for what is missing.
+/// Checksums cover only the data that is present, so a missing record must be detected separately.
 #[test]
-fn a_member_that_lacks_a_pair_is_no_snapshot() {
+fn database_with_a_missing_record_is_rejected() {
     with_engines(|engine| {
         let dir = TempDir::new("utl-pair");
         save(&dir.path().join("snap.db"), &["a=1", "b=2"]);
@@ -487,8 +489,8 @@ fn a_member_that_lacks_a_pair_is_no_snapshot() {
         ] {
             let words = ["utl"].into_iter().chain(words.split(' '));
             let words: Vec<&str> = words.chain(["default.etcd/member/snap/db"]).collect();
-            let told = run(dir.path(), &words);
-            assert!(told.contains(" bytes, expected "), "{engine}: {told}");
+            let output = run(dir.path(), &words);
+            assert!(output.contains(" bytes, expected "), "{engine}: {output}");
         }
     });
 }

@@ -1,4 +1,4 @@
-//! etcd's second API, and what else programs of its time rely on.
+//! etcd's v2 API, and the discovery and proxy features that v2 clients rely on.
 
 use std::io::Read;
 use std::io::Write;
@@ -24,7 +24,7 @@ pub fn send(server: &Server, head: &str, form: &str) -> std::io::Result<TcpStrea
     Ok(stream)
 }
 
-/// The whole answer; nothing while nobody is there.
+/// Returns the whole response, or an empty string if the server cannot be reached.
 pub fn ask(server: &Server, head: &str, form: &str) -> String {
     let mut answer = String::new();
     let read = send(server, head, form).and_then(|mut stream| stream.read_to_string(&mut answer));
@@ -43,8 +43,8 @@ pub fn ask_until(server: &Server, head: &str, text: &str) -> String {
     }
 }
 
-/// A member that learns from a registry who the others are.
-fn seeker(dir: &Path, number: usize, flags: &[String]) -> Server {
+/// Starts a member that finds its peers through a discovery service.
+fn spawn_with_discovery(dir: &Path, number: usize, flags: &[String]) -> Server {
     let mut server = Server::prepare_member(dir, number, &["--initial-cluster="]);
     flags.iter().for_each(|flag| server.add_flag(flag.clone()));
     server.spawn();
@@ -52,7 +52,7 @@ fn seeker(dir: &Path, number: usize, flags: &[String]) -> Server {
 }
 
 #[test]
-fn members_find_each_other_in_a_registry() {
+fn v2_and_v3_discovery_form_a_cluster() {
     let dir = TempDir::new("v2-registry");
     let registry = Server::start(dir.path(), &[]);
     let url = registry.client_url();
@@ -71,13 +71,13 @@ fn members_find_each_other_in_a_registry() {
     ];
     for flags in kinds {
         let dir = TempDir::new("v2-found");
-        let mut members = [0, 1].map(|number| seeker(dir.path(), number, &flags));
+        let mut members = [0, 1].map(|number| spawn_with_discovery(dir.path(), number, &flags));
         for member in &mut members {
             assert_eq!(member.wait_ready_or_end(), Ok(()), "{flags:?}");
         }
         let list = ask_until(&members[1], "GET /v2/members", r#""name":"m0""#);
         assert!(list.contains(r#""name":"m1""#), "{list}");
-        let mut late = seeker(dir.path(), 2, &flags);
+        let mut late = spawn_with_discovery(dir.path(), 2, &flags);
         assert!(!late.wait_exit(Duration::from_secs(60)).success());
         assert!(
             late.log().contains("discovery: cluster is full"),
@@ -87,7 +87,7 @@ fn members_find_each_other_in_a_registry() {
 }
 
 #[test]
-fn a_place_is_taken_only_while_somebody_waits() {
+fn watcher_is_removed_when_it_fires_or_disconnects() {
     let dir = TempDir::new("v2-wait");
     let mut server = Server::start(dir.path(), &[]);
     let waiting: Vec<TcpStream> = (0..20)
@@ -100,24 +100,24 @@ fn a_place_is_taken_only_while_somebody_waits() {
     ask_until(&server, "GET /metrics", "_store_watchers 20\n");
     ask(&server, "PUT /v2/keys/k1", "value=new");
     let mut waiting = waiting.into_iter();
-    let (mut left, mut told) = (Vec::new(), 0);
+    let (mut left, mut received) = (Vec::new(), 0);
     while let (Some(first), Some(mut second)) = (waiting.next(), waiting.next()) {
         let mut answer = String::new();
         second.read_to_string(&mut answer).expect("an answer");
-        told += usize::from(answer.contains(r#""value":"new""#));
+        received += usize::from(answer.contains(r#""value":"new""#));
         left.push(first);
     }
-    assert_eq!(told, 10);
+    assert_eq!(received, 10);
     left.truncate(1);
     ask_until(&server, "GET /v2/stats/store", r#""watchers":1}"#);
-    // Whoever still waits does not hold up the end.
+    // A waiting watch does not delay the shutdown.
     server.stop();
     let mut rest = String::new();
     left[0].read_to_string(&mut rest).expect("the end");
 }
 
 #[test]
-fn the_old_proxy_hands_requests_on() {
+fn v2_proxy_forwards_requests() {
     let dir = TempDir::new("v2-proxy");
     let server = Server::start(dir.path(), &[]);
     let own = dir.path().join("proxy");
@@ -132,9 +132,9 @@ fn the_old_proxy_hands_requests_on() {
     let mut waiting = send(&proxy, "GET /v2/keys/a?wait=true", "").expect("a connection");
     ask_until(&server, "GET /v2/stats/store", r#""watchers":1}"#);
     ask(&server, "PUT /v2/keys/a", "value=2");
-    let mut told = String::new();
-    waiting.read_to_string(&mut told).expect("an answer");
-    assert!(told.contains(r#""value":"2""#), "{told}");
+    let mut received = String::new();
+    waiting.read_to_string(&mut received).expect("an answer");
+    assert!(received.contains(r#""value":"2""#), "{received}");
     drop(server);
     let answer = ask(&proxy, "GET /v2/keys/a", "");
     assert!(
@@ -144,7 +144,7 @@ fn the_old_proxy_hands_requests_on() {
 }
 
 #[test]
-fn numbers_that_make_no_sense_are_refused_or_waited_for() {
+fn extreme_ttls_and_indexes_are_handled() {
     let dir = TempDir::new("v2-numbers");
     let server = Server::start(dir.path(), &[]);
     ask(&server, "PUT /v2/keys/a", "value=1");
@@ -172,7 +172,7 @@ fn numbers_that_make_no_sense_are_refused_or_waited_for() {
         let answer = ask(&server, request, "");
         assert!(answer.contains(part), "{request}: {answer}");
     }
-    // Nothing will ever come, and that takes no more than a place.
+    // This index is never reached. The watch costs only its slot, which is freed when the client disconnects.
     let waiting = send(
         &server,
         "GET /v2/keys/a?wait=true&waitIndex=18446744073709551615",
@@ -183,9 +183,9 @@ fn numbers_that_make_no_sense_are_refused_or_waited_for() {
     ask_until(&server, "GET /v2/stats/store", r#""watchers":0}"#);
 }
 
-/// Somebody who says that a gigabyte will follow, and many who send what is just not too much, and never end.
+/// One client announces a body of 1 GiB. Many others announce a size just within the limit and never finish it.
 #[test]
-fn long_forms_do_not_fill_the_memory() {
+fn large_forms_use_bounded_memory() {
     const GIGABYTE: usize = 1 << 30;
     let dir = TempDir::new("v2-forms");
     let server = Server::start(dir.path(), &[]);
@@ -205,7 +205,7 @@ fn long_forms_do_not_fill_the_memory() {
     let many: Vec<TcpStream> = (0..200)
         .map(|_| {
             let mut stream = begin(10 << 20);
-            // Whoever is refused cannot send all of it.
+            // The write fails if the server rejects the request.
             let _ = (0..9).try_for_each(|_| stream.write_all(&piece));
             stream
         })
@@ -218,7 +218,7 @@ fn long_forms_do_not_fill_the_memory() {
 }
 
 #[test]
-fn a_form_may_have_a_long_value_but_not_any_number_of_them() {
+fn form_may_have_a_large_value_but_a_limited_number_of_fields() {
     let dir = TempDir::new("v2-long");
     let server = Server::start(dir.path(), &[]);
     let value = "a".repeat(300_000);
@@ -229,7 +229,7 @@ fn a_form_may_have_a_long_value_but_not_any_number_of_them() {
 }
 
 #[test]
-fn a_key_may_be_called_like_the_api() {
+fn key_may_start_with_the_api_prefix() {
     let dir = TempDir::new("v2-like-the-api");
     let server = Server::start(dir.path(), &[]);
     for (path, value) in [("x", "one"), ("v2/keys/x", "other")] {

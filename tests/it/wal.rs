@@ -1,4 +1,4 @@
-//! The log told as stories: golden texts in `tests/golden/wal`, on a simulated disk.
+//! Golden tests of the write-ahead log on a simulated disk, in `tests/golden/wal`.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -19,22 +19,22 @@ use crate::transcript;
 #[test]
 fn golden_texts() {
     transcript::replay("tests/golden/wal", || {
-        let mut story = Story {
+        let mut fixture = Fixture {
             disk: SimDisk::new(1),
             wal: None,
             last: 0,
         };
-        move |line| story.run(line).unwrap_or_else(|refusal| refusal)
+        move |line| fixture.run(line).unwrap_or_else(|refusal| refusal)
     });
 }
 
-struct Story {
+struct Fixture {
     disk: SimDisk,
     wal: Option<Wal>,
     last: u64,
 }
 
-/// Words of a command; `name=number` by name.
+/// The words of a command, by position or, for `name=number`, by name.
 struct Words<'a>(Vec<&'a str>);
 
 impl<'a> Words<'a> {
@@ -64,7 +64,7 @@ fn text(bytes: Option<Bytes>) -> String {
     })
 }
 
-impl Story {
+impl Fixture {
     fn run(&mut self, line: &str) -> Result<String, String> {
         let words = Words(line.split_whitespace().collect());
         match words.word(0) {
@@ -141,22 +141,22 @@ impl Story {
             }
         });
         let entries = entries.collect();
-        let told = self.wait(|wal, done| wal.append(entries, false, done));
-        format!("{told}, durable {}", self.wal().durable())
+        let reply = self.wait(|wal, done| wal.append(entries, false, done));
+        format!("{reply}, durable {}", self.wal().durable())
     }
 
-    /// Waits until everything queued is written, so that what is written together does not depend on time.
+    /// Waits until all queued writes are done, so that their batching does not depend on timing.
     fn settle(&self) -> String {
         self.wait(|wal, done| wal.append(Vec::new(), false, done))
     }
 
     fn wait(&self, act: impl FnOnce(&Wal, kv::storage::wal::Done)) -> String {
-        let (sender, told) = mpsc::channel();
+        let (sender, reply) = mpsc::channel();
         act(
             self.wal(),
             Box::new(move |result| drop(sender.send(result))),
         );
-        outcome(told.recv().expect("an answer"))
+        outcome(reply.recv().expect("an answer"))
     }
 
     fn read(&self, words: &Words<'_>) -> Result<String, String> {
@@ -177,7 +177,7 @@ impl Story {
         Ok(lines.collect())
     }
 
-    /// Segments of the log.
+    /// Lists the segment files with their sizes and hashes.
     fn list(&self) -> String {
         let lines = self.segments().into_iter().map(|path| {
             let bytes = self.disk.contents(&path).expect("a file");
@@ -193,7 +193,7 @@ impl Story {
         files
     }
 
-    /// `damage <segment> flip|zero|cut at=<byte>`: one bit, one sector, or everything from there on.
+    /// `damage <segment> flip|zero|cut at=<byte>` flips one bit, zeroes one sector, or truncates the segment.
     fn damage(&self, words: &Words<'_>) -> String {
         let path = &self.segments()[words.number(1) as usize];
         let at = words.named("at", 0) as usize;
@@ -209,7 +209,7 @@ impl Story {
     }
 }
 
-/// FNV-1a. A checksum of the kind that is in the file would be the same for every file.
+/// FNV-1a. The CRC that the file itself uses would give the same value for every valid file.
 fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)

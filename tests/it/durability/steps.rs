@@ -1,11 +1,11 @@
-//! The power goes at every step of a commit, with each engine: what comes back is one whole generation, and none older
-//! than the last that was flushed.
+//! Cuts the power at every step of a commit, with each engine. Each commit writes one generation of test data. Recovery
+//! must find one complete generation, not older than the last flushed one.
 //!
-//! One writer follows the other, each in a process of its own, with threads that read meanwhile. The disk takes one
-//! change more from each than from the one before, be it a write, a sync or a new name. What is left then is the first
-//! thing that the next writer looks at.
+//! Writer processes run one after another, each with concurrent reader threads. Each writer can make one more disk
+//! operation (a write, a sync or a directory change) than the previous one before the power fails. The next writer
+//! first checks what survived.
 //!
-//! `KV_CRASH_CYCLES` is how many cuts there are at least, and `KV_CRASH_SEED` chooses what survives them.
+//! `KV_CRASH_CYCLES` sets the minimum number of cuts. `KV_CRASH_SEED` determines which unsynced data survives them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -32,25 +32,24 @@ use crate::fuse_disk::LossyDisk;
 use crate::support::TempDir;
 use crate::support::number;
 
-/// What a writer commits if it is let. Then it gives space back.
+/// Generations that a writer commits unless the power fails first. It then compacts the engine.
 const GENERATIONS: u64 = 2;
 
 const READERS: usize = 2;
 
-/// Rows of a generation, which fill several leaves, and how many of them are gone in the next one.
+/// Rows per generation, enough for several leaves, and the number of them that the next generation deletes.
 const ROWS: u64 = 40;
-const GOING: u64 = 8;
+const DELETED_ROWS: u64 = 8;
 const ROW_BYTES: usize = 300;
 
-/// A value that sled cuts into chunks. It is longer and shorter in turns, so that some of them go.
+/// Sizes of a value that sled splits into chunks. They alternate, so that some commits delete chunks.
 const LONG_BYTES: [usize; 2] = [100_000, 40_000];
 
-/// No writer takes longer, unless it hangs.
-const LIMIT: Duration = Duration::from_secs(60);
+/// A writer that takes longer than this is hung.
+const WRITER_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Contents = BTreeMap<(Table, Bytes), Bytes>;
 
-/// All that is in a generation.
 fn contents(generation: u64) -> Contents {
     let mut contents = Contents::new();
     if generation == 0 {
@@ -62,7 +61,7 @@ fn contents(generation: u64) -> Contents {
         random.fill(&mut bytes);
         Bytes::from(bytes)
     };
-    let first = generation * GOING;
+    let first = generation * DELETED_ROWS;
     for row in first..first + ROWS {
         let key = Bytes::from(row.to_be_bytes().to_vec());
         contents.insert((Table::Revisions, key), value(ROW_BYTES));
@@ -72,7 +71,7 @@ fn contents(generation: u64) -> Contents {
     contents
 }
 
-/// What makes a generation of the one before.
+/// Returns the batch that turns the previous generation into this one.
 fn changes(generation: u64) -> Batch {
     let (old, new) = (contents(generation - 1), contents(generation));
     let mut batch = Batch::default();
@@ -100,8 +99,8 @@ fn writer() {
     let name = std::env::var("KV_TEST_ENGINE").expect("KV_TEST_ENGINE says which");
     let dir = std::env::var_os("KV_TEST_DIR").expect("KV_TEST_DIR says where");
     thread::spawn(|| {
-        thread::sleep(LIMIT);
-        eprintln!("still running after {LIMIT:?}");
+        thread::sleep(WRITER_TIMEOUT);
+        eprintln!("still running after {WRITER_TIMEOUT:?}");
         std::process::exit(1);
     });
     let kind: Kind = name.parse().expect("the name of an engine");
@@ -117,7 +116,7 @@ fn writer() {
     assert!(found == contents(last), "not all of generation {last}");
     tables.check().expect("sound tables");
     println!("has {last}");
-    // The input ends when the disk knows how many changes it is to take.
+    // The parent closes stdin after it has set the number of operations until the power fails.
     std::io::read_to_string(std::io::stdin()).expect("an input that ends");
 
     for _ in 0..READERS {
@@ -125,7 +124,7 @@ fn writer() {
         thread::spawn(move || {
             let fault = loop {
                 match read(&tables) {
-                    // The disk needs a processor as well.
+                    // Leave CPU time for the FUSE file system.
                     Ok(_) => thread::sleep(Duration::from_millis(1)),
                     Err(fault) => break fault,
                 }
@@ -142,8 +141,8 @@ fn writer() {
     tables.compact().expect("a compaction");
 }
 
-/// Runs a writer until it is done, or until the power goes after so many changes. Returns the generation that it found,
-/// and the last one that it knew to be flushed.
+/// Runs a writer until it finishes, or until the power fails after `changes` disk operations. Returns the generation
+/// that the writer found and the last one that it reported as flushed.
 fn run(kind: Kind, disk: &LossyDisk, log: &Path, changes: u64) -> (u64, u64) {
     let program = std::env::current_exe().expect("this program");
     let mut writer = Command::new(program)
@@ -151,7 +150,7 @@ fn run(kind: Kind, disk: &LossyDisk, log: &Path, changes: u64) -> (u64, u64) {
         .arg("--nocapture")
         .env("KV_TEST_ENGINE", kind.name())
         .env("KV_TEST_DIR", disk.path())
-        // As in a server, sled is not to find the program `sync`, which waits for all disks of the machine.
+        // As in a server, sled must not find the `sync` program, which waits for all disks of the machine.
         .env("PATH", "/dev/null")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -195,7 +194,7 @@ fn cut_at_each_step(kind: Kind) {
     let log = dir.path().join("writer.log");
     let (mut cuts, mut flushed, mut lost_bytes) = (0, 0, 0);
     while cuts < cycles {
-        // Up to the writer that gets to its end.
+        // Allow one more operation each time, until a writer finishes.
         for changes in 0.. {
             let (found, last) = run(kind, &disk, &log, changes);
             assert!(
