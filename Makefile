@@ -1,11 +1,11 @@
-# Everything a newcomer or CI needs. `make build` and `make test` want only Rust and a C compiler.
+# Targets for developers and CI. `make build` and `make test` need only Rust and a C compiler.
 
 TARGET  := $(shell rustc -vV | sed -n 's/^host: //p')
 RELEASE := target/$(TARGET)/release/kv
 PREFIX  ?= /usr/local
 DESTDIR ?=
 CARGO   ?= cargo
-# Compatibility tests that run at the same time. They mostly wait.
+# The number of compatibility tests that run in parallel. They spend most of their time waiting.
 JOBS    ?= 4
 # The names under which the program is installed.
 NAMES   := kv etcd etcdctl etcdutl benchmark
@@ -21,7 +21,8 @@ test:
 run: build
 	$(RELEASE) server
 
-# Ours against a real etcd: ETCD=path [BENCHMARK=path] [PAIRS=5] [QUICK=1] [ONLY=S1,S4] [ENGINE=redb] [KEYS=1000000].
+# Benchmarks kv against a real etcd: ETCD=path [BENCHMARK=path] [PAIRS=5] [QUICK=1] [ONLY=S1,S4] [ENGINE=redb]
+# [KEYS=1000000].
 bench: build
 	python3 tests/bench/suite.py run $(BENCH)
 
@@ -31,62 +32,62 @@ bench-growth: build
 bench-engines: build
 	python3 tests/bench/suite.py run --engines $(BENCH)
 
-# Our proxy and etcd's in turn, before the same member: ETCD=path. Needs h2load.
+# Benchmarks our proxy and etcd's alternately, in front of the same member: ETCD=path. Needs h2load.
 bench-proxy: build
 	cd tests/bench && python3 proxies.py --kv $(CURDIR)/$(RELEASE) --etcd $(ETCD) --out $(CURDIR)/target
 
-# Writes docs/performance.md from RESULTS, the results.json of one or more runs: those that are kept, if none is named.
+# Writes docs/performance.md from RESULTS, the results.json of one or more runs. The default is the committed results.
 bench-report:
 	python3 tests/bench/suite.py report $${RESULTS:-docs/performance/raw/*.json}
 
-# Counts and sizes that must not grow: log syncs, memory, instructions, allocations. Nothing reads the clock.
+# Checks that log syncs, memory, instructions and allocations have not grown. No check depends on timing.
 guards: build
 	cd tests/bench && python3 -m unittest -q test_suite
 	python3 tests/bench/guards.py $(RELEASE)
 
-# 200 kills of a loaded server and 200 power cuts, each engine, and as many cuts at the steps of its commits.
+# For each engine: 200 kills and 200 power cuts of a server under load, and 200 power cuts at the steps of a commit.
 crash: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_CRASH_CYCLES=$${CYCLES:-200} $(CARGO) test --test it -- durability:: --nocapture --test-threads=1
 
-# 20 million overwrites of 100,000 keys under periodic compaction, each engine.
+# For each engine: 20 million overwrites of 100,000 keys with periodic compaction. Memory and disk use must stay level.
 growth: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_GROWTH_WRITES=$${WRITES:-20000000} KV_GROWTH_KEYS=$${KEYS:-100000} $(CARGO) test --test it -- growth:: --nocapture --test-threads=1
 
-# 200 bits flipped at rest, each engine.
+# For each engine: 200 bit flips in the files of a stopped member. Wrong data must never be served.
 flips: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_FLIPS=$${FLIPS:-200} $(CARGO) test --test it -- bit_flips:: --nocapture --test-threads=1
 
-# Simulated clusters: SEEDS=2000 of them from seed FIRST=1 on. The first run builds everything once more.
+# Runs SEEDS=2000 simulated clusters, starting at seed FIRST=1. The first run rebuilds everything in the `sim` profile.
 sim:
 	KV_SIM_SEEDS=$${SEEDS:-2000} KV_SIM_FIRST=$${FIRST:-1} \
 		$(CARGO) test --profile sim --test it -- sim::run::clusters --nocapture
 
-# Real members that are killed, put to sleep, cut off, damaged and replaced under load: ROUNDS=200 troubles, and
-# REPLACED=50 members one after the other.
+# Kills, pauses, partitions, corrupts and replaces real members under load: ROUNDS=200 faults, and REPLACED=50
+# member replacements in a row.
 chaos: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_CHAOS_ROUNDS=$${ROUNDS:-200} KV_CHAOS_REPLACED=$${REPLACED:-50} \
 		$(CARGO) test --test it -- sim::chaos:: --nocapture --test-threads=1
 
-# Three members at their limit for DURATION=3600 seconds, on the processors there are.
+# Runs three members under full load for DURATION=3600 seconds.
 soak: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_SOAK_SECONDS=$${DURATION:-3600} $(CARGO) test --test it -- soak:: --nocapture
 
-# A client that knows protobuf and means no good, for DURATION=3600 seconds: half of them against one member, half
-# against three. Then one with forged tokens, certificates and revocations, for a fifth of that time each. Each run
-# prints the KV_MUTANTS_SEED that repeats it.
+# Fuzzes gRPC requests for DURATION=3600 seconds: half of the time against one member, half against three. Then fuzzes
+# tokens, certificates and revocation lists, for a fifth of that time each. Each run prints the KV_MUTANTS_SEED that
+# repeats it.
 hostile: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_MUTANTS_SECONDS=$$(($${DURATION:-3600} / 2)) \
 		$(CARGO) test --test it -- fuzz_grpc:: --nocapture --test-threads=1
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_MUTANTS_SECONDS=$$(($${DURATION:-3600} / 5)) \
 		$(CARGO) test --test it -- fuzz_credentials:: --nocapture --test-threads=1
 
-# Makes each mistake of tests/mistakes.txt in a copy of the tree, and tells which of SEEDS=200 seeds notices it first.
+# Injects each bug of tests/mistakes.txt into a copy of the tree, and prints the first of SEEDS=200 seeds to detect it.
 mistakes: export CARGO_TARGET_DIR = $(CURDIR)/target
 mistakes:
 	rm -rf target/mistakes
-	KV_MISTAKES_DIR=$(CURDIR)/target/mistakes $(CARGO) test --test it -- sim::injected_bugs::make_them_in_a_copy --exact --ignored
+	KV_MISTAKES_DIR=$(CURDIR)/target/mistakes $(CARGO) test --test it -- sim::injected_bugs::inject_into_a_copy --exact --ignored
 	cd target/mistakes && KV_SIM_SEEDS=$${SEEDS:-200} \
-		$(CARGO) test --profile sim --test it -- sim::injected_bugs::they_are_noticed --exact --ignored --nocapture
+		$(CARGO) test --profile sim --test it -- sim::injected_bugs::simulation_detects_injected_bugs --exact --ignored --nocapture
 
 lint:
 	$(CARGO) fmt --check
@@ -98,18 +99,18 @@ lint:
 deny:
 	$(CARGO) deny check $(CHECKS)
 
-# Replays what the real etcd printed; scenarios of later steps are listed in tests/left-out.txt.
+# Compares our output with transcripts recorded from the real etcd. Skips the scenarios in tests/left-out.txt.
 golden golden-proxy: JOBS = 8
 golden: build links
 	python3 tests/compat/golden/replay.py -j $(JOBS) \
 		--etcd "$(CURDIR)/target/links/etcd" --etcdctl "$(CURDIR)/target/links/etcdctl" --etcdutl "$(CURDIR)/target/links/etcdutl" \
 		$$(awk '$$1 == "golden" { print "--skip " $$2 }' tests/left-out.txt)
 
-# Fails when it ends before its own writers have their answers: 7 of 300 runs with kv; with etcd none of 100, and 2 of
-# 40 beside other work. So it runs alone, and has to pass once in three times.
+# This test has a race: it fails if it ends before its own writers get their responses. That happened in 7 of 300 runs
+# with kv. With etcd it happened in 0 of 100 runs, and in 2 of 40 on a busy machine. So it runs alone, with 3 attempts.
 RACY = TestProgressNeverOvertakesEvents
 
-# etcd's own Go client against one to five members; tests of later steps are listed in tests/left-out.txt.
+# Runs etcd's own Go client against clusters of one to five members. Skips the tests in tests/left-out.txt.
 conformance: export KV_SERVER = $(CURDIR)/$(RELEASE) server
 conformance: export KV_UTL = $(CURDIR)/target/links/etcdutl
 conformance: build links
@@ -117,8 +118,8 @@ conformance: build links
 		-skip "$$(awk '$$1 == "conformance" { printf "^%s$$|", $$2 }' $(CURDIR)/tests/left-out.txt)^$(RACY)$$"
 	cd tests/compat/conformance && racy() { go test -count=1 ./watch -run '^$(RACY)$$'; } && { racy || racy || racy; }
 
-# Real API servers of Kubernetes on three members, with OBJECTS=3000, while members are killed and replaced. The first run
-# compiles Kubernetes, which takes half an hour of a processor.
+# Runs real Kubernetes API servers with OBJECTS=3000 objects on three members, while members are killed and replaced.
+# The first run compiles Kubernetes, which takes half an hour of CPU time.
 kubernetes: links
 	mkdir -p target/kubernetes
 	cd tests/kubernetes && go build -ldflags '-X k8s.io/component-base/version.gitVersion=v1.37.3' \
@@ -126,7 +127,7 @@ kubernetes: links
 	target/kubernetes/kubernetes -etcd $(CURDIR)/target/links/etcd -apiserver target/kubernetes/kube-apiserver \
 		-objects $${OBJECTS:-3000}
 
-# What of the transcripts is about keys, watches, leases and users, each member behind a proxy.
+# Replays the transcripts about keys, watches, leases and users, with a proxy in front of each member.
 THROUGH = kv txn watch lease lock_elect auth_user_role formats
 golden-proxy: build links
 	python3 tests/compat/golden/replay.py -j $(JOBS) $(THROUGH:%=--only '%/*') \
@@ -134,7 +135,7 @@ golden-proxy: build links
 		--etcdctl "$(CURDIR)/target/links/etcdctl" --etcdutl "$(CURDIR)/target/links/etcdutl" \
 		$$(awk '$$1 == "golden-proxy" { print "--skip " $$2 }' tests/left-out.txt)
 
-# The tests of conformance, each member behind a proxy. SHORT=1 leaves out what is slow and hardly concerns proxies.
+# Runs the conformance tests with a proxy in front of each member. SHORT=1 skips slow packages that hardly test proxies.
 conformance-proxy: export KV_SERVER = python3 $(CURDIR)/tests/behind_proxy.py $(CURDIR)/$(RELEASE)
 conformance-proxy: export KV_UTL = $(CURDIR)/target/links/etcdutl
 conformance-proxy: build links
@@ -165,26 +166,26 @@ image: build
 	python3 tests/image.py write $(RELEASE) target/image
 	python3 tests/image.py check target/image
 
-# Programs in Go, Java, Node, Python and Rust, each with its own client library. SKIP="java node" if those are missing.
+# Runs programs in Go, Java, Node, Python and Rust, each with its own client library. SKIP="java node" skips languages.
 clients: build
 	python3 tests/clients/run.py $(RELEASE) target/clients
 
-# The same programs, with a proxy before the member.
+# Runs the same programs with a proxy in front of the member.
 clients-proxy: export KV_PROGRAM = $(CURDIR)/$(RELEASE)
 clients-proxy: build
 	python3 tests/clients/run.py tests/clients/behind_proxy.sh target/clients
 
-# Renders the chart, holds it against the schemas of Kubernetes, and writes what docs/deploy/ has of it.
+# Renders the Helm chart, validates it against the Kubernetes schemas, and updates the rendered files in docs/deploy/.
 chart:
 	python3 -m venv target/chart
 	target/chart/bin/python -m pip install -q --disable-pip-version-check --no-deps -r tests/chart.txt
 	target/chart/bin/python tests/chart.py
 
-# Whether dashboards and alerts find their series: those in FILES, as JSON, or our own. Needs Prometheus.
+# Checks that the series used by dashboards and alerts exist: those in the JSON FILES, or our own. Needs Prometheus.
 monitoring: build
 	python3 tests/monitoring.py $(RELEASE) $(FILES)
 
-# Write completions/ and man/, which tests compare with the program. KV names a program that is already built.
+# Regenerates completions/ and man/, which tests compare with the program. KV can name a binary that is already built.
 completions man: KV ?= $(RELEASE)
 completions:
 	test -x $(KV) || $(MAKE) build

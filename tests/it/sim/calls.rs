@@ -1,4 +1,4 @@
-//! The model's requests as calls to a member, and what the answers mean.
+//! Sends the model's requests as gRPC calls, and converts the responses to the model's types.
 
 use kv::proto::etcdserverpb::CompactionRequest;
 use kv::proto::etcdserverpb::CompactionResponse;
@@ -37,7 +37,7 @@ use super::model::Request;
 use super::model::Response;
 use super::model::Txn;
 
-/// Makes one call. A serializable read may be answered by any member from what it has.
+/// Makes one call. With `serializable`, a read may return the member's stale local data.
 pub async fn call(client: &Client, request: &Request, ttl: i64, serializable: bool) -> Outcome {
     match answer(client, request, ttl, serializable).await {
         Ok((header, body)) => Outcome::Answered(Ok(Response {
@@ -119,7 +119,7 @@ fn refusal(status: &Status) -> Option<Refusal> {
     found.map(|(_, refusal)| refusal)
 }
 
-/// Reads a key and its value back.
+/// Converts a key-value pair to the model's type.
 pub fn read_kv(kv: &KeyValue) -> Kv {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Kv {
@@ -141,7 +141,7 @@ fn deleted(reply: &DeleteRangeResponse) -> Body {
     Body::Deleted(reply.prev_kvs.iter().map(read_kv).collect())
 }
 
-/// The key and the range end that stand for `keys`.
+/// Returns the `key` and `range_end` for `keys`.
 pub fn bounds(keys: &Keys) -> (Vec<u8>, Vec<u8>) {
     let text = |key: char| key.to_string().into_bytes();
     (text(keys.from), keys.to.map(text).unwrap_or_default())
@@ -220,6 +220,8 @@ fn body(response: &ResponseOp) -> Body {
         response_op::Response::ResponseRange(reply) => kvs(&reply.kvs),
         response_op::Response::ResponsePut(reply) => Body::Put(reply.prev_kv.as_ref().map(read_kv)),
         response_op::Response::ResponseDeleteRange(reply) => deleted(reply),
-        response_op::Response::ResponseTxn(_) => panic!("nobody asked for one"),
+        response_op::Response::ResponseTxn(_) => {
+            panic!("the workload sends no nested transactions")
+        }
     }
 }

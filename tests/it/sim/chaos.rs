@@ -1,9 +1,9 @@
-//! Clusters of real processes, under the clients and the judge of the simulated ones.
+//! Runs the simulation's workload and checkers against clusters of real processes.
 //!
-//! What goes wrong here is real: members are killed, put to sleep and asked to end, all of them lose their
-//! processes at once, lines are cut, files rot, and members are replaced while everybody works.
-//! `KV_CHAOS_ROUNDS=200` has 200 troubles instead of those of every test run, `KV_CHAOS_REPLACED=50` replaces
-//! 50 members one after the other; `KV_CHAOS_SEED` chooses the same ones again.
+//! Under load, members are killed (one or all at once), paused, stopped, partitioned, corrupted on disk and replaced.
+//!
+//! `KV_CHAOS_ROUNDS=200` injects 200 faults instead of the default. `KV_CHAOS_REPLACED=50` replaces 50 members in a
+//! row. `KV_CHAOS_SEED` repeats the choice of faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,47 +32,47 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::Streaming;
 
-use super::checker::judge;
-use super::history::Book;
+use super::checker::check_run;
+use super::history::Recorder;
 use super::network::Host;
 use super::partition_proxy::Cuts;
-use super::transport::Reach;
-use super::watch_checker::Told;
+use super::transport::Transport;
+use super::watch_checker::WatchMessage;
 use super::workload;
-use super::workload::Surroundings;
+use super::workload::ClientContext;
 use crate::cluster::rot;
 use crate::proxy::Proxy;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::number;
 
-/// Troubles of every test run.
+/// Default number of faults.
 const ROUNDS: u64 = 12;
-/// Troubles after which everything comes to rest and is judged; then it begins anew.
-const CHAPTER: u64 = 12;
-/// Members replaced in a row in every test run.
+/// After this many faults, the cluster settles and is checked. The test then continues with a new cluster.
+const ROUNDS_PER_CHECK: u64 = 12;
+/// Default number of members that are replaced in a row.
 const REPLACED: u64 = 3;
 
 const MEMBERS: usize = 3;
 
-/// How long members may take to agree on something.
-const WITHIN: Duration = Duration::from_secs(60);
+/// Timeout for a membership change, or for members to converge.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How clients come to a member.
+/// How clients reach a member.
 #[derive(Clone, Copy, PartialEq)]
-enum Way {
-    Straight,
-    /// Through a proxy, which may choose another.
+enum Route {
+    Direct,
+    /// Through a gRPC proxy, which may forward to another member.
     Proxy,
 }
 
 struct World {
-    way: Way,
+    route: Route,
     proxies: BTreeMap<Host, Proxy>,
     rng: Rng,
     runtime: Runtime,
     dir: TempDir,
-    around: Surroundings,
+    context: ClientContext,
     ports: Arc<Mutex<BTreeMap<Host, u16>>>,
     servers: BTreeMap<Host, Server>,
     last_host: Host,
@@ -80,21 +80,23 @@ struct World {
 }
 
 impl World {
-    fn new(rng: Rng, way: Way) -> World {
+    fn new(rng: Rng, route: Route) -> World {
         let dir = TempDir::new("chaos");
         let ports = Arc::new(Mutex::new(BTreeMap::new()));
-        let around = Surroundings {
-            reach: Reach::Real(ports.clone()),
-            book: Book::default(),
+        let context = ClientContext {
+            transport: Transport::Real(ports.clone()),
+            recorder: Recorder::default(),
         };
-        around.book.open(|pages| pages.began = Some(Instant::now()));
+        context
+            .recorder
+            .with(|records| records.began = Some(Instant::now()));
         let mut world = World {
-            way,
+            route,
             proxies: BTreeMap::new(),
             rng,
             runtime: Runtime::new().expect("a runtime"),
             dir,
-            around,
+            context,
             ports,
             servers: BTreeMap::new(),
             last_host: 0,
@@ -106,13 +108,13 @@ impl World {
         for server in founders {
             world.admit(server, &urls);
         }
-        workload::everybody(&world.around, |visitor| {
-            world.runtime.spawn(visitor);
+        workload::spawn_clients(&world.context, |worker| {
+            world.runtime.spawn(worker);
         });
         world
     }
 
-    /// Prepares a member that the others reach through a gate. Its host will be `number` and one.
+    /// Prepares a member whose peers connect through a partition proxy. Its host number will be `number + 1`.
     fn prepare(&self, number: Host, args: &[&str]) -> Server {
         let mut server = Server::prepare_member(self.dir.path(), number, args);
         server.add_flag("--wait-for-disk=0s".into());
@@ -122,12 +124,13 @@ impl World {
         server
     }
 
-    /// Lets everybody know of a new member. A proxy before it begins with these addresses.
+    /// Makes a new member known to the clients and starts recording its events. If clients use proxies, its proxy
+    /// starts with `urls` as endpoints.
     fn admit(&mut self, server: Server, urls: &[String]) {
         self.last_host += 1;
         let host = self.last_host;
         let mut port = server.client_port();
-        if self.way == Way::Proxy {
+        if self.route == Route::Proxy {
             let words = [
                 &format!("--endpoints={}", urls.join(",")),
                 "--endpoints-auto-sync-interval=500ms",
@@ -138,40 +141,42 @@ impl World {
             self.proxies.insert(host, proxy);
         }
         self.ports.lock().insert(host, port);
-        self.around.book.open(|pages| pages.hosts.push(host));
+        self.context
+            .recorder
+            .with(|records| records.hosts.push(host));
         self.servers.insert(host, server);
-        self.runtime.spawn(record(self.around.clone(), host));
+        self.runtime.spawn(record(self.context.clone(), host));
     }
 
     fn server(&mut self, host: Host) -> &mut Server {
         self.servers.get_mut(&host).expect("it is one of them")
     }
 
-    fn nap(&mut self, millis: std::ops::Range<u64>) {
+    fn sleep_random(&mut self, millis: std::ops::Range<u64>) {
         sleep(Duration::from_millis(self.rng.u64(millis)));
     }
 
-    /// Something goes wrong, and comes right again.
-    fn trouble(&mut self) {
+    /// Injects one random fault and then repairs it.
+    fn inject_fault(&mut self) {
         let hosts: Vec<Host> = self.servers.keys().copied().collect();
         let host = hosts[self.rng.usize(..hosts.len())];
         match self.rng.u8(..15) {
             0..3 => {
                 eprintln!("member {host} is killed");
                 self.server(host).kill();
-                self.nap(0..1500);
+                self.sleep_random(0..1500);
                 self.server(host).restart();
             }
             3..6 => {
                 eprintln!("member {host} sleeps");
                 self.server(host).signal("-STOP");
-                self.nap(10..4000);
+                self.sleep_random(10..4000);
                 self.server(host).signal("-CONT");
             }
             6..8 => {
                 eprintln!("member {host} is asked to end");
                 self.server(host).stop();
-                self.nap(0..500);
+                self.sleep_random(0..500);
                 self.server(host).restart();
             }
             8 => {
@@ -199,21 +204,21 @@ impl World {
             }
             10..12 => self.replace(host),
             _ => {
-                let (hears, is_heard) =
+                let (can_receive, can_send) =
                     [(false, false), (false, true), (true, false)][self.rng.usize(..3)];
-                eprintln!("member {host} hears others: {hears}, is heard: {is_heard}");
+                eprintln!("member {host} can receive: {can_receive}, can send: {can_send}");
                 let others = || hosts.iter().copied().filter(|other| *other != host);
-                if !hears {
+                if !can_receive {
                     self.cuts.cut(others().map(|other| (other, host)));
                 }
-                if !is_heard {
+                if !can_send {
                     self.cuts.cut(others().map(|other| (host, other)));
                 }
-                self.nap(10..4000);
-                self.cuts.mend();
+                self.sleep_random(10..4000);
+                self.cuts.heal();
             }
         }
-        self.nap(0..500);
+        self.sleep_random(0..500);
     }
 
     fn cluster(&self) -> Vec<String> {
@@ -223,13 +228,13 @@ impl World {
             .collect()
     }
 
-    /// Removes a member for good, and adds another one with nothing.
+    /// Removes a member permanently and adds a new one with an empty data directory.
     fn replace(&mut self, host: Host) {
         eprintln!("member {host} is replaced");
         let gone = self.server(host).peer_url();
-        self.around
-            .book
-            .open(|pages| pages.hosts.retain(|it| *it != host));
+        self.context
+            .recorder
+            .with(|records| records.hosts.retain(|it| *it != host));
         self.eventually("a removal", async |world, client| {
             let list = world.members(client).await?;
             let Some(member) = list.iter().find(|it| it.1 == gone) else {
@@ -243,7 +248,7 @@ impl World {
         let mut old = self.servers.remove(&host).expect("it is one of them");
         self.ports.lock().remove(&host);
         self.proxies.remove(&host);
-        let status = old.wait_exit(WITHIN);
+        let status = old.wait_exit(TIMEOUT);
         assert!(status.success(), "a removed member ended with {status}");
 
         let mut server = self.prepare(self.last_host, &["--initial-cluster-state=existing"]);
@@ -270,20 +275,20 @@ impl World {
         self.await_vote(&url, None);
     }
 
-    /// Waits until the member at `url` votes, unless it still is the `former` one. Before that, the loss of one of the
-    /// others for good would be one too many.
+    /// Waits until the member at `url` is a voter, unless it still has the `former` ID. Until then, the permanent loss
+    /// of another member would lose the quorum.
     fn await_vote(&self, url: &str, former: Option<u64>) {
         self.eventually("a vote for the new member", async |world, client| {
             let list = world.members(client).await?;
             let (id, _) = list.iter().find(|it| it.1 == url)?;
-            let told = format!("is now a voter\",\"added-peer-id\":\"{id:x}\"");
+            let promoted = format!("is now a voter\",\"added-peer-id\":\"{id:x}\"");
             let mut servers = world.servers.values();
-            let votes = former == Some(*id) || servers.any(|it| it.log().contains(&told));
+            let votes = former == Some(*id) || servers.any(|it| it.log().contains(&promoted));
             votes.then_some(())
         });
     }
 
-    /// The IDs of all members and where they are.
+    /// Returns the ID and peer URL of each member.
     async fn members(&self, client: &super::client::Client) -> Option<Vec<(u64, String)>> {
         let list = MemberListRequest { linearizable: true };
         let path = "/etcdserverpb.Cluster/MemberList";
@@ -296,17 +301,17 @@ impl World {
         )
     }
 
-    /// Asks one member after the other until there is an answer.
+    /// Tries `ask` on each member in turn until it returns `Some`.
     fn eventually<T>(
         &self,
         what: &str,
         mut ask: impl AsyncFnMut(&World, &super::client::Client) -> Option<T>,
     ) -> T {
-        let deadline = Instant::now() + WITHIN;
-        let hosts = self.around.book.open(|pages| pages.hosts.clone());
+        let deadline = Instant::now() + TIMEOUT;
+        let hosts = self.context.recorder.with(|records| records.hosts.clone());
         for host in hosts.iter().cycle() {
             let asked = async {
-                let client = self.around.reach.connect(*host).await.ok()?;
+                let client = self.context.transport.connect(*host).await.ok()?;
                 ask(self, &client).await
             };
             let asked = async { timeout(Duration::from_secs(5), asked).await.ok().flatten() };
@@ -319,9 +324,9 @@ impl World {
         unreachable!("a cluster has members")
     }
 
-    /// Waits until nobody has anything left to do, and says what was wrong.
-    fn judge(self) -> Vec<String> {
-        self.around.book.open(|pages| pages.closing = true);
+    /// Waits until the cluster has settled, runs the checkers, and returns the violations.
+    fn check_run(self) -> Vec<String> {
+        self.context.recorder.with(|records| records.closing = true);
         self.eventually("leases to end", async |_, client| {
             let path = "/etcdserverpb.Lease/LeaseLeases";
             let leases: LeaseLeasesResponse =
@@ -337,42 +342,46 @@ impl World {
         self.eventually("members to agree", async |world, client| {
             let first = hash(client).await?;
             for host in world.servers.keys() {
-                let client = world.around.reach.connect(*host).await.ok()?;
+                let client = world.context.transport.connect(*host).await.ok()?;
                 if hash(&client).await? != first {
                     return None;
                 }
             }
-            let is_told = world.around.book.open(|pages| {
-                let mut watches = pages.watches.iter().filter(|watch| !watch.lost);
-                pages.chronicle.last() == first.0 && watches.all(|watch| watch.next() > first.0)
+            let is_recorded = world.context.recorder.with(|records| {
+                let mut watches = records.watches.iter().filter(|watch| !watch.lost);
+                records.revision_log.last() == first.0
+                    && watches.all(|watch| watch.next() > first.0)
             });
-            is_told.then_some(())
+            is_recorded.then_some(())
         });
-        let (wrongs, summary) = self.around.book.open(|pages| {
-            let (requests, watches) = (pages.operations.len(), pages.watches.len());
-            let wrongs = judge(pages, 1000);
-            let last = pages.chronicle.last();
+        let (violations, summary) = self.context.recorder.with(|records| {
+            let (requests, watches) = (records.operations.len(), records.watches.len());
+            let violations = check_run(records, 1000);
+            let last = records.revision_log.last();
             let summary = format!("{requests} requests, {last} revisions, {watches} watches");
-            (wrongs, summary)
+            (violations, summary)
         });
         eprintln!("{summary}");
         self.runtime.shutdown_background();
-        wrongs
+        violations
     }
 }
 
-/// Writes down what one member tells of its past.
-async fn record(around: Surroundings, host: Host) {
+/// Records the revisions that one member applies, by watching all keys.
+async fn record(context: ClientContext, host: Host) {
     let mut next = 1;
-    while around.book.open(|pages| pages.hosts.contains(&host)) {
-        let recorded = listen(&around, host, &mut next);
+    while context
+        .recorder
+        .with(|records| records.hosts.contains(&host))
+    {
+        let recorded = listen(&context, host, &mut next);
         recorded.await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-async fn listen(around: &Surroundings, host: Host, next: &mut i64) -> Option<()> {
-    let client = around.reach.connect(host).await.ok()?;
+async fn listen(context: &ClientContext, host: Host, next: &mut i64) -> Option<()> {
+    let client = context.transport.connect(host).await.ok()?;
     let create = WatchCreateRequest {
         key: vec![0],
         range_end: vec![0],
@@ -386,21 +395,21 @@ async fn listen(around: &Surroundings, host: Host, next: &mut i64) -> Option<()>
     let opened = client.stream("/etcdserverpb.Watch/Watch", requests);
     let mut responses: Streaming<WatchResponse> = opened.await.ok()?;
     loop {
-        match workload::told(&responses.message().await.ok()??) {
-            Told::Compacted(revision) => {
-                // The stream goes on, but nothing will ever come.
+        match workload::parse_response(&responses.message().await.ok()??) {
+            WatchMessage::Compacted(revision) => {
+                // The stream stays open, but this watch is cancelled.
                 *next = revision + 1;
                 return None;
             }
-            Told::Events(_, events) => {
+            WatchMessage::Events(_, events) => {
                 for events in events.chunk_by(|one, other| one.0 == other.0) {
                     let revision = events[0].0;
                     let events: Vec<_> = events.iter().map(|(_, event)| *event).collect();
-                    around.book.applied(host, revision, &events);
+                    context.recorder.applied(host, revision, &events);
                     *next = revision + 1;
                 }
             }
-            Told::Created(_) | Told::Progress(_) => (),
+            WatchMessage::Created(_) | WatchMessage::Progress(_) => (),
         }
     }
 }
@@ -412,40 +421,40 @@ fn seeded() -> Rng {
 }
 
 #[test]
-fn real_members_keep_their_promises_whatever_happens() {
-    go_through_troubles(Way::Straight);
+fn real_cluster_is_linearizable_under_faults() {
+    run_with_faults(Route::Direct);
 }
 
 #[test]
-fn proxies_keep_the_promises_of_the_members_behind_them() {
-    go_through_troubles(Way::Proxy);
+fn cluster_behind_proxies_is_linearizable_under_faults() {
+    run_with_faults(Route::Proxy);
 }
 
-fn go_through_troubles(way: Way) {
-    let usual = match way {
-        Way::Straight => ROUNDS,
-        Way::Proxy => ROUNDS / 2,
+fn run_with_faults(route: Route) {
+    let usual = match route {
+        Route::Direct => ROUNDS,
+        Route::Proxy => ROUNDS / 2,
     };
     let rounds = number("KV_CHAOS_ROUNDS").unwrap_or(usual);
     let mut rng = seeded();
-    for first in (0..rounds).step_by(CHAPTER as usize) {
-        let mut world = World::new(rng.fork(), way);
-        for _ in first..rounds.min(first + CHAPTER) {
-            world.trouble();
+    for first in (0..rounds).step_by(ROUNDS_PER_CHECK as usize) {
+        let mut world = World::new(rng.fork(), route);
+        for _ in first..rounds.min(first + ROUNDS_PER_CHECK) {
+            world.inject_fault();
         }
-        let wrongs = world.judge();
-        assert!(wrongs.is_empty(), "{}", wrongs.join("\n"));
+        let violations = world.check_run();
+        assert!(violations.is_empty(), "{}", violations.join("\n"));
     }
 }
 
 #[test]
-fn every_member_can_be_replaced_again_and_again() {
-    let mut world = World::new(seeded(), Way::Straight);
+fn cluster_is_linearizable_while_members_are_replaced() {
+    let mut world = World::new(seeded(), Route::Direct);
     for _ in 0..number("KV_CHAOS_REPLACED").unwrap_or(REPLACED) {
         let hosts: Vec<Host> = world.servers.keys().copied().collect();
         let host = hosts[world.rng.usize(..hosts.len())];
         world.replace(host);
     }
-    let wrongs = world.judge();
-    assert!(wrongs.is_empty(), "{}", wrongs.join("\n"));
+    let violations = world.check_run();
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

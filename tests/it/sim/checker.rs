@@ -1,10 +1,10 @@
-//! Reads the book of a run and says what was wrong, if anything.
+//! Runs all checks on the records of a run: revisions, leases, linearizability and watches.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::history::Pages;
+use super::history::Records;
 use super::lease_checker;
 use super::lease_checker::Renewal;
 use super::linearizability;
@@ -19,34 +19,34 @@ use super::model::State;
 use super::revision_log::Event;
 use super::watch_checker;
 
-/// How long a lease may outlive its time: a new leader begins anew with the whole of it.
-const GRACE: Duration = Duration::from_secs(20);
+/// How long a lease may outlive its TTL, because each new leader restarts the full TTL.
+const LEASE_GRACE: Duration = Duration::from_secs(20);
 
 const ALL: Keys = Keys {
     from: '\0',
     to: Some(char::MAX),
 };
 
-/// Everything that was wrong. `fastest` is how fast the fastest clock ran, in thousandths.
-pub fn judge(pages: &mut Pages, fastest: u32) -> Vec<String> {
-    let mut wrongs = std::mem::take(&mut pages.wrongs);
+/// Returns all violations. `fastest` is the rate of the fastest clock, in thousandths.
+pub fn check_run(records: &mut Records, fastest: u32) -> Vec<String> {
+    let mut violations = std::mem::take(&mut records.violations);
     let mut note = |what: &str, wrong: Result<(), String>| {
         if let Err(wrong) = wrong {
-            wrongs.push(format!("{what}: {wrong}"));
+            violations.push(format!("{what}: {wrong}"));
         }
     };
-    note("revisions", pages.chronicle.check());
-    if let Some(value) = pages.chronicle.repeated().first() {
+    note("revisions", records.revision_log.check());
+    if let Some(value) = records.revision_log.repeated().first() {
         note("revisions", Err(format!("{value} was written twice")));
     }
-    let ends = end_leases(pages, fastest, &mut note);
-    let mut history = std::mem::take(&mut pages.operations);
-    pages.chronicle.complete(&mut history);
+    let ends = end_leases(records, fastest, &mut note);
+    let mut history = std::mem::take(&mut records.operations);
+    records.revision_log.complete(&mut history);
     history.extend(ends);
-    history.push(last_look(pages));
+    history.push(final_read(records));
     let applied = |before: &State, after: &State| {
-        let told = pages.chronicle.since(after.revision()).next();
-        told.is_some_and(|(_, events)| same(events, changes(before, after)))
+        let applied = records.revision_log.since(after.revision()).next();
+        applied.is_some_and(|(_, events)| same(events, changes(before, after)))
     };
     if let Err(stuck) = linearizability::check_against(&applied, &history) {
         if let Some(path) = std::env::var_os("KV_SIM_HISTORY") {
@@ -54,36 +54,37 @@ pub fn judge(pages: &mut Pages, fastest: u32) -> Vec<String> {
             let lines: Vec<String> = history.iter().map(|it| it.to_string()).collect();
             std::fs::write(path, lines.join("\n")).expect("written");
         }
-        let next = pages.chronicle.since(stuck.revision + 1).next();
+        let next = records.revision_log.since(stuck.revision + 1).next();
         note(
             "answers",
             Err(format!("{}  the members have {next:?}", stuck.text)),
         );
     }
-    let last = pages.chronicle.last();
-    for watch in &pages.watches {
+    let last = records.revision_log.last();
+    for watch in &records.watches {
         let upto = (!watch.lost).then_some(last);
-        let heard = watch_checker::check(&pages.chronicle, &watch.wanted, &watch.told, upto);
-        let heard = heard.map(drop).map_err(|wrong| {
-            let end = &watch.told[watch.told.len().saturating_sub(2)..];
-            format!("{wrong}: {:?}, told {end:?}", watch.wanted)
+        let checked =
+            watch_checker::check(&records.revision_log, &watch.wanted, &watch.received, upto);
+        let checked = checked.map(drop).map_err(|wrong| {
+            let end = &watch.received[watch.received.len().saturating_sub(2)..];
+            format!("{wrong}: {:?}, received {end:?}", watch.wanted)
         });
-        note("watch", heard);
+        note("watch", checked);
     }
-    wrongs
+    violations
 }
 
-/// Checks the lives of the leases. Their ends, which nobody asked for, are operations of the history too.
+/// Checks the lifetime of each lease. Returns the expiries as revoke operations, which belong in the history too.
 fn end_leases(
-    pages: &mut Pages,
+    records: &mut Records,
     fastest: u32,
     note: &mut impl FnMut(&str, Result<(), String>),
 ) -> Vec<Operation> {
-    let ended = pages.chronicle.ended_leases();
-    let now = pages.moment();
+    let ended = records.revision_log.ended_leases();
+    let now = records.moment();
     let refused = |lease: fn(&Request) -> Option<i64>| -> BTreeSet<i64> {
         let no_lease = Outcome::Answered(Err(Refusal::NoLease));
-        let operations = pages.operations.iter();
+        let operations = records.operations.iter();
         let refused = operations.filter(|operation| operation.outcome == no_lease);
         refused
             .filter_map(|operation| lease(&operation.request))
@@ -93,13 +94,13 @@ fn end_leases(
         Request::Put(_, _, lease) | Request::Revoke(lease) => Some(*lease),
         _ => None,
     });
-    // Time was quicker than whoever asked for the end.
-    let in_vain = refused(|request| match request {
+    // The lease expired before the client's revocation arrived.
+    let revoked_too_late = refused(|request| match request {
         Request::Revoke(lease) => Some(*lease),
         _ => None,
     });
     let mut ends = Vec::new();
-    for (id, life) in &mut pages.leases {
+    for (id, life) in &mut records.leases {
         for renewal in &mut life.renewals {
             renewal.ttl = renewal.ttl * 1000 / u64::from(fastest);
         }
@@ -107,7 +108,7 @@ fn end_leases(
         let gone = [life.gone, end.map(|(_, at)| *at)].into_iter().flatten();
         life.gone = gone.min();
         if end.is_some() || life.gone.is_some() {
-            let checked = lease_checker::check(life, now, GRACE.as_nanos() as u64);
+            let checked = lease_checker::check(life, now, LEASE_GRACE.as_nanos() as u64);
             note(&format!("lease {id}"), checked);
         }
         let deadline = |renewal: &Renewal| renewal.call + renewal.ttl;
@@ -117,7 +118,7 @@ fn end_leases(
             None if missed.contains(id) => Outcome::Unknown,
             None => continue,
         };
-        if life.revoked.is_none() || in_vain.contains(id) {
+        if life.revoked.is_none() || revoked_too_late.contains(id) {
             ends.push(Operation {
                 call,
                 end: u64::MAX,
@@ -129,7 +130,7 @@ fn end_leases(
     ends
 }
 
-/// What became of the keys between two states.
+/// Returns the events that turn `before` into `after`.
 fn changes(before: &State, after: &State) -> Vec<Event> {
     let (before, after) = (before.keys(&ALL), after.keys(&ALL));
     let gone = before
@@ -154,22 +155,22 @@ fn same(events: &[Event], mut others: Vec<Event>) -> bool {
     events == others
 }
 
-/// A read of everything at the end, as the members would answer it.
-fn last_look(pages: &mut Pages) -> Operation {
+/// Returns a final read of all keys, with the result that follows from the applied revisions.
+fn final_read(records: &mut Records) -> Operation {
     let mut keys = BTreeMap::new();
-    for event in pages.chronicle.since(0).flat_map(|(_, events)| events) {
+    for event in records.revision_log.since(0).flat_map(|(_, events)| events) {
         match event.kv {
             Some(kv) => keys.insert(event.key, kv),
             None => keys.remove(&event.key),
         };
     }
     let response = Response {
-        revision: pages.chronicle.last(),
+        revision: records.revision_log.last(),
         body: Body::Kvs(keys.into_values().collect()),
     };
     Operation {
-        call: pages.moment(),
-        end: pages.moment(),
+        call: records.moment(),
+        end: records.moment(),
         request: Request::Get(ALL, 0),
         outcome: Outcome::Answered(Ok(response)),
     }

@@ -1,11 +1,11 @@
-//! The judges are judged: histories that are known to be right or wrong.
+//! Tests of the checkers, with histories that are known to be correct or incorrect.
 
 use fastrand::Rng;
 
 use super::history_text;
 use super::history_text::history;
 use super::lease_checker;
-use super::lease_checker::Life;
+use super::lease_checker::Lifetime;
 use super::lease_checker::Renewal;
 use super::linearizability;
 use super::linearizability::Operation;
@@ -16,13 +16,13 @@ use super::model::Keys;
 use super::model::Request;
 use super::model::State;
 use super::model::Txn;
-use super::revision_log::Chronicle;
 use super::revision_log::Event;
+use super::revision_log::RevisionLog;
 use super::watch_checker;
-use super::watch_checker::Told;
-use super::watch_checker::Wanted;
+use super::watch_checker::WatchMessage;
+use super::watch_checker::WatchSpec;
 
-/// What it shows, whether there is an order, and the history.
+/// A description, whether the history is linearizable, and the history.
 const HISTORIES: &[(&str, bool, &str)] = &[
     ("nothing happened", true, ""),
     (
@@ -70,13 +70,13 @@ const HISTORIES: &[(&str, bool, &str)] = &[
          3-4 put b=2 -> 2",
     ),
     (
-        "a revision that nobody wrote",
+        "a revision without a write",
         false,
         "1-2 put a=1 -> 2
          3-4 put b=2 -> 4",
     ),
     (
-        "a value that nobody wrote",
+        "a value that was never written",
         false,
         "1-2 put a=1 -> 2
          3-4 get a -> 2 a=7@2",
@@ -192,7 +192,7 @@ const HISTORIES: &[(&str, bool, &str)] = &[
          2-3 txn a#0 ? put a=2 : get a -> 2 no a=1@2",
     ),
     (
-        "a key made anew counts its versions anew",
+        "a recreated key starts at version 1",
         true,
         "1-2 put a=1 -> 2
          3-4 delete a -> 3 a=1@2
@@ -200,7 +200,7 @@ const HISTORIES: &[(&str, bool, &str)] = &[
          7-8 get a -> 4 a=2@4",
     ),
     (
-        "a key made anew that kept its version",
+        "a recreated key that kept its version",
         false,
         "1-2 put a=1 -> 2
          3-4 delete a -> 3 a=1@2
@@ -227,7 +227,7 @@ const HISTORIES: &[(&str, bool, &str)] = &[
          5-6 get a at 2 -> 3 a=2@2",
     ),
     (
-        "a past that nobody compacted is gone",
+        "a revision is reported as compacted without a compaction",
         false,
         "1-2 put a=1 -> 2
          3-4 put a=2 -> 3 a=1@2
@@ -261,7 +261,7 @@ const HISTORIES: &[(&str, bool, &str)] = &[
          10-11 get a..c -> 4 b=2@3/3/1/7",
     ),
     (
-        "a lease that somebody ends with its keys",
+        "a revoked lease takes its keys along",
         true,
         "1-2 grant 7 -> 1
          3-4 put a=1 lease 7 -> 2
@@ -286,7 +286,7 @@ const HISTORIES: &[(&str, bool, &str)] = &[
 ];
 
 #[test]
-fn good_histories_have_an_order_and_bad_ones_have_none() {
+fn known_histories_are_classified_as_linearizable_or_not() {
     for (name, good, text) in HISTORIES {
         let history = history(text);
         match linearizability::check(&history) {
@@ -303,7 +303,7 @@ fn good_histories_have_an_order_and_bad_ones_have_none() {
 }
 
 #[test]
-fn what_has_no_answer_takes_effect_only_where_it_must() {
+fn unanswered_operations_are_linearized_only_where_needed() {
     let open: String = (10..40)
         .map(|lease| format!("{lease}- grant {lease} -> ?\n"))
         .collect();
@@ -323,7 +323,7 @@ fn what_has_no_answer_takes_effect_only_where_it_must() {
 }
 
 #[test]
-fn leases_without_an_answer_are_granted_where_they_are_needed() {
+fn unanswered_grants_are_linearized_just_before_their_first_use() {
     let lost: String = (10..50)
         .map(|lease| {
             format!("{lease}- grant {lease} -> ?\n{lease}- put z={lease} lease {lease} -> ?\n")
@@ -335,11 +335,11 @@ fn leases_without_an_answer_are_granted_where_they_are_needed() {
     assert_eq!(order, [78, 79, 80]);
 }
 
-/// A history as a sound store would make it, with everything at once and some answers lost.
-fn sound(rng: &mut Rng, operations: usize) -> Vec<Operation> {
+/// Generates the history of a correct store with concurrent clients. Some responses are lost.
+fn correct_history(rng: &mut Rng, operations: usize) -> Vec<Operation> {
     const CLIENTS: usize = 8;
     let mut free = [0; CLIENTS];
-    // When each operation takes effect, which is somewhere between its call and its answer.
+    // Each operation takes effect between its call and its response.
     let mut planned: Vec<(u64, Operation)> = (0..operations)
         .map(|number| {
             let client = rng.usize(..CLIENTS);
@@ -405,10 +405,10 @@ fn any_request(rng: &mut Rng, value: u64) -> Request {
 }
 
 #[test]
-fn any_sound_history_has_an_order_and_one_with_a_wrong_answer_has_none() {
+fn random_correct_history_is_linearizable_until_a_response_is_changed() {
     for seed in 0..40 {
         let mut rng = Rng::with_seed(seed);
-        let mut history = sound(&mut rng, 300);
+        let mut history = correct_history(&mut rng, 300);
         linearizability::check(&history)
             .unwrap_or_else(|stuck| panic!("seed {seed}: {}", stuck.text));
         let answers = history.iter_mut().filter_map(|it| match &mut it.outcome {
@@ -425,7 +425,7 @@ fn any_sound_history_has_an_order_and_one_with_a_wrong_answer_has_none() {
     }
 }
 
-/// Reads `2 a=1; 3 -a b=2`: what happened at each revision.
+/// Parses `2 a=1; 3 -a b=2` into the events of each revision.
 fn changes(text: &str) -> Vec<(i64, Vec<Event>)> {
     let revisions = text
         .split(';')
@@ -452,21 +452,21 @@ fn changes(text: &str) -> Vec<(i64, Vec<Event>)> {
     read.collect()
 }
 
-/// Reads what a watcher was told: `created 1, 2 a=1; 3 -a, progress 5`.
-fn told(text: &str) -> Vec<Told> {
+/// Parses the messages that a watcher received: `created 1, 2 a=1; 3 -a, progress 5`.
+fn watch_messages(text: &str) -> Vec<WatchMessage> {
     let messages = text.split(',').map(|message| {
         let (word, rest) = message.trim().split_once(' ').expect("two words");
         let number = || rest.parse().expect("a revision");
         match word {
-            "created" => Told::Created(number()),
-            "progress" => Told::Progress(number()),
-            "compacted" => Told::Compacted(number()),
+            "created" => WatchMessage::Created(number()),
+            "progress" => WatchMessage::Progress(number()),
+            "compacted" => WatchMessage::Compacted(number()),
             _ => {
                 let revisions = changes(message);
                 let last = revisions.last().expect("a revision").0;
                 let events = revisions.iter();
                 let events = events.flat_map(|(at, events)| events.iter().map(|it| (*at, *it)));
-                Told::Events(last, events.collect())
+                WatchMessage::Events(last, events.collect())
             }
         }
     });
@@ -476,15 +476,14 @@ fn told(text: &str) -> Vec<Told> {
 const PAST: &str = "2 a=1; 3 b=2; 4 a=3 c=4; 5 -a; 6 z=5; 7 b=6";
 
 #[test]
-fn a_watcher_hears_everything_once_and_in_order() {
-    let mut past = Chronicle::default();
+fn watch_checker_requires_every_event_once_and_in_order() {
+    let mut past = RevisionLog::default();
     for (revision, events) in changes(PAST) {
-        past.note(1, revision, &events, 0)
-            .expect("nobody contradicts");
+        past.note(1, revision, &events, 0).expect("no conflict");
     }
     past.check().expect("no gap");
     let cases = [
-        // from, what it was told, the revision to go on from if that is right
+        // Start revision, received messages, and the revision to resume from (`None` if the messages are wrong).
         (
             2,
             "created 7, 2 a=1; 3 b=2; 4 a=3 c=4; 5 -a, 7 b=6",
@@ -498,26 +497,26 @@ fn a_watcher_hears_everything_once_and_in_order() {
         (0, "created 4, 5 -a, progress 6, 7 b=6", Some(8)),
         (0, "created 7", Some(8)),
         (3, "created 7, compacted 5", Some(3)),
-        // Missing in the middle, at the beginning, at the end, of one revision.
+        // Events are missing: in the middle, at the start, at the end, within one revision.
         (2, "created 7, 2 a=1, 4 a=3 c=4, 5 -a, 7 b=6", None),
         (2, "created 7, 3 b=2, 4 a=3 c=4, 5 -a, 7 b=6", None),
         (2, "created 7, 2 a=1, 3 b=2, 4 a=3 c=4, 5 -a", None),
         (2, "created 7, 2 a=1, 3 b=2, 4 a=3, 5 -a, 7 b=6", None),
         (7, "created 7", None),
-        // Repeated, in another order, split, not asked for, wrong.
+        // Events are repeated, reordered, split across responses, outside the range, or wrong.
         (4, "created 7, 4 a=3 c=4, 5 -a, 5 -a, 7 b=6", None),
         (4, "created 7, 5 -a, 4 a=3 c=4, 7 b=6", None),
         (4, "created 7, 4 a=3, 4 c=4, 5 -a, 7 b=6", None),
         (6, "created 7, 6 z=5, 7 b=6", None),
         (7, "created 7, 7 b=7", None),
-        // Progress that leaves something out.
+        // Progress skips an event, or a compaction or creation message is out of place.
         (4, "created 7, progress 4, 4 a=3 c=4, 5 -a, 7 b=6", None),
         (6, "created 7, compacted 5", None),
         (3, "created 7, compacted 5, 7 b=6", None),
         (2, "progress 1, created 7", None),
     ];
     for (from, text, next) in cases {
-        let wanted = Wanted {
+        let wanted = WatchSpec {
             keys: Keys {
                 from: 'a',
                 to: Some('d'),
@@ -526,15 +525,15 @@ fn a_watcher_hears_everything_once_and_in_order() {
             puts: true,
             deletes: true,
         };
-        let verdict = watch_checker::check(&past, &wanted, &told(text), Some(7));
+        let verdict = watch_checker::check(&past, &wanted, &watch_messages(text), Some(7));
         assert_eq!(verdict.clone().ok(), next, "{from}: {text}: {verdict:?}");
     }
 }
 
 #[test]
-fn members_have_one_past() {
-    let mut past = Chronicle::default();
-    let noted = |past: &mut Chronicle, member, text: &str| {
+fn revision_log_rejects_gaps_and_diverging_members() {
+    let mut past = RevisionLog::default();
+    let noted = |past: &mut RevisionLog, member, text: &str| {
         let mut changes = changes(text).into_iter();
         changes.try_for_each(|(revision, events)| past.note(member, revision, &events, 0))
     };
@@ -552,11 +551,10 @@ fn members_have_one_past() {
 }
 
 #[test]
-fn lost_answers_are_completed_from_the_past() {
-    let mut past = Chronicle::default();
+fn unknown_outcomes_are_resolved_from_the_revision_log() {
+    let mut past = RevisionLog::default();
     for (revision, events) in changes("2 a=1; 3 b=2; 4 -a") {
-        past.note(1, revision, &events, 0)
-            .expect("nobody contradicts");
+        past.note(1, revision, &events, 0).expect("no conflict");
     }
     let mut lost = history(
         "1- put b=2 -> ?
@@ -576,10 +574,10 @@ fn lost_answers_are_completed_from_the_past() {
 }
 
 #[test]
-fn leases_end_in_their_time() {
+fn lease_checker_rejects_early_and_late_expiry() {
     let renewal = |call, end| Renewal { call, end, ttl: 10 };
     let cases = [
-        // renewals, revoked, gone, right
+        // Renewals, time of revocation, time at which the lease was gone, and whether that is correct.
         (vec![renewal(0, 2)], None, Some(10), true),
         (vec![renewal(0, 2)], None, Some(9), false),
         (vec![renewal(0, 2), renewal(5, 7)], None, Some(15), true),
@@ -593,7 +591,7 @@ fn leases_end_in_their_time() {
         (vec![renewal(70, 95)], Some(71), None, false),
     ];
     for (renewals, revoked, gone, right) in cases {
-        let life = Life {
+        let life = Lifetime {
             renewals,
             revoked,
             gone,

@@ -1,4 +1,4 @@
-//! A gRPC client that never tries anything twice.
+//! A gRPC client that never retries, so that each recorded operation is sent at most once.
 
 use std::io;
 use std::pin::Pin;
@@ -34,7 +34,7 @@ impl Client {
     ) -> io::Result<Client> {
         let shake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
         let (send, driver) = shake.map_err(io::Error::other)?;
-        // How it ended is told to its requests.
+        // Connection errors are reported through the requests.
         tokio::spawn(async move { driver.await.ok() });
         let origin = Uri::from_static("http://member/");
         Ok(Client(Grpc::with_origin(Connection(send), origin)))

@@ -1,9 +1,8 @@
-//! Time and chance of the whole process, from a seed.
+//! Makes time and randomness deterministic, from a seed.
 //!
-//! Tokio shuffles the branches of `select!` and the order in which watchers wake, hash maps their entries, and
-//! a few decisions of the storage are made by the clock. All of it ends in two functions of the C library,
-//! which this file has in their place. They do what they always did until [`begin`] is called; what runs after
-//! it in this process repeats itself exactly.
+//! Tokio randomises the order of `select!` branches and of woken `watch` receivers, hash maps randomise their order,
+//! and some storage decisions depend on the clock. All of these use the C functions `getrandom` and `clock_gettime`,
+//! which this file overrides. They behave normally, except on the thread that [`begin`] starts.
 
 #![allow(unsafe_code)]
 
@@ -22,7 +21,7 @@ thread_local! {
     static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// Runs `work` on a thread whose chance comes from `seed` and whose clocks stand still until [`set_now`].
+/// Runs `work` on a thread whose randomness comes from `seed` and whose clocks change only through [`set_now`].
 pub fn begin<T: Send + 'static>(seed: u64, work: impl FnOnce() -> T + Send + 'static) -> T {
     let thread = std::thread::Builder::new()
         .name(format!("seed {seed}"))
@@ -38,14 +37,14 @@ pub fn begin<T: Send + 'static>(seed: u64, work: impl FnOnce() -> T + Send + 'st
     }
 }
 
-/// Sets this thread's clocks: time since some moment long ago.
+/// Sets this thread's clocks, as the time since an arbitrary epoch.
 pub fn set_now(now: Duration) {
     NOW.set(now);
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: c_uint) -> isize {
-    // SAFETY: the caller owns `len` bytes there.
+    // SAFETY: the caller passes a buffer of `len` writable bytes.
     let buffer = unsafe { std::slice::from_raw_parts_mut(buffer.cast::<u8>(), len) };
     let Some(mut seed) = SEED.get() else {
         let flags = GetRandomFlags::from_bits_retain(flags);
@@ -85,7 +84,7 @@ unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_int {
         let now = rustix::time::clock_gettime(clock);
         (now.tv_sec, now.tv_nsec)
     };
-    // SAFETY: the caller owns the place.
+    // SAFETY: the caller passes a valid pointer to a `timespec`.
     unsafe {
         (*time).seconds = now.0;
         (*time).nanoseconds = now.1;

@@ -1,4 +1,4 @@
-//! What the clients and the members of one run have seen and done, for the judge to read afterwards.
+//! Records what the clients and members of one run did and saw. The checkers read it afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,94 +7,96 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use super::lease_checker::Life;
+use super::lease_checker::Lifetime;
 use super::linearizability::Operation;
 use super::network::Host;
-use super::revision_log::Chronicle;
 use super::revision_log::Event;
-use super::watch_checker::Told;
-use super::watch_checker::Wanted;
+use super::revision_log::RevisionLog;
+use super::watch_checker::WatchMessage;
+use super::watch_checker::WatchSpec;
 
-/// Clones are the same book.
+/// A shared handle to the records. Clones refer to the same records.
 #[derive(Clone, Default)]
-pub struct Book(Arc<Mutex<Pages>>);
+pub struct Recorder(Arc<Mutex<Records>>);
 
 #[derive(Default)]
-pub struct Pages {
-    /// The time of the simulated world, which no clock in it shows.
+pub struct Records {
+    /// The true simulated time. The clocks of the hosts drift from it.
     pub now: Duration,
-    /// When a run of real processes began.
+    /// The start time, in a run with real processes.
     pub began: Option<Instant>,
     last: u64,
     early: u64,
-    /// Nobody asks for anything new any more.
+    /// The run is ending, so clients start no new operations.
     pub closing: bool,
-    /// Where clients find members.
+    /// The hosts that clients can connect to.
     pub hosts: Vec<Host>,
-    /// The highest host that was ever to be a member.
+    /// The highest host number assigned to a member so far.
     pub last_host: Host,
-    /// Of the last compaction that was answered.
+    /// The revision of the last acknowledged compaction.
     pub compacted: i64,
     pub operations: Vec<Operation>,
-    pub chronicle: Chronicle,
+    pub revision_log: RevisionLog,
     pub watches: Vec<Watch>,
-    pub leases: BTreeMap<i64, Life>,
-    /// What needs no judge: it must not happen.
-    pub wrongs: Vec<String>,
+    pub leases: BTreeMap<i64, Lifetime>,
+    /// Violations that were detected during the run.
+    pub violations: Vec<String>,
 }
 
 /// One watch, from its creation to its end.
 pub struct Watch {
-    pub wanted: Wanted,
-    pub told: Vec<Told>,
-    /// Nobody listens any more.
+    pub wanted: WatchSpec,
+    pub received: Vec<WatchMessage>,
+    /// The client no longer reads this watch.
     pub lost: bool,
 }
 
 impl Watch {
-    /// The revision to go on with in another watch.
+    /// Returns the revision from which a new watch resumes this one.
     pub fn next(&self) -> i64 {
-        let next = |told: &Told| match told {
-            Told::Created(revision) if self.wanted.from == 0 => revision + 1,
-            Told::Created(_) => self.wanted.from,
-            Told::Events(_, events) => events.last().map_or(0, |(revision, _)| revision + 1),
-            Told::Progress(revision) | Told::Compacted(revision) => revision + 1,
+        let next = |message: &WatchMessage| match message {
+            WatchMessage::Created(revision) if self.wanted.from == 0 => revision + 1,
+            WatchMessage::Created(_) => self.wanted.from,
+            WatchMessage::Events(_, events) => {
+                events.last().map_or(0, |(revision, _)| revision + 1)
+            }
+            WatchMessage::Progress(revision) | WatchMessage::Compacted(revision) => revision + 1,
         };
-        let told = self.told.iter().map(next);
-        told.max().unwrap_or(0).max(self.wanted.from)
+        let revisions = self.received.iter().map(next);
+        revisions.max().unwrap_or(0).max(self.wanted.from)
     }
 }
 
-impl Book {
-    pub fn open<T>(&self, write: impl FnOnce(&mut Pages) -> T) -> T {
+impl Recorder {
+    pub fn with<T>(&self, write: impl FnOnce(&mut Records) -> T) -> T {
         write(&mut self.0.lock())
     }
 
-    /// Writes down what a member applied at one revision.
+    /// Records the events that a member applied at one revision.
     pub fn applied(&self, host: Host, revision: i64, events: &[Event]) {
-        let noted = self.open(|pages| {
-            let now = pages.moment();
-            pages.chronicle.note(host, revision, events, now)
+        let noted = self.with(|records| {
+            let now = records.moment();
+            records.revision_log.note(host, revision, events, now)
         });
         if let Err(wrong) = noted {
-            self.blame(wrong);
+            self.report_violation(wrong);
         }
     }
 
-    pub fn blame(&self, wrong: String) {
-        self.open(|pages| pages.wrongs.push(wrong));
+    pub fn report_violation(&self, wrong: String) {
+        self.with(|records| records.violations.push(wrong));
     }
 }
 
-impl Pages {
-    /// The present moment in nanoseconds; never the same twice.
+impl Records {
+    /// Returns the current time in nanoseconds. Each call returns a larger value.
     pub fn moment(&mut self) -> u64 {
         let now = self.began.map_or(self.now, |began| began.elapsed());
         self.last = (self.last + 1).max(now.as_nanos() as u64);
         self.last
     }
 
-    /// A moment before everything else.
+    /// Returns a unique time before all regular operations.
     pub fn early_moment(&mut self) -> u64 {
         self.early += 1;
         self.early

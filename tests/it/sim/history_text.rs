@@ -1,8 +1,10 @@
-//! Histories as lines of text, for tables of them and for whoever reads a failure.
+//! A text format for histories, used in test tables and in failure messages.
 //!
-//! `1-4 put a=7 -> 2` was called at 1 and answered at 4 with revision 2. `?` is no answer, `seen 5` none but
-//! a write that others saw at revision 5. A key is read back as `a=7@2`; `/1/3/9` after it are the revision of
-//! its creation, its version and its lease, unless they are its revision, 1 and 0.
+//! `1-4 put a=7 -> 2` was called at time 1 and answered at time 4 with revision 2. `?` means no response. `seen 5`
+//! means no response, but other clients saw the write at revision 5.
+//!
+//! `a=7@2` is key `a` with value 7 and mod revision 2. A suffix `/1/3/9` gives its create revision, version and lease.
+//! It is omitted if they are the mod revision, 1 and 0.
 
 use std::fmt;
 use std::fmt::Display;
@@ -28,7 +30,7 @@ const REFUSALS: [(Refusal, &str); 4] = [
     (Refusal::LeaseExists, "lease exists"),
 ];
 
-/// Items with something between them.
+/// Displays items with a separator.
 struct Joined<'a, T>(&'a [T], &'a str);
 
 impl<T: Display> Display for Joined<'_, T> {
@@ -134,7 +136,7 @@ impl Display for Operation {
     }
 }
 
-/// Reads a history back, one operation a line.
+/// Parses a history with one operation per line.
 pub fn history(text: &str) -> Vec<Operation> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     lines.map(operation).collect()
@@ -148,12 +150,12 @@ fn number<T: std::str::FromStr>(text: &str) -> T {
 fn operation(line: &str) -> Operation {
     let (when, rest) = line.split_once(' ').expect("moments and a request");
     let (call, end) = when.split_once('-').expect("two moments");
-    let (asked, told) = rest.split_once("->").expect("a request and an answer");
-    let (request, told) = (request(asked.trim()), told.trim());
-    let outcome = match told.strip_prefix("seen ") {
+    let (asked, result) = rest.split_once("->").expect("a request and an answer");
+    let (request, result) = (request(asked.trim()), result.trim());
+    let outcome = match result.strip_prefix("seen ") {
         Some(revision) => Outcome::Seen(number(revision)),
-        None if told == "?" => Outcome::Unknown,
-        None => Outcome::Answered(answer(&request, told)),
+        None if result == "?" => Outcome::Unknown,
+        None => Outcome::Answered(answer(&request, result)),
     };
     Operation {
         call: number(call),
@@ -255,7 +257,7 @@ fn body(request: &Request, text: &str) -> Body {
     }
 }
 
-/// Reads `a=7@2` or `a=7@2/1/3/9`.
+/// Parses `a=7@2` or `a=7@2/1/3/9`.
 pub fn kv(text: &str) -> Kv {
     let (key, rest) = text.split_once('=').expect("key=value");
     let (value, rest) = rest.split_once('@').expect("value@revision");

@@ -1,8 +1,8 @@
-//! One computer of the simulated world: its clocks, and the runtime that everything on it lives in.
+//! One simulated computer: its clocks, and the runtime for all of its tasks.
 //!
-//! Each computer has a tokio runtime of its own with a clock that only moves when the world lets it. The world
-//! lets them run in turns, a moment at a time. Dropping the runtime is a crash: every task ends where it
-//! stands. A computer that is not let run is paused, and finds later that time has passed meanwhile.
+//! Each computer has its own tokio runtime with a paused clock. The world runs the computers one after another, one
+//! tick at a time. Dropping the runtime simulates a crash: every task stops at once. A computer that is not run is
+//! paused, and its clock has jumped when it resumes.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -20,29 +20,29 @@ use tracing::Span;
 use super::determinism;
 use super::network::Host;
 
-/// When the world begins, by every clock.
+/// The initial values of the monotonic clock and the wall clock.
 const START: Duration = Duration::from_secs(1_000_000);
 const START_WALL_MS: i64 = 1_800_000_000_000;
 
-/// Longer than this is a pause, not a moment.
+/// If the runtime is further behind than this, the computer was paused and its clock jumps.
 const PAUSE: Duration = Duration::from_millis(20);
 
-pub struct Machine {
-    /// Says in logs whose they are.
+pub struct Computer {
+    /// Tags log lines with the host.
     span: Span,
     runtime: Option<Runtime>,
-    /// Time by this computer's own clock.
+    /// The time on this computer's clock.
     now: Duration,
-    /// How fast that clock runs, in thousandths.
+    /// The speed of that clock, in thousandths of true time.
     pub rate: u32,
     wall: Arc<AtomicI64>,
     turns: Turns,
 }
 
-impl Machine {
-    /// `delay` is how long each piece of work of the storage lets wait for it.
-    pub fn new(host: Host, delay: impl Fn() -> Duration + Send + Sync + 'static) -> Machine {
-        Machine {
+impl Computer {
+    /// `delay` returns the simulated latency of each storage job.
+    pub fn new(host: Host, delay: impl Fn() -> Duration + Send + Sync + 'static) -> Computer {
+        Computer {
             span: tracing::error_span!("", m = host),
             runtime: None,
             now: START,
@@ -52,7 +52,7 @@ impl Machine {
         }
     }
 
-    /// A new runtime in place of the old one, if there was one.
+    /// Starts a new runtime. Crashes the previous one, if any.
     pub fn boot(&mut self) -> &Runtime {
         self.crash();
         determinism::set_now(self.now);
@@ -73,19 +73,19 @@ impl Machine {
         self.runtime.is_some()
     }
 
-    /// Lets `work` run beside everything else on this computer.
+    /// Spawns a task on this computer.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.runtime.as_ref().expect("it is up").spawn(work);
     }
 
-    /// Lets time pass here without letting anything run.
-    pub fn freeze(&mut self, moment: Duration) {
-        self.now += moment * self.rate / 1000;
+    /// Advances the clock without running any task.
+    pub fn freeze(&mut self, tick: Duration) {
+        self.now += tick * self.rate / 1000;
     }
 
-    /// Lets everything run until the clock here shows a moment later.
-    pub fn run(&mut self, moment: Duration) {
-        self.freeze(moment);
+    /// Advances the clock by `tick` and runs all tasks that are due.
+    pub fn run(&mut self, tick: Duration) {
+        self.freeze(tick);
         let Some(runtime) = &self.runtime else {
             return;
         };
@@ -97,15 +97,15 @@ impl Machine {
             if behind > PAUSE {
                 tokio::time::advance(behind).await;
             }
-            // Whatever is ready runs, even if the clock does not move.
+            // Run the ready tasks even if the clock does not advance.
             tokio::task::yield_now().await;
             tokio::time::sleep_until(until).await;
         });
         Turns::set(None);
     }
 
-    /// Turns the clock on the wall.
-    pub fn turn_wall(&self, by: Duration, back: bool) {
+    /// Moves the wall clock forward or back.
+    pub fn shift_wall_clock(&self, by: Duration, back: bool) {
         let by = by.as_millis() as i64;
         self.wall
             .fetch_add(if back { -by } else { by }, Ordering::Relaxed);
@@ -119,7 +119,7 @@ impl Machine {
     }
 }
 
-/// The moment at which every clock of this thread shows `now`. Leaves them there.
+/// Sets this thread's clocks to `now` and returns the corresponding `Instant`.
 fn instant(now: Duration) -> Instant {
     determinism::set_now(now);
     Instant::from_std(std::time::Instant::now())
@@ -127,7 +127,7 @@ fn instant(now: Duration) -> Instant {
 
 struct Clocks {
     zero: Instant,
-    /// What the clock on the wall is ahead, in milliseconds.
+    /// The offset of the wall clock, in milliseconds.
     wall: Arc<AtomicI64>,
 }
 

@@ -1,7 +1,7 @@
-//! Mistakes made on purpose, to see that the simulation notices them: `tests/mistakes.txt`.
+//! Checks that the simulation detects the bugs listed in `tests/mistakes.txt`.
 //!
-//! None of them is in the sources. `make mistakes` copies the tree, makes them there, and runs seeds with each one
-//! until a judge complains.
+//! The sources contain none of them. `make mistakes` injects them into a copy of the tree, enables one at a time, and
+//! runs seeds until a checker fails.
 
 use std::fs;
 use std::path::Path;
@@ -9,17 +9,17 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
 use super::run::each;
+use super::run::output_text;
 use super::run::run;
-use super::run::told;
 use crate::support::number;
 
 const LIST: &str = include_str!("../../mistakes.txt");
 
-/// Seeds that each mistake has to be noticed in.
+/// Default number of seeds within which each bug must be detected.
 const SEEDS: u64 = 50;
 
-/// What the copy has besides: true for the mistake that `KV_MISTAKE` names.
-const MADE: &str = r#"
+/// Code that is added to the copy. It returns true for the bug that `KV_MISTAKE` names.
+const SWITCH_CODE: &str = r#"
 pub fn is_made(mistake: &str) -> bool {
     static NAME: std::sync::LazyLock<String> =
         std::sync::LazyLock::new(|| std::env::var("KV_MISTAKE").unwrap_or_default());
@@ -27,15 +27,15 @@ pub fn is_made(mistake: &str) -> bool {
 }
 "#;
 
-struct Mistake {
+struct Bug {
     name: &'static str,
     file: &'static str,
-    right: String,
-    wrong: String,
+    original: String,
+    injected: String,
 }
 
-impl Mistake {
-    fn read(text: &'static str) -> Mistake {
+impl Bug {
+    fn read(text: &'static str) -> Bug {
         let mut lines = text.lines();
         let title = lines.next().and_then(|line| line.split_once(": "));
         let (name, _) = title.expect("a name and what is wrong");
@@ -44,27 +44,27 @@ impl Mistake {
             let lines = lines.clone().filter_map(|line| line.strip_prefix(sign));
             lines.collect::<Vec<_>>().join("\n")
         };
-        Mistake {
+        Bug {
             name,
             file,
-            right: side('-'),
-            wrong: side('+').replace("MADE", &format!("crate::is_made({name:?})")),
+            original: side('-'),
+            injected: side('+').replace("MADE", &format!("crate::is_made({name:?})")),
         }
     }
 }
 
-fn all() -> Vec<Mistake> {
+fn all() -> Vec<Bug> {
     let blocks = LIST.trim().split("\n\n");
-    blocks.skip(1).map(Mistake::read).collect()
+    blocks.skip(1).map(Bug::read).collect()
 }
 
 #[test]
-fn each_mistake_can_be_made_in_one_place() {
-    for mistake in all() {
-        let source = fs::read_to_string(mistake.file).expect("readable source");
-        let times = source.matches(&mistake.right).count();
-        assert_eq!(times, 1, "{} in {}", mistake.name, mistake.file);
-        assert_ne!(mistake.right, mistake.wrong);
+fn each_bug_matches_exactly_one_source_location() {
+    for bug in all() {
+        let source = fs::read_to_string(bug.file).expect("readable source");
+        let times = source.matches(&bug.original).count();
+        assert_eq!(times, 1, "{} in {}", bug.name, bug.file);
+        assert_ne!(bug.original, bug.injected);
     }
 }
 
@@ -83,7 +83,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 #[ignore = "writes a copy of the tree with all mistakes in it to KV_MISTAKES_DIR"]
-fn make_them_in_a_copy() {
+fn inject_into_a_copy() {
     let to = std::env::var("KV_MISTAKES_DIR").expect("KV_MISTAKES_DIR says where");
     let to = Path::new(&to);
     for name in [".cargo", "proto", "src", "tests"] {
@@ -97,36 +97,36 @@ fn make_them_in_a_copy() {
         let source = fs::read_to_string(&path).expect("readable source");
         fs::write(&path, change(source)).expect("a writable copy");
     };
-    for mistake in all() {
-        change(mistake.file, &|source| {
-            source.replacen(&mistake.right, &mistake.wrong, 1)
+    for bug in all() {
+        change(bug.file, &|source| {
+            source.replacen(&bug.original, &bug.injected, 1)
         });
     }
-    change("src/lib.rs", &|source| source + MADE);
+    change("src/lib.rs", &|source| source + SWITCH_CODE);
 }
 
-/// Fewer than one in twenty may go unnoticed.
+/// At most 5% of the bugs may go undetected.
 #[test]
 #[ignore = "needs the copy in which they are made"]
-fn they_are_noticed() {
+fn simulation_detects_injected_bugs() {
     let seeds = number("KV_SIM_SEEDS").unwrap_or(SEEDS);
-    let (mistakes, missed) = (all(), AtomicU64::new(0));
-    each(0..mistakes.len() as u64, |at| {
-        let name = mistakes[at as usize].name;
+    let (bugs, missed) = (all(), AtomicU64::new(0));
+    each(0..bugs.len() as u64, |at| {
+        let name = bugs[at as usize].name;
         let runs = (1..=seeds).map(|seed| (seed, run(seed, &[("KV_MISTAKE", name)])));
         let mut failures = runs.filter(|(_, output)| !output.status.success());
         let Some((seed, output)) = failures.next() else {
             missed.fetch_add(1, Ordering::Relaxed);
             return println!("{name}: missed by {seeds} seeds");
         };
-        let told = told(&output);
-        let mut lines = told
+        let text = output_text(&output);
+        let mut lines = text
             .lines()
             .skip_while(|line| !line.contains(" panicked at "));
         let reason = lines.nth(1).unwrap_or_default();
         println!("{name}: seed {seed}: {reason:.150}");
     });
-    let (missed, all) = (missed.into_inner(), mistakes.len() as u64);
+    let (missed, all) = (missed.into_inner(), bugs.len() as u64);
     println!("{} of {all} mistakes noticed", all - missed);
     assert!(missed * 20 <= all);
 }

@@ -1,6 +1,6 @@
-//! Did every lease live as long as it was promised, and no longer than it had to?
+//! Checks that no lease ends before its TTL, and that none outlives it by more than a grace period.
 
-/// A grant or a renewal that was answered: nothing may end the lease within `ttl` after the call.
+/// An acknowledged grant or renewal. The lease must not expire within `ttl` after the call.
 #[derive(Clone, Copy, Debug)]
 pub struct Renewal {
     pub call: u64,
@@ -8,18 +8,18 @@ pub struct Renewal {
     pub ttl: u64,
 }
 
-/// The life of one lease, in one unit of time.
+/// The events in the lifetime of one lease. All times have the same unit.
 #[derive(Clone, Debug, Default)]
-pub struct Life {
+pub struct Lifetime {
     pub renewals: Vec<Renewal>,
-    /// When somebody first asked for its end.
+    /// When a client first requested its revocation.
     pub revoked: Option<u64>,
     /// When it was first known to be gone.
     pub gone: Option<u64>,
 }
 
-/// Checks a life as of `now`. `grace` is how long after its time a lease may still be there.
-pub fn check(life: &Life, now: u64, grace: u64) -> Result<(), String> {
+/// Checks a lease as of `now`. It may outlive its TTL or its revocation by `grace`.
+pub fn check(life: &Lifetime, now: u64, grace: u64) -> Result<(), String> {
     let deadline = |renewal: &Renewal| renewal.call + renewal.ttl;
     let latest = life
         .renewals

@@ -1,12 +1,15 @@
-//! Is there an order of the operations that explains every answer?
+//! Checks linearizability: is there an order of the operations that explains every response?
 //!
-//! The search of Wing and Gong with Lowe's memory: take any operation that could come next, undo it when an
-//! answer can no longer be explained, and never look twice at the same state with the same operations done.
-//! Histories are not split by key: every answer carries the store's revision, which all keys share, and that
-//! number leaves nearly no choice. An operation without an answer may take effect at any time, or never; so it is
-//! tried last, where nothing goes on without it. One that came too early would be found out long after. A lease that
-//! was granted without an answer comes right before the first request that names it: nothing else can tell the
-//! difference, and all the orders that differ only in this need not be tried.
+//! This is the search of Wing and Gong with Lowe's memoisation. It picks an operation that could come next, and
+//! backtracks when a response cannot be explained. It never visits the same state with the same set of linearized
+//! operations twice.
+//!
+//! Histories are not split by key. Every response contains the store's revision, which all keys share and which leaves
+//! almost no choice of order.
+//!
+//! An open operation (one without a response) may take effect at any time, or never. Open operations are tried last,
+//! because placing one too early would be detected only much later. An open lease grant is placed directly before the
+//! first request that uses the lease: all earlier positions are equivalent.
 
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -16,28 +19,28 @@ use super::model::Answer;
 use super::model::Request;
 use super::model::State;
 
-/// What the client knows in the end.
+/// What is known about the result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Nothing: it may have happened, may still happen, or never will.
+    /// No response. The operation may have taken effect, may do so later, or never.
     Unknown,
-    /// No answer, but others have seen what it wrote, at this revision.
+    /// No response, but the write was observed at this revision.
     Seen(i64),
     Answered(Answer),
 }
 
-/// One request and its answer.
+/// One request and its outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     pub call: u64,
-    /// When the answer came; without one it is open for ever.
+    /// The time of the response, or `u64::MAX` if there was none.
     pub end: u64,
     pub request: Request,
     pub outcome: Outcome,
 }
 
 impl Operation {
-    /// The highest revision that the store may have when this takes effect.
+    /// The highest revision that the store can have just before this operation.
     fn latest(&self) -> i64 {
         match &self.outcome {
             Outcome::Seen(revision) => revision - 1,
@@ -48,9 +51,9 @@ impl Operation {
         }
     }
 
-    /// The revision that the store must have when this takes effect, if the answer tells it.
+    /// The exact revision that the store must have just before this operation, if the outcome determines it.
     fn exact(&self) -> Option<i64> {
-        // Whether a lease had keys does not show.
+        // A revocation's response does not show whether it deleted keys, and so whether it used a revision.
         let known = !matches!(self.request, Request::Revoke(_)) && self.latest() != i64::MAX;
         known.then(|| self.latest())
     }
@@ -59,7 +62,7 @@ impl Operation {
         self.outcome == Outcome::Unknown
     }
 
-    /// The lease that this grants, if nobody has heard so.
+    /// Returns the lease ID if this is a grant without a response.
     fn open_grant(&self) -> Option<i64> {
         match self.request {
             Request::Grant(lease) if self.is_open() => Some(lease),
@@ -67,66 +70,66 @@ impl Operation {
         }
     }
 
-    /// When its turn is to be tried for the next place.
-    fn turn(&self) -> Turn {
+    /// Returns the pass in which this operation is tried for the next position.
+    fn pass(&self) -> Pass {
         match self.is_open() {
-            false => Turn::Answered,
-            true if takes_revision(&self.request) => Turn::OpenWrite,
-            true => Turn::Open,
+            false => Pass::Answered,
+            true if takes_revision(&self.request) => Pass::OpenWrite,
+            true => Pass::Open,
         }
     }
 }
 
-/// Operations in the order in which they are tried. Without an answer, what leaves a revision behind is needed where
-/// one is missing, and that is clear at once.
+/// The order in which operations are tried. Open writes come before other open operations, because a gap in the
+/// revisions shows at once whether one is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Turn {
+enum Pass {
     Answered,
     OpenWrite,
     Open,
 }
 
-/// Steps that brought no longer order, after which a history counts as undecided.
-const PATIENCE: usize = 2_000_000;
+/// After this many steps without a longer order, the search gives up and reports the history as undecided.
+const MAX_STEPS_WITHOUT_PROGRESS: usize = 2_000_000;
 
-/// Where the longest explanation ends.
+/// Describes where the longest valid order ends.
 #[derive(Debug, Default)]
 pub struct Unexplained {
     pub revision: i64,
-    /// What came last, and what cannot follow.
+    /// The last operations of that order, and the candidates that cannot follow.
     pub text: String,
     placed: usize,
 }
 
-/// Checks a history that begins with an empty store. The order found, as places in `history`, or the reason
-/// why there is none.
+/// Checks a history that starts with an empty store. Returns a valid order as indexes into `history`, or the reason why
+/// there is none.
 pub fn check(history: &[Operation]) -> Result<Vec<usize>, Unexplained> {
     check_against(&|_, _| true, history)
 }
 
-/// Whether one state could become another in a new revision.
+/// Returns true if the members applied this state transition at the new revision.
 pub type Past<'a> = &'a dyn Fn(&State, &State) -> bool;
 
-/// The same where it is known what each revision changed. Two requests without answers may both explain the
-/// answers in either order, and only one order is what happened.
+/// Like `check`, but each new revision must also match `past`. Two open operations may explain the responses in either
+/// order, although only one order really happened.
 pub fn check_against(past: Past<'_>, history: &[Operation]) -> Result<Vec<usize>, Unexplained> {
     Search::new(past, history).run()
 }
 
-/// A call or an answer in the order of time.
+/// The call or the response of an operation, as an entry of the timeline.
 #[derive(Clone, Copy)]
 enum Mark {
     Call(usize),
     End(usize),
 }
 
-/// An operation that has its place, and how to take it back.
+/// A linearized operation, with the data needed to undo it.
 struct Placed {
     operation: usize,
     before: State,
-    /// The leases that it had to name.
+    /// The open grants directly before it, whose leases it had to use.
     granted: Vec<i64>,
-    /// It changed nothing and fitted: no other order could do better.
+    /// It did not change the state, so trying it at another position cannot help.
     free: bool,
 }
 
@@ -134,22 +137,22 @@ struct Search<'a> {
     past: Past<'a>,
     history: &'a [Operation],
     marks: Vec<Mark>,
-    /// Place of each operation's call and answer in `marks`.
-    places: Vec<(usize, Option<usize>)>,
-    /// The marks of operations that have no place in the order yet, as a list in both directions. Mark 0 is
-    /// the head; the last place is the end.
+    /// The indexes of each operation's call and response in the linked list.
+    mark_indexes: Vec<(usize, Option<usize>)>,
+    /// A doubly linked list of the marks of operations that are not linearized yet. Index 0 is the head, and the last
+    /// index is the tail.
     next: Vec<usize>,
     previous: Vec<usize>,
     state: State,
     order: Vec<Placed>,
-    /// Answers that are not explained yet.
+    /// The number of responses that are not explained yet.
     unexplained: usize,
     seen: HashSet<(u64, u64)>,
-    /// The set of placed operations as one number.
+    /// A hash of the set of linearized operations.
     set: u64,
-    /// The operations that name a lease.
+    /// The operations that use each lease.
     users: HashMap<i64, Vec<usize>>,
-    /// Leases that were granted last, without an answer; what comes next has to name them all.
+    /// The leases of the open grants at the end of the order. The next operation must use them all.
     granted: Vec<i64>,
     limits: Limits,
     best: Unexplained,
@@ -162,7 +165,7 @@ impl<'a> Search<'a> {
             moments.push((operation.call, Mark::Call(at)));
             let end = match operation.outcome {
                 Outcome::Unknown => continue,
-                // What was seen has happened by the end of time.
+                // An observed write took effect at some time before the end of the run.
                 Outcome::Seen(_) => u64::MAX,
                 Outcome::Answered(_) => operation.end,
             };
@@ -171,11 +174,11 @@ impl<'a> Search<'a> {
         }
         moments.sort_by_key(|(moment, mark)| (*moment, matches!(mark, Mark::End(_))));
         let marks: Vec<Mark> = moments.into_iter().map(|(_, mark)| mark).collect();
-        let mut places = vec![(0, None); history.len()];
+        let mut mark_indexes = vec![(0, None); history.len()];
         for (at, mark) in (1..).zip(&marks) {
             match *mark {
-                Mark::Call(operation) => places[operation].0 = at,
-                Mark::End(operation) => places[operation].1 = Some(at),
+                Mark::Call(operation) => mark_indexes[operation].0 = at,
+                Mark::End(operation) => mark_indexes[operation].1 = Some(at),
             }
         }
         let mut users: HashMap<i64, Vec<usize>> = HashMap::new();
@@ -192,12 +195,12 @@ impl<'a> Search<'a> {
             marks,
             state: State::default(),
             order: Vec::new(),
-            unexplained: places.iter().filter(|(_, end)| end.is_some()).count(),
+            unexplained: mark_indexes.iter().filter(|(_, end)| end.is_some()).count(),
             seen: HashSet::new(),
             set: 0,
             users,
             granted: Vec::new(),
-            places,
+            mark_indexes,
             limits: Limits::new(history),
             best: Unexplained::default(),
         }
@@ -205,41 +208,41 @@ impl<'a> Search<'a> {
 
     fn run(mut self) -> Result<Vec<usize>, Unexplained> {
         let mut at = self.next[0];
-        let mut turn = Turn::Answered;
-        let (mut longest, mut patience) = (0, PATIENCE);
-        while patience > 0 {
+        let mut pass = Pass::Answered;
+        let (mut longest, mut steps_left) = (0, MAX_STEPS_WITHOUT_PROGRESS);
+        while steps_left > 0 {
             if self.order.len() > longest {
-                (longest, patience) = (self.order.len(), PATIENCE);
+                (longest, steps_left) = (self.order.len(), MAX_STEPS_WITHOUT_PROGRESS);
             }
-            patience -= 1;
+            steps_left -= 1;
             if self.unexplained == 0 {
                 return Ok(self.order.iter().map(|placed| placed.operation).collect());
             }
             let mark = self.marks[at - 1];
-            at = match (mark, turn) {
+            at = match (mark, pass) {
                 (Mark::Call(operation), _) => {
-                    if self.history[operation].turn() == turn && self.place(operation) {
-                        turn = Turn::Answered;
+                    if self.history[operation].pass() == pass && self.place(operation) {
+                        pass = Pass::Answered;
                         self.next[0]
                     } else {
                         self.next[at]
                     }
                 }
-                (Mark::End(_), Turn::Answered) => {
-                    turn = Turn::OpenWrite;
+                (Mark::End(_), Pass::Answered) => {
+                    pass = Pass::OpenWrite;
                     self.next[0]
                 }
-                (Mark::End(_), Turn::OpenWrite) => {
-                    turn = Turn::Open;
+                (Mark::End(_), Pass::OpenWrite) => {
+                    pass = Pass::Open;
                     self.next[0]
                 }
-                (Mark::End(_), Turn::Open) => {
+                (Mark::End(_), Pass::Open) => {
                     self.remember_best(at);
-                    let Some(operation) = self.take_back() else {
+                    let Some(operation) = self.undo() else {
                         return Err(self.best);
                     };
-                    turn = self.history[operation].turn();
-                    self.next[self.places[operation].0]
+                    pass = self.history[operation].pass();
+                    self.next[self.mark_indexes[operation].0]
                 }
             };
         }
@@ -247,7 +250,7 @@ impl<'a> Search<'a> {
         Err(self.best)
     }
 
-    /// Gives an operation the next place in the order, if it fits.
+    /// Appends an operation to the order, if it is valid there.
     fn place(&mut self, operation: usize) -> bool {
         let Operation {
             request, outcome, ..
@@ -270,14 +273,14 @@ impl<'a> Search<'a> {
         let (answer, next) = self.state.run(request);
         let changed = next.fingerprint() != self.state.fingerprint();
         let fits = match outcome {
-            // Without an effect it may as well never have happened.
+            // An open operation without an effect can be treated as never executed.
             Outcome::Unknown => changed,
             Outcome::Seen(revision) => changed && next.revision() == *revision,
-            Outcome::Answered(told) => answer == *told,
+            Outcome::Answered(response) => answer == *response,
         };
         let fits =
             fits && (next.revision() == self.state.revision() || (self.past)(&self.state, &next));
-        let set = self.set ^ name(operation);
+        let set = self.set ^ operation_hash(operation);
         let granted = grant.map_or(0, |_| self.granted.len() as u64 + 1);
         let place = (set ^ granted, next.fingerprint());
         if !fits || next.revision() > limit || !self.seen.insert(place) {
@@ -298,7 +301,7 @@ impl<'a> Search<'a> {
         });
         self.set = set;
         self.limits.place(operation);
-        let (call, end) = self.places[operation];
+        let (call, end) = self.mark_indexes[operation];
         self.unexplained -= usize::from(end.is_some());
         for mark in [Some(call), end].into_iter().flatten() {
             let (previous, next) = (self.previous[mark], self.next[mark]);
@@ -308,8 +311,8 @@ impl<'a> Search<'a> {
         true
     }
 
-    /// Whether an operation may follow the leases that were granted last: it names them all or, if it is such a grant
-    /// itself, is still followed by one that names them all.
+    /// True if an operation may follow the pending open grants. It must use all their leases. If it is an open grant
+    /// itself, a later operation must use its lease and all of theirs.
     fn names_granted(&self, operation: usize, grant: Option<i64>) -> bool {
         let names = |at: usize, lease: i64| self.users[&lease].contains(&at);
         let names_all = |at| self.granted.iter().all(|lease| names(at, *lease));
@@ -322,8 +325,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Takes back the last operation that could stand elsewhere, and returns it.
-    fn take_back(&mut self) -> Option<usize> {
+    /// Backtracks to the last operation that could be at another position, and returns it.
+    fn undo(&mut self) -> Option<usize> {
         loop {
             let placed = self.order.pop()?;
             self.state = placed.before;
@@ -331,9 +334,9 @@ impl<'a> Search<'a> {
                 Some(_) => _ = self.granted.pop(),
                 None => self.granted = placed.granted,
             }
-            self.set ^= name(placed.operation);
-            self.limits.take_back(placed.operation);
-            let (call, end) = self.places[placed.operation];
+            self.set ^= operation_hash(placed.operation);
+            self.limits.undo(placed.operation);
+            let (call, end) = self.mark_indexes[placed.operation];
             self.unexplained += usize::from(end.is_some());
             for mark in [end, Some(call)].into_iter().flatten() {
                 let (previous, next) = (self.previous[mark], self.next[mark]);
@@ -346,7 +349,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Keeps the text for a reader if no order has come further than this one.
+    /// Stores the failure description if this is the longest order so far.
     fn remember_best(&mut self, stuck: usize) {
         if !self.best.text.is_empty() && self.order.len() <= self.best.placed {
             return;
@@ -376,7 +379,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// The leases that a request names.
+/// Returns the leases that a request uses.
 fn leases(request: &Request) -> Box<dyn Iterator<Item = i64> + '_> {
     match request {
         Request::Put(_, _, lease) | Request::Grant(lease) | Request::Revoke(lease) => {
@@ -394,21 +397,21 @@ fn takes_revision(request: &Request) -> bool {
     )
 }
 
-/// A random number for each operation: a set of them is the sum without carry.
-fn name(operation: usize) -> u64 {
+/// A pseudo-random number for each operation. The hash of a set is the XOR of these numbers.
+fn operation_hash(operation: usize) -> u64 {
     let mixed = (operation as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ mixed >> 31
 }
 
-/// Revisions only grow, so no operation may raise them above what one that is still to come needs.
+/// Prunes the search. Revisions only grow, so no operation may raise the revision above what a remaining one needs.
 struct Limits {
-    /// Operations by the highest revision they may find.
+    /// Operations sorted by the highest revision at which they can run.
     sorted: Vec<(i64, usize)>,
     position: Vec<usize>,
     placed: Vec<bool>,
-    /// Everything before it is placed.
+    /// All operations before this index of `sorted` are linearized.
     lowest: usize,
 }
 
@@ -447,7 +450,7 @@ impl Limits {
         }
     }
 
-    fn take_back(&mut self, operation: usize) {
+    fn undo(&mut self, operation: usize) {
         let position = self.position[operation];
         self.placed[position] = false;
         self.lowest = self.lowest.min(position);

@@ -41,9 +41,9 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::calls::read_kv;
-use super::history::Book;
-use super::host::Machine;
-use super::network::ANYBODY;
+use super::history::Recorder;
+use super::host::Computer;
+use super::network::ANY_MEMBER;
 use super::network::Arrival;
 use super::network::CLIENT;
 use super::network::End;
@@ -51,66 +51,66 @@ use super::network::Host;
 use super::network::Network;
 use super::revision_log::Event;
 
-/// Segments this short are begun, recycled and purged all the time.
+/// Small WAL segments, so that they are created, recycled and purged frequently.
 const SEGMENT_BYTES: u64 = 64 << 10;
 
-/// How long a member without data waits before it is replaced. In reality its disk may be mounted meanwhile.
+/// How long a member without data waits before it is replaced. The wait allows for a disk that is mounted late.
 const WAIT_FOR_DISK: Duration = Duration::from_millis(300);
 
-/// Why a server ends that was removed, replaced while its disk was away, told to end, and that nobody knows.
+/// Reasons why a server exits: removed, replaced while its disk was missing, stopped, or not in the member list.
 pub const REMOVED: &str = "it was removed";
 pub const REPLACED: &str = "it was replaced";
 pub const ASKED: &str = "it was asked to end";
 pub const UNKNOWN: &str = "no member has its addresses";
 
-/// Events read back at a time.
-const PAGE: usize = 500;
+/// The number of events that are read at a time.
+const EVENTS_PER_READ: usize = 500;
 
-/// What the host of a copy is above that of its original.
-const COPIES: Host = 1000;
+/// The host number of a duplicate process is that of its original plus this.
+const COPY_HOST_OFFSET: Host = 1000;
 
-/// What a member does not have any more when it starts.
+/// The data that a member has lost when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
     Disk,
-    /// The same, but the disk is only mounted late.
+    /// The whole disk, which is mounted later.
     DiskForNow,
-    /// The log's disk, which is one of its own.
+    /// A separate disk that holds the WAL directory.
     LogDisk,
-    /// The log, from a disk that is there.
+    /// Only the WAL segments. Their directory is intact.
     Log,
 }
 
 pub struct Member {
     pub host: Host,
-    pub machine: Machine,
+    pub computer: Computer,
     pub disk: SimDisk,
-    /// Milliseconds that each piece of work of its storage takes longer than it has to.
+    /// The maximum extra latency of each storage job, in milliseconds.
     pub slowness: Arc<AtomicU64>,
-    /// Its disk was made to fail, so it may end by itself.
-    pub injured: bool,
-    /// Bits of its disk have changed, or its log is gone, so its data may be taken for damaged.
-    pub rotten: bool,
-    /// The flags: how it begins if its disk is empty.
+    /// A disk error was injected, so the server may exit.
+    pub has_disk_fault: bool,
+    /// Bits were flipped or log data was lost, so the server may report damaged data.
+    pub is_corrupted: bool,
+    /// The flags that determine how it starts with an empty disk.
     pub initial: Initial,
-    /// The flags of another member, while it is started with those.
+    /// The flags of another member, while it is wrongly started with those.
     pub borrowed: Option<Initial>,
-    /// No address leads to it: its flags are those of a member on another machine.
+    /// A duplicate process: it has the flags of a member on another host, so its address does not lead to it.
     is_copy: bool,
-    /// Who it was when it ran last.
+    /// Its member ID when it last ran.
     id: Option<u64>,
-    /// Ids under which it may not go on: it has forgotten what it promised as them.
+    /// IDs that it must not use again, because it lost the votes and entries that it acknowledged under them.
     pub forgotten: BTreeSet<u64>,
-    /// The disk that is not mounted, and who it was when that was in use.
+    /// The disk that is not mounted, and the member ID that belongs to it.
     unmounted: Option<(SimDisk, Option<u64>)>,
-    life: Life,
+    process: Process,
 }
 
-/// The server as it runs now.
+/// The state of the current server process.
 #[derive(Clone, Default)]
-struct Life {
+struct Process {
     node: Arc<Mutex<Option<Node>>>,
-    /// Why it ended, once it has.
+    /// The reason for its exit, once it has exited.
     ended: Arc<Mutex<Option<String>>>,
     stop: CancellationToken,
 }
@@ -132,7 +132,7 @@ impl Member {
     pub fn new(host: Host, seed: u64, initial: Initial) -> Member {
         let slowness = Arc::new(AtomicU64::new(0));
         let slow = slowness.clone();
-        // Most writes are quick, some take their time.
+        // Most jobs take under 2 ms. One in 20 takes up to 40 ms.
         let delay = move || {
             let most = slow.load(Ordering::Relaxed);
             Duration::from_millis(fastrand::u64(..=most))
@@ -143,26 +143,26 @@ impl Member {
         };
         Member {
             host,
-            machine: Machine::new(host, delay),
+            computer: Computer::new(host, delay),
             disk: SimDisk::new(seed),
             slowness,
-            injured: false,
-            rotten: false,
+            has_disk_fault: false,
+            is_corrupted: false,
             initial,
             borrowed: None,
             is_copy: false,
             id: None,
             forgotten: BTreeSet::new(),
             unmounted: None,
-            life: Life::default(),
+            process: Process::default(),
         }
     }
 
-    /// A second process with the same flags, on a machine of its own and an empty disk.
+    /// Returns a duplicate process with the same flags, on another computer with an empty disk.
     pub fn copy(&self, seed: u64) -> Member {
         Member {
             is_copy: true,
-            ..Member::new(COPIES + self.host, seed, self.initial.clone())
+            ..Member::new(COPY_HOST_OFFSET + self.host, seed, self.initial.clone())
         }
     }
 
@@ -170,28 +170,28 @@ impl Member {
         self.borrowed.as_ref().unwrap_or(&self.initial)
     }
 
-    /// The address in its flags.
+    /// Returns the host of the peer URL in its flags.
     pub fn address(&self) -> Host {
         host(&self.flags().advertise_peer_urls[0]).expect("every member has an address")
     }
 
     pub fn node(&self) -> Option<Node> {
-        self.life.node.lock().clone()
+        self.process.node.lock().clone()
     }
 
-    /// Returns true if it has ever begun.
+    /// Returns true if it has ever run as a member.
     pub fn has_begun(&self) -> bool {
         self.id.is_some() || self.node().is_some()
     }
 
-    /// Why the server has ended, if it has.
+    /// Returns the reason for the server's exit, if it has exited.
     pub fn ended(&self) -> Option<String> {
-        self.life.ended.lock().clone()
+        self.process.ended.lock().clone()
     }
 
-    /// Loses what it has. It must not run.
+    /// Deletes data as `loss` describes. The server must be down.
     pub fn forget(&mut self, seed: u64, loss: Loss) {
-        // Without data, the flags of another one would make it that one.
+        // Without data, the flags of another member would turn it into that member.
         self.borrowed = None;
         self.forgotten.extend(self.id);
         if matches!(loss, Loss::Disk | Loss::DiskForNow) {
@@ -209,7 +209,7 @@ impl Member {
         self.disk.sync_dir(&log).ok();
     }
 
-    /// Mounts the disk that was away, over the one in use. It must not run.
+    /// Mounts the missing disk over the one in use. The server must be down.
     pub fn mount(&mut self) {
         if let Some((disk, id)) = self.unmounted.take() {
             self.forgotten.extend(self.id);
@@ -220,11 +220,11 @@ impl Member {
         }
     }
 
-    /// Starts the server on what is on the disk.
-    pub fn start(&mut self, network: &Network, book: &Book, running: &Running) {
-        self.life = Life::default();
-        self.injured = false;
-        self.machine.boot();
+    /// Starts the server from the contents of the disk.
+    pub fn start(&mut self, network: &Network, recorder: &Recorder, running: &Running) {
+        self.process = Process::default();
+        self.has_disk_fault = false;
+        self.computer.boot();
         let (initial, address) = (self.flags().clone(), self.address());
         let arrivals = network.listen(if self.is_copy { self.host } else { address });
         let arrivals = Arc::new(tokio::sync::Mutex::new(arrivals));
@@ -232,8 +232,8 @@ impl Member {
             host: self.host,
             address,
             is_copy: self.is_copy,
-            book: book.clone(),
-            life: self.life.clone(),
+            recorder: recorder.clone(),
+            process: self.process.clone(),
             running: running.clone(),
             forgotten: self.forgotten.clone(),
         };
@@ -243,7 +243,7 @@ impl Member {
             host: self.host,
             known: Mutex::default(),
         });
-        let ended = self.life.ended.clone();
+        let ended = self.process.ended.clone();
         let disk = Arc::new(self.disk.clone());
         let repair = Repair::new(disk.clone(), &options.data_dir, None);
         let suspected = repair.clone();
@@ -254,7 +254,7 @@ impl Member {
         };
         let noted = note.clone();
         let environment = Environment {
-            clock: self.machine.clock(),
+            clock: self.computer.clock(),
             disk,
             connect: connect.clone(),
             fatal: Fatal::new(move |fault| {
@@ -262,16 +262,16 @@ impl Member {
                 ended.lock().get_or_insert(fault.to_string());
             }),
         };
-        self.machine.spawn(async move {
+        self.computer.spawn(async move {
             let identified = server.identify(&repair, &initial, &environment, &arrivals);
             match identified.await {
                 Ok(state) => options.initial.state = state,
                 Err(reason) => {
-                    server.life.ended.lock().get_or_insert(reason);
+                    server.process.ended.lock().get_or_insert(reason);
                     return;
                 }
             }
-            let arrivals = Arc::into_inner(arrivals).expect("nobody else listens");
+            let arrivals = Arc::into_inner(arrivals).expect("the only listener");
             let started = repair::start(options, environment).await;
             let reason = match started {
                 Ok(node) => {
@@ -283,22 +283,22 @@ impl Member {
                     fault.to_string()
                 }
             };
-            server.life.ended.lock().get_or_insert(reason);
+            server.process.ended.lock().get_or_insert(reason);
         });
     }
 
-    /// Asks the server to end in order.
+    /// Requests a graceful shutdown.
     pub fn stop(&self) {
-        self.life.stop.cancel();
+        self.process.stop.cancel();
     }
 
-    /// The computer stops where it stands.
+    /// Stops the computer at once.
     pub fn crash(&mut self) {
-        // Whatever is dropped now may still try to write.
+        // Cut the power first, because destructors may still try to write.
         self.disk.cut_power();
-        let node = self.life.node.lock().take();
+        let node = self.process.node.lock().take();
         self.id = node.map(|node| node.identity().member_id).or(self.id);
-        self.machine.crash();
+        self.computer.crash();
     }
 }
 
@@ -336,7 +336,7 @@ fn settings(host: Host, initial: &Initial) -> (kv::server::config::Config, raft:
     (config, options)
 }
 
-/// Reaches other members on the simulated network.
+/// Connects to other members over the simulated network.
 struct Dial {
     network: Network,
     host: Host,
@@ -357,31 +357,31 @@ impl Connect for Dial {
         to: u64,
         lane: Lane,
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
-        let means = if lane == Lane::Hello { ANYBODY } else { to };
+        let target_id = if lane == Lane::Hello { ANY_MEMBER } else { to };
         let Some(to) = self.known.lock().get(&to).copied() else {
             return Box::pin(async { Err(io::ErrorKind::NotFound.into()) });
         };
-        let opened = self.network.open(self.host, to, from.member_id, means);
+        let opened = self.network.open(self.host, to, from.member_id, target_id);
         Box::pin(async move { Ok(Box::new(opened.await?) as Box<dyn Wire>) })
     }
 }
 
-/// The servers that run, by their hosts.
+/// The running servers, by host.
 pub type Running = Arc<Mutex<BTreeMap<Host, Node>>>;
 
 struct Server {
     host: Host,
-    /// The one in its flags.
+    /// The host of the peer URL in its flags.
     address: Host,
     is_copy: bool,
-    book: Book,
-    life: Life,
+    recorder: Recorder,
+    process: Process,
     running: Running,
     forgotten: BTreeSet<u64>,
 }
 
 impl Server {
-    /// What one of the others says about the member at this one's address.
+    /// Asks a random other member for what it knows about the member at this address.
     fn find(&self) -> Result<Known, String> {
         let running = self.running.lock();
         let others: Vec<&Node> = running
@@ -390,7 +390,7 @@ impl Server {
             .map(|(_, node)| node)
             .collect();
         if others.is_empty() {
-            return Err("nobody is there".into());
+            return Err("no other member is running".into());
         }
         let asked = others[fastrand::usize(..others.len())];
         let machine = asked.machine();
@@ -418,7 +418,7 @@ impl Server {
         })
     }
 
-    /// Finds out how the member starts, as the real server does.
+    /// Determines the initial cluster state, as the real server does.
     async fn identify(
         &self,
         repair: &Repair,
@@ -435,12 +435,12 @@ impl Server {
         let identified = repair.identify(initial, now, connect, &find, WAIT_FOR_DISK, receive);
         tokio::select! {
             biased;
-            () = self.life.stop.cancelled() => Err(ASKED.into()),
+            () = self.process.stop.cancelled() => Err(ASKED.into()),
             state = identified => state.map_err(|fault| fault.to_string()),
         }
     }
 
-    /// Runs until the server ends; why it did.
+    /// Runs the server until it exits, and returns the reason.
     async fn run(
         &self,
         mut inside: Inside,
@@ -450,21 +450,25 @@ impl Server {
         let node = inside.node().clone();
         let id = node.identity().member_id;
         if self.forgotten.contains(&id) {
-            self.book.blame(format!(
+            self.recorder.report_violation(format!(
                 "m{} goes on as {id:x} after its disk was lost",
                 self.host
             ));
         }
-        *self.life.node.lock() = Some(node.clone());
-        // Whoever asks at the address of a copy finds its original.
+        *self.process.node.lock() = Some(node.clone());
+        // Requests to the address of a duplicate reach the original.
         if !self.is_copy {
             self.running.lock().insert(self.host, node.clone());
         }
         let (waiting, mut clients) = mpsc::unbounded_channel();
         tokio::spawn(accept(node.clone(), arrivals, waiting));
-        tokio::spawn(follow(self.host, node.clone(), self.book.clone()));
+        tokio::spawn(record_applied(
+            self.host,
+            node.clone(),
+            self.recorder.clone(),
+        ));
         let served = async {
-            // Clients are let in once the cluster knows this member.
+            // Clients are accepted only after the cluster has confirmed this member.
             if let Err(fault) = inside.prepare().await {
                 return fault.to_string();
             }
@@ -478,7 +482,7 @@ impl Server {
         };
         tokio::select! {
             biased;
-            () = self.life.stop.cancelled() => {}
+            () = self.process.stop.cancelled() => {}
             () = node.removed() => {
                 let find = || async { self.find() }.boxed();
                 let rejoins = repair.can_rejoin(&node, &find).await;
@@ -491,22 +495,22 @@ impl Server {
     }
 }
 
-/// Has a newcomer answer the others until it is known how it begins.
+/// Answers peers through `newcomer` until the member's initial state is decided.
 async fn receive(
     newcomer: &Arc<Newcomer>,
     arrivals: &mut mpsc::UnboundedReceiver<Arrival>,
     begins: impl Future<Output = Result<InitialState, String>>,
 ) -> Result<InitialState, String> {
     let mut begins = std::pin::pin!(begins);
-    let mut visits = JoinSet::new();
+    let mut peer_connections = JoinSet::new();
     loop {
         tokio::select! {
             biased;
             state = &mut begins => return state,
             Some(arrival) = arrivals.recv() => {
-                if arrival.purpose != CLIENT && means(&arrival, newcomer.identity()) {
+                if arrival.purpose != CLIENT && is_meant_for(&arrival, newcomer.identity()) {
                     let newcomer = newcomer.clone();
-                    visits.spawn(async move {
+                    peer_connections.spawn(async move {
                         newcomer.serve(arrival.purpose, Box::new(arrival.end)).await
                     });
                 }
@@ -515,11 +519,11 @@ async fn receive(
     }
 }
 
-fn means(arrival: &Arrival, own: Identity) -> bool {
-    [ANYBODY, own.member_id].contains(&arrival.means)
+fn is_meant_for(arrival: &Arrival, own: Identity) -> bool {
+    [ANY_MEMBER, own.member_id].contains(&arrival.target_id)
 }
 
-/// Lets the other members in, and has clients wait.
+/// Serves peer connections, and queues client connections.
 async fn accept(
     node: Node,
     mut arrivals: mpsc::UnboundedReceiver<Arrival>,
@@ -531,13 +535,13 @@ async fn accept(
             continue;
         }
         let own = node.identity();
-        // It has to hear that, whomever it means.
+        // A removed member must learn of its removal, whichever member it meant to reach.
         let is_removed = node.machine().cluster.is_removed(arrival.purpose);
-        if is_removed || means(&arrival, own) {
+        if is_removed || is_meant_for(&arrival, own) {
             let node = node.clone();
             tokio::spawn(async move {
                 let (from, wire) = (arrival.purpose, Box::new(arrival.end));
-                match arrival.means == own.member_id {
+                match arrival.target_id == own.member_id {
                     true => node.serve(from, wire).await,
                     false => node.answer_all(from, wire).await,
                 }
@@ -546,23 +550,25 @@ async fn accept(
     }
 }
 
-/// Writes down what a member applies: first what it has already, then what comes.
-async fn follow(host: Host, node: Node, book: Book) {
+/// Records the revisions that a member applies: first the existing ones, then each new one.
+async fn record_applied(host: Host, node: Node, recorder: Recorder) {
     let (mut tail, mut newest) = node.tail();
     loop {
         let mut next = node.machine().store.compacted() + 1;
         while next <= newest {
-            let read = tail.read_back(next, newest, PAGE, usize::MAX).await;
-            // Compacted meanwhile; there is nothing to compare any more.
+            let read = tail
+                .read_back(next, newest, EVENTS_PER_READ, usize::MAX)
+                .await;
+            // The revisions were compacted in the meantime, so they cannot be compared.
             let Ok(Slice::Events(events, after)) = read else {
                 break;
             };
-            note(host, &events, &book);
+            note(host, &events, &recorder);
             next = after;
         }
-        while let Ok(changes) = tail.read(PAGE) {
+        while let Ok(changes) = tail.read(EVENTS_PER_READ) {
             for change in &changes {
-                note(host, &change.events, &book);
+                note(host, &change.events, &recorder);
             }
             tail.wait().await;
         }
@@ -570,7 +576,7 @@ async fn follow(host: Host, node: Node, book: Book) {
     }
 }
 
-fn note(host: Host, events: &[Arc<kv::mvcc::Event>], book: &Book) {
+fn note(host: Host, events: &[Arc<kv::mvcc::Event>], recorder: &Recorder) {
     for events in events.chunk_by(|one, other| one.revision() == other.revision()) {
         let read = events.iter().map(|event| {
             let kv = read_kv(&event.kv);
@@ -580,6 +586,6 @@ fn note(host: Host, events: &[Arc<kv::mvcc::Event>], book: &Book) {
             }
         });
         let read: Vec<Event> = read.collect();
-        book.applied(host, events[0].revision(), &read);
+        recorder.applied(host, events[0].revision(), &read);
     }
 }

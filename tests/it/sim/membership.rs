@@ -1,5 +1,5 @@
-//! Whoever changes the members of the cluster while everything else goes on. Members that are added start by
-//! themselves, whether the answer arrives or not.
+//! A client that adds, promotes and removes members during the run. The world starts each added member, even if the
+//! response to the addition is lost.
 
 use std::time::Duration;
 
@@ -18,29 +18,29 @@ use tokio::time::timeout;
 
 use super::client::Client;
 use super::member;
-use super::workload::Surroundings;
+use super::workload::ClientContext;
 
-/// How many members a cluster has.
+/// The range of cluster sizes that the changes aim for.
 const SIZES: std::ops::RangeInclusive<usize> = 3..=5;
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub async fn run(around: Surroundings) {
+pub async fn run(context: ClientContext) {
     let mut rng = Rng::with_seed(fastrand::u64(..));
-    while !around.book.open(|pages| pages.closing) {
+    while !context.recorder.with(|records| records.closing) {
         sleep(Duration::from_millis(rng.u64(100..3000))).await;
-        let hosts = around.book.open(|pages| pages.hosts.clone());
+        let hosts = context.recorder.with(|records| records.hosts.clone());
         let to = hosts[rng.usize(..hosts.len())];
         let change = async {
-            let client = around.reach.connect(to).await.ok()?;
-            change(&around, &client, &mut rng).await
+            let client = context.transport.connect(to).await.ok()?;
+            change(&context, &client, &mut rng).await
         };
-        timeout(PATIENCE, change).await.ok();
+        timeout(CHANGE_TIMEOUT, change).await.ok();
     }
 }
 
-/// Makes one change. Refusals are part of the game.
-async fn change(around: &Surroundings, client: &Client, rng: &mut Rng) -> Option<()> {
+/// Attempts one random change. Rejections are expected and ignored.
+async fn change(context: &ClientContext, client: &Client, rng: &mut Rng) -> Option<()> {
     let list = MemberListRequest { linearizable: true };
     let path = "/etcdserverpb.Cluster/MemberList";
     let list: MemberListResponse = client.call(path, list).await.ok()?;
@@ -50,9 +50,9 @@ async fn change(around: &Surroundings, client: &Client, rng: &mut Rng) -> Option
     match (members.len(), learner) {
         (_, Some(learner)) if rng.bool() => promote(client, learner).await,
         (size, _) if size < *SIZES.end() && rng.bool() => {
-            let host = around.book.open(|pages| {
-                pages.last_host += 1;
-                pages.last_host
+            let host = context.recorder.with(|records| {
+                records.last_host += 1;
+                records.last_host
             });
             let add = MemberAddRequest {
                 peer_ur_ls: vec![member::url(host)],

@@ -1,17 +1,18 @@
-//! Whole clusters in one process, from a seed.
+//! Deterministic simulation of whole clusters in one process.
 //!
-//! The members are the real server, from the gRPC front to the log; their clients are gRPC clients. What is
-//! simulated is everything below and between them: disks that forget what was not synced (`storage::disk::sim`),
-//! clocks, and a network on which everything may be cut, late, reset or damaged. `run` runs seeds, each in a
-//! process of its own, `world` is one of them: `machine`s with `member`s, `workload` and `operator` as their
-//! clients, and the trouble they get. Everybody writes into the `book`; the `judge` reads it with `linear` (is
-//! there an order that explains every answer?), `model` (etcd in plain maps), `chronicle` (one past for all
-//! members), `watch` and `lease`. The judges are judged in `judges`.
+//! The members are the real server, from the gRPC layer to the log, and their clients use gRPC. Disks, clocks and the
+//! network are simulated. Disks lose unsynced data (`storage::disk::sim`). The network partitions, delays, resets and
+//! corrupts connections.
 //!
-//! A seed repeats exactly, because time and chance of the process come from `chance`, and because no thread
-//! takes part: see `kv::util::turns`. `chaos` sends the same clients to real processes, whose lines go through
-//! `gate`s. Whether all this notices anything is shown by mistakes that are made on purpose: see
-//! `mistakes`.
+//! `run` starts one process per seed. In it, `world` runs a `host` for each `member`, starts the clients (`workload`
+//! and `membership`), and injects faults. Clients and members record what they see in `history`.
+//!
+//! `checker` then verifies the run. `linearizability` compares the responses with `model`, a simple etcd.
+//! `revision_log` checks that all members applied the same revisions. `watch_checker` and `lease_checker` check watches
+//! and leases. `checker_tests` tests these checkers, and `injected_bugs` shows that the simulation finds real bugs.
+//!
+//! A seed is exactly reproducible, because time and randomness come from `determinism` and no other thread runs (see
+//! `kv::util::turns`). `chaos` runs the same clients against real processes, connected through `partition_proxy`.
 
 mod calls;
 mod chaos;

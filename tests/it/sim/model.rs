@@ -1,6 +1,6 @@
-//! etcd in plain maps, as much of it as the simulation's clients use.
+//! A sequential model of etcd in plain maps, limited to what the simulation's clients use.
 //!
-//! A request in a state has one answer and one next state; nothing here knows of time, members or logs.
+//! For a given state, a request has exactly one response and one next state. The model has no time, members or logs.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ use std::rc::Rc;
 /// A key is one letter.
 pub type Key = char;
 
-/// A value is a number that is written only once.
+/// A value is a number. Each value is written only once, so it identifies its write.
 pub type Value = u64;
 
 /// The keys of `[from, to)`, or one key if there is no `to`.
@@ -40,7 +40,7 @@ impl From<Key> for Keys {
     }
 }
 
-/// A key with everything etcd says about it.
+/// A key with its value and metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Kv {
     pub key: Key,
@@ -53,14 +53,14 @@ pub struct Kv {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Reads at a revision; 0 is the newest one.
+    /// Reads at a revision; 0 means the latest.
     Get(Keys, i64),
     Put(Key, Value, i64),
     Delete(Keys),
     Txn(Txn),
     Compact(i64),
     Grant(i64),
-    /// Ends a lease, whether a client or the time asks for it.
+    /// Ends a lease, by revocation or expiry.
     Revoke(i64),
 }
 
@@ -72,7 +72,7 @@ pub struct Txn {
     pub failure: Vec<Request>,
 }
 
-/// What must be true of a key; one that is absent has zeros.
+/// An equality condition on a key. A missing key has revision and version 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compare {
     Modified(Key, i64),
@@ -81,7 +81,7 @@ pub enum Compare {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// Of the header.
+    /// The revision in the response header.
     pub revision: i64,
     pub body: Body,
 }
@@ -90,14 +90,14 @@ pub struct Response {
 pub enum Body {
     Done,
     Kvs(Vec<Kv>),
-    /// With what was there before.
+    /// Contains the previous key-value pair.
     Put(Option<Kv>),
     Deleted(Vec<Kv>),
     Txn(bool, Vec<Body>),
 }
 
 impl Body {
-    /// True if the request took a revision of its own.
+    /// True if the request created a new revision.
     pub fn has_written(&self) -> bool {
         match self {
             Body::Put(_) => true,
@@ -108,7 +108,7 @@ impl Body {
     }
 }
 
-/// Answers that say no, and that it was this state that said so.
+/// Errors that follow from the state of the store, unlike timeouts or connection errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Compacted,
@@ -119,7 +119,7 @@ pub enum Refusal {
 
 pub type Answer = Result<Response, Refusal>;
 
-/// What one revision left behind, and the one before it.
+/// The keys at one revision, linked to the previous revision.
 #[derive(Debug)]
 struct Snapshot {
     revision: i64,
@@ -127,7 +127,7 @@ struct Snapshot {
     before: Option<Rc<Snapshot>>,
 }
 
-/// Long chains are taken apart one by one, not by recursion.
+/// Drops the chain in a loop, because recursion could overflow the stack.
 impl Drop for Snapshot {
     fn drop(&mut self) {
         let mut next = self.before.take();
@@ -163,12 +163,12 @@ impl State {
         self.newest.revision
     }
 
-    /// The keys there are now.
+    /// Returns the current keys in the range.
     pub fn keys(&self, keys: &Keys) -> Vec<Kv> {
         select(&self.newest.keys, keys)
     }
 
-    /// Two states that answer alike have the same fingerprint.
+    /// A hash of the state, without its older revisions.
     pub fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         (self.revision(), self.compacted, &self.leases).hash(&mut hasher);
@@ -176,7 +176,7 @@ impl State {
         hasher.finish()
     }
 
-    /// Answers a request; the second state is the one after it.
+    /// Executes a request. Returns the response and the next state.
     pub fn run(&self, request: &Request) -> (Answer, State) {
         let mut next = self.clone();
         let body = match request {
@@ -258,7 +258,7 @@ fn select(all: &BTreeMap<Key, Kv>, keys: &Keys) -> Vec<Kv> {
     selected.copied().collect()
 }
 
-/// The keys while a request changes them. All its changes are of one revision.
+/// A working copy of the keys during a request. All its changes get the same revision.
 struct Draft {
     revision: i64,
     keys: BTreeMap<Key, Kv>,

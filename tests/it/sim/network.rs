@@ -1,9 +1,8 @@
-//! A network on which everything goes wrong that goes wrong with TCP.
+//! A simulated network with the failures of TCP.
 //!
-//! A connection is two streams of bytes, each in order. What is sent arrives after a delay, perhaps in pieces;
-//! while a direction is cut nothing arrives, and once it is mended everything does, as if it had been sent
-//! again. Connections are reset by chance or with their hosts, and a bit may arrive wrong. Time is told by
-//! whoever runs the world.
+//! A connection is two ordered byte streams. Data arrives after a delay, possibly in pieces. While a direction is
+//! partitioned, nothing arrives; once it heals, everything does, as if retransmitted. Connections are reset at random
+//! or when a host fails, and bits may be flipped. The world sets the time through [`Network::advance`].
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -26,35 +25,35 @@ use tokio::io::ReadBuf;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
-/// A machine on the network.
+/// The number of a computer on the network.
 pub type Host = usize;
 
-/// The purpose of connections that carry requests of clients, without checksums of their own.
+/// The `purpose` of client connections, which have no checksums. For peer connections, it is the sender's member ID.
 pub const CLIENT: u64 = u64::MAX;
 
-/// Stands for the id of whoever is there.
-pub const ANYBODY: u64 = 0;
+/// A target ID that matches whichever member is at the address.
+pub const ANY_MEMBER: u64 = 0;
 
-/// Bytes that may be on their way or unread before the sender waits.
-const WINDOW: usize = 256 << 10;
-/// What is lost is sent again after this.
-const RESEND: Duration = Duration::from_millis(200);
+/// The number of bytes in flight or unread at which the sender blocks.
+const WINDOW_BYTES: usize = 256 << 10;
+/// The retransmission delay for lost data.
+const RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
 
-/// What the network does to those who use it.
+/// The delays and failure rates of the network.
 #[derive(Clone, Debug)]
-pub struct Weather {
-    /// Bounds of an ordinary delay.
+pub struct Conditions {
+    /// The minimum and maximum delay without loss.
     pub delay: (Duration, Duration),
-    /// Chances in 100,000 that a piece is lost, or resets its connection.
+    /// Probabilities, per 100,000, that a piece of data is lost, or that a write resets its connection.
     pub loss: u32,
     pub resets: u32,
-    /// The same for a piece that arrives with a wrong bit, on connections that look for it.
+    /// Probability, per 100,000, that a write has a flipped bit. Applies only to connections with checksums.
     pub flips: u32,
 }
 
-impl Default for Weather {
-    fn default() -> Weather {
-        Weather {
+impl Default for Conditions {
+    fn default() -> Conditions {
+        Conditions {
             delay: (Duration::from_micros(200), Duration::from_millis(2)),
             loss: 0,
             resets: 0,
@@ -63,106 +62,112 @@ impl Default for Weather {
     }
 }
 
-struct Sky {
+struct Randomness {
     rng: Rng,
     now: Duration,
-    weather: Weather,
+    conditions: Conditions,
 }
 
-impl Sky {
-    fn strikes(&mut self, chance: fn(&Weather) -> u32) -> bool {
-        let chance = chance(&self.weather);
+impl Randomness {
+    fn happens(&mut self, chance: fn(&Conditions) -> u32) -> bool {
+        let chance = chance(&self.conditions);
         chance > 0 && self.rng.u32(..100_000) < chance
     }
 
-    /// When something sent now arrives.
+    /// Returns the arrival time for data that is sent now.
     fn arrival(&mut self) -> Duration {
-        let (least, most) = self.weather.delay;
+        let (least, most) = self.conditions.delay;
         let spread = (most - least).as_micros() as u64;
         let delay = least + Duration::from_micros(self.rng.u64(..=spread));
-        let lost = self.strikes(|weather| weather.loss);
-        self.now + delay + if lost { RESEND } else { Duration::ZERO }
+        let lost = self.happens(|conditions| conditions.loss);
+        self.now
+            + delay
+            + if lost {
+                RETRANSMIT_DELAY
+            } else {
+                Duration::ZERO
+            }
     }
 }
 
-/// Clones are the same network.
+/// Clones refer to the same network.
 #[derive(Clone)]
 pub struct Network {
-    sky: Arc<Mutex<Sky>>,
-    ground: Arc<Mutex<Ground>>,
+    randomness: Arc<Mutex<Randomness>>,
+    links: Arc<Mutex<Links>>,
 }
 
 #[derive(Default)]
-struct Ground {
-    /// Directions in which nothing arrives.
+struct Links {
+    /// Partitioned directions, as (sender, receiver).
     cuts: BTreeSet<(Host, Host)>,
     listeners: BTreeMap<Host, mpsc::UnboundedSender<Arrival>>,
-    /// Connections that are being made.
-    greetings: Vec<Greeting>,
+    /// Connection attempts in progress.
+    handshakes: Vec<Handshake>,
     connections: Vec<Arc<Mutex<Connection>>>,
     trace: u64,
 }
 
-/// A connection that somebody opened, and what for.
+/// An incoming connection.
 pub struct Arrival {
     pub from: Host,
     pub purpose: u64,
-    /// The id of the member that is meant.
-    pub means: u64,
+    /// The ID of the member that the sender wants to reach.
+    pub target_id: u64,
     pub end: End,
 }
 
-struct Greeting {
+struct Handshake {
     from: Host,
     to: Host,
     purpose: u64,
-    means: u64,
+    target_id: u64,
     at: Duration,
     answer: oneshot::Sender<io::Result<End>>,
 }
 
 impl Network {
     pub fn new(seed: u64) -> Network {
-        let sky = Sky {
+        let randomness = Randomness {
             rng: Rng::with_seed(seed),
             now: Duration::ZERO,
-            weather: Weather::default(),
+            conditions: Conditions::default(),
         };
         Network {
-            sky: Arc::new(Mutex::new(sky)),
-            ground: Arc::default(),
+            randomness: Arc::new(Mutex::new(randomness)),
+            links: Arc::default(),
         }
     }
 
-    pub fn set_weather(&self, weather: Weather) {
-        self.sky.lock().weather = weather;
+    pub fn set_conditions(&self, conditions: Conditions) {
+        self.randomness.lock().conditions = conditions;
     }
 
-    /// Lets nothing arrive that `from` sends to `to`.
+    /// Blocks all traffic from `from` to `to`.
     pub fn cut(&self, from: Host, to: Host) {
-        self.ground.lock().cuts.insert((from, to));
+        self.links.lock().cuts.insert((from, to));
     }
 
-    pub fn mend(&self) {
-        self.ground.lock().cuts.clear();
+    pub fn heal(&self) {
+        self.links.lock().cuts.clear();
     }
 
-    /// All that has arrived so far, as one number: equal runs have equal traces.
+    /// Returns a hash of all data delivered so far. Identical runs have the same trace.
     pub fn trace(&self) -> u64 {
-        self.ground.lock().trace
+        self.links.lock().trace
     }
 
-    /// Starts to accept connections at `host`. Those of its former life are reset.
+    /// Starts to accept connections at `host`. Resets the connections of its previous process.
     pub fn listen(&self, host: Host) -> mpsc::UnboundedReceiver<Arrival> {
         let (sender, arrivals) = mpsc::unbounded_channel();
         self.reset(host);
-        self.ground.lock().listeners.insert(host, sender);
+        self.links.lock().listeners.insert(host, sender);
         arrivals
     }
 
     /// Resets every connection of a host.
     pub fn reset(&self, host: Host) {
-        for connection in &self.ground.lock().connections {
+        for connection in &self.links.lock().connections {
             let mut connection = connection.lock();
             if connection.hosts.contains(&host) {
                 connection.fail(ErrorKind::ConnectionReset);
@@ -170,49 +175,49 @@ impl Network {
         }
     }
 
-    /// The host is gone and accepts nothing. Whether others hear of it at once is up to [`Network::reset`].
+    /// Stops accepting connections at `host`. Existing connections fail only if [`Network::reset`] is called too.
     pub fn leave(&self, host: Host) {
-        self.ground.lock().listeners.remove(&host);
+        self.links.lock().listeners.remove(&host);
     }
 
-    /// Opens a connection; waits while one of the directions is cut.
+    /// Opens a connection. Waits while either direction is partitioned.
     pub fn open(
         &self,
         from: Host,
         to: Host,
         purpose: u64,
-        means: u64,
+        target_id: u64,
     ) -> impl Future<Output = io::Result<End>> + Send + use<> {
         let (answer, opened) = oneshot::channel();
-        let at = self.sky.lock().arrival();
-        self.ground.lock().greetings.push(Greeting {
+        let at = self.randomness.lock().arrival();
+        self.links.lock().handshakes.push(Handshake {
             from,
             to,
             purpose,
-            means,
+            target_id,
             at,
             answer,
         });
         async move { opened.await.unwrap_or(Err(ErrorKind::TimedOut.into())) }
     }
 
-    /// Lets everything arrive that is due by `now`.
+    /// Delivers everything that is due by `now`.
     pub fn advance(&self, now: Duration) {
-        self.sky.lock().now = now;
-        let mut ground = self.ground.lock();
-        self.greet(&mut ground, now);
-        let Ground {
+        self.randomness.lock().now = now;
+        let mut links = self.links.lock();
+        self.complete_handshakes(&mut links, now);
+        let Links {
             cuts,
             connections,
             trace,
             ..
-        } = &mut *ground;
+        } = &mut *links;
         connections.retain(|connection| {
             let mut connection = connection.lock();
             let [one, other] = connection.hosts;
             for (side, way) in [(one, other), (other, one)].into_iter().enumerate() {
                 let pipe = &mut connection.pipes[side];
-                if !pipe.flying.is_empty() && !cuts.contains(&way) && !pipe.arrive(now, trace) {
+                if !pipe.in_flight.is_empty() && !cuts.contains(&way) && !pipe.arrive(now, trace) {
                     connection.fail(ErrorKind::ConnectionReset);
                 }
             }
@@ -220,57 +225,57 @@ impl Network {
         });
     }
 
-    fn greet(&self, ground: &mut Ground, now: Duration) {
-        let cuts = &ground.cuts;
-        let arrives = |it: &mut Greeting| {
+    fn complete_handshakes(&self, links: &mut Links, now: Duration) {
+        let cuts = &links.cuts;
+        let arrives = |it: &mut Handshake| {
             it.at <= now && !cuts.contains(&(it.from, it.to)) && !cuts.contains(&(it.to, it.from))
         };
-        for greeting in ground.greetings.extract_if(.., arrives) {
-            let Greeting {
+        for handshake in links.handshakes.extract_if(.., arrives) {
+            let Handshake {
                 from,
                 to,
                 purpose,
-                means,
+                target_id,
                 ..
-            } = greeting;
+            } = handshake;
             let connection = Arc::new(Mutex::new(Connection {
                 hosts: [from, to],
                 checked: purpose != CLIENT,
                 ..Connection::default()
             }));
             let end = |side| End {
-                sky: self.sky.clone(),
+                randomness: self.randomness.clone(),
                 connection: connection.clone(),
                 side,
             };
             let arrival = Arrival {
                 from,
                 purpose,
-                means,
+                target_id,
                 end: end(1),
             };
-            let heard = ground
+            let accepted = links
                 .listeners
                 .get(&to)
                 .map(|listener| listener.send(arrival));
-            let answer = match heard {
+            let answer = match accepted {
                 Some(Ok(())) => Ok(end(0)),
                 _ => Err(ErrorKind::ConnectionRefused.into()),
             };
-            // Whoever asked may have given up; dropping the end closes the connection.
-            greeting.answer.send(answer).ok();
-            ground.connections.push(connection);
+            // The caller may have given up. Dropping its end then closes the connection.
+            handshake.answer.send(answer).ok();
+            links.connections.push(connection);
         }
     }
 }
 
 #[derive(Default)]
 struct Connection {
-    /// Who opened it, and to whom.
+    /// The host that opened the connection, and its target.
     hosts: [Host; 2],
-    /// What each of them sends.
+    /// The data sent by each of the two hosts.
     pipes: [Pipe; 2],
-    /// Its bytes have checksums.
+    /// The protocol on this connection has checksums, so bits may be flipped.
     checked: bool,
     failed: Option<ErrorKind>,
 }
@@ -279,7 +284,7 @@ impl Connection {
     fn fail(&mut self, reason: ErrorKind) {
         self.failed.get_or_insert(reason);
         for pipe in &mut self.pipes {
-            pipe.flying.clear();
+            pipe.in_flight.clear();
             wake(&mut pipe.reader);
             wake(&mut pipe.writer);
         }
@@ -290,17 +295,17 @@ impl Connection {
     }
 }
 
-/// Bytes in one direction; an empty piece is the end.
+/// One direction of a connection. An empty piece marks the end of the stream.
 #[derive(Default)]
 struct Pipe {
-    flying: VecDeque<(Duration, Vec<u8>)>,
+    in_flight: VecDeque<(Duration, Vec<u8>)>,
     arrived: VecDeque<u8>,
-    /// Bytes in both.
+    /// The total bytes in flight and unread.
     bytes: usize,
-    /// The end has arrived.
+    /// The end of the stream has arrived.
     ended: bool,
-    /// Nobody is left to read.
-    deaf: bool,
+    /// The receiving end was dropped.
+    reader_closed: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
@@ -312,14 +317,14 @@ fn wake(waker: &mut Option<Waker>) {
 }
 
 impl Pipe {
-    /// False if something arrived that nobody will read.
+    /// Delivers the pieces that are due. Returns false if data arrived after the receiving end was dropped.
     fn arrive(&mut self, now: Duration, trace: &mut u64) -> bool {
-        while let Some((_, piece)) = self.flying.pop_front_if(|(at, _)| *at <= now) {
+        while let Some((_, piece)) = self.in_flight.pop_front_if(|(at, _)| *at <= now) {
             let sum = u64::from(crc32c::crc32c(&piece)) << 32 | piece.len() as u64;
             let mixed = (*trace ^ sum).wrapping_add(now.as_micros() as u64);
             *trace = mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29);
             wake(&mut self.reader);
-            if self.deaf && !piece.is_empty() {
+            if self.reader_closed && !piece.is_empty() {
                 return false;
             }
             self.ended |= piece.is_empty();
@@ -329,16 +334,16 @@ impl Pipe {
     }
 
     fn send(&mut self, at: Duration, piece: Vec<u8>) {
-        // In order, whatever the delays.
-        let after = self.flying.back().map_or(at, |(last, _)| at.max(*last));
+        // Pieces arrive in order, regardless of their delays.
+        let after = self.in_flight.back().map_or(at, |(last, _)| at.max(*last));
         self.bytes += piece.len();
-        self.flying.push_back((after, piece));
+        self.in_flight.push_back((after, piece));
     }
 }
 
 /// One end of a connection. Dropping it closes the connection.
 pub struct End {
-    sky: Arc<Mutex<Sky>>,
+    randomness: Arc<Mutex<Randomness>>,
     connection: Arc<Mutex<Connection>>,
     side: usize,
 }
@@ -377,9 +382,9 @@ impl AsyncWrite for End {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let mut sky = self.sky.lock();
+        let mut randomness = self.randomness.lock();
         let mut connection = self.connection.lock();
-        if sky.strikes(|weather| weather.resets) {
+        if randomness.happens(|conditions| conditions.resets) {
             connection.fail(ErrorKind::ConnectionReset);
         }
         if let Some(reason) = connection.failed {
@@ -387,20 +392,20 @@ impl AsyncWrite for End {
         }
         let checked = connection.checked;
         let pipe = &mut connection.pipes[self.side];
-        if pipe.bytes >= WINDOW {
+        if pipe.bytes >= WINDOW_BYTES {
             pipe.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let count = bytes.len().min(WINDOW);
+        let count = bytes.len().min(WINDOW_BYTES);
         let mut piece = bytes[..count].to_vec();
-        if count > 0 && checked && sky.strikes(|weather| weather.flips) {
-            let bit = sky.rng.usize(..count * 8);
+        if count > 0 && checked && randomness.happens(|conditions| conditions.flips) {
+            let bit = randomness.rng.usize(..count * 8);
             piece[bit / 8] ^= 1 << (bit % 8);
         }
-        let cut = sky.rng.usize(..=count);
+        let cut = randomness.rng.usize(..=count);
         for piece in [&piece[..cut], &piece[cut..]] {
             if !piece.is_empty() {
-                pipe.send(sky.arrival(), piece.to_vec());
+                pipe.send(randomness.arrival(), piece.to_vec());
             }
         }
         Poll::Ready(Ok(count))
@@ -411,7 +416,7 @@ impl AsyncWrite for End {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let at = self.sky.lock().arrival();
+        let at = self.randomness.lock().arrival();
         let mut connection = self.connection.lock();
         connection.pipes[self.side].send(at, Vec::new());
         Poll::Ready(Ok(()))
@@ -420,9 +425,9 @@ impl AsyncWrite for End {
 
 impl Drop for End {
     fn drop(&mut self) {
-        let at = self.sky.lock().arrival();
+        let at = self.randomness.lock().arrival();
         let mut connection = self.connection.lock();
         connection.pipes[self.side].send(at, Vec::new());
-        connection.pipes[1 - self.side].deaf = true;
+        connection.pipes[1 - self.side].reader_closed = true;
     }
 }

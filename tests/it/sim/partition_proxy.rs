@@ -1,8 +1,8 @@
-//! Cuts the lines between real members.
+//! Simulates network partitions between real members.
 //!
-//! The others reach a member through a gate: a port that passes on what comes, to and fro. While a way between
-//! two members is cut, what is sent on it waits, as it does when packets are lost, and arrives once the way is
-//! mended. Who is calling is read from the process that owns the other end.
+//! Peers reach each member through a TCP proxy. While a direction is cut, the proxy holds its data, as TCP does when
+//! packets are lost, and delivers it after the partition heals. The proxy identifies the sender by the process that
+//! owns the other end of the connection.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,23 +18,23 @@ use tokio::sync::watch;
 
 use super::network::Host;
 
-/// From one member to another.
-type Way = (Host, Host);
+/// A direction between two members: (sender, receiver).
+type Link = (Host, Host);
 
-/// The ways that are cut, for all gates.
+/// The directions that are cut, shared by all proxies.
 #[derive(Clone, Default)]
-pub struct Cuts(watch::Sender<BTreeSet<Way>>);
+pub struct Cuts(watch::Sender<BTreeSet<Link>>);
 
 impl Cuts {
-    pub fn cut(&self, ways: impl IntoIterator<Item = Way>) {
-        self.0.send_modify(|cut| cut.extend(ways));
+    pub fn cut(&self, links: impl IntoIterator<Item = Link>) {
+        self.0.send_modify(|cut| cut.extend(links));
     }
 
-    pub fn mend(&self) {
+    pub fn heal(&self) {
         self.0.send_modify(BTreeSet::clear);
     }
 
-    /// Opens a gate to member `to`, which listens on `port`; returns the port for the others.
+    /// Starts a proxy for member `to`, which listens on `port`. Returns the port that its peers must use.
     pub fn gate(&self, runtime: &Handle, to: Host, port: u16) -> u16 {
         let gate = runtime.block_on(TcpListener::bind("127.0.0.1:0"));
         let gate = gate.expect("a free port");
@@ -53,8 +53,8 @@ impl Cuts {
                     };
                     let (read, write) = caller.into_split();
                     let (answers, requests) = member.into_split();
-                    tokio::spawn(pass(answers, write, (to, from), cuts.0.subscribe()));
-                    pass(read, requests, (from, to), cuts.0.subscribe()).await;
+                    tokio::spawn(forward(answers, write, (to, from), cuts.0.subscribe()));
+                    forward(read, requests, (from, to), cuts.0.subscribe()).await;
                 });
             }
         });
@@ -62,23 +62,23 @@ impl Cuts {
     }
 }
 
-async fn pass(
+async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    way: Way,
-    mut cuts: watch::Receiver<BTreeSet<Way>>,
+    link: Link,
+    mut cuts: watch::Receiver<BTreeSet<Link>>,
 ) {
     let mut bytes = vec![0; 64 << 10];
     loop {
         let read = from.read(&mut bytes).await.unwrap_or(0);
-        let open = cuts.wait_for(|cut| !cut.contains(&way)).await.is_ok();
+        let open = cuts.wait_for(|cut| !cut.contains(&link)).await.is_ok();
         if read == 0 || !open || to.write_all(&bytes[..read]).await.is_err() {
             return;
         }
     }
 }
 
-/// The member that has a connection from its port `from` to port `to`.
+/// Returns the member whose process has a connection from port `from` to port `to`.
 fn owner(from: u16, to: u16) -> Option<Host> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
     let inode = inode(&table, from, to)?;
@@ -92,7 +92,8 @@ fn owner(from: u16, to: u16) -> Option<Host> {
     })
 }
 
-/// Both ends are compared: a port may also have connections to others, and some that ended a moment ago.
+/// Finds the socket's inode in `/proc/net/tcp`. Both ports must match, because a port may also have other connections,
+/// including recently closed ones.
 fn inode(table: &str, from: u16, to: u16) -> Option<&str> {
     let ends = [from, to].map(|port| format!("0100007F:{port:04X}"));
     table.lines().find_map(|line| {
@@ -102,7 +103,7 @@ fn inode(table: &str, from: u16, to: u16) -> Option<&str> {
     })
 }
 
-/// The member that a command line starts: the first one is called m0.
+/// Returns the host number from a member's command line. `m0` is host 1.
 fn member(words: &str) -> Option<Host> {
     let mut words = words.split('\0');
     let name = words.find_map(|word| word.strip_prefix("--name=m"))?;
@@ -110,7 +111,7 @@ fn member(words: &str) -> Option<Host> {
 }
 
 #[test]
-fn a_connection_is_told_from_an_older_one_of_the_same_port() {
+fn socket_lookup_ignores_an_older_connection_from_the_same_port() {
     let table = "\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
    0: 0100007F:B295 0100007F:5415 06 00000000:00000000 03:000016AC 00000000     0        0 0 3 0000000000000000

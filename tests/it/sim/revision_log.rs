@@ -1,4 +1,4 @@
-//! What the members applied, revision by revision: the one past that all of them must share.
+//! The events that members applied at each revision. All members must agree on them.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -11,7 +11,7 @@ use super::model::Kv;
 use super::model::Request;
 use super::model::Value;
 
-/// A change of one key: what it is now, or nothing.
+/// A change of one key: its new state, or `None` for a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
     pub key: Key,
@@ -19,7 +19,7 @@ pub struct Event {
 }
 
 #[derive(Debug, Default)]
-pub struct Chronicle {
+pub struct RevisionLog {
     revisions: BTreeMap<i64, Revision>,
 }
 
@@ -30,8 +30,9 @@ struct Revision {
     events: Vec<Event>,
 }
 
-impl Chronicle {
-    /// Takes in what one member applied. A member that starts again applies the same things again.
+impl RevisionLog {
+    /// Records what one member applied, and fails if it differs from an earlier record. A restarted member reports the
+    /// same revisions again.
     pub fn note(
         &mut self,
         member: usize,
@@ -63,7 +64,7 @@ impl Chronicle {
         later.map(|(number, revision)| (*number, revision.events.as_slice()))
     }
 
-    /// No revision may be missing.
+    /// Fails if a revision is missing.
     pub fn check(&self) -> Result<(), String> {
         let missing = (2..)
             .zip(self.revisions.keys())
@@ -74,8 +75,8 @@ impl Chronicle {
         }
     }
 
-    /// Completes a history with what the chronicle knows of requests without answers. Values are unique, so
-    /// a write is found by its value; one that is not found never happened.
+    /// Resolves the outcomes of operations without a response. Values are unique, so a write is found by its value. A
+    /// write that is not found never happened, and is removed.
     pub fn complete(&self, history: &mut Vec<Operation>) {
         let written = self.written().map(|kv| (kv.value, kv.modified));
         let written: HashMap<Value, i64> = written.collect();
@@ -84,7 +85,7 @@ impl Chronicle {
                 return true;
             }
             let Some(values) = values(&operation.request) else {
-                // Nobody knows what a read without an answer has seen.
+                // Remove reads without a response: they constrain nothing.
                 return !matches!(operation.request, Request::Get(..));
             };
             let found = values.iter().find_map(|value| written.get(value));
@@ -93,7 +94,7 @@ impl Chronicle {
         });
     }
 
-    /// Values that were written more than once, which no client ever asks for.
+    /// Returns the values that were written more than once. Clients send each value only once.
     pub fn repeated(&self) -> Vec<Value> {
         let mut seen = HashSet::new();
         let values = self.written().map(|kv| kv.value);
@@ -108,7 +109,7 @@ impl Chronicle {
         events.filter_map(|event| event.kv)
     }
 
-    /// The leases that took keys along when they ended: at which revision, and when that was first applied.
+    /// Returns the leases whose end deleted keys, each with the revision and the time at which it was first applied.
     pub fn ended_leases(&self) -> BTreeMap<i64, (i64, u64)> {
         let (mut holders, mut ended) = (BTreeMap::new(), BTreeMap::new());
         for (number, revision) in &self.revisions {
@@ -127,7 +128,8 @@ impl Chronicle {
     }
 }
 
-/// The values of which a request writes one if it has any effect; `None` if it may have one that does not show.
+/// Returns the values of which a request writes one if it has any effect. Returns `None` if it can have an effect
+/// without writing a value.
 fn values(request: &Request) -> Option<Vec<Value>> {
     let put = |request: &Request| match request {
         Request::Put(_, value, _) => Some(*value),

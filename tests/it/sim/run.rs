@@ -1,10 +1,9 @@
-//! Runs seeds, each in a process of its own, so that nothing but the seed decides what happens.
+//! Runs each seed in its own process, so that only the seed determines what happens.
 //!
-//! `KV_SIM_SEEDS=1000` runs a thousand instead of those that every test run has, from `KV_SIM_FIRST` on. A seed
-//! is repeated, with everything told that is done to the cluster, by
-//! `KV_SIM_SEED=7 cargo test --test it -- sim::run::one_seed --exact --ignored --nocapture`, and with
-//! `KV_SIM_LOG=info` before it, also what the members log. `KV_SIM_HISTORY=path` keeps the history of the
-//! clients if nothing explains it.
+//! `KV_SIM_SEEDS=1000` runs 1,000 seeds instead of the default, starting at `KV_SIM_FIRST`. To repeat one seed and
+//! print every injected fault, run
+//! `KV_SIM_SEED=7 cargo test --test it -- sim::run::one_seed --exact --ignored --nocapture`. `KV_SIM_LOG=info` also
+//! prints the members' logs. `KV_SIM_HISTORY=path` saves the clients' history if it is not linearizable.
 
 use std::process::Command;
 use std::process::Output;
@@ -20,13 +19,13 @@ use super::determinism;
 use super::world::World;
 use crate::support::number;
 
-/// Seeds that every test run tries.
+/// Default number of seeds.
 const SEEDS: u64 = 50;
 
-/// No seed takes longer, unless something goes round in circles.
-const LIMIT: Duration = Duration::from_secs(300);
+/// A seed that takes longer than this is in an endless loop.
+const SEED_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Begins the line that tells how a run went.
+/// The prefix of the output line with the result of a run.
 const TRACE: &str = "trace ";
 
 pub fn run(seed: u64, environment: &[(&str, &str)]) -> Output {
@@ -40,18 +39,18 @@ pub fn run(seed: u64, environment: &[(&str, &str)]) -> Output {
     command.output().expect("it runs")
 }
 
-pub fn told(output: &Output) -> String {
+pub fn output_text(output: &Output) -> String {
     let text = [&output.stdout[..], &output.stderr[..]].concat();
     String::from_utf8_lossy(&text).into_owned()
 }
 
 fn trace(output: &Output) -> Option<String> {
-    let told = told(output);
-    let line = told.lines().find(|line| line.starts_with(TRACE));
+    let text = output_text(output);
+    let line = text.lines().find(|line| line.starts_with(TRACE));
     line.map(str::to_string)
 }
 
-/// Does `work` with the numbers of a range, on every processor.
+/// Calls `work` for each number in the range, with one thread per CPU.
 pub fn each(numbers: std::ops::Range<u64>, work: impl Fn(u64) + Sync) {
     let next = AtomicU64::new(numbers.start);
     let work = || {
@@ -72,15 +71,15 @@ pub fn each(numbers: std::ops::Range<u64>, work: impl Fn(u64) + Sync) {
 }
 
 #[test]
-fn clusters_keep_their_promises_whatever_happens() {
+fn clusters_are_linearizable_and_recover_under_faults() {
     let first = number("KV_SIM_FIRST").unwrap_or(1);
     let seeds = number("KV_SIM_SEEDS").unwrap_or(SEEDS);
     let failed = Mutex::new(Vec::new());
     each(first..first + seeds, |seed| {
         let output = run(seed, &[]);
         if !output.status.success() {
-            let told = format!("seed {seed}:\n{}", told(&output));
-            eprintln!("{told}");
+            let report = format!("seed {seed}:\n{}", output_text(&output));
+            eprintln!("{report}");
             failed.lock().push(seed);
         }
     });
@@ -90,7 +89,7 @@ fn clusters_keep_their_promises_whatever_happens() {
 }
 
 #[test]
-fn a_seed_repeats_itself() {
+fn same_seed_gives_the_same_trace() {
     let traces = [7, 7].map(|seed| trace(&run(seed, &[])));
     assert!(traces[0].is_some());
     assert_eq!(traces[0], traces[1]);
@@ -108,12 +107,16 @@ fn one_seed() {
         logs.with_writer(std::io::stderr).init();
     }
     thread::spawn(|| {
-        thread::sleep(LIMIT);
-        eprintln!("still running after {LIMIT:?}");
+        thread::sleep(SEED_TIMEOUT);
+        eprintln!("still running after {SEED_TIMEOUT:?}");
         std::process::exit(1);
     });
     let verdict = determinism::begin(seed, move || World::new(seed, verbose).run());
-    // On a single processor, the name of the test stands before it.
+    // Start a new line: with a single CPU, the test runner has already printed the test's name on this one.
     println!("\n{TRACE}{:016x}: {}", verdict.trace, verdict.summary);
-    assert!(verdict.wrongs.is_empty(), "{}", verdict.wrongs.join("\n"));
+    assert!(
+        verdict.violations.is_empty(),
+        "{}",
+        verdict.violations.join("\n")
+    );
 }

@@ -1,4 +1,4 @@
-//! How clients get to members: over the simulated network, or over loopback to real processes.
+//! Connects clients to members: over the simulated network, or over loopback to real processes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,26 +8,26 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 
 use super::client::Client;
-use super::network::ANYBODY;
+use super::network::ANY_MEMBER;
 use super::network::CLIENT;
 use super::network::Host;
 use super::network::Network;
 
 #[derive(Clone)]
-pub enum Reach {
-    /// From this host.
+pub enum Transport {
+    /// The network, and the host that the client runs on.
     Simulated(Network, Host),
     /// The port of each member.
     Real(Arc<Mutex<BTreeMap<Host, u16>>>),
 }
 
-impl Reach {
+impl Transport {
     pub async fn connect(&self, to: Host) -> io::Result<Client> {
         match self {
-            Reach::Simulated(network, from) => {
-                Client::new(network.open(*from, to, CLIENT, ANYBODY).await?).await
+            Transport::Simulated(network, from) => {
+                Client::new(network.open(*from, to, CLIENT, ANY_MEMBER).await?).await
             }
-            Reach::Real(ports) => {
+            Transport::Real(ports) => {
                 let port = ports.lock().get(&to).copied();
                 let port = port.ok_or(io::ErrorKind::HostUnreachable)?;
                 let stream = TcpStream::connect(("127.0.0.1", port)).await?;

@@ -1,20 +1,20 @@
-//! Did a watcher hear everything, once, and in order?
+//! Checks that a watcher received every event exactly once and in order.
 
 use super::model::Keys;
-use super::revision_log::Chronicle;
 use super::revision_log::Event;
+use super::revision_log::RevisionLog;
 
-/// What a watcher asked for.
+/// The parameters of a watch.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct WatchSpec {
     pub keys: Keys,
-    /// The first revision; 0 is the next one.
+    /// The start revision; 0 means the next revision.
     pub from: i64,
     pub puts: bool,
     pub deletes: bool,
 }
 
-impl Wanted {
+impl WatchSpec {
     fn includes(&self, event: &Event) -> bool {
         let kind = if event.kv.is_some() {
             self.puts
@@ -25,37 +25,37 @@ impl Wanted {
     }
 }
 
-/// What it was told, each with the revision in the header.
+/// A watch response. Except in `Compacted`, the first field is the revision in its header.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum WatchMessage {
     Created(i64),
-    /// Events with the revision each one says it is of.
+    /// Events, each with its mod revision.
     Events(i64, Vec<(i64, Event)>),
-    /// Everything up to the header's revision has been told.
+    /// All events up to this revision have been sent.
     Progress(i64),
-    /// The history it needs is gone up to this revision, and the watch with it.
+    /// The watch was cancelled, because the history is compacted up to this revision.
     Compacted(i64),
 }
 
-/// Checks one watch from its creation on. `upto` is a revision whose events it must have heard by now, for a
-/// watch that nothing has ended. The answer is the revision to go on from.
+/// Checks all responses of one watch. For a watch that is still open, `upto` is a revision whose events it must have
+/// received. Returns the revision from which to resume.
 pub fn check(
-    chronicle: &Chronicle,
-    wanted: &Wanted,
-    told: &[Told],
+    revision_log: &RevisionLog,
+    wanted: &WatchSpec,
+    received: &[WatchMessage],
     upto: Option<i64>,
 ) -> Result<i64, String> {
     let mut first = wanted.from;
-    let mut rest = told.iter();
-    if !told.is_empty() {
-        let Some(Told::Created(revision)) = rest.next() else {
-            return Err(format!("it began with {:?}", told[0]));
+    let mut rest = received.iter();
+    if !received.is_empty() {
+        let Some(WatchMessage::Created(revision)) = rest.next() else {
+            return Err(format!("it began with {:?}", received[0]));
         };
         if first == 0 {
             first = revision + 1;
         }
     }
-    let expected = chronicle.since(first).flat_map(|(revision, events)| {
+    let expected = revision_log.since(first).flat_map(|(revision, events)| {
         let events = events.iter().filter(|event| wanted.includes(event));
         events.map(move |event| (revision, *event))
     });
@@ -66,8 +66,8 @@ pub fn check(
             return Err(format!("{message:?} after the end"));
         }
         match message {
-            Told::Created(_) => return Err("it was created twice".into()),
-            Told::Events(header, events) => {
+            WatchMessage::Created(_) => return Err("it was created twice".into()),
+            WatchMessage::Events(header, events) => {
                 for (revision, event) in events {
                     if expected.next_if_eq(&(*revision, *event)).is_none() {
                         let wanted = expected.peek();
@@ -85,13 +85,13 @@ pub fn check(
                     return Err(format!("revision {} came in part", next - 1));
                 }
             }
-            Told::Progress(revision) => {
+            WatchMessage::Progress(revision) => {
                 if let Some(missed) = expected.peek().filter(|(missed, _)| missed <= revision) {
                     return Err(format!("progress to {revision} without {missed:?}"));
                 }
                 next = next.max(revision + 1);
             }
-            Told::Compacted(revision) => {
+            WatchMessage::Compacted(revision) => {
                 if *revision < next {
                     return Err(format!("compacted at {revision}, but it needs {next}"));
                 }
@@ -101,7 +101,7 @@ pub fn check(
     }
     match (expected.peek(), upto) {
         (Some(missed), Some(upto)) if missed.0 <= upto && !ended => {
-            Err(format!("it never heard of {missed:?}"))
+            Err(format!("it never received {missed:?}"))
         }
         _ => Ok(next),
     }

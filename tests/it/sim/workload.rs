@@ -1,5 +1,5 @@
-//! The clients of the simulated cluster: each does what it does with one member until that fails, then goes to
-//! another. Everything they ask and hear is written into the book.
+//! The clients of the simulated cluster. Each uses one member until a call fails, then picks a member again. All
+//! requests and responses are recorded.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use tonic::Streaming;
 
 use super::calls;
 use super::client::Client;
-use super::history::Book;
+use super::history::Recorder;
 use super::history::Watch;
 use super::lease_checker::Renewal;
 use super::linearizability::Operation;
@@ -30,53 +30,54 @@ use super::model::Keys;
 use super::model::Request;
 use super::model::Txn;
 use super::revision_log::Event;
-use super::transport::Reach;
-use super::watch_checker::Told;
-use super::watch_checker::Wanted;
+use super::transport::Transport;
+use super::watch_checker::WatchMessage;
+use super::watch_checker::WatchSpec;
 
-/// The keys that everybody fights for.
+/// The keys that all clients contend for.
 const SHARED: std::ops::Range<char> = 'a'..'h';
-/// Keys that live and die with a lease.
+/// The keys that are attached to leases.
 const LEASED: std::ops::Range<char> = 'p'..'t';
 
-/// After this a client no longer waits for an answer.
-const PATIENCE: Duration = Duration::from_secs(4);
+/// Timeout for a connection or a call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What every client has.
+/// The handles that every client needs.
 #[derive(Clone)]
-pub struct Surroundings {
-    pub reach: Reach,
-    pub book: Book,
+pub struct ClientContext {
+    pub transport: Transport,
+    pub recorder: Recorder,
 }
 
-/// Hands over everybody who uses a cluster: some read and write, some only read, some have leases, some watch.
-pub fn everybody(around: &Surroundings, mut spawn: impl FnMut(BoxFuture<'static, ()>)) {
+/// Passes all clients to `spawn`: four that read and write, two that only read, two that use leases, and three
+/// watchers.
+pub fn spawn_clients(context: &ClientContext, mut spawn: impl FnMut(BoxFuture<'static, ()>)) {
     for number in 1..=11 {
-        let visitor = Visitor::new(around.clone(), number);
+        let worker = Worker::new(context.clone(), number);
         spawn(match number {
-            1..=4 => Box::pin(visitor.read_and_write()),
-            5..=6 => Box::pin(visitor.read()),
-            7..=8 => Box::pin(visitor.lease()),
-            _ => Box::pin(visitor.watch()),
+            1..=4 => Box::pin(worker.read_and_write()),
+            5..=6 => Box::pin(worker.read()),
+            7..=8 => Box::pin(worker.lease()),
+            _ => Box::pin(worker.watch()),
         });
     }
 }
 
-struct Visitor {
-    around: Surroundings,
+struct Worker {
+    context: ClientContext,
     rng: Rng,
-    /// Makes values and leases unique.
+    /// The client's number, which makes its values and lease IDs unique.
     number: u64,
     count: u64,
-    /// The newest revision it has heard of.
+    /// The highest revision that this client has seen.
     revision: i64,
 }
 
-impl Visitor {
-    fn new(around: Surroundings, number: u64) -> Visitor {
+impl Worker {
+    fn new(context: ClientContext, number: u64) -> Worker {
         let rng = Rng::with_seed(fastrand::u64(..));
-        Visitor {
-            around,
+        Worker {
+            context,
             rng,
             number,
             count: 0,
@@ -94,14 +95,14 @@ impl Visitor {
     }
 
     fn is_closing(&self) -> bool {
-        self.around.book.open(|pages| pages.closing)
+        self.context.recorder.with(|records| records.closing)
     }
 
     async fn connect(&mut self) -> Client {
         loop {
-            let hosts = self.around.book.open(|pages| pages.hosts.clone());
+            let hosts = self.context.recorder.with(|records| records.hosts.clone());
             let to = hosts[self.rng.usize(..hosts.len())];
-            let opened = timeout(PATIENCE, self.around.reach.connect(to)).await;
+            let opened = timeout(CALL_TIMEOUT, self.context.transport.connect(to)).await;
             if let Ok(Ok(client)) = opened {
                 return client;
             }
@@ -110,7 +111,7 @@ impl Visitor {
         }
     }
 
-    /// Only reads, and so stays with a member that writes would have left.
+    /// Only reads. Unlike a writer, it therefore stays on a member that cannot commit, where stale reads would occur.
     async fn read(mut self) {
         loop {
             let client = self.connect().await;
@@ -154,13 +155,16 @@ impl Visitor {
             80..90 => Request::Delete(self.any_keys()),
             90..120 => Request::Txn(self.any_txn()),
             120..122 => {
-                // Not what the judge has yet to hear of.
-                let last = self.around.book.open(|pages| pages.chronicle.last());
+                // Do not compact revisions that are not recorded yet.
+                let last = self
+                    .context
+                    .recorder
+                    .with(|records| records.revision_log.last());
                 let last = last.min(self.revision);
                 Request::Compact((last - self.rng.i64(5..40)).max(1))
             }
             122..140 => {
-                let compacted = self.around.book.open(|pages| pages.compacted);
+                let compacted = self.context.recorder.with(|records| records.compacted);
                 let at = match self.rng.u8(..3) {
                     0 if compacted > 0 => compacted,
                     _ => (self.revision - self.rng.i64(0..30)).max(2),
@@ -180,7 +184,7 @@ impl Visitor {
         }
     }
 
-    /// Whichever branch runs, it writes something that shows, or nothing at all.
+    /// Each branch either writes a unique value or changes nothing, so that a lost response can be resolved later.
     fn any_txn(&mut self) -> Txn {
         let keys: Vec<char> = SHARED.collect();
         let at = self.rng.usize(..keys.len() - 1);
@@ -216,25 +220,27 @@ impl Visitor {
         ttl: i64,
         serializable: bool,
     ) -> Outcome {
-        let call = self.around.book.open(|pages| match serializable {
-            // It may show any state that there ever was.
-            true => pages.early_moment(),
-            false => pages.moment(),
+        let call = self.context.recorder.with(|records| match serializable {
+            // A serializable read may return any earlier state, so it is recorded as called before everything else.
+            true => records.early_moment(),
+            false => records.moment(),
         });
         let answer = calls::call(client, &request, ttl, serializable);
-        let outcome = timeout(PATIENCE, answer).await.unwrap_or(Outcome::Unknown);
+        let outcome = timeout(CALL_TIMEOUT, answer)
+            .await
+            .unwrap_or(Outcome::Unknown);
         if let Outcome::Answered(Ok(response)) = &outcome {
             self.revision = self.revision.max(response.revision);
         }
-        self.around.book.open(|pages| {
+        self.context.recorder.with(|records| {
             let end = match outcome {
                 Outcome::Unknown => u64::MAX,
-                _ => pages.moment(),
+                _ => records.moment(),
             };
             if let (Request::Compact(at), Outcome::Answered(Ok(_))) = (&request, &outcome) {
-                pages.compacted = *at;
+                records.compacted = *at;
             }
-            pages.operations.push(Operation {
+            records.operations.push(Operation {
                 call,
                 end,
                 request,
@@ -244,7 +250,7 @@ impl Visitor {
         outcome
     }
 
-    /// Keeps keys alive with leases, and lets them go.
+    /// Grants leases, attaches keys, renews the leases, and then revokes them or lets them expire.
     async fn lease(mut self) {
         loop {
             let client = self.connect().await;
@@ -258,11 +264,11 @@ impl Visitor {
         }
     }
 
-    /// `None` if the connection is of no use any more.
+    /// Returns `None` if a call got no response, so that the client reconnects.
     async fn lease_once(&mut self, client: &Client) -> Option<()> {
         let id = self.unique() as i64;
         let ttl = self.rng.i64(2..5);
-        let call = self.around.book.open(|pages| pages.moment());
+        let call = self.context.recorder.with(|records| records.moment());
         let known = |outcome| (outcome != Outcome::Unknown).then_some(());
         known(self.ask(client, Request::Grant(id), ttl, false).await)?;
         self.renewed(id, call, ttl);
@@ -272,27 +278,29 @@ impl Visitor {
         }
         for _ in 0..self.rng.u8(..5) {
             let end = ttl as u64 * 1000;
-            // Often at the last moment, when the end may be on its way.
+            // Often renew at the last moment, to race with the expiry.
             let pause = match self.rng.bool() {
                 true => self.millis(100..end),
                 false => self.millis(end - 300..end),
             };
             sleep(pause).await;
-            let call = self.around.book.open(|pages| pages.moment());
-            let left = timeout(PATIENCE, keep_alive(client, id))
+            let call = self.context.recorder.with(|records| records.moment());
+            let left = timeout(CALL_TIMEOUT, keep_alive(client, id))
                 .await
                 .ok()
                 .flatten()?;
             if left == 0 {
-                self.around.book.open(|pages| pages.lease_is_gone(id));
+                self.context
+                    .recorder
+                    .with(|records| records.lease_is_gone(id));
                 return Some(());
             }
             self.renewed(id, call, left);
         }
         if self.rng.bool() {
-            self.around.book.open(|pages| {
-                let asked = pages.moment();
-                pages.leases.entry(id).or_default().revoked = Some(asked);
+            self.context.recorder.with(|records| {
+                let asked = records.moment();
+                records.leases.entry(id).or_default().revoked = Some(asked);
             });
             known(self.ask(client, Request::Revoke(id), 0, false).await)?;
         }
@@ -300,15 +308,15 @@ impl Visitor {
     }
 
     fn renewed(&self, id: i64, call: u64, ttl: i64) {
-        self.around.book.open(|pages| {
-            let end = pages.moment();
+        self.context.recorder.with(|records| {
+            let end = records.moment();
             let ttl = Duration::from_secs(ttl as u64).as_nanos() as u64;
-            let life = pages.leases.entry(id).or_default();
+            let life = records.leases.entry(id).or_default();
             life.renewals.push(Renewal { call, end, ttl });
         });
     }
 
-    /// Watches some keys, and goes on where it was when a stream breaks.
+    /// Watches some keys, and resumes from the next revision when a stream breaks.
     async fn watch(mut self) {
         let all = Keys {
             from: SHARED.start,
@@ -320,7 +328,7 @@ impl Visitor {
             self.any_keys()
         };
         let filter = self.rng.u8(..6);
-        let mut wanted = Wanted {
+        let mut wanted = WatchSpec {
             keys,
             from: self.rng.i64(0..3),
             puts: filter != 0,
@@ -328,27 +336,27 @@ impl Visitor {
         };
         loop {
             let client = self.connect().await;
-            let place = self.around.book.open(|pages| {
-                pages.watches.push(Watch {
+            let index = self.context.recorder.with(|records| {
+                records.watches.push(Watch {
                     wanted,
-                    told: Vec::new(),
+                    received: Vec::new(),
                     lost: false,
                 });
-                pages.watches.len() - 1
+                records.watches.len() - 1
             });
-            let patience = self.millis(500..20_000);
-            let heard = self.listen(&client, &wanted, place);
-            // Now and then it leaves by itself.
-            timeout(patience, heard).await.ok();
-            wanted.from = self.around.book.open(|pages| {
-                let watch = &mut pages.watches[place];
+            let lifetime = self.millis(500..20_000);
+            let listening = self.listen(&client, &wanted, index);
+            // After a random time, the client closes the watch itself.
+            timeout(lifetime, listening).await.ok();
+            wanted.from = self.context.recorder.with(|records| {
+                let watch = &mut records.watches[index];
                 watch.lost = true;
                 watch.next()
             });
         }
     }
 
-    async fn listen(&self, client: &Client, wanted: &Wanted, place: usize) -> Option<()> {
+    async fn listen(&self, client: &Client, wanted: &WatchSpec, index: usize) -> Option<()> {
         let (key, range_end) = calls::bounds(&wanted.keys);
         let filters = [
             (wanted.puts, FilterType::Noput),
@@ -377,11 +385,11 @@ impl Visitor {
         let mut responses: Streaming<WatchResponse> = opened.await.ok()?;
         loop {
             let response = responses.message().await.ok()??;
-            let told = told(&response);
-            let last = matches!(told, Told::Compacted(_));
-            self.around
-                .book
-                .open(|pages| pages.watches[place].told.push(told));
+            let message = parse_response(&response);
+            let last = matches!(message, WatchMessage::Compacted(_));
+            self.context
+                .recorder
+                .with(|records| records.watches[index].received.push(message));
             if last {
                 return None;
             }
@@ -391,23 +399,23 @@ impl Visitor {
 
 async fn keep_alive(client: &Client, id: i64) -> Option<i64> {
     let request = tokio_stream::once(LeaseKeepAliveRequest { id });
-    // The stream stays open until the answer is there.
+    // Keep the request stream open until the response has arrived.
     let requests = request.chain(tokio_stream::pending());
     let opened = client.stream("/etcdserverpb.Lease/LeaseKeepAlive", requests);
     let mut responses: Streaming<LeaseKeepAliveResponse> = opened.await.ok()?;
     Some(responses.message().await.ok()??.ttl)
 }
 
-pub fn told(response: &WatchResponse) -> Told {
+pub fn parse_response(response: &WatchResponse) -> WatchMessage {
     let revision = response.header.as_ref().map_or(0, |header| header.revision);
     if response.created {
-        return Told::Created(revision);
+        return WatchMessage::Created(revision);
     }
     if response.canceled {
-        return Told::Compacted(response.compact_revision);
+        return WatchMessage::Compacted(response.compact_revision);
     }
     if response.events.is_empty() {
-        return Told::Progress(revision);
+        return WatchMessage::Progress(revision);
     }
     let events = response.events.iter().map(|event| {
         let kv = calls::read_kv(event.kv.as_ref().expect("every event has a key"));
@@ -418,5 +426,5 @@ pub fn told(response: &WatchResponse) -> Told {
         };
         (kv.modified, event)
     });
-    Told::Events(revision, events.collect())
+    WatchMessage::Events(revision, events.collect())
 }

@@ -1,7 +1,7 @@
-//! The world of one seed: members, clients, a network, and what goes wrong between them.
+//! One simulation run: members, clients, a network, and the faults injected into them.
 //!
-//! Time passes a moment at a time: what is due arrives, then every computer runs, in an order that changes.
-//! First there is trouble, then calm, in which everything must recover and agree; then the judge reads the book.
+//! Time advances in ticks. In each tick, the network delivers what is due, and then every computer runs, in random
+//! order. After a phase with faults, all members must recover and converge. The checkers then verify the records.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -16,62 +16,63 @@ use kv::raft::Node;
 use kv::storage::disk::sim::Failure;
 use kv::storage::disk::sim::SimDisk;
 
-use super::checker::judge;
-use super::history::Book;
-use super::host::Machine;
+use super::checker::check_run;
+use super::history::Recorder;
+use super::host::Computer;
 use super::member;
 use super::member::Loss;
 use super::member::Member;
 use super::member::Running;
 use super::membership;
+use super::network::Conditions;
 use super::network::Host;
 use super::network::Network;
-use super::network::Weather;
-use super::transport::Reach;
+use super::transport::Transport;
 use super::workload;
-use super::workload::Surroundings;
+use super::workload::ClientContext;
 
-/// What passes between two looks at everything.
-const MOMENT: Duration = Duration::from_millis(1);
+/// The simulated time per tick.
+const TICK: Duration = Duration::from_millis(1);
 
-/// The computer that all clients are on.
+/// The host on which all clients run.
 const CLIENTS: Host = 0;
 
-/// The delays of some clusters: there and back takes longer than the time between two heartbeats.
-const FAR_APART: (Duration, Duration) = (Duration::from_millis(55), Duration::from_millis(75));
+/// One-way delays for some seeds, chosen so that a round trip takes longer than the heartbeat interval.
+const WAN_DELAY: (Duration, Duration) = (Duration::from_millis(55), Duration::from_millis(75));
 
-/// How many seconds trouble may last, and how long members may take to recover from it.
-const TROUBLE: std::ops::Range<u64> = 3..16;
-const RECOVERY: Duration = Duration::from_secs(60);
-/// Clients go on for so long after the trouble.
-const AFTERWARDS: Duration = Duration::from_secs(1);
+/// The duration of the fault phase in seconds, and the time that members get to recover afterwards.
+const FAULT_PHASE_SECONDS: std::ops::Range<u64> = 3..16;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// After the fault phase, clients keep running for two periods of this length.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
-/// The others remember how much a member had after the answer to their next ping.
-const OLD_IMAGE: Duration = Duration::from_secs(2);
+/// The minimum age of a disk image that is restored. Peers learn a member's log position only from its next ping
+/// response.
+const MIN_IMAGE_AGE: Duration = Duration::from_secs(2);
 
-/// The mistakes that operators make: a member is started twice, or with the address of another one.
+/// Operator errors to simulate: starting a member twice, or with the address of another member.
 const STARTED_TWICE: bool = true;
 const WRONG_ADDRESS: bool = true;
 
-/// What members say that need help after they have lost a disk.
-const HELPLESS: [&str; 2] = ["cannot join the cluster", "is its disk mounted?"];
+/// Exit messages of members that need an operator after losing a disk.
+const NEEDS_OPERATOR: [&str; 2] = ["cannot join the cluster", "is its disk mounted?"];
 
-/// What comes to an end by itself.
+/// A scheduled action that ends a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Relief {
+enum Recovery {
     Start(Host),
     Resume(Host),
-    Quicken(Host),
-    Correct(Host),
+    RestoreDiskSpeed(Host),
+    RestoreFlags(Host),
     Mount(Host),
-    Mend,
-    ClearUp,
+    HealPartition,
+    RestoreNetwork,
 }
 
-/// What a disk had some time ago.
+/// An earlier copy of a member's disk.
 struct Image {
     host: Host,
-    /// The member of that time.
+    /// The member ID at that time.
     id: u64,
     disk: SimDisk,
     taken: Duration,
@@ -81,35 +82,35 @@ pub struct World {
     rng: Rng,
     now: Duration,
     network: Network,
-    /// The weather when there is no trouble.
-    climate: Weather,
+    /// The network conditions without faults.
+    normal_conditions: Conditions,
     members: BTreeMap<Host, Member>,
-    /// A second process with the flags of one of them.
+    /// A duplicate process with the flags of one member.
     copy: Option<Member>,
     running: Running,
-    /// Every host that ever was a member.
+    /// Every host that was ever a member.
     known: BTreeSet<Host>,
     paused: BTreeSet<Host>,
     image: Option<Image>,
-    clients: Machine,
-    book: Book,
-    reliefs: BTreeSet<(Duration, Relief)>,
+    clients: Computer,
+    recorder: Recorder,
+    scheduled: BTreeSet<(Duration, Recovery)>,
     fastest: u32,
-    /// Tells what happens, for whoever replays a seed.
+    /// Print every fault, for replaying a seed.
     verbose: bool,
 }
 
-/// `--initial-cluster`, if these are the members.
+/// Returns the value of `--initial-cluster` for these hosts.
 fn initial_cluster(hosts: impl IntoIterator<Item = Host>) -> String {
     let members = hosts.into_iter();
     let members = members.map(|host| format!("m{host}={}", member::url(host)));
     members.collect::<Vec<_>>().join(",")
 }
 
-/// What became of a run.
+/// The result of a run.
 pub struct Verdict {
-    pub wrongs: Vec<String>,
-    /// Equal for equal runs.
+    pub violations: Vec<String>,
+    /// A hash of all network traffic. Identical runs have the same trace.
     pub trace: u64,
     pub summary: String,
 }
@@ -118,14 +119,14 @@ impl World {
     pub fn new(seed: u64, verbose: bool) -> World {
         let mut rng = Rng::with_seed(seed);
         let network = Network::new(rng.u64(..));
-        let climate = match seed % 8 {
-            0 => Weather {
-                delay: FAR_APART,
-                ..Weather::default()
+        let normal_conditions = match seed % 8 {
+            0 => Conditions {
+                delay: WAN_DELAY,
+                ..Conditions::default()
             },
-            _ => Weather::default(),
+            _ => Conditions::default(),
         };
-        network.set_weather(climate.clone());
+        network.set_conditions(normal_conditions.clone());
         let size = [1, 2, 3, 3, 3, 3, 4, 5, 5][rng.usize(..9)];
         let members = (1..=size).map(|host| {
             let initial = Initial {
@@ -140,23 +141,23 @@ impl World {
         World {
             now: Duration::ZERO,
             network,
-            climate,
+            normal_conditions,
             known: members.keys().copied().collect(),
             members,
             copy: None,
             running: Running::default(),
             paused: BTreeSet::new(),
             image: None,
-            clients: Machine::new(CLIENTS, || Duration::ZERO),
-            book: Book::default(),
-            reliefs: BTreeSet::new(),
+            clients: Computer::new(CLIENTS, || Duration::ZERO),
+            recorder: Recorder::default(),
+            scheduled: BTreeSet::new(),
             fastest: 1000,
             rng,
             verbose,
         }
     }
 
-    fn tell(&self, what: impl FnOnce() -> String) {
+    fn log(&self, what: impl FnOnce() -> String) {
         if self.verbose {
             eprintln!("{:10.3} {}", self.now.as_secs_f64(), what());
         }
@@ -164,13 +165,13 @@ impl World {
 
     pub fn run(mut self) -> Verdict {
         let hosts: Vec<Host> = self.members.keys().copied().collect();
-        self.book.open(|pages| {
-            pages.hosts.clone_from(&hosts);
-            pages.last_host = hosts.len();
+        self.recorder.with(|records| {
+            records.hosts.clone_from(&hosts);
+            records.last_host = hosts.len();
         });
         for host in hosts {
             match self.rng.u8(..8) {
-                0 => self.later(0..6000, Relief::Start(host)),
+                0 => self.schedule(0..6000, Recovery::Start(host)),
                 _ => self.start(host),
             }
         }
@@ -178,57 +179,59 @@ impl World {
             let host = self.rng.usize(1..=self.members.len());
             self.start_twice(host);
         }
-        let trouble = Duration::from_secs(self.rng.u64(TROUBLE));
-        while self.now < trouble {
-            self.pass();
+        let fault_phase = Duration::from_secs(self.rng.u64(FAULT_PHASE_SECONDS));
+        while self.now < fault_phase {
+            self.tick();
             // About twice a second.
             if self.rng.u32(..500) == 0 {
-                self.trouble();
+                self.inject_fault();
             }
         }
-        self.calm_down();
+        self.end_faults();
         let recovered = self.recover();
-        let mut wrongs = self.book.open(|pages| judge(pages, self.fastest));
-        wrongs.extend(recovered.err());
-        let summary = self.book.open(|pages| {
-            let (revisions, watches) = (pages.chronicle.last(), pages.watches.len());
+        let mut violations = self
+            .recorder
+            .with(|records| check_run(records, self.fastest));
+        violations.extend(recovered.err());
+        let summary = self.recorder.with(|records| {
+            let (revisions, watches) = (records.revision_log.last(), records.watches.len());
             let seconds = self.now.as_secs();
             format!("{revisions} revisions and {watches} watches in {seconds} s")
         });
         Verdict {
-            wrongs,
+            violations,
             trace: self.network.trace(),
             summary,
         }
     }
 
-    /// Clients come when there is a leader: what they ask before has no answer, and could have happened in any
-    /// order.
-    fn let_clients_in(&mut self) {
+    /// Starts the clients once there is a leader. Earlier requests would get no response, and the checker would have to
+    /// try them in every order.
+    fn start_clients(&mut self) {
         let mut nodes = self.members.values().filter_map(Member::node);
         if self.clients.is_up() || !nodes.any(|node| node.is_leader()) {
             return;
         }
         self.clients.boot();
-        let around = Surroundings {
-            reach: Reach::Simulated(self.network.clone(), CLIENTS),
-            book: self.book.clone(),
+        let context = ClientContext {
+            transport: Transport::Simulated(self.network.clone(), CLIENTS),
+            recorder: self.recorder.clone(),
         };
-        workload::everybody(&around, |visitor| self.clients.spawn(visitor));
+        workload::spawn_clients(&context, |worker| self.clients.spawn(worker));
         if self.rng.bool() {
-            self.clients.spawn(membership::run(around));
+            self.clients.spawn(membership::run(context));
         }
     }
 
-    /// Lets a moment pass.
-    fn pass(&mut self) {
-        self.now += MOMENT;
-        self.book.open(|pages| pages.now = self.now);
-        while let Some((at, relief)) = self.reliefs.first().copied()
+    /// Advances the simulation by one tick.
+    fn tick(&mut self) {
+        self.now += TICK;
+        self.recorder.with(|records| records.now = self.now);
+        while let Some((at, recovery)) = self.scheduled.first().copied()
             && at <= self.now
         {
-            self.reliefs.pop_first();
-            self.relieve(relief);
+            self.scheduled.pop_first();
+            self.apply_recovery(recovery);
         }
         self.network.advance(self.now);
         let mut hosts: Vec<Host> = self.members.keys().copied().collect();
@@ -236,22 +239,22 @@ impl World {
         for host in hosts {
             let member = self.members.get_mut(&host).expect("it is one of them");
             match self.paused.contains(&host) {
-                true => member.machine.freeze(MOMENT),
-                false => member.machine.run(MOMENT),
+                true => member.computer.freeze(TICK),
+                false => member.computer.run(TICK),
             }
-            if member.machine.is_up() && (member.ended().is_some() || !member.disk.has_power()) {
-                self.bury(host);
+            if member.computer.is_up() && (member.ended().is_some() || !member.disk.has_power()) {
+                self.handle_exit(host);
             }
         }
         self.run_copy();
-        self.clients.run(MOMENT);
+        self.clients.run(TICK);
         if self.now.subsec_millis().is_multiple_of(50) {
             self.start_new_members();
-            self.let_clients_in();
+            self.start_clients();
         }
     }
 
-    /// Members that are in the cluster's list for the first time.
+    /// Starts the members that appear in the member list for the first time.
     fn start_new_members(&mut self) {
         let mut new = BTreeSet::new();
         for node in self.members.values().filter_map(Member::node) {
@@ -280,23 +283,23 @@ impl World {
         let member = Member::new(host, self.rng.u64(..), initial);
         self.members.insert(host, member);
         self.known.insert(host);
-        self.book.open(|pages| pages.hosts.push(host));
+        self.recorder.with(|records| records.hosts.push(host));
         self.start(host);
     }
 
     fn start(&mut self, host: Host) {
         let address = self.members[&host].address();
-        let is_there = |it: &Member| it.machine.is_up() && it.address() == address;
+        let is_there = |it: &Member| it.computer.is_up() && it.address() == address;
         if self.members.values().any(is_there) {
-            self.tell(|| format!("m{host} cannot start: its address is in use"));
-            return self.later(10..4000, Relief::Start(host));
+            self.log(|| format!("m{host} cannot start: its address is in use"));
+            return self.schedule(10..4000, Recovery::Start(host));
         }
         let member = self.members.get_mut(&host).expect("it is one of them");
-        member.start(&self.network, &self.book, &self.running);
-        self.tell(|| format!("m{host} starts"));
+        member.start(&self.network, &self.recorder, &self.running);
+        self.log(|| format!("m{host} starts"));
     }
 
-    /// A server ends where it stands.
+    /// Kills a server as SIGKILL does, and schedules its restart.
     fn kill(&mut self, host: Host) {
         let member = self.members.get_mut(&host).expect("it is one of them");
         let survives = member.disk.after_kill();
@@ -305,11 +308,11 @@ impl World {
         self.running.lock().remove(&host);
         self.network.leave(host);
         self.network.reset(host);
-        self.later(10..3000, Relief::Start(host));
+        self.schedule(10..3000, Recovery::Start(host));
     }
 
-    /// Another machine begins with the flags of a member, as they are or with `existing`. Their address goes on leading
-    /// to the member: a machine that takes it over is what a lost disk comes to.
+    /// Starts a duplicate process with a member's flags, either unchanged or with the state `existing`. The address
+    /// still leads to the original. A duplicate that takes over the address is the same case as a lost disk.
     fn start_twice(&mut self, host: Host) {
         self.end_copy();
         let mut copy = self.members[&host].copy(self.rng.u64(..));
@@ -318,41 +321,44 @@ impl World {
             copy.initial.state = InitialState::Existing(None);
         }
         let joins = copy.initial.state != InitialState::New;
-        // Founders that wait take whoever joins for a sign that they have lost their data, and end.
+        // A joining duplicate would make initial members that are still waiting conclude that they lost their data, and
+        // exit.
         if self.members.len() > 1 && (begun || !joins) {
-            self.tell(|| format!("m{host} is started twice, to join: {joins}"));
-            copy.start(&self.network, &self.book, &self.running);
+            self.log(|| format!("m{host} is started twice, to join: {joins}"));
+            copy.start(&self.network, &self.recorder, &self.running);
             self.copy = Some(copy);
         }
     }
 
-    /// Returns true if a member still is who its flags say, and nothing keeps it from answering whoever asks.
+    /// Returns true if a member still has the identity in its flags, and no fault keeps it from responding to a
+    /// duplicate.
     fn can_object(&self, host: Host) -> bool {
         let member = self.members.get(&host);
-        let mut reliefs = self.reliefs.iter();
-        member.is_some_and(|it| it.forgotten.is_empty() && !it.rotten)
-            && reliefs.all(|(_, it)| matches!(it, Relief::Start(other) if *other != host))
+        let mut scheduled = self.scheduled.iter();
+        member.is_some_and(|it| it.forgotten.is_empty() && !it.is_corrupted)
+            && scheduled.all(|(_, it)| matches!(it, Recovery::Start(other) if *other != host))
     }
 
-    /// Lets a moment pass for the second process of a member. It must never vote.
+    /// Runs the duplicate process for one tick. It must never become a voter.
     fn run_copy(&mut self) {
         let Some(copy) = &self.copy else {
             return;
         };
         let host = copy.address();
-        // A founder has only the answer of the first one to know that it is the second.
+        // A duplicate initial member can detect that it is a duplicate only from the original's response.
         if copy.initial.state == InitialState::New && !self.can_object(host) {
             return self.end_copy();
         }
         let copy = self.copy.as_mut().expect("it is there");
-        copy.machine.run(MOMENT);
+        copy.computer.run(TICK);
         let votes = |node: Node| node.has_vote(node.identity().member_id);
         let (votes, ended) = (copy.node().is_some_and(votes), copy.ended());
         if votes {
-            self.book.blame(format!("m{host} votes twice"));
+            self.recorder
+                .report_violation(format!("m{host} votes twice"));
         }
         if votes || ended.is_some() {
-            self.tell(|| format!("the second m{host} has ended: {ended:?}"));
+            self.log(|| format!("the second m{host} has ended: {ended:?}"));
             self.end_copy();
         }
     }
@@ -363,32 +369,33 @@ impl World {
         }
     }
 
-    /// Two members start again, one of them with the flags of the other. Whoever is first has the address.
-    fn mix_up(&mut self, host: Host, hosts: &[Host]) {
+    /// Restarts two members, one of them with the flags of the other. The first to start gets the address.
+    fn start_with_wrong_flags(&mut self, host: Host, hosts: &[Host]) {
         let others: Vec<Host> = hosts.iter().copied().filter(|it| *it != host).collect();
         let other = others[self.rng.usize(..others.len())];
-        self.tell(|| format!("m{host} is started with the flags of m{other}"));
+        self.log(|| format!("m{host} is started with the flags of m{other}"));
         self.kill(host);
-        if self.members[&other].machine.is_up() {
+        if self.members[&other].computer.is_up() {
             self.kill(other);
         }
         let flags = self.members[&other].initial.clone();
         let member = self.members.get_mut(&host).expect("it is one of them");
         member.borrowed = Some(flags);
-        self.later(500..6000, Relief::Correct(host));
+        self.schedule(500..6000, Recovery::RestoreFlags(host));
     }
 
-    /// A member gets its own flags again.
-    fn correct(&mut self, host: Host) {
+    /// Gives a member its own flags back.
+    fn restore_flags(&mut self, host: Host) {
         let Some(member) = self.members.get_mut(&host) else {
             return;
         };
-        if member.borrowed.take().is_some() && member.machine.is_up() {
+        if member.borrowed.take().is_some() && member.computer.is_up() {
             self.kill(host);
         }
     }
 
-    /// Returns true if all the others have what they promised, so that a host may lose what it has.
+    /// Returns true if all other members are intact voters, so that `host` can lose its data without losing committed
+    /// writes.
     fn may_lose(&self, host: Host) -> bool {
         let nodes: Vec<Node> = self.members.values().filter_map(Member::node).collect();
         let applied = |node: &&Node| node.status().applied;
@@ -402,38 +409,38 @@ impl World {
             && members.all(|member| {
                 let node = nodes.iter().find(|it| it.identity().member_id == member.id);
                 let begun = node.is_some_and(|node| node.status().applied > 1);
-                // The leader may be the only one yet to know that somebody votes.
+                // Check on every node, because only the leader may know yet that the member is a voter.
                 let whole = begun && nodes.iter().all(|node| node.has_vote(member.id));
-                // Who has never said where it serves may go on under its id, without its vote.
+                // A member that never published its client URLs may keep its ID after a data loss, without its vote.
                 let known = !member.client_ur_ls.is_empty();
                 known && (whole || member.peer_ur_ls.contains(&member::url(host)))
             })
     }
 
-    /// A member's disk is exchanged for an empty one, or only that of its log, or the log alone is gone.
+    /// Destroys a member's whole disk, its WAL disk, or only its WAL segments.
     fn lose_disk(&mut self, host: Host) {
         let losses = [Loss::Disk, Loss::DiskForNow, Loss::LogDisk, Loss::Log];
         let loss = losses[self.rng.usize(..losses.len())];
-        self.tell(|| format!("m{host} loses something: {loss:?}"));
+        self.log(|| format!("m{host} loses something: {loss:?}"));
         let member = self.members.get_mut(&host).expect("it is one of them");
         let survives = member.disk.after_kill();
         member.crash();
         self.running.lock().remove(&host);
         member.disk = survives;
         member.forget(self.rng.u64(..), loss);
-        member.rotten |= loss == Loss::Log;
+        member.is_corrupted |= loss == Loss::Log;
         if self.rng.bool() {
             member.initial.state = InitialState::Existing(None);
         }
         self.network.leave(host);
         self.network.reset(host);
-        self.later(10..3000, Relief::Start(host));
+        self.schedule(10..3000, Recovery::Start(host));
         if loss == Loss::DiskForNow {
-            self.later(100..6000, Relief::Mount(host));
+            self.schedule(100..6000, Recovery::Mount(host));
         }
     }
 
-    /// Returns true if a member still has the address of this host in its list.
+    /// Returns true if this host's address is still in the member list of any member.
     fn is_listed(&self, host: Host) -> bool {
         let url = member::url(host);
         let mut nodes = self.members.values().filter_map(Member::node);
@@ -446,13 +453,13 @@ impl World {
         })
     }
 
-    /// The disk of a member is mounted late. What is on the one in use is lost, so the others must have it.
+    /// Mounts a member's disk late. This loses the data on the disk in use, so it waits until that is safe.
     fn mount(&mut self, host: Host) {
         if !self.members.contains_key(&host) {
             return;
         }
         if !self.may_lose(host) {
-            return self.later(100..1000, Relief::Mount(host));
+            return self.schedule(100..1000, Recovery::Mount(host));
         }
         self.kill(host);
         self.members.get_mut(&host).expect("it is there").mount();
@@ -476,8 +483,8 @@ impl World {
         }
     }
 
-    /// The disk of a member becomes what it was some time ago. The others run on, and remember how much it had.
-    fn put_image_back(&mut self) {
+    /// Rolls a member's disk back to an earlier image. The other members keep running and remember its log position.
+    fn restore_image(&mut self) {
         let nodes: Vec<Node> = self.members.values().filter_map(Member::node).collect();
         let Some(image) = self.image.take_if(|image| {
             let remembers = |node: &Node| {
@@ -485,40 +492,41 @@ impl World {
             };
             nodes.iter().any(|it| it.identity().member_id == image.id)
                 && nodes.iter().all(remembers)
-                && self.now >= image.taken + OLD_IMAGE
+                && self.now >= image.taken + MIN_IMAGE_AGE
         }) else {
             return;
         };
         if nodes.len() < self.members.len() || !self.may_lose(image.host) {
             return;
         }
-        self.tell(|| format!("m{} gets its data of {:?} back", image.host, image.taken));
+        self.log(|| format!("m{} gets its data of {:?} back", image.host, image.taken));
         self.kill(image.host);
         let member = self.members.get_mut(&image.host);
         let member = member.expect("it is one of them");
         member.disk = image.disk;
-        member.rotten = true;
+        member.is_corrupted = true;
     }
 
-    /// A server has ended. If nothing was done to it, that is wrong.
-    fn bury(&mut self, host: Host) {
+    /// Handles the exit of a server. An exit that no injected fault explains is a violation.
+    fn handle_exit(&mut self, host: Host) {
         let member = self.members.get_mut(&host).expect("it is one of them");
         let reason = member.ended().unwrap_or_else(|| "its power is gone".into());
         let excused = [
             member::ASKED,
             member::REPLACED,
             member::UNKNOWN,
-            "nobody is there",
+            "no other member is running",
         ];
         let excused = excused.iter().any(|it| reason.contains(it));
-        let expected = !member.disk.has_power() || member.injured || member.rotten || excused;
+        let expected =
+            !member.disk.has_power() || member.has_disk_fault || member.is_corrupted || excused;
         member.crash();
         self.running.lock().remove(&host);
         member.disk = member.disk.after_power_cut(self.rng.u64(..));
-        let helpless = HELPLESS.iter().any(|it| reason.contains(it));
-        let helpless = helpless && !member.forgotten.is_empty();
-        if helpless {
-            // Somebody reads the log and does what it says.
+        let needs_operator = NEEDS_OPERATOR.iter().any(|it| reason.contains(it));
+        let needs_operator = needs_operator && !member.forgotten.is_empty();
+        if needs_operator {
+            // Act as an operator who follows the advice in the log.
             member.forget(self.rng.u64(..), Loss::Disk);
             member.initial.state = InitialState::Existing(None);
         }
@@ -526,52 +534,55 @@ impl World {
         if self.rng.bool() {
             self.network.reset(host);
         }
-        self.tell(|| format!("m{host} has ended: {reason}"));
+        self.log(|| format!("m{host} has ended: {reason}"));
         let removed = reason == member::REMOVED || reason.contains("permanently removed");
         if removed && !self.is_listed(host) {
             self.members.remove(&host);
-            return self.book.open(|pages| pages.hosts.retain(|it| *it != host));
+            return self
+                .recorder
+                .with(|records| records.hosts.retain(|it| *it != host));
         }
-        if !expected && !helpless && !removed {
-            self.book.blame(format!("m{host} has ended: {reason}"));
+        if !expected && !needs_operator && !removed {
+            self.recorder
+                .report_violation(format!("m{host} has ended: {reason}"));
         }
-        self.later(10..4000, Relief::Start(host));
+        self.schedule(10..4000, Recovery::Start(host));
     }
 
-    fn later(&mut self, millis: std::ops::Range<u64>, relief: Relief) {
+    fn schedule(&mut self, millis: std::ops::Range<u64>, recovery: Recovery) {
         let at = self.now + Duration::from_millis(self.rng.u64(millis));
-        self.reliefs.insert((at, relief));
+        self.scheduled.insert((at, recovery));
     }
 
-    fn relieve(&mut self, relief: Relief) {
-        self.tell(|| format!("{relief:?}"));
-        match relief {
-            Relief::Start(host) => {
+    fn apply_recovery(&mut self, recovery: Recovery) {
+        self.log(|| format!("{recovery:?}"));
+        match recovery {
+            Recovery::Start(host) => {
                 let member = self.members.get(&host);
-                if member.is_some_and(|member| !member.machine.is_up()) {
+                if member.is_some_and(|member| !member.computer.is_up()) {
                     self.start(host);
                 }
             }
-            Relief::Resume(host) => {
+            Recovery::Resume(host) => {
                 self.paused.remove(&host);
             }
-            Relief::Quicken(host) => {
+            Recovery::RestoreDiskSpeed(host) => {
                 if let Some(member) = self.members.get(&host) {
                     member.slowness.store(0, Ordering::Relaxed);
                 }
             }
-            Relief::Correct(host) => self.correct(host),
-            Relief::Mount(host) => self.mount(host),
-            Relief::Mend => self.network.mend(),
-            Relief::ClearUp => self.network.set_weather(self.climate.clone()),
+            Recovery::RestoreFlags(host) => self.restore_flags(host),
+            Recovery::Mount(host) => self.mount(host),
+            Recovery::HealPartition => self.network.heal(),
+            Recovery::RestoreNetwork => self.network.set_conditions(self.normal_conditions.clone()),
         }
     }
 
-    /// Something goes wrong.
-    fn trouble(&mut self) {
+    /// Injects one random fault.
+    fn inject_fault(&mut self) {
         let hosts: Vec<Host> = self.members.keys().copied().collect();
         let leads = |host: &&Host| self.members[host].node().is_some_and(|it| it.is_leader());
-        // It has the most to lose.
+        // Prefer the leader, where faults have the most effect.
         let leader = hosts
             .iter()
             .find(leads)
@@ -579,59 +590,59 @@ impl World {
             .filter(|_| self.rng.bool());
         let host = leader.unwrap_or_else(|| hosts[self.rng.usize(..hosts.len())]);
         let member = &self.members[&host];
-        let is_up = member.machine.is_up();
+        let is_up = member.computer.is_up();
         let has_data = member.node().is_some_and(|it| it.status().applied > 1);
         if is_up && self.rng.bool() {
             self.take_image(host);
         }
         let member = &self.members[&host];
-        // Members are seldom all well.
+        // A disk loss is safe only when all members are healthy. That is rare, so take the opportunity often.
         if is_up && self.rng.u8(..4) == 0 && self.may_lose(host) {
             return self.lose_disk(host);
         }
         match self.rng.u8(..22) {
             0..2 if is_up => {
-                self.tell(|| format!("m{host} is killed"));
+                self.log(|| format!("m{host} is killed"));
                 self.kill(host);
             }
             2..4 if is_up => {
                 let steps = self.rng.u64(..30);
-                self.tell(|| format!("m{host} loses its power in {steps} steps"));
+                self.log(|| format!("m{host} loses its power in {steps} steps"));
                 member.disk.cut_at(steps);
             }
             4 if is_up => {
-                self.tell(|| format!("m{host} is asked to end"));
+                self.log(|| format!("m{host} is asked to end"));
                 member.stop();
             }
             5 if self.rng.u8(..4) == 0 => {
-                self.tell(|| "the power is gone everywhere".into());
-                for member in self.members.values().filter(|it| it.machine.is_up()) {
+                self.log(|| "the power is gone everywhere".into());
+                for member in self.members.values().filter(|it| it.computer.is_up()) {
                     member.disk.cut_power();
                 }
             }
             6..8 => {
-                self.tell(|| format!("m{host} is paused"));
+                self.log(|| format!("m{host} is paused"));
                 self.paused.insert(host);
-                self.later(50..5000, Relief::Resume(host));
+                self.schedule(50..5000, Recovery::Resume(host));
             }
             8..12 if hosts.len() > 1 => self.cut(host, &hosts),
             12 => {
                 let (hours, back) = (self.rng.u64(1..10_000), self.rng.bool());
                 member
-                    .machine
-                    .turn_wall(Duration::from_secs(hours * 3600), back);
+                    .computer
+                    .shift_wall_clock(Duration::from_secs(hours * 3600), back);
             }
             13 => {
                 let rate = self.rng.u32(900..1100);
                 self.fastest = self.fastest.max(rate);
                 let member = self.members.get_mut(&host).expect("it is one of them");
-                member.machine.rate = rate;
+                member.computer.rate = rate;
             }
             14..16 => {
                 let most = self.rng.u64(20..1000);
-                self.tell(|| format!("the disk of m{host} is slow, up to {most} ms"));
+                self.log(|| format!("the disk of m{host} is slow, up to {most} ms"));
                 member.slowness.store(most, Ordering::Relaxed);
-                self.later(100..5000, Relief::Quicken(host));
+                self.schedule(100..5000, Recovery::RestoreDiskSpeed(host));
             }
             16 if is_up => {
                 let steps = self.rng.u64(..100);
@@ -639,15 +650,15 @@ impl World {
                     true => Failure::Io,
                     false => Failure::NoSpace,
                 };
-                self.tell(|| format!("the disk of m{host} fails in {steps} steps: {failure:?}"));
+                self.log(|| format!("the disk of m{host} fails in {steps} steps: {failure:?}"));
                 member.disk.fail_at(steps, failure);
                 self.members
                     .get_mut(&host)
                     .expect("it is one of them")
-                    .injured = true;
+                    .has_disk_fault = true;
             }
             17 if !is_up && self.may_lose(host) => {
-                self.tell(|| format!("the log of m{host} rots"));
+                self.log(|| format!("the log of m{host} rots"));
                 let member = self.members.get_mut(&host).expect("it is one of them");
                 let is_log = |path: &PathBuf| path.extension().is_some_and(|it| it == "wal");
                 let logs: Vec<PathBuf> = member.disk.files().into_iter().filter(is_log).collect();
@@ -655,12 +666,14 @@ impl World {
                     let length = member.disk.contents(&log).map_or(0, |bytes| bytes.len());
                     member.disk.flip(&log, self.rng.usize(..length * 8));
                 }
-                member.rotten = true;
+                member.is_corrupted = true;
             }
             18 if STARTED_TWICE => self.start_twice(host),
-            19 if WRONG_ADDRESS && has_data && hosts.len() > 1 => self.mix_up(host, &hosts),
+            19 if WRONG_ADDRESS && has_data && hosts.len() > 1 => {
+                self.start_with_wrong_flags(host, &hosts)
+            }
             _ => {
-                let weather = Weather {
+                let conditions = Conditions {
                     delay: (
                         Duration::from_micros(200),
                         Duration::from_millis(self.rng.u64(1..80)),
@@ -669,14 +682,14 @@ impl World {
                     resets: self.rng.u32(..300),
                     flips: self.rng.u32(..1000),
                 };
-                self.tell(|| format!("{weather:?}"));
-                self.network.set_weather(weather);
-                self.later(500..6000, Relief::ClearUp);
+                self.log(|| format!("{conditions:?}"));
+                self.network.set_conditions(conditions);
+                self.schedule(500..6000, Recovery::RestoreNetwork);
             }
         }
     }
 
-    /// Cuts the network in one of the ways in which networks are cut.
+    /// Creates a random partition, in one direction or both.
     fn cut(&mut self, host: Host, hosts: &[Host]) {
         let mut sides = hosts.to_vec();
         self.rng.shuffle(&mut sides);
@@ -698,46 +711,46 @@ impl World {
                 self.network.cut(to, from);
             }
         }
-        self.tell(|| format!("cut between {one:?} and {others:?}, in {in_}, out {out}"));
-        self.later(100..7000, Relief::Mend);
+        self.log(|| format!("cut between {one:?} and {others:?}, in {in_}, out {out}"));
+        self.schedule(100..7000, Recovery::HealPartition);
     }
 
-    /// Ends all trouble.
-    fn calm_down(&mut self) {
-        self.tell(|| "calm".into());
-        self.network.mend();
-        self.network.set_weather(self.climate.clone());
+    /// Ends all faults.
+    fn end_faults(&mut self) {
+        self.log(|| "calm".into());
+        self.network.heal();
+        self.network.set_conditions(self.normal_conditions.clone());
         self.paused.clear();
         // A disk may still be mounted late.
-        self.reliefs
-            .retain(|(_, relief)| matches!(relief, Relief::Mount(_)));
+        self.scheduled
+            .retain(|(_, recovery)| matches!(recovery, Recovery::Mount(_)));
         self.end_copy();
         let hosts: Vec<Host> = self.members.keys().copied().collect();
-        hosts.iter().for_each(|host| self.correct(*host));
+        hosts.iter().for_each(|host| self.restore_flags(*host));
         for host in hosts {
             let member = self.members.get_mut(&host).expect("it is one of them");
-            member.machine.rate = 1000;
+            member.computer.rate = 1000;
             member.slowness.store(0, Ordering::Relaxed);
-            if !member.machine.is_up() {
+            if !member.computer.is_up() {
                 self.start(host);
             }
         }
         for _ in 0..2 {
-            let until = self.now + AFTERWARDS;
+            let until = self.now + QUIET_PERIOD;
             while self.now < until {
-                self.pass();
+                self.tick();
             }
-            self.put_image_back();
+            self.restore_image();
         }
     }
 
-    /// Waits until all members agree and have nothing left to do.
+    /// Waits until all members have converged, all leases have ended and all watchers have caught up.
     fn recover(&mut self) -> Result<(), String> {
-        self.book.open(|pages| pages.closing = true);
-        let until = self.now + RECOVERY;
+        self.recorder.with(|records| records.closing = true);
+        let until = self.now + RECOVERY_TIMEOUT;
         loop {
             for _ in 0..200 {
-                self.pass();
+                self.tick();
             }
             let unsettled = self.unsettled();
             let Some(unsettled) = unsettled else {
@@ -749,14 +762,14 @@ impl World {
         }
     }
 
-    /// What keeps the members from being at rest.
+    /// Returns the reason why the cluster has not settled yet, if any.
     fn unsettled(&self) -> Option<String> {
         let nodes: Vec<Node> = self.members.values().filter_map(Member::node).collect();
         let applied = |node: &Node| node.machine().applied().map_or(0, |applied| applied.index);
         let Some(newest) = nodes.iter().max_by_key(|node| applied(node)) else {
-            return Some("nobody is up".into());
+            return Some("no member is up".into());
         };
-        // One that was removed while it was away may never hear of it.
+        // Ignore members that were removed while they were down: they may never learn of it.
         let is_member = |node: &Node| {
             let id = node.identity().member_id;
             newest.machine().cluster.member(id).is_some()
@@ -785,10 +798,10 @@ impl World {
             return Some(format!("{} leases are left", states[0].2));
         }
         let last = nodes[0].machine().store.revision();
-        let behind = self.book.open(|pages| {
-            let watches = pages.watches.iter().filter(|watch| !watch.lost);
+        let behind = self.recorder.with(|records| {
+            let watches = records.watches.iter().filter(|watch| !watch.lost);
             watches.filter(|watch| watch.next() <= last).count()
         });
-        (behind > 0).then(|| format!("{behind} watches have not heard of {last}"))
+        (behind > 0).then(|| format!("{behind} watches have not reached {last}"))
     }
 }
