@@ -1,4 +1,4 @@
-//! What `kv` says of itself as a whole: help, version, completions and manual pages.
+//! Top-level commands of `kv`: help, version, completion scripts and manual pages.
 
 use std::ffi::OsString;
 use std::io::Write;
@@ -37,7 +37,7 @@ Try it
   kv get greeting
 ";
 
-/// What `main` answers.
+/// First arguments that [`main`] handles.
 const QUESTIONS: &[&str] = &[
     "--help",
     "-h",
@@ -50,12 +50,12 @@ const QUESTIONS: &[&str] = &[
     "completions",
 ];
 
-/// Returns true for what is asked about `kv` itself.
+/// Returns true if `word` is a top-level command or flag of `kv`, such as `help` or `--version`.
 pub fn answers(word: &str) -> bool {
     QUESTIONS.contains(&word)
 }
 
-/// Answers what is asked about `kv`; anything else is a mistake.
+/// Runs a top-level command. Any other word is reported as an unknown program.
 pub fn main(question: &str, words: &[OsString]) -> ExitCode {
     match (question, words) {
         ("--help" | "-h" | "help", _) => print(HELP.as_bytes()),
@@ -84,7 +84,7 @@ pub fn main(question: &str, words: &[OsString]) -> ExitCode {
     }
 }
 
-/// The name that a question is about: `kv`, if it says none.
+/// Returns the program name in the first argument, or `kv` if there are no arguments.
 fn named(words: &[OsString]) -> String {
     let name = words
         .first()
@@ -92,7 +92,7 @@ fn named(words: &[OsString]) -> String {
     name.unwrap_or_else(|| "kv".into())
 }
 
-/// Asks back with the program or command that is written nearly like `word`, or that belongs to another program.
+/// Returns a "Did you mean" line with the program or subcommand closest to `word`, or an empty string.
 fn meant(word: &str) -> String {
     let family = programs::family();
     let programs = family.iter().flat_map(|(name, program)| {
@@ -113,7 +113,7 @@ fn meant(word: &str) -> String {
 fn print(bytes: &[u8]) -> ExitCode {
     match std::io::stdout().write_all(bytes) {
         Ok(()) => ExitCode::SUCCESS,
-        // Nobody reads any more.
+        // Standard output is closed.
         Err(_) => ExitCode::FAILURE,
     }
 }

@@ -1,7 +1,7 @@
-//! Why something was not done: the lists of refusals, and faults.
+//! Error types: refusals, which reject one request, and faults, which stop the member.
 //!
-//! A refusal is what the cluster says: every member says the same and the log goes on. A fault is this
-//! member's own trouble: it stops rather than drift from the others.
+//! A refusal of a log entry is deterministic: every member returns the same error and continues with the next entry. A
+//! fault is local to this member, which stops so that its state does not diverge from the others.
 
 use std::path::PathBuf;
 
@@ -19,14 +19,14 @@ macro_rules! refusals {
         impl $list {
             pub const ALL: &[$list] = &[$($list::$name,)*];
 
-            /// The gRPC code and text that clients are sent. There is no other such table.
+            /// Returns the gRPC code and text that clients receive. This is the only such mapping.
             pub const fn wire(self) -> (Code, &'static str) {
                 match self {
                     $($list::$name => (Code::$code, $text),)*
                 }
             }
 
-            /// Finds the refusal that a status from a server stands for, by its text.
+            /// Finds the refusal for a status from a server, by its text.
             pub fn from_status(status: &Status) -> Option<$list> {
                 $list::from_text(status.message())
             }
@@ -56,7 +56,7 @@ macro_rules! refusals {
 }
 
 refusals! {
-    /// etcd's catalogue: the refusals that its clients match on. Server, gateway, proxy and client share this list.
+    /// etcd's error catalogue (`rpctypes`), which its clients match on. Server, gateway, proxy and client share it.
     ApiError:
     EmptyKey InvalidArgument "etcdserver: key is not provided",
     KeyNotFound InvalidArgument "etcdserver: key not found",
@@ -123,10 +123,10 @@ refusals! {
 }
 
 refusals! {
-    /// The refusals outside of that catalogue: what etcd words where it happens, and what only this server has to say.
-    /// People read them. Clients look for one alone: a request that was not sent may be repeated.
+    /// Refusals outside etcd's catalogue: errors that etcd builds inline, and errors that only this server has.
+    /// They are meant for humans. Clients match only `NotSent`, which means that the request is safe to retry.
     Unlisted:
-    // etcd's words.
+    // etcd's texts.
     ContextDeadline DeadlineExceeded "context deadline exceeded",
     LeaderTransferTooLong Unknown "etcdserver: request timed out, leader transfer took too long",
     UnknownAlarmAction InvalidArgument "etcdserver: unknown alarm action",
@@ -145,7 +145,7 @@ refusals! {
     WronglyCompressed Internal "grpc: compressed flag set with identity or empty encoding",
     NoSuchPath NotFound "Not Found",
     MethodNotAllowed Unimplemented "Method Not Allowed",
-    // Our own.
+    // Errors that etcd does not have.
     AnswerTooLong ResourceExhausted "etcdserver: the request was applied, but its response is too large to return; do not retry it, read the keys in smaller parts",
     DiskFull Unavailable "etcdserver: the disk of this member is full, and it misses recent changes; use another member",
     DataExchanged Unavailable "etcdserver: a snapshot replaced the data during the read; try again",
@@ -164,55 +164,55 @@ refusals! {
     StreamClosed Unavailable "the server closed the stream; open it again",
 }
 
-/// Why a watcher is refused that asks for a number which another one has.
+/// Cancel reason for a watcher that requests an ID already in use on its stream.
 pub const DUPLICATE_WATCH: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// A refusal as watch responses carry it: the text of a Go error, which clients look for.
+/// Formats a refusal as the cancel reason of a watch response: the text of a Go gRPC error, which clients match on.
 pub fn reason(error: ApiError) -> String {
     let (code, text) = error.wire();
     format!("rpc error: code = {code:?} desc = {text}")
 }
 
 impl ApiError {
-    /// Finds the refusal that such a reason tells of.
+    /// Finds the refusal in a cancel reason. The inverse of [`reason`].
     pub fn from_reason(reason: &str) -> Option<ApiError> {
         ApiError::from_text(plain_reason(reason))
     }
 }
 
-/// The refusal's own text in such a reason. Others are their own text.
+/// Strips the `rpc error: code = … desc = ` prefix from a cancel reason, if present.
 pub fn plain_reason(reason: &str) -> &str {
     reason
         .split_once(" desc = ")
         .map_or(reason, |(_, text)| text)
 }
 
-/// Why this member cannot go on. Whoever receives one stops the process with its text.
+/// An error after which this member cannot continue. The receiver stops the process and prints the error.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    /// The operating system refused something.
+    /// An I/O operation failed.
     #[error("cannot {action} {}: {}", path.display(), os_text(source))]
     Io {
         action: &'static str,
         path: PathBuf,
         source: std::io::Error,
     },
-    /// Stored bytes are not what was written.
+    /// Stored data is corrupt.
     #[error("damaged data in {place}: {reason}")]
     Damaged { place: String, reason: String },
     /// This member has lost what it acknowledged: its data was replaced by an older copy.
     #[error("{0}")]
     Outdated(String),
-    /// Somebody else has it open, and may let go of it soon.
+    /// Another process holds the resource, and may release it soon.
     #[error("{0}")]
     InUse(String),
-    /// It will not be done however often it is tried: the files are a stranger's or of a newer version, flags contradict
-    /// each other, or what would have done it has ended.
+    /// A retry cannot succeed: the files belong to another program or a newer version, flags contradict each other, or
+    /// the responsible task has stopped.
     #[error("{0}")]
     Refused(String),
 }
 
-/// The operating system's complaint as Go words it: no capital, no number.
+/// Returns the text of an OS error as Go prints it: lower-case first letter, no error number.
 pub fn os_text(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
@@ -224,7 +224,7 @@ pub fn os_text(error: &std::io::Error) -> String {
 }
 
 impl Fault {
-    /// Returns true if this member needs the data of the others.
+    /// Returns true if this member must recover its data from the other members.
     pub fn is_damage(&self) -> bool {
         matches!(self, Fault::Damaged { .. } | Fault::Outdated(_))
     }
@@ -250,7 +250,7 @@ impl Fault {
         }
     }
 
-    /// The same fault once more, for each who asks.
+    /// Copies the fault for another caller. `Fault` is not `Clone` because `io::Error` is not.
     pub fn again(&self) -> Fault {
         match self {
             Fault::Io {
@@ -270,27 +270,27 @@ impl Fault {
     }
 }
 
-/// Why something was not done.
+/// The error of a request.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The cluster says no.
+    /// A refusal from etcd's catalogue.
     #[error(transparent)]
     Api(#[from] ApiError),
     /// Another refusal, with the code and text that go on the wire.
     #[error("{}", .0.message())]
     Status(Box<Status>),
-    /// This member is in trouble.
+    /// A local fault of this member.
     #[error(transparent)]
     Fault(#[from] Fault),
 }
 
 impl Error {
-    /// A refusal whose text is made when it happens. One that is always the same has a row in [`Unlisted`].
+    /// Builds a refusal with a dynamic text. A refusal with a fixed text belongs in [`Unlisted`].
     pub fn other(code: Code, message: impl Into<String>) -> Error {
         Error::Status(Box::new(Status::new(code, message)))
     }
 
-    /// A command was applied, but what its reply shows cannot be read.
+    /// Builds the error for a command that was applied, but whose reply cannot be loaded.
     pub fn reply_lost(error: Error) -> Error {
         match error {
             Error::Status(status) if status.code() == Code::ResourceExhausted => {

@@ -1,4 +1,4 @@
-//! Picks a program by the name it was called by, else by the first argument.
+//! Selects the program by the name of the executable, or else by the first argument.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -55,7 +55,7 @@ fn main() -> ExitCode {
         "bench" => bench::main(args),
         "discovery" => discovery::serve::main(args),
         "local" => local::main(args.into_iter().skip(1)),
-        // `kv get key` means the client, as do its flags.
+        // A client command or flag implies `ctl`: `kv get key` is `kv ctl get key`.
         word if ctl::is_command(word) && !about::answers(word) || is_client_flag(word) => {
             args.insert(1, word.into());
             ctl::main(args)
@@ -65,13 +65,13 @@ fn main() -> ExitCode {
     }
 }
 
-/// `etcd gateway` and `etcd grpc-proxy` are no members.
+/// Returns true for `etcd gateway` and `etcd grpc-proxy`, which start a proxy instead of a member.
 fn is_for_proxy(args: &[OsString]) -> bool {
     let word = args.get(1).and_then(|word| word.to_str());
     word.is_some_and(|word| proxy::ETCD_NAMES.contains(&word))
 }
 
-/// Returns true if the client's flags begin the line, as in `kv --endpoints=… get key`.
+/// Returns true if the line starts with a client flag, as in `kv --endpoints=… get key`.
 fn is_client_flag(word: &str) -> bool {
     word.starts_with('-') && !about::answers(word)
 }

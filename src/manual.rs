@@ -1,4 +1,4 @@
-//! The manual pages, one for each name: what the definitions say, and what they cannot say.
+//! Manual pages, one per executable name. They combine the clap definitions with hand-written sections.
 
 use std::fmt::Write;
 
@@ -22,7 +22,7 @@ use kv::utl::Utl;
 
 use crate::programs;
 
-/// What a page says in its own words. An entry is a name, and what there is to say of it.
+/// The hand-written sections of a page. An entry is a term and its description.
 struct Words {
     about: &'static str,
     synopsis: &'static [&'static str],
@@ -280,7 +280,7 @@ const BENCHMARK: Words = Words {
     ],
 };
 
-/// The page of a program, for man(1); nothing for a name that is not one of them.
+/// Returns the roff source of a program's page, or `None` for an unknown name.
 pub fn page(name: &str) -> Option<String> {
     let words = match name {
         "kv" => KV,
@@ -335,7 +335,7 @@ impl Page {
         self.line(format_args!(".SH \"{title}\""));
     }
 
-    /// Paragraphs, with an empty line between them.
+    /// Writes paragraphs. In `text`, an empty line separates them.
     fn text(&mut self, text: &str) {
         for (number, paragraph) in text.trim().split("\n\n").enumerate() {
             if number > 0 {
@@ -446,7 +446,7 @@ impl Page {
         }
     }
 
-    /// A program with commands, and options for all of them.
+    /// Writes the commands and the global options of a program.
     fn of_tool(&mut self, root: &Command, name: &str) {
         self.section("COMMANDS");
         self.commands(root, name, Voice::Etcd);
@@ -493,7 +493,7 @@ impl Page {
     }
 }
 
-/// Text as roff takes it: hyphens stay hyphens, and no line starts a request.
+/// Escapes text for roff, so that hyphens stay ASCII and no line is read as a roff request.
 fn roff(text: &str) -> String {
     let text = text
         .replace('\\', "\\e")

@@ -1,4 +1,4 @@
-//! The programs in this one: their definitions, and what may come next on their lines.
+//! The command line definitions of all programs in this binary, and their shell completion.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -27,10 +27,10 @@ use kv::server::flags::Kind;
 use kv::server::flags::Support;
 use kv::utl::Utl;
 
-/// What the program is called by.
+/// The names under which the executable can be invoked.
 pub const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 
-/// The programs by the words behind `kv`.
+/// Returns the definition of each program, with the argument of `kv` that selects it.
 pub fn family() -> [(&'static str, Command); 7] {
     [
         ("server", server()),
@@ -43,7 +43,7 @@ pub fn family() -> [(&'static str, Command); 7] {
     ]
 }
 
-/// The server's flags, which it reads by other rules, in the form of the other programs.
+/// Converts the server's flag table to a clap command. The server itself does not parse its flags with clap.
 fn server() -> Command {
     let served = flags::FLAGS.iter().filter(|flag| {
         let hidden = matches!(flag.name, "config-file" | "version");
@@ -62,7 +62,7 @@ fn server() -> Command {
         .args(served.map(arg))
 }
 
-/// What is said of the programs where they are offered. Their flags are only known behind their names.
+/// Program descriptions for completion. A program's flags are completed only after its name.
 const ABOUT: &[(&str, &str)] = &[
     ("server", "Run a member of a cluster, or a single server"),
     ("ctl", "Command line client; `ctl` is optional"),
@@ -73,7 +73,7 @@ const ABOUT: &[(&str, &str)] = &[
     ("discovery", "Discovery service for new clusters"),
 ];
 
-/// What `name` understands. `kv` understands its programs, and the client's commands without a program.
+/// Returns the definitions for the executable `name`. `kv` accepts its programs, and client commands without `ctl`.
 fn definitions(name: &str) -> Command {
     match name {
         "etcd" => server().subcommands(proxy::command_of_etcd().get_subcommands().cloned()),
@@ -97,7 +97,7 @@ fn definitions(name: &str) -> Command {
     }
 }
 
-/// Tells a shell what may come next on its line; `asked` is what its script handed over.
+/// Prints completion candidates. `asked` holds the arguments from the shell's script.
 pub fn complete(name: &str, asked: &[OsString]) -> ExitCode {
     let asked: Vec<String> = asked
         .iter()
@@ -108,7 +108,7 @@ pub fn complete(name: &str, asked: &[OsString]) -> ExitCode {
     };
     let typed = Typed::read(line);
     let words = typed.words.get(1..).unwrap_or_default();
-    // `kv server --name` is about the server alone.
+    // For `kv server --name`, only the server's definitions apply.
     let program = match words {
         [program, _, ..] if !NAMES[1..].contains(&name) => {
             let mut family = family().into_iter();
@@ -128,7 +128,7 @@ pub fn complete(name: &str, asked: &[OsString]) -> ExitCode {
     }
 }
 
-/// The same for the scripts that etcd's tools print, which hand over the words behind the program's name.
+/// Prints completion candidates for cobra's scripts, which pass the words after the program name.
 pub fn complete_for_cobra(name: &str, words: &[OsString]) -> ExitCode {
     let words = words.iter().map(|word| word.to_string_lossy().into_owned());
     let words: Vec<String> = words.collect();

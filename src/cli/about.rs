@@ -1,4 +1,4 @@
-//! What a program says about itself: its version, its help, and the script that completes it.
+//! The `version`, `help` and `completion` commands that the tools share.
 
 use std::ffi::OsString;
 
@@ -14,7 +14,8 @@ use crate::util::go;
 pub use crate::util::release::CLUSTER_VERSION as API_VERSION;
 pub use crate::util::release::VERSION;
 
-/// The help of the command that `words` name; of an unknown one, nothing on standard output.
+/// Returns the help of the command in `words`. For an unknown command, prints the usage on standard error and returns
+/// an empty string.
 pub fn help_about(root: &Command, words: &[OsString]) -> String {
     let name = OsString::from(root.get_name());
     let args: Vec<OsString> = std::iter::once(name).chain(words.iter().cloned()).collect();
@@ -30,7 +31,7 @@ pub fn help_about(root: &Command, words: &[OsString]) -> String {
     String::new()
 }
 
-/// Refuses a wrong shell in the words etcdctl has for it, which come with the usage.
+/// Checks the shell argument of `completion`. Fails with etcdctl's message and the usage.
 pub fn check_completion(line: &Line<'_>) -> Result<(), Failure> {
     if line.command().get_name() != "completion" {
         return Ok(());
@@ -47,7 +48,7 @@ pub fn check_completion(line: &Line<'_>) -> Result<(), Failure> {
     Err(parse::misused(line, mistake))
 }
 
-/// The script that completes `program` in the shell that `words` name; empty if it is not known.
+/// Returns the completion script of `program` for the shell in `words`, or an empty string for an unknown shell.
 pub fn script(program: &str, words: &[OsString]) -> String {
     let shell = words.first().map(|shell| shell.to_string_lossy());
     shells::script(shell.as_deref().unwrap_or_default(), program).unwrap_or_default()

@@ -1,15 +1,15 @@
-//! How to fix a failure: tables from the words of its message to advice.
+//! Tables that map error messages to advice on how to fix the error.
 //!
-//! Servers, clients and file tools of all versions fail in etcd's fixed words, so these identify the cause. Only `kv …`
-//! prints the advice; under etcd's names the programs print what etcd prints.
+//! Servers, clients and file tools of all versions use etcd's fixed error texts, so the text identifies the cause. Only
+//! `kv …` prints the advice. Under etcd's names, the programs print exactly what etcd prints.
 
 use crate::cli::evidence::Evidence;
 use crate::error::ApiError;
 
-/// Words of a message, and what to do: an explanation, then commands.
+/// A substring of an error message, and the advice for it: an explanation, then commands.
 struct Row(&'static str, &'static str);
 
-/// Why client and server cannot agree on TLS.
+/// A cause of a failed TLS handshake, and its fix.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Tls {
     words: &'static str,
@@ -17,7 +17,7 @@ pub struct Tls {
     pub fix: &'static str,
 }
 
-/// The first row whose words are in the message applies. `remote error` means that the server rejected this client.
+/// The first row that matches the message applies. `remote error` means that the server rejected this client.
 const TLS: &[Tls] = &[
     Tls {
         words: "remote error: tls: certificate required",
@@ -73,9 +73,9 @@ const TLS: &[Tls] = &[
     },
 ];
 
-/// The first row whose words are in the message counts.
+/// The first row that matches the message applies.
 const TABLE: &[Row] = &[
-    // On the way to a server.
+    // Connection errors.
     Row(
         "nothing listens on",
         "Start a server here:        kv server\n\
@@ -91,7 +91,7 @@ const TABLE: &[Row] = &[
         "No server answered in time. To find out why:  kv doctor\n\
          To wait longer:  --command-timeout=30s",
     ),
-    // The cluster as a whole.
+    // Cluster-wide errors.
     Row(
         ApiError::NoLeader.wire().1,
         "A majority of the members must run and reach each other. To find out which do:  kv doctor",
@@ -123,7 +123,7 @@ const TABLE: &[Row] = &[
         "Members have different data, so the cluster rejects writes. To find out which member is wrong:  kv doctor\n\
          Replace that member (member remove, member add), then:  kv ctl alarm disarm",
     ),
-    // What was asked for.
+    // Errors caused by the request.
     Row(
         ApiError::LeaseNotFound.wire().1,
         "The lease has expired, or belongs to another cluster.\n\
@@ -175,7 +175,7 @@ const TABLE: &[Row] = &[
         ApiError::RootRoleNotExist.wire().1,
         "Give root its role first:  kv ctl user grant-role root root",
     ),
-    // Members.
+    // Membership changes.
     Row(
         ApiError::MemberNotEnoughStarted.wire().1,
         "With this change too few members would run to agree on anything. Start those that are down first:\n\
@@ -198,7 +198,7 @@ const TABLE: &[Row] = &[
         ApiError::MemberNotFound.wire().1,
         "IDs and names of all members:  kv ctl member list",
     ),
-    // A server that does not start.
+    // Server startup errors.
     Row(
         "address already in use",
         "Another program has this port, often a server that runs already. Who it is:  ss -ltnp\n\
@@ -248,7 +248,7 @@ const TABLE: &[Row] = &[
         "permission denied",
         "This user may not touch the file:  ls -ld, id",
     ),
-    // Misunderstandings.
+    // Commands given to the wrong program.
     Row(
         "unknown command \"restore\" for \"kv ctl snapshot\"",
         "Snapshots are restored without a server:  kv utl snapshot restore FILE --data-dir=NEW",
@@ -273,9 +273,9 @@ pub fn on(message: &str) -> Option<String> {
     row.map(|Row(_, advice)| advice.to_string())
 }
 
-/// What was seen of the cause, then what helps, as both are printed: apart, and set in.
+/// Formats the diagnostics and then the advice as two indented paragraphs.
 pub fn paragraph(message: &str, evidence: &Evidence) -> String {
-    // What was seen is closer to the cause than what was said.
+    // The diagnostics identify the cause more precisely than the error message.
     let advice = on(&evidence.text).or_else(|| on(message));
     let advice = evidence.fill(&advice.unwrap_or_default());
     let parts = [&evidence.text, &advice].into_iter();

@@ -1,4 +1,4 @@
-//! What this machine shows of a failure's cause: who has the port or the directory, how full the disk is, whose the file is.
+//! Local diagnostics for a failure: the process that holds a port or directory, free disk space, a file's owner.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -7,11 +7,11 @@ use std::path::PathBuf;
 
 use crate::util::text::human_size;
 
-/// What was found out about the cause of a failure.
+/// Diagnostics about the cause of a failure.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Evidence {
     pub text: String,
-    /// What the words in capitals of an advice are here: `REVISION` is 57.
+    /// Values for the upper-case placeholders in advice, such as 57 for `REVISION`.
     pub names: Vec<(&'static str, String)>,
 }
 
@@ -28,14 +28,14 @@ impl Evidence {
         self
     }
 
-    /// An advice with the words in it that are known here.
+    /// Replaces the known placeholders in `advice`.
     pub fn fill(&self, advice: &str) -> String {
         let known = |advice: String, (name, value): &(&str, String)| advice.replace(name, value);
         self.names.iter().fold(advice.to_string(), known)
     }
 }
 
-/// What can be seen here of the cause that a message names.
+/// Inspects this machine for the cause of the error in `message`.
 pub fn of(message: &str) -> Option<Evidence> {
     if message.contains("address already in use") {
         let port = message.split_whitespace().find_map(port)?;
@@ -64,13 +64,13 @@ pub fn of(message: &str) -> Option<Evidence> {
     None
 }
 
-/// `127.0.0.1:2379:` has a port.
+/// Extracts the port from a word such as `127.0.0.1:2379:`.
 fn port(word: &str) -> Option<u16> {
     let word = word.trim_end_matches([':', ',']);
     word.rsplit_once(':')?.1.parse().ok()
 }
 
-/// The nearest directory or file that is there, of a path in a message.
+/// If `word` is a path, returns it or its nearest existing ancestor.
 fn path(word: &str) -> Option<PathBuf> {
     let word = word.trim_matches(|c: char| "\"',:;()[]".contains(c));
     let path = Path::new(word);
@@ -81,7 +81,7 @@ fn path(word: &str) -> Option<PathBuf> {
         .map(Path::to_path_buf)
 }
 
-/// How much room there is on the disk of a path.
+/// Describes the free space of the file system that contains `path`.
 fn room(path: &Path) -> Option<String> {
     let disk = rustix::fs::statvfs(path).ok()?;
     let free = human_size(disk.f_bavail * disk.f_frsize);
@@ -102,14 +102,14 @@ fn listeners(port: u16) -> Vec<String> {
     let end = format!(":{port:04X}");
     let socket = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        // 0A is a socket that listens.
+        // State 0A is TCP_LISTEN.
         let listens = fields.get(3) == Some(&"0A") && fields[1].ends_with(&end);
         listens.then(|| fields.get(9).map(|inode| format!("socket:[{inode}]")))?
     };
     text.lines().filter_map(socket).collect()
 }
 
-/// The other process that has a file open whose name is `wanted`.
+/// Describes another process that has a file open whose path satisfies `wanted`.
 fn holder(wanted: impl Fn(&str) -> bool) -> Option<String> {
     let processes = fs::read_dir("/proc").ok()?.flatten();
     let numbers = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());

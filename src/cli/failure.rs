@@ -1,4 +1,4 @@
-//! How a command ends when it does not succeed: an exit code scripts rely on, and a line for people.
+//! The result of a failed command: an exit code that scripts rely on, and an error message.
 
 use std::fmt;
 
@@ -9,16 +9,16 @@ use crate::client;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
     Error,
-    /// No client could be made.
+    /// The client could not be created.
     BadConnection,
     InvalidInput,
-    /// An option value or output format that does not exist here.
+    /// An unsupported option value or output format.
     BadFeature,
     Interrupted,
     BadArgs,
-    /// Where etcdutl panics: a member that runs has the files.
+    /// A running member holds the files. etcdutl panics in this case, so the code is 2.
     InUse,
-    /// What a command run on the user's behalf ended with.
+    /// The exit code of a child process.
     Child(u8),
 }
 
@@ -37,15 +37,15 @@ impl Exit {
     }
 }
 
-/// Why and how a command stops.
+/// The exit code and error output of a failed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub exit: Exit,
-    /// What is said after `Error: `; nothing if all has been said.
+    /// Printed after `Error: `. `None` if the error has already been printed.
     pub message: Option<String>,
-    /// What follows the error line: usage, for a mistyped command line.
+    /// Printed after the error line, such as the usage for an invalid command line.
     pub advice: String,
-    /// What has been found out about the cause.
+    /// Diagnostics about the cause.
     pub evidence: Evidence,
 }
 

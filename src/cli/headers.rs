@@ -1,16 +1,16 @@
-//! What clients send, shown to whoever looks for a mistake in it.
+//! Prints the HTTP/2 headers of client requests for debugging.
 
 use std::sync::LazyLock;
 
 use http::Request;
 use http::Version;
 
-/// `GODEBUG=http2debug=2`, by which operators and test suites of etcd see what clients send.
+/// True with `GODEBUG=http2debug=2`, which operators and etcd's test suites use to see what clients send.
 static WANTED: LazyLock<bool> = LazyLock::new(|| {
     std::env::var("GODEBUG").is_ok_and(|settings| settings.contains("http2debug=2"))
 });
 
-/// If that is wanted, prints the headers of a request over HTTP/2, a line each, in the words of Go's server.
+/// If enabled, prints each header of an HTTP/2 request on standard error, in the format of Go's server.
 pub fn show<B>(request: &Request<B>) {
     if request.version() != Version::HTTP_2 || !*WANTED {
         return;

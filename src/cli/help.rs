@@ -1,7 +1,7 @@
 //! Help and usage in the layout of etcdctl and etcdutl, written from the clap definitions.
 //!
-//! A program with the command `options` lists its global flags there and nowhere else, groups its commands, and
-//! says what a command is for. One without shows commands and flags as they come.
+//! If a program has an `options` command, its help lists global flags only there, groups the root commands, and starts
+//! with the command's description. Otherwise, help is the usage with plain lists of commands and flags.
 
 use clap::Arg;
 use clap::Command;
@@ -13,7 +13,7 @@ use crate::cli::terminal::Terminal;
 use crate::cli::voice;
 use crate::cli::voice::Voice;
 
-/// The narrowest column for command names.
+/// Minimum width of the column of command names.
 const NAME_WIDTH: usize = 11;
 
 /// Root commands by heading, in the order of the root help.
@@ -50,7 +50,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     (voice::OWN, &["doctor", "du", "shell", "top"]),
 ];
 
-/// What help says otherwise where it is ours.
+/// Replacements in the help text when the program runs as `kv`.
 const OURS: &[(&str, &str)] = &[
     ("etcdctl ", "kv ctl "),
     ("etcdutl ", "kv utl "),
@@ -60,7 +60,7 @@ const OURS: &[(&str, &str)] = &[
     ),
 ];
 
-/// What `--help` prints: what the command is for, then its usage.
+/// Returns the output of `--help`: the command's description, then its usage.
 pub fn help(path: &[&Command]) -> String {
     let text = whole(path);
     if Voice::of_program(path[0]) == Voice::Etcd {
@@ -90,7 +90,7 @@ fn whole(path: &[&Command]) -> String {
     )
 }
 
-/// What follows the message about a mistyped flag.
+/// Returns the usage text, which also follows the error about an invalid flag.
 pub fn usage(path: &[&Command]) -> String {
     let command = path[path.len() - 1];
     let names: Vec<&str> = path.iter().map(|command| command.get_name()).collect();
@@ -139,7 +139,7 @@ fn has_options(root: &Command) -> bool {
     root.find_subcommand("options").is_some()
 }
 
-/// What `options` prints: the flags every command takes.
+/// Returns the output of `options`: the global flags.
 pub fn options(root: &Command) -> String {
     let voice = Voice::of_program(root);
     let flags = root.get_arguments();
@@ -169,7 +169,7 @@ fn usage_line(names: &[&str], command: &Command) -> String {
     let parents = names[..names.len() - 1].join(" ");
     let own = command.clone().render_usage().to_string();
     let own = own.strip_prefix("Usage: ").unwrap_or(&own);
-    // The one command whose arguments are a fixed choice names no flags.
+    // The usage line of `completion` has no `[flags]` suffix.
     let flags = if own.contains('[') && own.ends_with("powershell]") {
         ""
     } else {
@@ -197,7 +197,7 @@ fn root_commands(root: &Command) -> String {
     out
 }
 
-/// Names and what they are for; for root commands, where to read on.
+/// Lists commands with their descriptions. If `root` is not empty, points to `--help` for subcommands.
 fn list(commands: &[&Command], root: &str) -> String {
     let names = commands.iter().map(|command| command.get_name().len());
     let width = names.max().unwrap_or_default().max(NAME_WIDTH);
@@ -256,7 +256,7 @@ fn left_column(short: Option<char>, name: &str, kind: &str) -> String {
     format!("  {short}--{name}{kind}")
 }
 
-/// What a flag means, and what it is if nobody sets it.
+/// Returns a flag's help text with its default value. Like pflag, omits a zero default.
 pub fn description(flag: &Arg) -> String {
     let text = flag.get_help().map(ToString::to_string).unwrap_or_default();
     let defaults = flag.get_default_values();

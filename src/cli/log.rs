@@ -1,4 +1,4 @@
-//! Log lines on standard error: one JSON object a line, as etcdctl writes them, or in columns as etcdutl.
+//! Logging to standard error: one JSON object per line like etcdctl, or tab-separated columns like etcdutl.
 
 use std::fmt;
 use std::io::Write;
@@ -16,13 +16,13 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::proto::json::Json;
 
-/// The target of what clients of a cluster log.
+/// The `tracing` target of the client library.
 const CLIENT: &str = "etcd-client";
 
-/// Where etcd's client logs from, which is about attempts that failed.
+/// The `caller` field that etcd's client logs for failed attempts.
 const CLIENT_CALLER: &str = "v3/retry_interceptor.go:68";
 
-/// Shows the events of this program from `level` up; clients are called `client`.
+/// Starts JSON logging at `level` and above. `client` is the `logger` field of the client library's events.
 pub fn start(level: Level, client: &'static str) {
     show(Lines {
         level,
@@ -31,7 +31,7 @@ pub fn start(level: Level, client: &'static str) {
     });
 }
 
-/// The same with time, level, place, message and fields between tabs.
+/// Starts logging in tab-separated columns: time, level, caller, message and fields.
 pub fn start_columns(level: Level) {
     show(Lines {
         level,
@@ -41,7 +41,7 @@ pub fn start_columns(level: Level) {
 }
 
 fn show(lines: Lines) {
-    // A second call keeps the first choice.
+    // A second call has no effect.
     let _ = tracing_subscriber::registry().with(lines).try_init();
 }
 
@@ -82,7 +82,7 @@ impl<S: Subscriber> Layer<S> for Lines {
     }
 }
 
-/// Writes one line that is about no place in this program.
+/// Writes one JSON log line with an explicit `caller` field.
 pub fn line(level: &str, caller: &str, message: &str, fields: Vec<(String, Json)>) {
     let mut pairs = vec![
         ("level".to_string(), Json::text(level)),
@@ -111,8 +111,8 @@ fn write_columns(meta: &tracing::Metadata<'_>, fields: &Fields) {
 }
 
 fn write(line: impl fmt::Display) {
-    // There is nowhere left to report that standard error is gone.
-    // In JSON, `<` stays as it is, unlike in etcd's answers.
+    // A write error on standard error cannot be reported.
+    // `{:#}` leaves `<` unescaped in JSON, unlike in etcd's responses.
     let _ = writeln!(std::io::stderr(), "{line:#}");
 }
 
@@ -124,7 +124,7 @@ fn level(level: Level) -> String {
     level.as_str().to_lowercase()
 }
 
-/// The last two parts of the path, and the line.
+/// Returns the last two components of the source path, and the line number.
 fn caller(meta: &tracing::Metadata<'_>) -> String {
     let parts: Vec<&str> = meta.file().unwrap_or_default().rsplitn(3, '/').collect();
     let path: Vec<&str> = parts.into_iter().take(2).rev().collect();

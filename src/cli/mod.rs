@@ -1,22 +1,22 @@
-//! What the programs for people share: how a command line is read, how an answer looks, how a program ends.
+//! Code shared by the command line programs: argument parsing, output formats and error reporting.
 //!
 //! | | |
 //! |---|---|
-//! | [`parse`] | command lines as cobra reads them, with its complaints |
+//! | [`parse`] | argument parsing with cobra's rules and error messages |
 //! | [`help`] | help and usage in the layout of etcd's tools |
-//! | [`render`] | one answer in each output format |
-//! | [`evidence`] | what can be seen of a failure's cause |
-//! | [`failure`] | exit codes, and the last line |
-//! | [`log`] | log lines of a client |
-//! | [`headers`] | what clients send, on demand |
-//! | [`about`] | versions and help |
-//! | [`complete`] | what may come next on a line, for every shell |
-//! | [`voice`] | etcd's words or ours |
-//! | [`advice`] | what helps against a failure |
-//! | [`decode`] | what values say |
-//! | [`password`] | what is typed unseen |
-//! | [`progress`] | how far something is |
-//! | [`terminal`] | width and colours |
+//! | [`render`] | output formats |
+//! | [`diagnostics`] | local diagnostics for a failure |
+//! | [`failure`] | exit codes and error messages |
+//! | [`log`] | log output of clients |
+//! | [`headers`] | debug output of request headers |
+//! | [`about`] | the `version`, `help` and `completion` commands |
+//! | [`complete`] | shell completion |
+//! | [`voice`] | etcd-compatible or native output |
+//! | [`advice`] | advice on how to fix an error |
+//! | [`decode`] | decoding of values for display |
+//! | [`password`] | password prompt |
+//! | [`progress`] | progress bars |
+//! | [`terminal`] | terminal size and colours |
 
 pub mod about;
 pub mod advice;
@@ -45,7 +45,7 @@ use failure::Failure;
 use terminal::Terminal;
 use voice::Voice;
 
-/// Says what went wrong, if anything did, and how the process ends.
+/// Prints the error, if any, and returns the exit code.
 pub fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     let Err(failure) = outcome else {
         return ExitCode::SUCCESS;
@@ -54,7 +54,7 @@ pub fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     ExitCode::from(failure.exit.code())
 }
 
-/// Says what went wrong, and to whom it is ours to tell, what helps.
+/// Prints the error on standard error. When running as `kv`, adds diagnostics and advice.
 pub fn complain(voice: Voice, failure: &Failure) {
     let Some(message) = &failure.message else {
         return;
@@ -73,43 +73,43 @@ pub fn complain(voice: Voice, failure: &Failure) {
     tell(&text);
 }
 
-/// Prints a line on standard error, where it gets into nobody's way who reads the answer.
+/// Prints a line on standard error, so that it does not mix with the command's output.
 pub fn remark(text: impl Display) {
     tell(&format!("{text}\n"));
 }
 
-/// The same, for a text that has its own ends of lines.
+/// Prints `text` on standard error without adding a newline.
 pub fn tell(text: &str) {
-    // If it is closed there is nobody to tell.
+    // A write error on standard error cannot be reported.
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 
-/// Writes to standard output at once: readers may wait for it, and the next may be a child's.
+/// Writes to standard output and flushes: a reader may be waiting, and a child process may write next.
 pub fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut output = io::stdout().lock();
     let written = output.write_all(bytes).and_then(|()| output.flush());
-    // Nobody reads any more; like a broken pipe elsewhere, that ends the program.
+    // The reader has closed the pipe. Exit with 141, like a process killed by SIGPIPE.
     written.map_err(|_| Failure::told(Exit::Child(141)))
 }
 
-/// Prints a line, for programs that have nothing left to do when nobody reads any more.
+/// Prints a line on standard output. Exits the process if the write fails.
 pub fn say(text: impl Display) {
     show(&format!("{text}\n"));
 }
 
-/// The same, for a text that has its own ends of lines.
+/// Like [`say`], but does not add a newline.
 pub fn show(text: &str) {
     if let Err(failure) = write(text.as_bytes()) {
         std::process::exit(failure.exit.code().into());
     }
 }
 
-/// What an operating system refusal looks like in Go.
+/// Formats an error from opening `path` as Go does.
 pub fn unreadable(path: &str, error: &std::io::Error) -> String {
     format!("open {path}: {}", reason(error))
 }
 
-/// The bare reason of an operating system error, as Go words it.
+/// Returns the text of an OS error as Go prints it: lower case, without the error number.
 pub fn reason(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();

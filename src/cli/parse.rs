@@ -1,8 +1,8 @@
-//! The command line as pflag and cobra read it, brought into the one form clap reads.
+//! Parses a command line by the rules of pflag and cobra, and normalises it for clap.
 //!
-//! etcdctl accepts any unambiguous beginning of a command name, flags anywhere, `--switch=false`,
-//! joined shorthands and values, and reports mistakes in fixed words. The clap definitions say which
-//! flags exist and of which type; this module applies the rules.
+//! etcdctl accepts any unambiguous prefix of a command name, flags in any position, `--switch=false`, and combined
+//! shorthands and values. Its error messages are fixed. The clap definitions only supply the flags and their types;
+//! this module applies the rules.
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
@@ -21,20 +21,20 @@ use crate::cli::help;
 use crate::cli::voice::Voice;
 use crate::util::go;
 
-/// A command line taken apart.
+/// A parsed command line.
 #[derive(Debug)]
 pub struct Line<'a> {
-    /// The program and the commands under it, outermost first.
+    /// The program and its subcommands, outermost first.
     pub path: Vec<&'a Command>,
     /// The values of the flags that were given, by long name, checked against their types.
     pub flags: BTreeMap<String, Vec<OsString>>,
     pub words: Vec<OsString>,
-    /// How many words stood before `--`.
+    /// Number of positional arguments before `--`.
     pub dash: Option<usize>,
 }
 
 impl Line<'_> {
-    /// The same line for clap: full names, one value a flag, words behind `--`.
+    /// Returns the arguments for clap: full names, one value per flag, positional arguments after `--`.
     pub fn normal(&self) -> Vec<OsString> {
         let names = self.path.iter().map(|command| command.get_name().into());
         let mut line: Vec<OsString> = names.collect();
@@ -54,21 +54,20 @@ impl Line<'_> {
             }
         }
         line.push("--".into());
-        // Cobra overlooks words for a command that takes none.
+        // Cobra ignores positional arguments if the command takes none.
         if self.command().get_positionals().next().is_some() {
             line.extend(self.words.iter().cloned());
         }
         line
     }
 
-    /// Returns true if help was asked for.
     pub fn wants_help(&self) -> bool {
         self.flags
             .get("help")
             .is_some_and(|values| values[0] == "true")
     }
 
-    /// The command that was chosen.
+    /// Returns the innermost subcommand.
     pub fn command(&self) -> &Command {
         self.path[self.path.len() - 1]
     }
@@ -113,7 +112,7 @@ impl Kind {
         }
     }
 
-    /// Checks a value and brings it into the form clap reads.
+    /// Validates a value and normalises it for clap.
     pub fn values(self, value: &OsStr) -> Result<Vec<OsString>, String> {
         let text = value.to_string_lossy();
         Ok(match self {
@@ -134,7 +133,7 @@ impl Kind {
     }
 }
 
-/// Takes a command line apart; the first argument is the program's name and is skipped.
+/// Parses a command line. The first argument is the program name and is skipped.
 pub fn parse<'a>(root: &'a Command, args: &[OsString]) -> Result<Line<'a>, Failure> {
     let voice = Voice::of_program(root);
     let mut path = vec![root];
@@ -152,7 +151,7 @@ pub fn parse<'a>(root: &'a Command, args: &[OsString]) -> Result<Line<'a>, Failu
         words: Vec::new(),
         dash: None,
     };
-    // etcd's tools answer an unknown command below the first with help, and success.
+    // For an unknown subcommand below the top level, etcd's tools print the help and succeed.
     let strict = line.path.len() == 1 || (voice == Voice::Own && line.command().has_subcommands());
     if let (true, Some(at)) = (strict, first_word(&rest, &flags(&line.path))) {
         return Err(unknown_command(&line.path, &rest[at]));
@@ -161,7 +160,7 @@ pub fn parse<'a>(root: &'a Command, args: &[OsString]) -> Result<Line<'a>, Failu
     Ok(line)
 }
 
-/// Takes apart a line that is for one command alone, as within a transaction.
+/// Parses the arguments of a single command, such as an operation in `txn`.
 pub fn parse_for<'a>(command: &'a Command, args: &[OsString]) -> Result<Line<'a>, String> {
     let mut line = Line {
         path: vec![command],
@@ -173,7 +172,7 @@ pub fn parse_for<'a>(command: &'a Command, args: &[OsString]) -> Result<Line<'a>
     Ok(line)
 }
 
-/// The flags that may be given at the end of `path`: its own, and those its parents pass on.
+/// Returns the flags of the last command in `path`: its own, and the global flags of its parents.
 pub fn flags<'a>(path: &[&'a Command]) -> Vec<&'a Arg> {
     let last = path.len() - 1;
     let voice = Voice::of_program(path[0]);
@@ -186,7 +185,7 @@ pub fn flags<'a>(path: &[&'a Command]) -> Vec<&'a Arg> {
     all.collect()
 }
 
-/// Where the first argument stands that is neither a flag nor the value of one.
+/// Returns the index of the first argument that is neither a flag nor a flag's value.
 fn first_word(args: &[OsString], flags: &[&Arg]) -> Option<usize> {
     let mut at = 0;
     while at < args.len() {
@@ -211,7 +210,7 @@ fn first_word(args: &[OsString], flags: &[&Arg]) -> Option<usize> {
     None
 }
 
-/// Returns true if the flag is known and takes no value of its own. Help is known everywhere.
+/// Returns true if the flag is known and takes no value. Every command has `--help`.
 fn is_switch(flags: &[&Arg], named: impl Fn(&Arg) -> bool) -> bool {
     let help = Arg::new("help").long("help").short('h');
     named(&help)
@@ -220,7 +219,7 @@ fn is_switch(flags: &[&Arg], named: impl Fn(&Arg) -> bool) -> bool {
             .any(|flag| named(flag) && Kind::of(flag) == Kind::Bool)
 }
 
-/// The command `word` names: exactly, by an alias, or as the only one that begins with it.
+/// Finds a subcommand by its name, an alias, or an unambiguous prefix.
 pub fn find<'a>(voice: Voice, parent: &'a Command, word: &OsStr) -> Option<&'a Command> {
     let word = word.to_str()?;
     let known = || {
@@ -237,7 +236,7 @@ pub fn find<'a>(voice: Voice, parent: &'a Command, word: &OsStr) -> Option<&'a C
     exact.or(only)
 }
 
-/// Refuses a line that lacks flags its command cannot do without.
+/// Fails if a required flag is missing.
 pub fn check_required(line: &Line<'_>) -> Result<(), Failure> {
     let required = flags(&line.path).into_iter();
     let names = required
@@ -255,7 +254,7 @@ pub fn check_required(line: &Line<'_>) -> Result<(), Failure> {
     ))
 }
 
-/// A mistake in the command line, which is answered with the command's usage, or with where to find it.
+/// Builds a usage error. Under etcd's names it includes the usage; as `kv` it points to `--help`.
 pub fn misused(line: &Line<'_>, mistake: impl std::fmt::Display) -> Failure {
     if Voice::of_program(line.path[0]) == Voice::Etcd {
         return Failure::error(mistake).with_advice(format!("{}\n", help::usage(&line.path)));
@@ -314,7 +313,7 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
     Failure::error(message).with_advice(format!("Run '{name} --help' for usage.\n"))
 }
 
-/// Reads flags and words in any order until `--`, after which all are words.
+/// Reads flags and positional arguments in any order. All arguments after `--` are positional.
 fn read_flags(line: &mut Line<'_>, args: Vec<OsString>) -> Result<(), String> {
     let known = flags(&line.path);
     let mut args = args.into_iter();
@@ -417,7 +416,7 @@ fn help_flag() -> Arg {
         .action(ArgAction::SetTrue)
 }
 
-/// Notes a value: the last one counts, except that lists grow.
+/// Records a flag's value. A repeated flag replaces the earlier value, except that list flags append.
 fn set(line: &mut Line<'_>, name: &str, flag: &Arg, value: OsString) -> Result<(), String> {
     let kind = Kind::of(flag);
     let values = kind.values(&value).map_err(|why| {
@@ -434,7 +433,7 @@ fn set(line: &mut Line<'_>, name: &str, flag: &Arg, value: OsString) -> Result<(
     Ok(())
 }
 
-/// The bytes of words, which need not be text.
+/// Converts arguments to bytes. They need not be UTF-8.
 pub fn bytes(words: Vec<OsString>) -> Vec<Vec<u8>> {
     words.into_iter().map(OsString::into_vec).collect()
 }

@@ -1,4 +1,4 @@
-//! Passwords that are typed, and not shown.
+//! Password prompt without echo.
 
 use std::io;
 use std::io::BufRead;
@@ -6,7 +6,7 @@ use std::io::BufRead;
 use crate::cli;
 use crate::cli::failure::Failure;
 
-/// Asks for a password on standard output and reads it, unseen if a terminal is there.
+/// Prints `prompt` on standard output and reads a line. Disables echo if standard input is a terminal.
 pub fn ask(prompt: &str) -> Result<String, Failure> {
     cli::write(prompt.as_bytes())?;
     let hidden = Hidden::start();
@@ -19,7 +19,7 @@ pub fn ask(prompt: &str) -> Result<String, Failure> {
     Ok(text.trim_end_matches(['\n', '\r']).to_string())
 }
 
-/// While it lives, the terminal does not show what is typed.
+/// Disables terminal echo until dropped.
 struct Hidden {
     was: rustix::termios::Termios,
 }

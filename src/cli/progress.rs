@@ -1,4 +1,4 @@
-//! How far something is, for people who wait for it. Nothing where nobody looks, and nothing in etcd's voice.
+//! Progress bars. They are hidden if standard error is not a terminal, or if the program runs under etcd's names.
 
 use std::time::Duration;
 
@@ -8,27 +8,27 @@ use indicatif::ProgressStyle;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
 
-/// How often the time and the rate are written anew.
+/// Interval at which the time and the rate are redrawn.
 const TICK: Duration = Duration::from_millis(200);
 
-/// Returns true if somebody waits at a terminal who is ours to talk to.
+/// Returns true if progress bars are shown.
 pub fn is_watched(voice: Voice) -> bool {
     voice == Voice::Own && Terminal::errors().is_some()
 }
 
-/// Bytes that come, go or are read, of `total`.
+/// Returns a progress bar for `total` bytes.
 pub fn bytes(voice: Voice, doing: &'static str, total: u64) -> ProgressBar {
     let line = "{msg}  {bytes} of {total_bytes} [{bar:30}] {bytes_per_sec}, {eta} left";
     begin(voice, doing, line, ProgressBar::new(total))
 }
 
-/// Keys, of `total`.
+/// Returns a progress bar for `total` keys.
 pub fn keys(voice: Voice, doing: &'static str, total: u64) -> ProgressBar {
     let line = "{msg}  {human_pos} of {human_len} keys [{bar:30}] {per_sec}, {eta} left";
     begin(voice, doing, line, ProgressBar::new(total))
 }
 
-/// Something that does not tell how far it is.
+/// Returns a spinner with the elapsed time, for an operation that reports no progress.
 pub fn time(voice: Voice, doing: String) -> ProgressBar {
     begin(
         voice,

@@ -1,4 +1,4 @@
-//! How a reply looks in each `--write-out` format.
+//! Renders replies in each `--write-out` format.
 
 use std::fmt::Display;
 
@@ -21,7 +21,7 @@ pub enum Format {
     Json,
     Fields,
     Protobuf,
-    /// The last are not of etcd's tools: a table with all columns, and JSON that is made to be read.
+    /// A table with all columns. etcd's tools do not have this format or the following ones.
     Wide,
     Yaml,
     PrettyJson,
@@ -66,7 +66,7 @@ impl Format {
         }
     }
 
-    /// The format that this is another form of.
+    /// Returns the format that this one is derived from.
     fn base(self) -> Format {
         match self {
             Format::Wide => Format::Table,
@@ -76,17 +76,17 @@ impl Format {
     }
 }
 
-/// How a reply is to look, beside its format.
+/// Output options other than the format.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Look {
     pub hex: bool,
-    /// Somebody looks at it: nothing is written that the terminal would obey.
+    /// Set if the output is a terminal. Control characters are then escaped.
     pub terminal: Option<Terminal>,
-    /// Show what values say and not what they are.
+    /// Decode values instead of printing their raw bytes.
     pub decode: bool,
 }
 
-/// A reply that can be printed. Formats a reply does not have are not in `formats`.
+/// A reply that can be printed in the formats that `formats` returns.
 pub trait Render {
     fn formats(&self) -> &'static [Format] {
         use Format::*;
@@ -103,7 +103,7 @@ pub trait Render {
         Grid::default()
     }
 
-    /// The same for a terminal that is too narrow for it: what matters most comes first, the last is left out.
+    /// The table for a narrow terminal. The most important columns come first; the last are dropped if they do not fit.
     fn brief(&self) -> Grid {
         self.table()
     }
@@ -113,7 +113,7 @@ pub trait Render {
     }
 }
 
-/// Prints a reply; nothing if it does not come in this format.
+/// Renders a reply. Returns `None` if the reply does not support `format`.
 pub fn render(reply: &dyn Render, format: Format, look: Look) -> Option<Vec<u8>> {
     if !reply.formats().contains(&format.base()) {
         return None;
@@ -133,7 +133,7 @@ pub fn render(reply: &dyn Render, format: Format, look: Look) -> Option<Vec<u8>>
     Some(page.text)
 }
 
-/// The whole table where it fits, else the brief one.
+/// Renders the full table if it fits the terminal, otherwise the brief one.
 fn fitted(reply: &dyn Render, terminal: Option<Terminal>) -> String {
     let whole = reply.table().to_string();
     let Some(terminal) = terminal else {
@@ -164,10 +164,10 @@ fn yaml(json: &Json) -> String {
     serde_yaml_ng::to_string(json).unwrap_or_default()
 }
 
-/// Longer bytes that are no text are not written out for people.
+/// On a terminal, binary data up to this size is printed escaped. Longer data is only described.
 const SHORT_BYTES: usize = 64;
 
-/// Lines of output, which may hold bytes that are no text.
+/// An output buffer. It may hold bytes that are not UTF-8.
 pub struct Page {
     text: Vec<u8>,
     look: Look,
@@ -185,7 +185,7 @@ impl Page {
         self.text.extend_from_slice(format!("{text}\n").as_bytes());
     }
 
-    /// A key or value on its own line, escaped byte by byte if hex was asked for.
+    /// Writes a key or value on its own line. With `--hex`, escapes every byte.
     pub fn raw(&mut self, bytes: &[u8]) {
         if self.look.hex {
             let escaped = bytes.iter().map(|byte| format!("\\x{byte:02x}"));
@@ -195,7 +195,7 @@ impl Page {
         }
     }
 
-    /// Bytes on their own line, as they are; only terminals are spared what is no text.
+    /// Writes bytes unchanged on their own line. Binary data is escaped only on a terminal.
     pub fn verbatim(&mut self, bytes: &[u8]) {
         match self.look.terminal {
             Some(_) if decode::text(bytes).is_none() => self.line(harmless(bytes)),
@@ -206,7 +206,7 @@ impl Page {
         }
     }
 
-    /// A value, or what it says.
+    /// Writes a value, decoded if requested.
     pub fn value(&mut self, bytes: &[u8]) {
         let content = if self.look.decode {
             decode::decode(bytes)
@@ -231,7 +231,7 @@ impl Page {
         self.value(&kv.value);
     }
 
-    /// A named value of the `fields` format.
+    /// Writes one line of the `fields` format.
     pub fn field(&mut self, name: &str, value: impl Display) {
         self.line(format_args!("\"{name}\" : {value}"));
     }
@@ -240,7 +240,7 @@ impl Page {
         self.field(name, go::quote(value.as_ref()));
     }
 
-    /// An ID: decimal, or hexadecimal if asked for.
+    /// Writes an ID in decimal, or in hexadecimal with `--hex`.
     pub fn id(&mut self, name: &str, id: u64) {
         if self.look.hex {
             self.field(name, format_args!("{id:016x}"));
@@ -249,7 +249,7 @@ impl Page {
         }
     }
 
-    /// A lease ID, which has a sign.
+    /// Like [`Page::id`], but for a lease ID, which is signed.
     pub fn lease(&mut self, name: &str, id: i64) {
         if self.look.hex {
             self.field(name, go::lease_id(id));
@@ -268,7 +268,7 @@ impl Page {
         self.field("RaftTerm", header.raft_term);
     }
 
-    /// The fields of a pair, each name with `prefix` before it.
+    /// Writes the fields of a key-value pair, with `prefix` before each name.
     pub fn pair(&mut self, prefix: &str, kv: &KeyValue) {
         self.quoted(&format!("{prefix}Key"), &kv.key);
         self.field(&format!("{prefix}CreateRevision"), kv.create_revision);
@@ -279,7 +279,7 @@ impl Page {
     }
 }
 
-/// What a terminal is shown of bytes that it could take for commands.
+/// Escapes or describes binary data, which a terminal could interpret as control sequences.
 fn harmless(bytes: &[u8]) -> String {
     if bytes.len() <= SHORT_BYTES {
         return bytes.escape_ascii().to_string();

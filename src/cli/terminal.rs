@@ -1,31 +1,31 @@
-//! What there is to write on: how wide it is, and whether it has colours.
+//! Terminal size, colours and line wrapping.
 
 use std::io;
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
 
-/// A terminal that somebody looks at.
+/// Properties of the terminal that an output stream is connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Terminal {
-    /// Columns.
+    /// Width in columns.
     pub width: usize,
     pub colours: bool,
 }
 
-/// The narrowest that is written for; what is narrower breaks lines by itself.
+/// Output is never formatted for fewer columns. A narrower terminal wraps the lines itself.
 const LEAST_WIDTH: usize = 40;
 
-/// What is taken for the width and the height where none is told.
+/// Size to assume if the terminal reports none.
 const USUAL_WIDTH: usize = 80;
 const USUAL_HEIGHT: usize = 24;
 
 impl Terminal {
-    /// The terminal behind standard output; nothing for pipes and files.
+    /// Returns the terminal of standard output, or `None` for a pipe or file.
     pub fn output() -> Option<Terminal> {
         Terminal::of(io::stdout())
     }
 
-    /// The terminal behind standard error.
+    /// Returns the terminal of standard error, or `None` for a pipe or file.
     pub fn errors() -> Option<Terminal> {
         Terminal::of(io::stderr())
     }
@@ -47,7 +47,7 @@ impl Terminal {
         })
     }
 
-    /// `text` in a colour, if there are any.
+    /// Colours `text` if the terminal supports colours.
     pub fn paint(terminal: Option<Terminal>, colour: Colour, text: &str) -> String {
         match terminal {
             Some(Terminal { colours: true, .. }) => format!("\x1b[{}m{text}\x1b[0m", colour as u8),
@@ -56,31 +56,31 @@ impl Terminal {
     }
 }
 
-/// How many lines there are.
+/// Returns the number of rows of the terminal.
 pub fn height() -> usize {
     let size = rustix::termios::tcgetwinsize(io::stdout()).ok();
     let rows = size.map(|size| usize::from(size.ws_row));
     rows.filter(|rows| *rows > 0).unwrap_or(USUAL_HEIGHT)
 }
 
-/// Colours by what they mean.
+/// Text styles by meaning. The values are ANSI SGR codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Colour {
-    /// What is wrong.
+    /// Red.
     Wrong = 31,
-    /// What is well.
+    /// Green.
     Well = 32,
-    /// What needs a look.
+    /// Yellow.
     Doubtful = 33,
-    /// What everything hangs on: the leader.
+    /// Cyan.
     Chief = 36,
-    /// What only names other things.
+    /// Faint, for labels.
     Quiet = 2,
-    /// What is looked for.
+    /// Bold.
     Strong = 1,
 }
 
-/// Breaks lines that are too long for `width`. What follows stands below the last column of its line.
+/// Wraps lines at `width`. Continuation lines are aligned with the start of the line's last column.
 pub fn fit(text: &str, width: usize) -> String {
     let mut out = String::new();
     for line in text.lines() {
@@ -103,13 +103,13 @@ pub fn fit(text: &str, width: usize) -> String {
     out
 }
 
-/// Where the last column of a line begins: behind two blanks or more.
+/// Returns the offset of a line's last column. Columns are separated by two or more spaces.
 fn last_column(line: &str) -> Option<usize> {
     let at = line.trim_end().rfind("  ")? + 2;
     Some(line[..at].chars().count())
 }
 
-/// The last blank within `width` characters that has a word before it.
+/// Returns the position of the last space within `width` characters that follows a word.
 fn break_before(text: &str, width: usize) -> Option<usize> {
     let limit = text
         .char_indices()

@@ -1,7 +1,7 @@
-//! Whose words a program speaks: etcd's to the byte, or our own.
+//! Selects between output that matches etcd byte for byte and the native output of `kv`.
 //!
-//! Called `etcd`, `etcdctl`, `etcdutl` or `benchmark`, it is taken for that program by scripts that know it. Called
-//! `kv …`, it ends with the same exit codes and gives pipes the same output; what people read is ours.
+//! Invoked as `etcd`, `etcdctl`, `etcdutl` or `benchmark`, the program must work with scripts written for that tool.
+//! Invoked as `kv …`, it has the same exit codes and the same output in pipes, but its own messages for humans.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -19,7 +19,7 @@ pub enum Voice {
 }
 
 impl Voice {
-    /// Tells by the program's name, which is the first argument.
+    /// Selects the voice by the program name in the first argument.
     pub fn of(args: &[OsString]) -> Voice {
         let called = args.first().and_then(|path| Path::new(path).file_name());
         match called.and_then(|name| name.to_str()) {
@@ -28,7 +28,7 @@ impl Voice {
         }
     }
 
-    /// The definitions of a program under the name that its user knows.
+    /// Renames `program` to `own` when running as `kv`.
     pub fn name(self, program: Command, own: &'static str) -> Command {
         match self {
             Voice::Etcd => program,
@@ -36,7 +36,7 @@ impl Voice {
         }
     }
 
-    /// The voice of a program whose definitions were named above.
+    /// Returns the voice of a command that was named by [`Voice::name`].
     pub fn of_program(root: &Command) -> Voice {
         match root.get_name().starts_with("kv ") {
             true => Voice::Own,

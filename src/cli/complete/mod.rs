@@ -1,7 +1,7 @@
-//! What may come next on a line that is being typed.
+//! Shell completion: finds the candidates for the word at the cursor.
 //!
-//! Commands, flags and fixed sets follow from the definitions. Where a usage line has `<key>` or `<leaseID>`, the program
-//! is asked what there is. [`shells`] is how each shell puts the question and wants the answer.
+//! Commands, flags and fixed values come from the clap definitions. For placeholders in a usage line, such as `<key>`
+//! or `<leaseID>`, a callback supplies the candidates. [`shells`] implements the protocol of each shell.
 
 pub mod shells;
 
@@ -17,7 +17,7 @@ use crate::cli::parse::Kind;
 use crate::cli::render::Format;
 use crate::cli::voice::Voice;
 
-/// Values that flags and arguments choose from, where their definitions do not say.
+/// Allowed values of flags and arguments whose clap definitions do not list them.
 const SETS: &[(&str, &[&str])] = &[
     ("--auto-compaction-mode", &["periodic", "revision"]),
     ("--consistency", &["l", "s"]),
@@ -40,14 +40,14 @@ const SETS: &[(&str, &[&str])] = &[
     ("permission type", &["read", "write", "readwrite"]),
 ];
 
-/// Ends of the names of what is a file, and of what is a directory.
+/// Name suffixes of flags and arguments that take a file, and of those that take a directory.
 const FILES: &[&str] = &["file", "filename", "cert", "--key", "-key"];
 const DIRECTORIES: &[&str] = &["dir"];
 
-/// Files that are offered of one directory.
+/// Maximum number of candidates from one directory.
 const MOST_FILES: usize = 1000;
 
-/// Something that may be typed here, and what it is.
+/// A completion candidate and its description.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Choice {
     pub word: String,
@@ -62,21 +62,21 @@ impl Choice {
         }
     }
 
-    /// Returns true if more of the same word will follow.
+    /// Returns true if the word is incomplete, so that the shell must not append a space.
     pub fn is_part(&self) -> bool {
         self.word.ends_with(['/', '='])
     }
 }
 
-/// The end of a line: what stands before it, and what is to come.
+/// The cursor on a partly typed command line: the command and flags before it, and the kind of word expected.
 pub struct Place<'a> {
-    /// The program and the commands under it, outermost first.
+    /// The program and its subcommands, outermost first.
     pub path: Vec<&'a Command>,
     /// The flags that were given, by long name.
     pub flags: BTreeMap<String, Vec<OsString>>,
-    /// What of the choice is there already.
+    /// The prefix of the candidate that is already typed.
     pub typed: String,
-    /// What the same word has before the choice: `--order=`.
+    /// The part of the current word that precedes the candidate, such as `--order=`.
     before: String,
     next: Next<'a>,
 }
@@ -85,12 +85,12 @@ enum Next<'a> {
     Command,
     Flag,
     Value(&'a Arg),
-    /// A word of the command, by its place.
+    /// A positional argument, by index.
     Word(usize),
 }
 
 impl<'a> Place<'a> {
-    /// Reads a line as far as it goes; `words` are those behind the program's name, the last unfinished.
+    /// Parses a partial command line. `words` are the arguments after the program name; the last one is unfinished.
     pub fn find(root: &'a Command, words: &[String]) -> Place<'a> {
         let (last, done) = words
             .split_last()
@@ -145,7 +145,7 @@ impl<'a> Place<'a> {
         place
     }
 
-    /// The beginning of what is typed is no part of the choice.
+    /// Moves the first `at` bytes of `typed` to `before`.
     fn cut(&mut self, at: usize) {
         let rest = self.typed.split_off(at);
         self.before.push_str(&self.typed);
@@ -156,7 +156,7 @@ impl<'a> Place<'a> {
         self.path[self.path.len() - 1]
     }
 
-    /// A flag by one of its names. A server's may have one dash only.
+    /// Finds a flag by its long or short name. Ignores the number of dashes, because server flags may have only one.
     fn flag(&self, name: &str) -> Option<&'a Arg> {
         let name = name.trim_start_matches('-');
         let letter = name.chars().next().filter(|_| name.len() == 1);
@@ -168,13 +168,13 @@ impl<'a> Place<'a> {
     fn set(&mut self, flag: &Arg, value: &str) {
         let name = flag.get_long().unwrap_or_default().to_string();
         let kind = Kind::of(flag);
-        // A wrong value is told of when the line is run.
+        // An invalid value is reported when the command runs.
         if let Ok(values) = kind.values(value.as_ref()) {
             self.flags.insert(name, values);
         }
     }
 
-    /// What may stand here, in order. `ask` knows what there is of something, by its name in the usage line.
+    /// Returns the sorted candidates. `ask` supplies them for a placeholder, given its name in the usage line.
     pub fn choices(&self, ask: impl FnOnce(&str) -> Vec<Choice>) -> Vec<Choice> {
         let mut choices = match &self.next {
             Next::Command => self.commands(),
@@ -235,7 +235,7 @@ impl<'a> Place<'a> {
         usage(self.command()).trim_end().ends_with("...")
     }
 
-    /// What there is of something that a usage line or a flag names.
+    /// Returns the candidates for the flag or placeholder `name`.
     fn values(&self, name: &str, ask: impl FnOnce(&str) -> Vec<Choice>) -> Vec<Choice> {
         let named = |words: &[&str]| words.iter().map(|word| Choice::new(*word, "")).collect();
         let is = |ends: &[&str]| ends.iter().any(|end| name.ends_with(end));
@@ -266,7 +266,7 @@ fn usage(command: &Command) -> String {
     command.clone().render_usage().to_string()
 }
 
-/// What a command takes, by the names in its usage line: `<key> [range_end]` is `key` and `range_end`.
+/// Returns the placeholders in a command's usage line: `key` and `range_end` for `<key> [range_end]`.
 fn arguments(command: &Command) -> Vec<String> {
     let usage = usage(command);
     let mut names = Vec::new();

@@ -1,14 +1,14 @@
-//! How each shell asks what may come next, and how it wants the answer.
+//! The completion protocol of each shell.
 //!
-//! A shell's script only hands the line over: `NAME __words SHELL LINE`. So the program is right for every shell, and
-//! what it answers can be tested without them.
+//! A shell's script only passes the line to the program: `NAME __words SHELL LINE`. All logic is in the program, so it
+//! is the same for every shell and can be tested without a shell.
 
 use super::Choice;
 
-/// The word with which a script asks.
+/// The hidden command that this program's completion scripts call.
 pub const QUESTION: &str = "__words";
 
-/// The word with which the scripts of etcd's tools ask, before the words of the line.
+/// The hidden command that cobra's completion scripts call, followed by the words of the line.
 pub const COBRA_QUESTION: &str = "__complete";
 
 const SHELLS: &[(&str, &str)] = &[
@@ -18,10 +18,10 @@ const SHELLS: &[(&str, &str)] = &[
     ("powershell", include_str!("script.ps1")),
 ];
 
-/// The script that completes `program` in a shell; nothing for a shell that is not known.
+/// Returns the completion script of `program`, or `None` for an unknown shell.
 pub fn script(shell: &str, program: &str) -> Option<String> {
     let (_, script) = SHELLS.iter().find(|(name, _)| *name == shell)?;
-    // zsh wants another first line.
+    // The zsh script must keep its own first line, `#compdef`.
     let first = match shell {
         "zsh" => String::new(),
         _ => format!("# {shell} completion for {program:<36} -*- shell-script -*-\n"),
@@ -29,14 +29,14 @@ pub fn script(shell: &str, program: &str) -> Option<String> {
     Some(first + &script.replace("PROGRAM", program))
 }
 
-/// A line up to the cursor, taken apart as a shell does.
+/// The command line up to the cursor, split into words by shell rules.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Typed {
-    /// The program, and what follows it; the last is unfinished and may be empty.
+    /// The program and its arguments. The last word is unfinished and may be empty.
     pub words: Vec<String>,
     /// The quote that is open at the end.
     quote: Option<char>,
-    /// How many letters the last word takes in the line.
+    /// Number of characters of the last word as typed, including quotes and escapes.
     pub width: usize,
 }
 
@@ -68,7 +68,7 @@ impl Typed {
             is_word = true;
         }
         typed.words.push(word);
-        // Variables may be set before the program's name.
+        // Skip variable assignments before the program name.
         let is_variable = |word: &String| {
             let name = word.split_once('=').map_or("-", |(name, _)| name);
             name.chars().all(|c| c.is_alphanumeric() || c == '_')
@@ -80,12 +80,12 @@ impl Typed {
     }
 }
 
-/// The answer to `asked`: the shell, the line, and what else its script tells.
+/// Formats the candidates for a shell. `asked` holds the shell's name, the line, and any shell-specific arguments.
 pub fn answer(asked: &[String], typed: &Typed, choices: Vec<Choice>) -> String {
     let (shell, more) = (&asked[0][..], asked.get(2..).unwrap_or_default());
     if shell == "bash" {
         let text = more.first().map_or("", String::as_str);
-        // Bash tells what it is about to do by a character: 9 is to insert, 37 and 42 to insert one or all.
+        // Bash passes COMP_TYPE: 33, 63 and 64 list the candidates; 9, 37 and 42 insert them.
         let lists = more
             .get(1)
             .is_some_and(|kind| matches!(&kind[..], "33" | "63" | "64"));
@@ -102,9 +102,9 @@ pub fn answer(asked: &[String], typed: &Typed, choices: Vec<Choice>) -> String {
     choices.into_iter().map(line).collect()
 }
 
-/// The answer to a script of etcd's tools: choices, then a number that says that files are none.
+/// Formats the candidates for cobra's scripts. The final `:4` is cobra's directive that disables file completion.
 pub fn for_cobra(typed: &str, choices: &[Choice]) -> String {
-    // The script knows the flag before a value.
+    // The script adds the `--flag=` prefix itself.
     let flag = typed.strip_prefix("--").and(typed.find('='));
     let from = flag.map_or(0, |at| at + 1);
     let line = |choice: &Choice| {
@@ -114,7 +114,7 @@ pub fn for_cobra(typed: &str, choices: &[Choice]) -> String {
     choices.iter().map(line).collect::<String>() + ":4\n"
 }
 
-/// Bash puts in place of `text`, a part of the last word, what it gets, as it is.
+/// Formats the candidates for bash, which replaces `text`, a suffix of the last word, with a candidate verbatim.
 fn for_bash(typed: &Typed, text: &str, choices: Vec<Choice>, lists: bool) -> String {
     let last = typed.words.last().map_or("", String::as_str);
     let text = match typed.quote {
@@ -139,7 +139,7 @@ fn for_bash(typed: &Typed, text: &str, choices: Vec<Choice>, lists: bool) -> Str
     choices.into_iter().map(line).collect()
 }
 
-/// A word in which a shell sees nothing special.
+/// Escapes shell metacharacters with backslashes.
 fn quoted(word: &str) -> String {
     let plain = |letter: char| letter.is_alphanumeric() || "/._-+=:,@%~^".contains(letter);
     word.chars().fold(String::new(), |mut quoted, letter| {

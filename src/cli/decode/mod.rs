@@ -1,4 +1,4 @@
-//! What a value says: JSON, text in gzip, or an object as Kubernetes keeps it, made readable.
+//! Decodes values for display: JSON, gzip-compressed text and Kubernetes objects.
 
 mod kubernetes;
 
@@ -8,10 +8,10 @@ use flate2::read::MultiGzDecoder;
 
 use crate::proto::json::Json;
 
-/// More than this is not unpacked: a few bytes can stand for any number of them.
+/// Limit on the decompressed size, because a small gzip value can expand to any size.
 const LARGEST_BYTES: u64 = 64 << 20;
 
-/// The value's content, if it has a form that is known here.
+/// Returns the decoded value, or `None` if its format is not recognised.
 pub fn decode(value: &[u8]) -> Option<Json> {
     if let Some(object) = kubernetes::decode(value) {
         return Some(object);
@@ -32,12 +32,12 @@ pub fn decode(value: &[u8]) -> Option<Json> {
     }
 }
 
-/// Returns true for an object as Kubernetes keeps it.
+/// Returns true if the value is a protobuf-encoded Kubernetes object.
 pub fn is_object(value: &[u8]) -> bool {
     value.starts_with(kubernetes::MAGIC)
 }
 
-/// What kind of bytes these are, for people who cannot be shown them.
+/// Describes the format of a value that cannot be printed.
 pub fn kind(value: &[u8]) -> &'static str {
     match value {
         [0x1f, 0x8b, ..] => "gzip",
@@ -46,14 +46,14 @@ pub fn kind(value: &[u8]) -> &'static str {
     }
 }
 
-/// The bytes as text, if a terminal can show all of it without being told to do anything.
+/// Returns the bytes as text if they are UTF-8 without control characters, other than newline and tab.
 pub fn text(bytes: &[u8]) -> Option<&str> {
     let text = str::from_utf8(bytes).ok()?;
     let is_harmless = |c: char| matches!(c, '\n' | '\t') || !c.is_control();
     text.chars().all(is_harmless).then_some(text)
 }
 
-/// The same message with its bytes as text where they are text, and with what they say if `decoded`.
+/// Replaces byte fields with text, or with a `base64` object if they are not text. If `decoded`, tries [`decode`] first.
 pub fn readable(json: Json, decoded: bool) -> Json {
     let all = |json| readable(json, decoded);
     match json {
