@@ -1,4 +1,4 @@
-//! `alarm`: what members complain of, and telling them that it is over.
+//! `alarm`: lists and disarms the alarms of members.
 
 use std::ffi::OsString;
 
@@ -69,7 +69,7 @@ impl Alarm {
             disarmed.alarms.extend(response.alarms);
         }
         if context.look()?.terminal.is_some() && context.format()? == Format::Simple {
-            // Whoever reads the name of an alarm takes it for one that stands.
+            // etcd prints only the alarm, which reads as if it were still active.
             for alarm in &disarmed.alarms {
                 context.line(format_args!("disarmed {}", describe(alarm)))?;
             }
@@ -82,7 +82,7 @@ impl Alarm {
     }
 }
 
-/// An alarm as etcd writes it in sentences; nothing for a member 0.
+/// Formats an alarm as etcdctl does. Omits a zero member ID and the type `NONE`.
 fn describe(alarm: &AlarmMember) -> String {
     let member = match alarm.member_id {
         0 => String::new(),

@@ -1,4 +1,4 @@
-//! `auth`: whether users and roles matter.
+//! `auth`: enables or disables authentication, and shows its status.
 
 use std::ffi::OsString;
 
@@ -81,7 +81,7 @@ impl Words {
     }
 }
 
-/// Enables authentication; a root user without the root role is given it first.
+/// Enables authentication. If the root user lacks the root role, creates and grants that role first.
 async fn enable(auth: &client::Auth) -> client::Result<()> {
     loop {
         match auth.enable(AuthEnableRequest {}).await {

@@ -1,4 +1,4 @@
-//! `check`: whether a cluster is fast enough, and how much memory keys take.
+//! `check`: measures a cluster's write performance, and its memory use for a number of keys.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ const PERF_TIME: Duration = Duration::from_secs(60);
 const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
 
-/// What a healthy cluster stays below.
+/// Pass thresholds for the latency of the slowest request, and for the standard deviation of latencies.
 const SLOWEST_SECONDS: f64 = 0.5;
 const STDDEV_SECONDS: f64 = 0.1;
 
@@ -98,7 +98,7 @@ struct DataScale {
     auto_defrag: bool,
 }
 
-/// A size of workload, by its letter or its word.
+/// Returns the index of a workload size, given its short or long name.
 fn load(name: &str) -> Result<usize, Failure> {
     const NAMES: [[&str; 2]; 4] = [
         ["s", "small"],
@@ -142,10 +142,10 @@ impl Perf {
 
 const PASS: &str = "PASS: ";
 const FAIL: &str = "FAIL: ";
-/// etcd has no word before these.
+/// etcdctl prints these failures without the `FAIL: ` prefix.
 const TOO_SLOW: &str = "";
 
-/// Prints what was measured against what is asked for.
+/// Compares the measurements with the thresholds, and prints PASS or FAIL for each.
 fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Failure> {
     let mut good = true;
     let mut line = |mark: &str, text: String| {
@@ -235,7 +235,7 @@ fn unreadable(when: &str, context: &mut Context) -> Result<(), Failure> {
     Err(Failure::told(Exit::Error))
 }
 
-/// Compacts and defragments afterwards, if that was asked for.
+/// Compacts and defragments after a check, if requested.
 async fn tidy(
     compact: bool,
     defrag: bool,
@@ -268,11 +268,11 @@ async fn tidy(
     Ok(())
 }
 
-/// What the writes came to.
+/// The results of the writes.
 #[derive(Default)]
 struct Outcome {
     took: Duration,
-    /// Seconds of each write that succeeded.
+    /// Latency of each successful write, in seconds.
     latencies: Vec<f64>,
     errors: BTreeMap<String, u64>,
 }
@@ -301,15 +301,15 @@ impl Outcome {
     }
 }
 
-/// Where a check writes.
+/// The key prefix that a check writes to.
 struct Place {
     client: Client,
     prefix: Vec<u8>,
 }
 
 impl Place {
-    /// What is below a prefix. Keys that are there already are refused, with the command that deletes them: they would be
-    /// counted, and then deleted.
+    /// Fails if the prefix already has keys, because the check would count them and then delete them. The error suggests
+    /// the command `delete`.
     async fn empty(prefix: &str, delete: &str, context: &mut Context) -> Result<Place, Failure> {
         let place = Place {
             client: context.patient_client().await?,
@@ -331,7 +331,7 @@ impl Place {
         }
     }
 
-    /// Removes what was written; returns the revision of that.
+    /// Deletes the written keys. Returns the revision of the deletion.
     async fn clean(&self) -> Result<i64, Failure> {
         let request = DeleteRangeRequest {
             key: self.prefix.clone(),
@@ -342,7 +342,7 @@ impl Place {
         Ok(response.header.unwrap_or_default().revision)
     }
 
-    /// Writes at a rate for a time, each write due at its own moment.
+    /// Writes `rate` keys per second for `time`, on a fixed schedule.
     async fn write_for(&self, time: Duration, rate: u64, clients: usize) -> Outcome {
         let bar = bar(time.as_secs());
         let (total, start) = (rate * time.as_secs(), Instant::now());
@@ -358,7 +358,7 @@ impl Place {
         outcome
     }
 
-    /// Writes a number of keys as fast as they are taken.
+    /// Writes `total` keys as fast as the cluster accepts them.
     async fn write(&self, total: u64, clients: usize) -> Outcome {
         let bar = bar(total);
         let tick = bar.clone();
@@ -372,7 +372,7 @@ impl Place {
         outcome
     }
 
-    /// Shares `total` writes among workers; `due` says when each is to start.
+    /// Distributes `total` writes among `clients` tasks. `due` returns the start time of each write.
     async fn run(
         &self,
         total: u64,
@@ -432,10 +432,10 @@ fn bar(length: u64) -> ProgressBar {
     )
 }
 
-/// How long a server may take to tell what it measures.
+/// Timeout for fetching `/metrics`.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// The server's own word on the memory it takes.
+/// Reads the server's resident memory in bytes from `/metrics`.
 async fn resident_memory(endpoint: &Endpoint) -> Option<f64> {
     let text = endpoint.http_get("/metrics", PATIENCE).await.ok()?.text();
     let line = text

@@ -1,4 +1,4 @@
-//! `compaction`: forgets the history before a revision.
+//! `compaction`: discards the history before a revision.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,4 @@
-//! What there is in the cluster, for whoever is typing: keys by segment, leases, members, users, roles.
+//! Completion candidates from the cluster: keys by path segment, leases, members, users and roles.
 
 use std::time::Duration;
 
@@ -18,16 +18,16 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::StatusRequest;
 use crate::util::go;
 
-/// How long whoever presses TAB waits for a cluster. What has come by then is shown.
+/// How long a TAB press waits for the cluster. The candidates received until then are shown.
 const PATIENCE: Duration = Duration::from_millis(80);
 
-/// A password takes the server its time, on purpose.
+/// A login needs more time, because password hashing is deliberately slow.
 const PATIENCE_WITH_PASSWORD: Duration = Duration::from_millis(400);
 
-/// Choices that are looked for.
+/// Keys and leases are fetched until there are this many candidates.
 const MOST_CHOICES: usize = 100;
 
-/// What may stand at a place that a usage line calls `what`, as the cluster has it that the line is for.
+/// Returns the candidates for the placeholder `what`, from the cluster that the command line refers to.
 pub fn live(what: &str, place: &Place<'_>) -> Vec<Choice> {
     let env = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -38,7 +38,7 @@ pub fn live(what: &str, place: &Place<'_>) -> Vec<Choice> {
     let (Ok(config), false) = (config, globals.needs_password()) else {
         return Vec::new();
     };
-    // Who says how long to wait is taken at their word.
+    // An explicit timeout overrides the defaults.
     let patience = match std::env::var_os("ETCDCTL_COMMAND_TIMEOUT") {
         Some(_) => globals.command_timeout,
         None if config.user.is_some() => PATIENCE_WITH_PASSWORD,
@@ -55,14 +55,14 @@ pub fn live(what: &str, place: &Place<'_>) -> Vec<Choice> {
     found
 }
 
-/// The same, from the cluster of `config`.
+/// Returns the candidates for the placeholder `what`, from the cluster of `config`.
 pub async fn ask(what: &str, typed: &str, config: Config, patience: Duration) -> Vec<Choice> {
     let mut found = Vec::new();
     let asking = async {
         let client = Client::connect(config).await?;
         look(&what.to_lowercase(), typed, &client, &mut found).await
     };
-    // No cluster, or a slow one, is no reason to disturb who types.
+    // Ignore errors and timeouts: completion must not print messages while the user types.
     let _ = tokio::time::timeout(patience, asking).await;
     found
 }
@@ -125,9 +125,9 @@ async fn members(client: &Client) -> client::Result<Vec<Member>> {
     Ok(client.cluster().list(request).await?.members)
 }
 
-/// The keys that begin with `prefix`, each up to its next slash.
+/// Finds the keys that start with `prefix`, each truncated after its next slash.
 ///
-/// From one segment it goes to the end of it, so that a million keys below one cost one question.
+/// Each page starts after the previous segment, so a segment with a million keys costs one request.
 pub async fn keys(prefix: &str, client: &Client, found: &mut Vec<Choice>) -> client::Result<()> {
     let (mut key, range_end) = match prefix.is_empty() {
         true => (vec![0], vec![0]),
@@ -146,7 +146,7 @@ pub async fn keys(prefix: &str, client: &Client, found: &mut Vec<Choice>) -> cli
         let mut last = Vec::new();
         for kv in &page.kvs {
             last = segment(&kv.key, prefix.len()).to_vec();
-            // What is no text cannot be typed.
+            // Skip keys that are not UTF-8: they cannot be typed.
             let word = String::from_utf8(last.clone()).unwrap_or_default();
             if !word.is_empty() && found.last().is_none_or(|before| before.word != word) {
                 found.push(Choice::new(word, ""));
@@ -162,12 +162,12 @@ pub async fn keys(prefix: &str, client: &Client, found: &mut Vec<Choice>) -> cli
     }
 }
 
-/// A key up to the first slash behind `typed` bytes. One with which it begins is no end.
+/// Truncates a key after the first slash that follows its first `typed` bytes. A leading slash does not count.
 pub fn segment(key: &[u8], typed: usize) -> &[u8] {
     up_to(key, typed, |byte| byte == b'/')
 }
 
-/// A key up to the first slash or colon, for who counts keys by what they begin with: both are used for that.
+/// Like [`segment`], but also stops at a colon. Used to group keys by prefix, where both separators are common.
 pub fn group(key: &[u8], counted: usize) -> &[u8] {
     up_to(key, counted, |byte| matches!(byte, b'/' | b':'))
 }

@@ -1,4 +1,4 @@
-//! What a command works with: settings, a client, input and output.
+//! The context of a command: settings, client, input and output.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,24 +25,24 @@ use crate::ctl::flags::Globals;
 use crate::ctl::flags::Typed;
 use crate::ctl::input;
 
-/// How long a server that has just been started may take until it listens.
+/// How long refused connections are retried, because a server that was just started may not be listening yet.
 const START_PATIENCE: Duration = Duration::from_secs(1);
 
-/// The surroundings of one run of one command.
+/// The context of one run of one command.
 pub struct Context {
     pub voice: Voice,
     typed: Typed,
-    /// The flag of the endpoint group may be given as a variable to commands of that group.
+    /// True for the `endpoint` commands, which also accept `ETCDCTL_CLUSTER`.
     endpoint_group: bool,
-    /// What log lines call the client.
+    /// The `logger` field of the client's log lines.
     logger: &'static str,
     env: BTreeMap<String, String>,
-    /// How many words stood before `--` on the command line.
+    /// Number of positional arguments before `--`.
     pub dash: Option<usize>,
     settings: Option<Settings>,
 }
 
-/// What the flags and the environment come to.
+/// The settings from flags and environment variables.
 #[derive(Clone)]
 pub struct Settings {
     pub globals: Globals,
@@ -73,12 +73,12 @@ impl Context {
         }
     }
 
-    /// The value of an environment variable, empty if it is not set.
+    /// Returns the value of an environment variable, or an empty string if it is not set.
     pub fn variable(&self, name: &str) -> &str {
         self.env.get(name).map_or("", String::as_str)
     }
 
-    /// Reads flags and environment, the first time it is asked.
+    /// Returns the settings. The first call reads flags and environment, and may prompt for a password.
     pub fn settings(&mut self) -> Result<&Settings, Failure> {
         if self.settings.is_none() {
             self.settings = Some(self.read_settings()?);
@@ -86,7 +86,7 @@ impl Context {
         Ok(self.settings.as_ref().expect("set above"))
     }
 
-    /// The same, if they could be read.
+    /// Returns the settings if they have already been read.
     pub fn known_settings(&self) -> Option<&Settings> {
         self.settings.as_ref()
     }
@@ -96,7 +96,7 @@ impl Context {
         let level = match self.voice {
             _ if globals.debug => Level::DEBUG,
             Voice::Etcd => Level::WARN,
-            // Why a call was tried again is told with its failure, if it fails.
+            // Do not log retries. If the call finally fails, its error gives the cause.
             Voice::Own => Level::ERROR,
         };
         log::start(level, self.logger);
@@ -109,7 +109,7 @@ impl Context {
             .ok_or_else(|| Failure::feature("unsupported output format"))?;
         let mut config = globals.config(&self.typed)?;
         if self.voice == Voice::Own {
-            // Who says how long to wait is taken at their word.
+            // An explicit `--command-timeout` also applies to refused connections.
             let waits = self.is_set("command-timeout");
             config.refused_limit = Some(if waits {
                 globals.command_timeout
@@ -127,13 +127,13 @@ impl Context {
         })
     }
 
-    /// A client that gives each call the time of `--command-timeout`.
+    /// Returns a client that applies `--command-timeout` to each call.
     pub async fn client(&mut self) -> Result<Client, Failure> {
         let config = self.reach().await?;
         connect(config).await
     }
 
-    /// How to reach the cluster, at the endpoints that a domain names if one was given.
+    /// Returns the client configuration. With `--discovery-srv`, the endpoints come from DNS.
     async fn reach(&mut self) -> Result<Config, Failure> {
         let settings = self.settings()?.clone();
         let (globals, mut config) = (settings.globals, settings.config);
@@ -153,7 +153,7 @@ impl Context {
         Ok(config)
     }
 
-    /// A client whose calls wait as long as it takes.
+    /// Returns a client whose calls have no timeout.
     pub async fn patient_client(&mut self) -> Result<Client, Failure> {
         let client = self.client().await?;
         if let Some(limit) = self.settings()?.config.refused_limit {
@@ -162,7 +162,7 @@ impl Context {
         Ok(client.with_timeout(None))
     }
 
-    /// A client of one endpoint.
+    /// Returns a client for a single endpoint.
     pub async fn client_of(&mut self, endpoint: &str) -> Result<Client, Failure> {
         let config = self.settings()?.config.clone();
         connect(Config {
@@ -186,7 +186,7 @@ impl Context {
         Ok(self.settings()?.format)
     }
 
-    /// How replies are to look, beside their format.
+    /// Returns the output options other than the format.
     pub fn look(&mut self) -> Result<Look, Failure> {
         let terminal = match self.voice {
             Voice::Etcd => None,
@@ -200,13 +200,13 @@ impl Context {
         })
     }
 
-    /// Prints a reply in the format that was asked for.
+    /// Prints a reply in the `--write-out` format.
     pub fn print(&mut self, reply: &dyn Render) -> Result<(), Failure> {
         let bytes = self.render(reply)?;
         self.write(&bytes)
     }
 
-    /// A reply in the format that was asked for.
+    /// Renders a reply in the `--write-out` format.
     pub fn render(&mut self, reply: &dyn Render) -> Result<Vec<u8>, Failure> {
         let (format, look) = (self.format()?, self.look()?);
         render::render(reply, format, look).ok_or_else(|| {
@@ -222,7 +222,7 @@ impl Context {
         cli::write(bytes)
     }
 
-    /// Standard input, line by line or whole.
+    /// Returns buffered standard input.
     pub fn input(&mut self) -> impl BufRead + use<> {
         io::BufReader::new(io::stdin())
     }

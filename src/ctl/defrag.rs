@@ -1,4 +1,4 @@
-//! `defrag`: asks servers to give unused space back.
+//! `defrag`: makes members release unused disk space.
 
 use std::time::Instant;
 

@@ -25,10 +25,10 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::json::Json;
 use crate::util::go;
 
-/// How long a range that was not announced can still be saved.
+/// Delay before a range is deleted without `--range`, so that the user can interrupt the command.
 const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
 
-/// Keys that are shown before many are deleted.
+/// Number of keys listed by `--dry-run` and in the confirmation prompt.
 const SAMPLE_KEYS: i64 = 10;
 
 /// Removes the specified key or range of keys [key, range_end)
@@ -67,7 +67,7 @@ impl Del {
     pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
         let (dry_run, yes) = (self.dry_run, self.yes);
         let asks = progress::is_watched(context.voice) && io::stdin().is_terminal() && !yes;
-        // Whoever is asked, or has nothing to lose, needs no time for second thoughts.
+        // The delay is unnecessary for a dry run, or if the user confirms the deletion.
         self.range |= dry_run || asks || yes;
         let request = self.into_request().await?;
         if dry_run {
@@ -84,7 +84,7 @@ impl Del {
         context.print(&response)
     }
 
-    /// The request, after a warning and a pause if a range is about to go unannounced.
+    /// Builds the request. For a range without `--range`, first prints a warning and waits.
     pub async fn into_request(self) -> Result<DeleteRangeRequest, Failure> {
         if self.words.is_empty() || self.words.len() > 2 {
             return Err(Failure::args(
@@ -111,10 +111,10 @@ impl Del {
     }
 }
 
-/// What a request would delete.
+/// The keys that a request would delete.
 struct Doomed {
     count: i64,
-    /// The first of them.
+    /// The first `SAMPLE_KEYS` keys.
     keys: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What is told of a change to users or roles.
+//! The shared output of commands that change users or roles.
 
 use prost::Message;
 
@@ -8,7 +8,7 @@ use crate::proto::etcdserverpb::AuthUserAddResponse;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::json::Json;
 
-/// The reply to a change: a sentence for people, a header for everybody else.
+/// The reply to a change: a sentence in the `simple` format, and the response header in the other formats.
 pub struct Done {
     sentence: String,
     header: Option<ResponseHeader>,
@@ -19,7 +19,7 @@ impl Done {
         Done { sentence, header }
     }
 
-    /// All these replies hold a header and nothing else.
+    /// All these responses contain only a header, so one message type can encode all of them.
     fn message(&self) -> AuthUserAddResponse {
         AuthUserAddResponse {
             header: self.header,

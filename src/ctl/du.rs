@@ -1,4 +1,4 @@
-//! `du`: how much there is below each prefix, and how often it is written.
+//! `du`: shows the number and size of keys per prefix, and how often they were written.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -21,13 +21,13 @@ use crate::proto::mvccpb::KeyValue;
 use crate::util::table::Grid;
 use crate::util::text::human_size;
 
-/// Keys read at once.
+/// Keys per range request.
 const PAGE: i64 = 500;
 
-/// Prefixes that are told apart; what is below others is counted together.
+/// Maximum number of prefixes counted separately. Further prefixes are added to `OTHERS`.
 const MOST_PREFIXES: usize = 10_000;
 
-/// What the sums of all others are under.
+/// Name of the row that sums up the remaining prefixes.
 const OTHERS: &str = "(others)";
 
 /// Show the number and the size of the keys below each prefix
@@ -65,7 +65,7 @@ impl Du {
                 key,
                 range_end: range_end.clone(),
                 limit: PAGE,
-                // Another member may answer the next page, and has to know the revision.
+                // The read is linearizable, because another member may serve this page and must have the revision.
                 revision,
                 ..Default::default()
             };
@@ -87,7 +87,7 @@ impl Du {
     }
 }
 
-/// What some keys take.
+/// Totals for a group of keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Sum {
     bytes: u64,
@@ -118,7 +118,7 @@ impl Usage {
         });
     }
 
-    /// The largest first, and the rest as one.
+    /// Returns the `most` largest prefixes in descending order, and one row for the rest.
     fn largest(self, most: usize) -> Report {
         let mut rows: Vec<(String, Sum)> = self.0.into_iter().collect();
         rows.sort_by(|a, b| (b.1, &a.0).cmp(&(a.1, &b.0)));

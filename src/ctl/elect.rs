@@ -1,4 +1,4 @@
-//! `elect`: takes part in an election, or watches one.
+//! `elect`: campaigns in an election, or observes one.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -12,7 +12,7 @@ use crate::client::Session;
 use crate::ctl::context::Context;
 use crate::ctl::lock::Stop;
 
-/// How long a leader that vanished stays one.
+/// Session TTL: a leader that crashes keeps its leadership for up to this long.
 const TTL: Duration = Duration::from_secs(60);
 
 /// Observes and participates in leader election

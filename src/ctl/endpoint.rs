@@ -1,4 +1,4 @@
-//! `endpoint`: what each server says of itself.
+//! `endpoint`: health, status and data hash of individual servers.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -79,7 +79,7 @@ impl Endpoint {
     }
 }
 
-/// The endpoints that were given, or those of all members.
+/// Returns the configured endpoints, or the client URLs of all members if `cluster` is true.
 pub async fn endpoints(cluster: bool, context: &mut Context) -> Result<Vec<String>, Failure> {
     if !cluster {
         return Ok(context.settings()?.config.endpoints.clone());
@@ -95,7 +95,7 @@ pub async fn endpoints(cluster: bool, context: &mut Context) -> Result<Vec<Strin
     Ok(members.flat_map(|member| member.client_ur_ls).collect())
 }
 
-/// All endpoints at once, reported in the order in which they answer.
+/// Probes all endpoints concurrently, and reports them in the order in which they answer.
 async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Failure> {
     let config = context.settings()?.config.clone();
     let mut probes = JoinSet::new();
@@ -135,7 +135,7 @@ async fn probe(endpoint: String, config: client::Config) -> Report {
     }
 }
 
-/// Reads a key through consensus, then the alarms. Returns what is wrong, if anything.
+/// Does a linearizable read, then lists the alarms. Returns a description of the problem, or an empty string.
 async fn ask(config: client::Config) -> client::Result<String> {
     let client = Client::connect(config).await?;
     let request = RangeRequest {
@@ -143,7 +143,7 @@ async fn ask(config: client::Config) -> client::Result<String> {
         ..Default::default()
     };
     match client.kv().range(request).await {
-        // Whoever is refused a key has spoken to a working server.
+        // "Permission denied" shows that the server works.
         Err(error) if !error.is(ApiError::PermissionDenied) => return Err(error),
         _ => {}
     }
@@ -283,7 +283,7 @@ impl Render for Health {
 
 struct Status(Vec<(String, StatusResponse)>);
 
-/// The cells of one endpoint's status, as in the simple and table formats.
+/// Returns the columns of an endpoint's status for the `simple` and `table` formats.
 fn cells(endpoint: &str, status: &StatusResponse) -> Vec<String> {
     let header = status.header.unwrap_or_default();
     let size = |bytes: i64| human_size(bytes.max(0) as u64);

@@ -1,4 +1,4 @@
-//! The flags every command takes, their `ETCDCTL_` variables, and what comes of both.
+//! The global flags, their `ETCDCTL_` environment variables, and the resulting client configuration.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -21,7 +21,7 @@ use crate::proto::json::Json;
 use crate::util::go;
 use crate::util::text::format_duration;
 
-/// Variables that are not flags and still belong to a command.
+/// Valid variables that have no corresponding flag.
 const OTHER_VARIABLES: &[&str] = &[
     "ETCDCTL_API",
     "ETCDCTL_WATCH_KEY",
@@ -132,13 +132,13 @@ pub struct Globals {
     pub discovery_srv_name: String,
 }
 
-/// Flags as typed, by long name, with values in the form clap reads.
+/// The flags from the command line, by long name, with values normalised for clap.
 pub type Typed = BTreeMap<String, Vec<OsString>>;
 
 impl Globals {
-    /// Joins what was typed with what the environment says. Called once, before a client is made.
+    /// Merges the command line flags with the environment variables. Called once, before a client is created.
     ///
-    /// In the endpoint group `--cluster` has a variable, too.
+    /// For the `endpoint` commands, `--cluster` also has a variable.
     pub fn read(
         typed: &Typed,
         env: &BTreeMap<String, String>,
@@ -173,13 +173,13 @@ impl Globals {
         let globals = matches.and_then(|matches| Globals::from_arg_matches(&matches));
         let mut globals = globals.map_err(|error| Failure::error(error.to_string().trim_end()))?;
         if merged.get("endpoints").is_some_and(Vec::is_empty) {
-            // An empty list is a list, not the default.
+            // An explicitly empty list does not fall back to the default.
             globals.endpoints.clear();
         }
         Ok(globals)
     }
 
-    /// How to reach the cluster.
+    /// Builds the client configuration.
     pub fn config(&self, typed: &Typed) -> Result<client::Config, Failure> {
         let (dialer, tls) = self.tls(typed)?;
         let bytes = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0);
@@ -209,7 +209,7 @@ impl Globals {
         })
     }
 
-    /// The name and password to log in with.
+    /// Returns the user name and the password.
     fn login(&self) -> (Option<String>, Option<String>) {
         let some = |text: &str| Some(text.to_string()).filter(|text| !text.is_empty());
         if !self.password.is_empty() {
@@ -221,7 +221,7 @@ impl Globals {
         }
     }
 
-    /// Returns true if a name was given and its password has to be asked for.
+    /// Returns true if a user name was given without a password, so that a prompt is needed.
     pub fn needs_password(&self) -> bool {
         !self.user.is_empty()
             && self.password.is_empty()
@@ -246,7 +246,7 @@ impl Globals {
             key: self.key.clone(),
             trusted_ca: self.cacert.clone(),
             skip_verify: self.insecure_skip_tls_verify,
-            // Servers that a domain names have to show that they belong to it, unless anybody will do.
+            // With secure discovery, the servers' certificates must be valid for the SRV domain.
             server_name: match self.insecure_discovery {
                 true => String::new(),
                 false => self.discovery_srv.clone(),
@@ -257,7 +257,7 @@ impl Globals {
         Ok((dialer, asks || !self.insecure_transport))
     }
 
-    /// Every setting as its variable would be written, in alphabetical order.
+    /// Formats every setting as an environment variable, in alphabetical order.
     pub fn variables(&self) -> Vec<String> {
         let duration = |value: Duration| format_duration(value);
         let values = [
@@ -291,7 +291,7 @@ impl Globals {
     }
 }
 
-/// Adds to the typed flags what the environment says of the others.
+/// Adds the values of environment variables to the typed flags. Setting both a flag and its variable is an error.
 fn merge(
     known: &BTreeMap<String, Kind>,
     typed: &Typed,

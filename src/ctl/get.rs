@@ -1,4 +1,4 @@
-//! `get`: the value of a key, or of the keys in a range.
+//! `get`: reads a key or a range of keys.
 
 use std::ffi::OsString;
 
@@ -168,7 +168,7 @@ impl Get {
     }
 }
 
-/// `--prefix` and `--from-key` exclude each other.
+/// Fails if both `--prefix` and `--from-key` are set.
 pub fn check_range_flags(prefix: bool, from_key: bool) -> Result<(), Failure> {
     if prefix && from_key {
         return Err(Failure::args(
@@ -178,7 +178,7 @@ pub fn check_range_flags(prefix: bool, from_key: bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The key and range end that one or two words and the range flags select.
+/// Returns the key and range end for one or two arguments and the range flags.
 pub fn key_range(
     words: Vec<Vec<u8>>,
     prefix: bool,
@@ -195,7 +195,7 @@ pub fn key_range(
         return Ok((key, end));
     }
     Ok(match (prefix || from_key, key.is_empty()) {
-        // No key at all: the whole key space.
+        // An empty key selects the whole key space.
         (true, true) => (vec![0], vec![0]),
         (true, false) if prefix => {
             let end = prefix_end(&key);
@@ -222,7 +222,7 @@ fn sort(order: &str, target: &str) -> Result<(SortOrder, SortTarget), Failure> {
         _ => return Err(Failure::feature(format!("bad sort target {target}"))),
     };
     Ok(match (sort_order, sort_target) {
-        // The order keys come in anyway.
+        // Ascending key order is the default, so no sort is requested.
         (SortOrder::Ascend, SortTarget::Key) => (SortOrder::None, SortTarget::Key),
         other => other,
     })

@@ -1,4 +1,4 @@
-//! What people type: words of a line, and passwords.
+//! Reads user input: lines, words and passwords.
 
 use std::io::BufRead;
 
@@ -6,7 +6,7 @@ use crate::cli::failure::Failure;
 pub use crate::cli::password::ask as ask_password;
 use crate::util::go;
 
-/// Splits a line into words: `"quoted"` as in Go, `'quoted'` as it stands, or up to a blank of ASCII.
+/// Splits a line at ASCII whitespace. `"…"` is unquoted as in Go, and `'…'` is taken literally.
 pub fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
     let mut words = Vec::new();
     let mut rest = line;
@@ -41,7 +41,7 @@ pub fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {
     Ok(words)
 }
 
-/// Where the double quote that opens `text` is closed.
+/// Returns the position of the double quote that closes the one at the start of `text`.
 fn closing_quote(text: &[u8]) -> Option<usize> {
     let mut escaped = false;
     let inside = text.iter().enumerate().skip(1);
@@ -56,7 +56,7 @@ fn closing_quote(text: &[u8]) -> Option<usize> {
     None
 }
 
-/// Reads one line; input that ends before the end of the line is an error.
+/// Reads one line. End of input before the newline is an error.
 pub fn line(input: &mut impl BufRead) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     input

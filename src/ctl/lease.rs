@@ -1,4 +1,4 @@
-//! `lease`: granting, revoking, renewing and looking at leases.
+//! `lease`: grants, revokes, renews and inspects leases.
 
 use std::ffi::OsString;
 
@@ -163,12 +163,12 @@ fn one_lease(words: &[OsString], missing: &str) -> Result<i64, Failure> {
         .map_err(|why| Failure::args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
 }
 
-/// These commands have their own exit code for whatever goes wrong.
+/// Like etcdctl, `list`, `timetolive` and `keep-alive --once` exit with code 2 if their request fails.
 fn no_connection(error: client::Error) -> Failure {
     Failure::new(Exit::BadConnection, error)
 }
 
-/// The header's fields, with `more` after them in the same object.
+/// Returns one JSON object with the header's fields followed by `more`.
 fn flat<const N: usize>(header: &Option<ResponseHeader>, more: [(&str, Json); N]) -> Json {
     let header = header.unwrap_or_default();
     let mut fields = Json::message("ResponseHeader", &header).into_fields();
@@ -235,7 +235,7 @@ impl Render for Revoked {
 }
 
 struct Remaining {
-    /// Keys were asked for.
+    /// True if `--keys` was given.
     keys: bool,
     response: LeaseTimeToLiveResponse,
 }

@@ -1,4 +1,4 @@
-//! `lock`: holds a named lock until told to stop, or while a command runs.
+//! `lock`: holds a named lock until a signal arrives, or while a command runs.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -41,7 +41,7 @@ impl Lock {
         };
         let client = context.patient_client().await?;
         let mut stop = Stop::new()?;
-        // As etcd's session has it if it is told nothing.
+        // 60 seconds is the default session TTL of etcd's client.
         let ttl = if self.ttl > 0 { self.ttl as u64 } else { 60 };
         let ttl = Duration::from_secs(ttl);
         let session = stop.unless(Session::open(&client, ttl)).await?;
@@ -66,11 +66,11 @@ impl Lock {
     }
 }
 
-/// Runs the user's command under the lock, which it has since the revision `taken`.
+/// Runs the user's command while the lock is held. `taken` is the revision at which the lock was acquired.
 async fn run(command: &[OsString], turn: &Turn, taken: i64) -> Result<(), Failure> {
     let key = OsString::from_vec(turn.key().to_vec());
     let mut child = tokio::process::Command::new(&command[0]);
-    // A variable of the same name that was there before stays.
+    // An existing variable of the same name takes precedence.
     for (name, value) in [
         ("ETCD_LOCK_KEY", key),
         ("ETCD_LOCK_REV", taken.to_string().into()),
@@ -88,12 +88,12 @@ async fn run(command: &[OsString], turn: &Turn, taken: i64) -> Result<(), Failur
     match status.code() {
         Some(0) => Ok(()),
         Some(code) => Err(Failure::new(Exit::Child(code as u8), exit_text(status))),
-        // Go has no code for a child that was killed, which the shell sees as this one.
+        // Go reports -1 for a child killed by a signal, which the shell sees as 255.
         None => Err(Failure::new(Exit::Child(255), exit_text(status))),
     }
 }
 
-/// The signals by which a user ends a command that would go on for ever.
+/// Listens for SIGINT and SIGTERM, which end a long-running command.
 pub struct Stop {
     interrupt: Signal,
     terminate: Signal,
@@ -115,7 +115,7 @@ impl Stop {
         }
     }
 
-    /// The outcome of `work`, unless a signal comes first.
+    /// Runs `work`, and cancels it if a signal arrives.
     pub async fn unless<T>(
         &mut self,
         work: impl Future<Output = Result<T, Error>>,
@@ -126,8 +126,8 @@ impl Stop {
         }
     }
 
-    /// Takes a place in the line `name` and waits for its turn, with which comes the key as it is then. If that is not
-    /// to be, neither place nor session stay.
+    /// Joins the wait queue of the lock or election `name`, and waits to be first. Also returns this client's key as of
+    /// that moment. If the wait fails or a signal arrives, deletes the key and closes the session.
     pub async fn turn(
         &mut self,
         session: Session,

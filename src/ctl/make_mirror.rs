@@ -32,7 +32,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
 
-/// Keys copied a page.
+/// Keys per range request.
 const PAGE: i64 = 1000;
 
 /// How often the number of copied keys is printed.
@@ -165,7 +165,7 @@ impl MakeMirror {
     }
 }
 
-/// Prints how far the copy is, for ever.
+/// Prints the number of copied keys periodically. Returns only if printing fails.
 async fn report(copied: Arc<AtomicU64>) -> Result<(), Failure> {
     loop {
         tokio::time::sleep(REPORT_EVERY).await;
@@ -184,7 +184,7 @@ struct Mirror {
 }
 
 impl Mirror {
-    /// Copies what is there and then every change; returns only when it cannot go on.
+    /// Copies the existing keys, then every change. Returns only on an error.
     async fn run(&self, revision: i64) -> client::Result<()> {
         let revision = match revision {
             ..=1 => self.copy().await?,
@@ -206,7 +206,7 @@ impl Mirror {
         }
     }
 
-    /// Copies all keys as of one revision, which it returns.
+    /// Copies all keys at one revision, and returns that revision.
     async fn copy(&self) -> client::Result<i64> {
         let (mut key, range_end) = self.range();
         let mut revision = 0;
@@ -244,7 +244,7 @@ impl Mirror {
         }
     }
 
-    /// Replays changes from a revision on, those of one revision together.
+    /// Replays changes from `start_revision` on. Each revision becomes one transaction, or several above `max_ops`.
     async fn follow(&self, start_revision: i64) -> client::Result<()> {
         let (key, range_end) = self.range();
         let mut watcher = self.source.watch().start(WatchCreateRequest {
@@ -302,7 +302,7 @@ impl Mirror {
         }
     }
 
-    /// A key's name in the destination.
+    /// Maps a source key to its destination key.
     fn renamed(&self, key: &[u8]) -> Vec<u8> {
         let rest = key.strip_prefix(&self.prefix[..]).unwrap_or(key);
         [&self.new_prefix[..], rest].concat()

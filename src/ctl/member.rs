@@ -1,4 +1,4 @@
-//! `member`: who belongs to the cluster.
+//! `member`: lists and changes the members of the cluster.
 
 use std::ffi::OsStr;
 use std::ffi::OsString;
@@ -193,8 +193,8 @@ async fn one_member(context: &mut Context, words: &[OsString]) -> Result<u64, Fa
     member_id(context, word, bad_id).await
 }
 
-/// Returns the ID of the member with this ID or name. Called `etcdctl`, only an ID is accepted, and `bad_id` makes
-/// etcdctl's error of the reason why it is none.
+/// Resolves a member ID or name to an ID. Invoked as `etcdctl`, only an ID is accepted, and `bad_id` turns the parse
+/// error into etcdctl's message.
 pub async fn member_id(
     context: &mut Context,
     word: &OsStr,
@@ -223,7 +223,7 @@ fn choose(word: &str, id: Option<u64>, members: &[MemberRecord]) -> Result<u64, 
     let named: Vec<u64> = named.map(|member| member.id).collect();
     match (&named[..], id) {
         ([id], _) => Ok(*id),
-        // The server refuses an unknown ID.
+        // Pass an unknown ID on, so that the server rejects it.
         ([], Some(id)) => Ok(id),
         ([], None) => Err(format!(
             "no member has the ID or name {word:?}; \"member list\" shows all members"
@@ -264,7 +264,7 @@ fn sentence(id: u64, what: &str, header: &Option<ResponseHeader>) -> String {
 
 const CHANGE_FORMATS: &[Format] = &[Format::Simple, Format::Json, Format::Protobuf];
 
-/// The reply to a change that says little more than that it took place.
+/// The reply to `member remove`, `update` or `promote`.
 struct Changed {
     sentence: String,
     json: Json,
@@ -296,7 +296,7 @@ struct Added {
 }
 
 impl Added {
-    /// Every member's every peer URL, for the new member's configuration.
+    /// Returns the value of `--initial-cluster` for the new member.
     fn initial_cluster(&self) -> String {
         let new = self.response.member.as_ref().map(|member| member.id);
         let members = self.response.members.iter().flat_map(|member| {
@@ -349,7 +349,7 @@ impl Render for Added {
     }
 }
 
-/// The same JSON with the IDs in hexadecimal, if that was asked for.
+/// Converts the IDs in `json` to hexadecimal if `hex` is true.
 fn with_ids(json: Json, hex: bool) -> Json {
     match json {
         Json::Object(fields) if hex => {

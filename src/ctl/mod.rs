@@ -1,7 +1,7 @@
-//! `kv ctl`: the client of etcd's command line, to the byte.
+//! `kv ctl`: the command line client, compatible with etcdctl byte for byte.
 //!
-//! A command is one file: its arguments, what it does, how its reply looks. Command lines are taken
-//! apart by [`crate::cli::parse`] and then read by clap; a command gets a [`Context`] and touches nothing global.
+//! Each command has one file with its arguments, its logic and its output. [`crate::cli::parse`] parses the command
+//! line, and clap then fills in the arguments. A command gets a [`Context`] and uses no global state.
 
 mod alarm;
 mod auth;
@@ -84,7 +84,7 @@ macro_rules! commands {
             async fn ask(self, context: &mut Context) -> Result<(), Failure> {
                 match self {
                     $(Command::$command(command) => command.run(context).await,)*
-                    // It waits for people, and each of its commands is a process.
+                    // `run` handles the shell outside the runtime, because it blocks on input and child processes.
                     Command::Shell(_) => Ok(()),
                 }
             }
@@ -92,7 +92,7 @@ macro_rules! commands {
     };
 }
 
-// The order is the one in which likely names are suggested.
+// "Did you mean" suggestions are listed in this order.
 commands! {
     Get in get,
     Put in put,
@@ -130,12 +130,12 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     cli::end(voice, run(voice, &args))
 }
 
-/// The definitions under the name that the user knows.
+/// Returns the clap definitions, named `etcdctl` or `kv ctl`.
 pub fn program(voice: Voice) -> clap::Command {
     voice.name(Ctl::command(), "kv ctl")
 }
 
-/// Returns true for the name of a command that `kv` alone is understood with.
+/// Returns true if `name` is a client command, which `kv` also accepts without `ctl`.
 pub fn is_command(name: &str) -> bool {
     let program = Ctl::command();
     let mut commands = program.get_subcommands();
@@ -156,7 +156,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         return context.write(help::help(&line.path).as_bytes());
     }
     about::check_completion(&line)?;
-    // What clap refuses here is a rule that `parse` does not know yet.
+    // An error from clap here means that `parse` lacks a rule.
     let matches = root.clone().try_get_matches_from(line.normal());
     let ctl = matches.and_then(|matches| Ctl::from_arg_matches(&matches));
     let ctl = ctl.map_err(|error| Failure::error(error.to_string().trim_end()))?;
@@ -174,7 +174,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         let witness = witness::hear(failure.clone(), settings.config.clone());
         outcome = Err(runtime.block_on(witness));
     }
-    // A thread may be waiting for input that never comes.
+    // Do not wait for threads: one may be blocked on standard input.
     runtime.shutdown_background();
     outcome
 }

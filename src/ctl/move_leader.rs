@@ -1,4 +1,4 @@
-//! `move-leader`: hands leadership to another member.
+//! `move-leader`: transfers leadership to another member.
 
 use std::ffi::OsString;
 

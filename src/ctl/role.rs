@@ -1,4 +1,4 @@
-//! `role`: which keys may be read and written.
+//! `role`: manages roles and their permissions.
 
 use std::ffi::OsString;
 
@@ -173,12 +173,12 @@ impl Range {
         context.print(&Done::new(sentence, response.header))
     }
 
-    /// The key at `position` and the range end that words and flags give it.
+    /// Returns the key at argument `position`, and the range end from the next argument or the flags.
     fn range(&self, position: usize) -> Result<(Vec<u8>, Vec<u8>), Failure> {
         let mut keys = parse::bytes(self.words[position..].to_vec()).into_iter();
         let key = keys.next().unwrap_or_default();
         if key.is_empty() && !(self.prefix && self.from_key) {
-            // The first key alone, or everything: an end says nothing then.
+            // An empty key means the smallest key, or all keys with a range flag. An `endkey` is ignored.
             let end = if self.prefix || self.from_key {
                 vec![0]
             } else {
@@ -202,7 +202,7 @@ impl Range {
     }
 }
 
-/// The empty key is stored as the first key there is.
+/// Replaces the empty key with `\0`, the smallest valid key.
 fn stored(key: Vec<u8>) -> Vec<u8> {
     if key.is_empty() { vec![0] } else { key }
 }
@@ -216,7 +216,7 @@ fn one(words: &[OsString], command: &str) -> Result<String, Failure> {
     }
 }
 
-/// What a role may do.
+/// A role and its permissions.
 pub struct Granted {
     pub role: String,
     pub response: AuthRoleGetResponse,

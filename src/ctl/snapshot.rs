@@ -1,4 +1,4 @@
-//! `snapshot save`: a server's whole state as one file, complete or not there at all.
+//! `snapshot save`: downloads a server's state to a file. The file gets its name only if it is complete.
 
 use std::ffi::OsString;
 use std::fs;
@@ -75,7 +75,7 @@ impl Snapshot {
     }
 }
 
-/// Fetches a snapshot into `path`; returns the version of the storage it was made from.
+/// Downloads a snapshot to `path`. Returns the server's storage version.
 async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
     let endpoints = context.settings()?.config.endpoints.clone();
     let [endpoint] = &endpoints[..] else {
@@ -84,7 +84,7 @@ async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
             endpoints.join(" ")
         )));
     };
-    // Without a wish of the user's there is no limit: states are of any size.
+    // There is no default timeout, because a snapshot can have any size.
     let timeout = match context.is_set("command-timeout") {
         true => Some(context.command_timeout()?),
         false => None,
@@ -92,7 +92,7 @@ async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
     let client = context.client().await?.with_timeout(timeout);
     let part = Part::create(path)?;
     let voice = context.voice;
-    // At a terminal there is a bar instead.
+    // On a terminal, a progress bar replaces the log lines.
     let tell = |message: &str, fields: &[(&str, String)]| {
         if !progress::is_watched(voice) {
             tell(message, fields);
@@ -135,11 +135,11 @@ async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
     Ok(version)
 }
 
-/// The unfinished file. Dropped before it is finished, it is removed.
+/// The temporary `.part` file. It is removed if it is dropped before `finish` succeeds.
 struct Part {
     path: PathBuf,
     file: File,
-    /// Of all that was written but the end, which is the digest that was sent.
+    /// SHA-256 of all received bytes except `end`, the last 32 bytes, which are the server's digest.
     digest: digest::Context,
     end: Vec<u8>,
     finished: bool,
@@ -164,7 +164,7 @@ impl Part {
         })
     }
 
-    /// Writes what the server sends until it ends.
+    /// Writes the snapshot stream to the file.
     async fn fill(
         mut self,
         mut responses: Responses<SnapshotResponse>,
@@ -196,7 +196,7 @@ impl Part {
         self.file.write_all(bytes)
     }
 
-    /// Checks the length and the digest, makes the file durable and gives it its name. Returns its size.
+    /// Verifies the length and the digest, syncs the file and renames it to `target`. Returns its size.
     fn finish(&mut self, target: &Path) -> Result<u64, Failure> {
         let refused = |error: io::Error| interrupted(cli::reason(&error));
         let size = self.file.stream_position().map_err(refused)?;
@@ -217,7 +217,7 @@ impl Part {
             interrupted(format!("could not rename {part} to {target} ({why})"))
         })?;
         self.finished = true;
-        // The new name is in the directory, which has to reach the disk as well.
+        // Sync the directory to make the rename durable.
         let directory = target
             .parent()
             .filter(|parent| !parent.as_os_str().is_empty());
@@ -237,7 +237,7 @@ impl Drop for Part {
     }
 }
 
-/// Opens a file that no other save writes to until it is closed. What an earlier attempt left in it is of no use.
+/// Opens and locks a file, so that no other save writes to it. Discards data left by an earlier attempt.
 fn open_alone(path: &Path) -> io::Result<File> {
     let file = OpenOptions::new()
         .write(true)
@@ -245,9 +245,9 @@ fn open_alone(path: &Path) -> io::Result<File> {
         .truncate(false)
         .mode(0o600)
         .open(path)?;
-    // Not every file system has locks.
+    // Ignore other errors: not every file system supports locks.
     let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
-    // Whoever had the lock until now has renamed the file, or removed it.
+    // The previous lock holder may have renamed or removed the file since it was opened here.
     let id = |file: Metadata| (file.dev(), file.ino());
     let found = fs::symlink_metadata(path).map(id).ok();
     if is_taken || found != Some(id(file.metadata()?)) {
@@ -259,7 +259,7 @@ fn open_alone(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// A failed call, with its code even if the refusal is a known one.
+/// Formats an error with its gRPC code, even if it is in etcd's catalogue.
 fn status_text(error: &crate::client::Error) -> String {
     match error {
         crate::client::Error::Status { .. } => error.status_text(),

@@ -1,4 +1,4 @@
-//! `txn`: conditions and the two lists of requests they choose between, read from standard input.
+//! `txn`: reads comparisons, success requests and failure requests from standard input, and runs them.
 
 use std::ffi::OsString;
 use std::io;
@@ -106,14 +106,14 @@ impl Txn {
     }
 }
 
-/// The next line of a block, without the blanks around it; nothing at its end, an empty line.
+/// Returns the next line of a block, trimmed, or `None` at the empty line that ends the block.
 fn item(input: &mut impl BufRead) -> Result<Option<Vec<u8>>, Failure> {
     let line = input::line(input)?;
     let line = line.trim_ascii();
     Ok((!line.is_empty()).then(|| line.to_vec()))
 }
 
-/// Reads `target("key") op "value"`.
+/// Parses `target("key") op "value"`.
 fn compare(line: &str) -> Result<Compare, Failure> {
     let malformed = |what: String| Failure::input(format!("malformed comparison: {line}{what}"));
     let (target, rest) = line
@@ -147,7 +147,7 @@ fn compare(line: &str) -> Result<Compare, Failure> {
         ),
         "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
         "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.clone())),
-        // Lease IDs are read and printed in hexadecimal everywhere else.
+        // Also accept hexadecimal, which all other commands use for lease IDs.
         "lease" => (
             CompareTarget::Lease,
             TargetUnion::Lease(number(10).or_else(|_| number(16))?),
@@ -163,7 +163,7 @@ fn compare(line: &str) -> Result<Compare, Failure> {
     })
 }
 
-/// The parts of `"key") op "value"`, as far as they can be read.
+/// Splits `"key") op "value"` into its parts. Parts from the first syntax error on are `None`.
 fn comparison(text: &str) -> (Option<Vec<u8>>, Option<&str>, Option<Vec<u8>>) {
     let Some((key, rest)) = go::unquote_prefix(text.trim_start()) else {
         return (None, None, None);
@@ -198,7 +198,7 @@ enum Operation {
     Del(Del),
 }
 
-/// Reads a request line, which is the command line of `put`, `get` or `del`.
+/// Parses a request line, which has the syntax of the `put`, `get` or `del` command.
 async fn operation(line: &[u8]) -> Result<RequestOp, Failure> {
     let words = input::words(line)?;
     let line = String::from_utf8_lossy(line);

@@ -1,4 +1,4 @@
-//! `user`: who may log in, with which roles.
+//! `user`: manages users, their passwords and their roles.
 
 use std::ffi::OsString;
 use std::io::BufRead;
@@ -162,7 +162,7 @@ impl Add {
                 None => (word.clone(), None),
             }
         };
-        // Of the others, the server says so.
+        // The server rejects an empty name in the other forms.
         if name.is_empty() && word.starts_with(':') {
             return Err(Failure::args("empty user name is not allowed"));
         }
@@ -241,7 +241,7 @@ fn two(words: &[OsString], missing: &str) -> Result<(String, String), Failure> {
     }
 }
 
-/// A password from two prompts that agree, or the first word of standard input.
+/// Prompts for a password twice. If `ask` is false, reads the first word of standard input instead.
 fn new_password(user: &str, ask: bool, context: &mut Context) -> Result<String, Failure> {
     if !ask {
         let mut line = String::new();

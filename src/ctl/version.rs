@@ -1,4 +1,4 @@
-//! `version`, `options`, `completion` and `help`: what the program says about itself.
+//! The commands `version`, `options`, `completion` and `help`.
 
 use std::ffi::OsString;
 

@@ -110,7 +110,7 @@ impl Watch {
         ))
     }
 
-    /// The words that say what to watch, and those of the command to run for each event.
+    /// Splits the arguments into the key range to watch and the command to run for each event.
     fn words(
         &self,
         dash: Option<usize>,
@@ -165,7 +165,7 @@ impl Watch {
 
 const BAD_NUMBER: &str = "bad number of arguments";
 
-/// Reads watch commands from standard input until it ends, which is an error.
+/// Reads watch commands from standard input. As in etcdctl, end of input is an error.
 async fn interactive(variables: Variables, context: &mut Context) -> Result<(), Failure> {
     let stream = context
         .patient_client()
@@ -200,7 +200,7 @@ async fn interactive(variables: Variables, context: &mut Context) -> Result<(), 
     }
 }
 
-/// Lines of standard input, read on a thread of their own because a read cannot be given up.
+/// Reads lines of standard input on a separate thread, because a blocking read cannot be cancelled.
 fn lines(context: &mut Context) -> mpsc::Receiver<Vec<u8>> {
     let (sender, receiver) = mpsc::channel(1);
     let mut input = context.input();
@@ -252,7 +252,7 @@ fn instruction(line: &[u8], variables: &Variables) -> Result<Instruction, Failur
     }
 }
 
-/// Prints what watchers bring, in the format that was asked for.
+/// Prints watch responses in the `--write-out` format.
 #[derive(Clone)]
 struct Printer {
     format: Format,
@@ -284,7 +284,7 @@ impl Printer {
             if let Some(reason) = &reason {
                 cli::remark(format_args!("watch was canceled ({reason})"));
             }
-            // Of a watch that never began, etcd's client keeps the reason alone.
+            // If a watch is rejected at creation, etcd's client discards everything but the reason.
             let response = match response.created && response.canceled {
                 true => WatchResponse::default(),
                 false => response,
@@ -315,7 +315,7 @@ impl Printer {
     }
 }
 
-/// Why the server ended a watch.
+/// Returns the reason why the server cancelled a watch.
 fn ending(response: &WatchResponse) -> String {
     if response.compact_revision != 0 {
         return ApiError::Compacted.to_string();
@@ -326,7 +326,7 @@ fn ending(response: &WatchResponse) -> String {
     }
 }
 
-/// Runs the user's command for an event, which it learns of from its environment.
+/// Runs the user's command, and passes the event in environment variables.
 async fn run(command: &[OsString], event: &Event, revision: i64) -> Result<(), Failure> {
     let kv = event.kv.clone().unwrap_or_default();
     let child = tokio::process::Command::new(&command[0])
@@ -355,7 +355,7 @@ async fn run(command: &[OsString], event: &Event, revision: i64) -> Result<(), F
     Err(Failure::told(Exit::Error))
 }
 
-/// How a child ended, as Go words it.
+/// Formats the exit status of a child process as Go does.
 pub fn exit_text(status: std::process::ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt;
     match (status.code(), status.signal()) {
@@ -379,7 +379,7 @@ fn signal_name(signal: i32) -> String {
     }
 }
 
-/// Why a child could not be started, as Go words it.
+/// Formats an error from starting a child process as Go does.
 pub fn not_started(program: &std::ffi::OsStr, error: &std::io::Error) -> String {
     let name = program.to_string_lossy();
     if error.kind() == std::io::ErrorKind::NotFound && !name.contains('/') {
@@ -389,7 +389,7 @@ pub fn not_started(program: &std::ffi::OsStr, error: &std::io::Error) -> String 
     format!("fork/exec {name}: {}", cli::reason(error))
 }
 
-/// A response as printed; one that reports a failure counts as canceled.
+/// A watch response to print. `canceled` is also true if the stream failed.
 struct Shown {
     response: WatchResponse,
     canceled: bool,

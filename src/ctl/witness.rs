@@ -1,6 +1,6 @@
-//! What the cluster shows of a failure's cause: which members answer, how full they are, which revisions there are.
+//! Queries the cluster for the cause of a failure: which members respond, their sizes, the available revisions.
 //!
-//! Asked only after a command has failed, and only for people: etcd's names print etcd's line and no more.
+//! This runs only after a command has failed, and only as `kv`. Under etcd's names, only etcd's error is printed.
 
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ use crate::proto::etcdserverpb::AuthUserListRequest;
 use crate::proto::etcdserverpb::StatusResponse;
 use crate::util::text::human_size;
 
-/// How long somebody who has an error before them waits for more.
+/// Timeout for each diagnostic request. It is short because it delays the error message.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Leases that are named.
+/// Maximum number of lease IDs listed.
 const MOST_NAMED: usize = 5;
 
-/// What there is to ask.
+/// A kind of diagnostic query.
 #[derive(Clone, Copy)]
 enum Question {
     Members,
@@ -40,7 +40,7 @@ enum Question {
     Users,
 }
 
-/// Which failures raise which question.
+/// The errors that trigger each query.
 const QUESTIONS: &[(Question, &[ApiError])] = &[
     (
         Question::Members,
@@ -63,7 +63,7 @@ const QUESTIONS: &[(Question, &[ApiError])] = &[
     (Question::Users, &[RootUserNotExist, RootRoleNotExist]),
 ];
 
-/// Time-outs, which are no refusals.
+/// Timeout messages. They are matched by substring, because there are several variants.
 const SILENCE: &[&str] = &["context deadline exceeded", "etcdserver: request timed out"];
 
 fn question(message: &str) -> Option<Question> {
@@ -77,7 +77,7 @@ fn question(message: &str) -> Option<Question> {
     raised.map(|(question, _)| *question)
 }
 
-/// Adds to a failure what the cluster shows of it, if that comes in time.
+/// Adds diagnostics from the cluster to a failure. Returns it unchanged if the query fails or times out.
 pub async fn hear(failure: Failure, config: Config) -> Failure {
     let message = failure.message.clone().unwrap_or_default();
     if message.contains("remote error: tls: ")
@@ -117,7 +117,7 @@ async fn ask(question: Question, config: &Config) -> client::Result<Evidence> {
     })
 }
 
-/// What each member has still to do.
+/// Reports each member's apply backlog.
 fn load(cluster: &Cluster) -> Evidence {
     let waiting = |status: &StatusResponse| {
         let waiting = status.raft_index.saturating_sub(status.raft_applied_index);
@@ -126,7 +126,7 @@ fn load(cluster: &Cluster) -> Evidence {
     Evidence::new(each(cluster, waiting))
 }
 
-/// How full each member is, and whether that is still so.
+/// Reports each member's database size, and whether there is enough space again.
 fn space(cluster: &Cluster) -> Evidence {
     let size = |bytes: i64| human_size(bytes.max(0) as u64);
     let used = |status: &StatusResponse| {
@@ -163,7 +163,7 @@ async fn leases(client: &Client) -> client::Result<Evidence> {
     }))
 }
 
-/// The revisions that can be read.
+/// Reports the range of revisions that can be read.
 async fn revisions(config: &Config) -> Evidence {
     let newest = Cluster::call(config).await.revision();
     let endpoint = config.endpoint(&config.endpoints[0]);
@@ -186,7 +186,7 @@ async fn users(client: &Client) -> client::Result<Evidence> {
     }))
 }
 
-/// A line for each member that answers.
+/// Formats one line per member that responds.
 fn each(cluster: &Cluster, tell: impl Fn(&StatusResponse) -> String) -> String {
     let lines = cluster.alive().map(|(node, status)| {
         let name = cluster.name_of(node);
@@ -195,7 +195,7 @@ fn each(cluster: &Cluster, tell: impl Fn(&StatusResponse) -> String) -> String {
     Vec::from_iter(lines).join("\n")
 }
 
-/// Who answers, and as what.
+/// Reports which members respond, and their roles.
 fn members(cluster: &Cluster) -> String {
     let alive = cluster.alive().map(|(node, status)| {
         let id = node.id().unwrap_or_default();
@@ -220,7 +220,7 @@ fn members(cluster: &Cluster) -> String {
             };
             format!("{name} ({:x}) {state}", member.id)
         });
-    // Before a member has answered, there are only addresses.
+    // If no server returned the member list, only the endpoints are known.
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
     let silent = silent.filter(|_| cluster.members.is_empty());
     let silent = silent.map(|node| format!("{} does not respond: {}", node.endpoint, node.problem));
@@ -242,7 +242,7 @@ async fn hashes(cluster: &Cluster, config: &Config) -> Evidence {
     Evidence::new(Vec::from_iter(lines).join("\n"))
 }
 
-/// What the user may do, as far as they may know.
+/// Reports the roles and permissions of the current user.
 async fn rights(client: &Client, config: &Config) -> client::Result<Evidence> {
     let Some(name) = config.user.clone() else {
         return Ok(Evidence::default());

@@ -32,49 +32,49 @@ use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::StatusResponse;
 use crate::storage::free_space;
 
-/// How long a server may take to answer one request.
+/// Timeout for one request.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// The same for a hash, for which a member reads all of its data.
+/// Timeout for a hash request, for which the member reads all of its data.
 const HASH_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The time between two samples of the metrics, which separate current problems from past ones.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// The problem of an endpoint where nothing listens.
+/// The value of [`Node::problem`] if nothing listens at the endpoint.
 pub const REFUSED: &str = "connection refused";
 
 #[derive(Debug, Default)]
 pub struct Cluster {
-    /// According to the first server that answered.
+    /// The member list from the first server that answered.
     pub members: Vec<Member>,
     pub nodes: Vec<Node>,
     pub alarms: Vec<AlarmMember>,
-    /// How long a read took that a majority has to confirm, or what came instead.
+    /// The latency of a linearizable read, or its error.
     pub read: Option<Result<Duration, String>>,
-    /// Whether users matter, if that is told.
+    /// Whether authentication is enabled, if known.
     pub has_users: Option<bool>,
-    /// The longest prefix that half of many keys have, with the number of those, and of all.
+    /// The longest prefix that holds at least half of all keys, its key count, and the total key count.
     pub heaviest: Option<(String, i64, i64)>,
     /// The hash of each member's data at one revision, by member ID. Empty if there is nothing to compare.
     pub hashes: Vec<(u64, Result<HashKvResponse, String>)>,
-    /// What the members present to each other, by member ID. Empty if no member is cut off.
+    /// The peer certificates, by member ID. Empty if no member is cut off.
     pub peer_certificates: Vec<(u64, Summary)>,
     /// The client certificate of the user, if there is one.
     pub own_certificate: Option<String>,
 }
 
-/// One address, and the server behind it.
+/// One endpoint and the state of its server.
 #[derive(Debug, Default)]
 pub struct Node {
     pub endpoint: String,
-    /// A member told this address; the user may not have named it.
+    /// True if a member advertises this endpoint. It need not be in `--endpoints`.
     pub advertised: bool,
     pub status: Option<StatusResponse>,
-    /// Why there is no status.
+    /// The error of the status request, if it failed.
     pub problem: String,
     pub metrics: Metrics,
-    /// The same, a moment earlier.
+    /// The metrics from `SAMPLE_INTERVAL` earlier.
     pub before: Metrics,
     /// How far the server's clock is ahead of ours, in seconds.
     pub clock: Option<i64>,
@@ -86,13 +86,13 @@ impl Node {
         Some(status.header.unwrap_or_default().member_id)
     }
 
-    /// How much a counter grows in a second.
+    /// Returns the increase of a counter per second.
     pub fn rate(&self, name: &str) -> Option<f64> {
         Some((self.metrics.get(name)? - self.before.get(name)?) / LOOK_AGAIN_AFTER.as_secs_f64())
     }
 
     async fn ask(endpoint: String, advertised: bool, config: &Config) -> Node {
-        // The endpoint in these messages is shown anyway.
+        // Strip the endpoint from the message, because the report shows it separately.
         let cause = |error: client::Error| match error {
             client::Error::Refused(text) => match text.split_once(": ") {
                 Some((_, cause)) => cause.to_string(),
@@ -104,7 +104,7 @@ impl Node {
             let client = client_of(&endpoint, config).await.map_err(cause)?;
             let status = client.maintenance().status(StatusRequest {}).await;
             status.map_err(|error| match error {
-                // The last attempt to connect says more than that the time is up.
+                // The last connection error is more useful than the timeout.
                 client::Error::DeadlineExceeded => client
                     .problem()
                     .unwrap_or_else(|| "no answer in time".into()),
@@ -137,7 +137,7 @@ impl Node {
     }
 }
 
-/// How far the clock that says `date` is ahead of ours, in seconds.
+/// Returns how many seconds the HTTP `Date` header is ahead of the local clock.
 fn ahead(date: &str) -> Option<i64> {
     let theirs = jiff::fmt::rfc2822::DateTimeParser::new()
         .parse_timestamp(date)
@@ -145,7 +145,7 @@ fn ahead(date: &str) -> Option<i64> {
     Some(theirs.as_second() - Timestamp::now().as_second())
 }
 
-/// The user's configuration, without waiting for a server that is down now.
+/// Returns `config` with a short timeout, and without retries of refused connections.
 fn impatient(config: &Config) -> Config {
     let limit = config.request_timeout.unwrap_or(PATIENCE).min(PATIENCE);
     Config {
@@ -173,12 +173,12 @@ pub fn has_full_disk(status: &StatusResponse) -> bool {
 }
 
 impl Cluster {
-    /// Asks every member for its status, through the endpoints in `config`.
+    /// Fetches the status of every member. Finds the members through the endpoints in `config`.
     pub async fn call(config: &Config) -> Cluster {
         Cluster::ask(config, false).await
     }
 
-    /// Asks all members at the same time, and takes two samples of their metrics if `measures` is true.
+    /// Queries all members concurrently. If `measures` is true, also takes two samples of their metrics.
     async fn ask(config: &Config, measures: bool) -> Cluster {
         let ask = async |endpoint: String, advertised: bool| {
             let mut node = Node::ask(endpoint, advertised, config).await;
@@ -210,7 +210,7 @@ impl Cluster {
         cluster
     }
 
-    /// The same with metrics, alarms and a linearizable read.
+    /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and times a linearizable read.
     pub async fn look(config: &Config) -> Cluster {
         let (mut cluster, read, alarms, has_users, heaviest) = tokio::join!(
             Cluster::ask(config, true),
@@ -224,8 +224,7 @@ impl Cluster {
         cluster
     }
 
-    /// Compares the members' data, and finds out whether certificates separate them. This takes longer: each member reads
-    /// all of its data.
+    /// Fetches the members' data hashes and the certificates. This is slow, because each member reads all of its data.
     pub async fn compare(&mut self, config: &Config) {
         let hashes = async {
             match self.comparable().count() {
@@ -238,7 +237,7 @@ impl Cluster {
         self.own_certificate = own_certificate(config).map(|(path, it)| format!("{path}: {it}"));
     }
 
-    /// The members that can hash their data. A learner rejects the request.
+    /// Returns the members that can hash their data. A learner rejects the request.
     fn comparable(&self) -> impl Iterator<Item = (&Node, &StatusResponse)> {
         self.alive().filter(|(_, status)| !status.is_learner)
     }
@@ -269,8 +268,8 @@ impl Cluster {
         !alive.any(|(node, status)| node.id() == Some(member.id) && status.leader != 0)
     }
 
-    /// Reads the certificates at the members' peer addresses if a member is cut off. Members log such a connection if they
-    /// reject the user's certificate, so it is not done without a reason.
+    /// Fetches the members' peer certificates, but only if a member is cut off: a member logs the connection if it
+    /// rejects the user's certificate.
     async fn peer_certificates(&self, config: &Config) -> Vec<(u64, Summary)> {
         if !self.members.iter().any(|member| self.is_cut_off(member)) {
             return Vec::new();
@@ -285,7 +284,7 @@ impl Cluster {
         join_all(inspected).await.into_iter().flatten().collect()
     }
 
-    /// An address that the user named may be one that a member told.
+    /// Marks the endpoints from `--endpoints` that a member also advertises.
     fn mark_advertised(&mut self) {
         let told = self.members.iter().flat_map(|member| &member.client_ur_ls);
         let told: BTreeSet<String> = told.map(|url| bare(url)).collect();
@@ -294,7 +293,7 @@ impl Cluster {
         }
     }
 
-    /// The servers that answered, each once.
+    /// Returns the servers that answered, once per member.
     pub fn alive(&self) -> impl Iterator<Item = (&Node, &StatusResponse)> {
         let mut seen = BTreeSet::new();
         self.nodes.iter().filter_map(move |node| {
@@ -307,7 +306,7 @@ impl Cluster {
         self.alive().any(|(node, _)| node.id() == Some(member.id))
     }
 
-    /// The member that an endpoint belongs to, by the addresses that members advertise.
+    /// Returns the member that advertises the node's endpoint.
     pub fn owner(&self, node: &Node) -> Option<&Member> {
         let endpoint = bare(&node.endpoint);
         self.members.iter().find(|member| {
@@ -320,7 +319,7 @@ impl Cluster {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
-    /// The cluster in a line.
+    /// Returns a one-line summary of the cluster.
     pub fn summary(&self) -> String {
         let answering = self.alive().count();
         let all = self.members.len().max(answering);
@@ -341,7 +340,7 @@ impl Cluster {
         }
     }
 
-    /// The newest revision that a server has.
+    /// Returns the highest revision that any server reports.
     pub fn revision(&self) -> i64 {
         let headers = self
             .alive()
@@ -352,7 +351,7 @@ impl Cluster {
             .unwrap_or_default()
     }
 
-    /// The member most servers follow; nothing if none knows one.
+    /// Returns the leader according to the server with the highest term, or `None` if no server knows a leader.
     pub fn leader(&self) -> Option<u64> {
         let newest = self.alive().filter(|(_, status)| status.leader != 0);
         newest
@@ -360,7 +359,7 @@ impl Cluster {
             .map(|(_, status)| status.leader)
     }
 
-    /// What people call a member: its name, else its address or ID.
+    /// Returns a member's display name: its name, or else its peer URLs or its ID.
     pub fn name(&self, id: u64) -> String {
         let member = self.members.iter().find(|member| member.id == id);
         match member {
@@ -376,7 +375,7 @@ impl Cluster {
     }
 }
 
-/// An address without its scheme.
+/// Strips the scheme and trailing slashes from an endpoint.
 pub fn bare(endpoint: &str) -> String {
     let rest = endpoint
         .split_once("://")
@@ -384,7 +383,7 @@ pub fn bare(endpoint: &str) -> String {
     rest.trim_end_matches('/').to_string()
 }
 
-/// The members according to the server that answers first. This needs no quorum.
+/// Returns the member list from the server that answers first. This needs no quorum.
 async fn members(config: &Config) -> Vec<Member> {
     let list = async |endpoint: &String| {
         let request = MemberListRequest {
@@ -402,7 +401,7 @@ async fn members(config: &Config) -> Vec<Member> {
     Vec::new()
 }
 
-/// The file of the user's client certificate, and what the certificate says.
+/// Returns the path and a summary of the user's client certificate.
 pub fn own_certificate(config: &Config) -> Option<(String, Summary)> {
     let (path, _) = config.dialer.certificate()?;
     let summary = Summary::read(&path).ok()?;
@@ -423,7 +422,7 @@ async fn read(config: &Config) -> Result<Duration, String> {
         serializable: true,
         ..request.clone()
     };
-    // The first call connects and logs in, which is not what is measured.
+    // The first call connects and logs in, so it is not timed.
     is_answered(client.kv().range(local).await)?;
     let start = Instant::now();
     is_answered(client.kv().range(request).await)?;
@@ -446,13 +445,13 @@ async fn has_users(config: &Config) -> client::Result<bool> {
     Ok(auth.status(AuthStatusRequest {}).await?.enabled)
 }
 
-/// Fewer keys are nobody's trouble, and are not counted.
+/// With fewer keys, their distribution does not matter, and prefixes are not counted.
 const MANY_KEYS: i64 = 10_000;
 
-/// Prefixes whose keys are counted on each level.
+/// Maximum number of prefixes whose keys are counted per level.
 const MOST_COUNTED: usize = 30;
 
-/// Goes down from the whole store to the prefix that has at least half of all keys.
+/// Descends segment by segment to the longest prefix that holds at least half of all keys.
 async fn heaviest(config: &Config) -> client::Result<Option<(String, i64, i64)>> {
     let client = connect(config).await?;
     let count = async |prefix: &str| {
@@ -499,7 +498,7 @@ async fn heaviest(config: &Config) -> client::Result<Option<(String, i64, i64)>>
     }
 }
 
-/// Seconds from a moment until now.
+/// Returns the time elapsed since a Unix timestamp.
 pub fn age(unix_seconds: f64) -> Duration {
     let now = Timestamp::now().as_second() as f64;
     Duration::from_secs_f64((now - unix_seconds).max(0.0))

@@ -1,4 +1,4 @@
-//! TAB in the shell: completes commands, flags, keys and names.
+//! TAB completion in the shell: commands, flags, keys and names.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::client::Config;
 use crate::ctl::complete;
 use crate::util::go;
 
-/// Time-out for the store, because a person waits.
+/// Timeout for fetching candidates from the cluster. It is short because the user is waiting.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 pub struct Completer<'a> {
@@ -62,8 +62,8 @@ impl Completer<'_> {
     }
 }
 
-/// The choices as they are inserted, so that a command reads each as one word. If one of them needs quotes, all get them:
-/// the editor inserts what all candidates begin with.
+/// Quotes the candidates so that each is parsed as one word. If one needs quotes, all are quoted, because the editor
+/// inserts their common prefix.
 fn candidates(choices: Vec<Choice>) -> Vec<Pair> {
     let is_special = |letter: char| letter.is_whitespace() || matches!(letter, '"' | '\'' | '\\');
     let needs_quotes = choices
@@ -78,7 +78,7 @@ fn candidates(choices: Vec<Choice>) -> Vec<Pair> {
         if is_only && !choice.is_part() {
             replacement.push(' ');
         } else if needs_quotes {
-            // The word goes on, so its last quote would be in the way.
+            // The word is incomplete, so omit the closing quote.
             replacement.pop();
         }
         Pair {

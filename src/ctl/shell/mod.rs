@@ -1,6 +1,6 @@
-//! `shell`: the client's commands one after the other, with history and TAB.
+//! `shell`: an interactive shell for client commands, with history and TAB completion.
 //!
-//! Each command is a process of its own, as from any shell: Ctrl-C ends a watch and not this.
+//! Each command runs as a child process, so Ctrl-C ends a command such as `watch`, but not the shell.
 
 mod complete;
 
@@ -32,7 +32,7 @@ use complete::Completer;
 
 const PROMPT: &str = "kv> ";
 
-/// Lines that the history file keeps.
+/// Maximum number of lines in the history file.
 const HISTORY_LINES: usize = 1000;
 
 /// Interactive shell with history and completion
@@ -54,7 +54,7 @@ impl Shell {
             return commands.run_all();
         }
         let settings = context.settings()?.clone();
-        // It is asked for once.
+        // Prompt for the password once, and pass it to every command.
         let asked = settings.globals.needs_password();
         commands.password = settings.config.password.clone().filter(|_| asked);
         let completer = Completer {
@@ -65,7 +65,7 @@ impl Shell {
         let mut editor = editor(completer).map_err(Failure::error)?;
         let file = history_file();
         if let Some(file) = &file {
-            // There may be none yet.
+            // The file may not exist yet.
             let _ = editor.load_history(file);
         }
         cli::say(
@@ -87,7 +87,7 @@ impl Shell {
             }
         }
         if let Some(file) = file {
-            // Without the file, only the history is lost.
+            // Ignore errors: only the history is lost.
             let _ = fs::create_dir_all(file.parent().unwrap_or(&file));
             let _ = editor.append_history(&file);
         }
@@ -105,7 +105,7 @@ fn editor(completer: Completer<'_>) -> rustyline::Result<Editor<Completer<'_>, F
     Ok(editor)
 }
 
-/// The history file, which rustyline creates for its owner alone, because values may be secret.
+/// Returns the path of the history file. rustyline makes it readable only by its owner; values may be secret.
 fn history_file() -> Option<PathBuf> {
     let set = |name| {
         std::env::var_os(name)
@@ -116,18 +116,18 @@ fn history_file() -> Option<PathBuf> {
     Some(state?.join("kv/history"))
 }
 
-/// How a line becomes a process.
+/// Runs input lines as child processes.
 struct Commands {
     program: PathBuf,
     /// The flags that were given to the shell.
     flags: Vec<OsString>,
-    /// The password that was typed when the shell began.
+    /// The password from the prompt at startup.
     password: Option<String>,
 }
 
 impl Commands {
     fn new(line: &Line<'_>) -> Result<Commands, Failure> {
-        // A registered signal does not end this process; its children have the usual habits.
+        // With a handler, SIGINT does not end the shell. Child processes still get the default action.
         signal_hook::flag::register(
             signal_hook::consts::SIGINT,
             Arc::new(AtomicBool::new(false)),
@@ -147,7 +147,7 @@ impl Commands {
         })
     }
 
-    /// Runs a line. How its command ended is told by the command itself.
+    /// Runs a line, and returns true if the command succeeded. The command prints its own errors.
     fn run(&self, line: &str) -> Result<bool, Failure> {
         let words = input::words(line.as_bytes())?;
         let words: Vec<OsString> = words.into_iter().map(OsString::from_vec).collect();
@@ -162,7 +162,7 @@ impl Commands {
         Ok(status.map_err(Failure::error)?.success())
     }
 
-    /// Runs the lines of standard input; fails in the end if one of them did.
+    /// Runs all lines of standard input. Continues after a failed command, but then fails at the end.
     fn run_all(&self) -> Result<(), Failure> {
         let mut well = true;
         for line in io::stdin().lines() {

@@ -1,4 +1,4 @@
-//! How often keys change, by what they begin with.
+//! Counts key changes by prefix.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use crate::ctl::complete::group;
 use crate::util::table::Grid;
 use crate::util::text::human_size;
 
-/// Prefixes that are told apart; changes of others are not counted.
+/// Maximum number of prefixes. Changes below further prefixes are not counted.
 const MOST_PREFIXES: usize = 10_000;
 
-/// How often keys changed since the last look, and the bytes of that, by what they begin with.
+/// The selected prefix, and the changes and bytes per prefix below it since the last `take`.
 #[derive(Clone, Default)]
 pub struct Changes(Arc<Mutex<(String, HashMap<String, Traffic>)>>);
 
@@ -39,7 +39,7 @@ impl Changes {
         }
     }
 
-    /// The busiest first. From now on, those below a prefix are counted.
+    /// Returns the counts, busiest first, and resets them. From now on, only keys with the prefix `below` are counted.
     pub fn take(&self, below: &str) -> Grid {
         let (_, counts) = std::mem::replace(&mut *self.0.lock(), (below.into(), HashMap::new()));
         let mut counts: Vec<(String, Traffic)> = counts.into_iter().collect();
@@ -55,7 +55,7 @@ impl Changes {
     }
 }
 
-/// The segment of a key behind `below`; of all keys, the first two.
+/// Truncates a key after the segment that follows `below`. If `below` is empty, keeps up to two segments.
 fn prefix(key: &[u8], below: &str) -> String {
     let first = group(key, below.len());
     let two = match below.is_empty() && first.len() < key.len() {

@@ -1,4 +1,4 @@
-//! The figures of members and of clients, as tables.
+//! Tables of member and client statistics.
 
 use std::collections::HashMap;
 
@@ -91,7 +91,7 @@ fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<Strin
     ]
 }
 
-/// How much each client asks of all members. Only ours tell.
+/// Returns each client's calls per second, summed over all members. etcd servers do not export this metric.
 pub fn clients(cluster: &Cluster) -> Grid {
     const CALLS: &str = "kv_client_calls_total";
     let mut rates: HashMap<String, f64> = HashMap::new();

@@ -1,4 +1,4 @@
-//! Keys as they are pressed at a terminal.
+//! Reads key presses from a terminal.
 
 use std::io;
 use std::io::Read;
@@ -26,7 +26,7 @@ pub enum Key {
 }
 
 impl Key {
-    /// Reads the next key; nothing if none was pressed before the terminal's time-out.
+    /// Reads the next key. Returns `None` if the terminal's read timeout expires first.
     pub fn read(input: &mut impl Read) -> io::Result<Option<Key>> {
         let Some(first) = byte(input)? else {
             return Ok(None);

@@ -1,6 +1,6 @@
-//! `top`: what the members do, who writes what, and who asks most, every second.
+//! `top`: live statistics of members, changed keys and clients, updated every second.
 //!
-//! What is seen comes from the doctor's [`Cluster`].
+//! The data comes from [`Cluster`], which `doctor` also uses.
 
 mod changes;
 mod grids;
@@ -31,10 +31,10 @@ use crate::ctl::doctor::Cluster;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::util::table::Grid;
 
-/// Rows of prefixes and clients that are shown where nobody can move to the others.
+/// Number of prefixes and clients shown in non-interactive mode, where the user cannot scroll.
 const BUSIEST_ROWS: usize = 10;
 
-/// The pause between two looks at a cluster of which nobody answers.
+/// Delay between polls while no member answers. Also the timeout for starting the watch.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Show live statistics of all members
@@ -75,7 +75,7 @@ impl Top {
         }
     }
 
-    /// Shows it anew every second, and after each key.
+    /// Runs the interactive view. Redraws it every second and after each key press.
     async fn follow(
         &self,
         terminal: Terminal,
@@ -91,7 +91,7 @@ impl Top {
         let mut look = Box::pin(look(&config));
         loop {
             if view.list == List::Keys && !watches {
-                // Where nobody answers, it is tried again at the next look.
+                // If no member answers, the next iteration tries again.
                 let begun = tokio::time::timeout(PAUSE, watch(&changes, context)).await;
                 watches = matches!(begun, Ok(Ok(())));
             }
@@ -117,7 +117,7 @@ impl Top {
     }
 }
 
-/// Looks at the cluster, which takes a second.
+/// Polls the cluster. This takes at least a second, so the caller needs no timer.
 async fn look(config: &Config) -> Cluster {
     let cluster = Cluster::look(config).await;
     if cluster.alive().next().is_none() {
@@ -134,12 +134,12 @@ async fn watch(changes: &Changes, context: &mut Context) -> Result<(), Failure> 
         range_end: vec![0],
         ..Default::default()
     };
-    // Ends with the watch.
+    // The task ends when the watch does.
     tokio::spawn(changes.clone().count(watch.create(all).await?));
     Ok(())
 }
 
-/// A screen of its own, and the terminal as it was once this is dropped.
+/// Switches the terminal to the alternate screen and raw mode until dropped.
 struct Screen {
     _raw: Raw,
 }
@@ -147,7 +147,7 @@ struct Screen {
 impl Screen {
     fn open() -> io::Result<Screen> {
         let raw = Raw::start()?;
-        // If it cannot be written to, the next text says so.
+        // If this write fails, the next one reports the error.
         let _ = cli::write(b"\x1b[?1049h\x1b[?25l");
         Ok(Screen { _raw: raw })
     }
@@ -159,16 +159,16 @@ impl Drop for Screen {
     }
 }
 
-/// The keys that are pressed, as long as somebody takes them.
+/// Reads key presses on a separate thread until the receiver is dropped.
 fn read_keys() -> mpsc::UnboundedReceiver<Key> {
-    // Without a bound: somebody presses them one by one.
+    // The channel can be unbounded, because typing speed limits it.
     let (sender, receiver) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
         let mut input = io::stdin();
         while !sender.is_closed() {
             match Key::read(&mut input) {
                 Ok(Some(key)) => drop(sender.send(key)),
-                // Nothing was pressed for a moment.
+                // The read timed out.
                 Ok(None) => {}
                 Err(_) => return,
             }
@@ -177,7 +177,7 @@ fn read_keys() -> mpsc::UnboundedReceiver<Key> {
     receiver
 }
 
-/// Writes over what was there, without a moment in which nothing is.
+/// Adds escape codes that overwrite the screen in place. Clearing it first would flicker.
 fn over(text: &str) -> String {
     let lines: Vec<String> = text.lines().map(|line| format!("{line}\x1b[K")).collect();
     format!("\x1b[H{}\x1b[J", lines.join("\r\n"))

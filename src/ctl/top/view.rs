@@ -1,4 +1,4 @@
-//! What is looked at, what a key changes of it, and how it is drawn.
+//! The interactive view of `top`: its state, key bindings and drawing.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::cli::terminal::Terminal;
 use crate::ctl::doctor::Cluster;
 use crate::util::table::Grid;
 
-/// Lines above a list, and below it.
+/// Screen lines used above and below the rows of a list.
 const FRAME_LINES: usize = 7;
 
 const HELP: &str = "\
@@ -30,15 +30,15 @@ pub enum List {
     Clients,
 }
 
-/// What is looked at.
+/// The state of the view.
 #[derive(Debug, Default)]
 pub struct View {
     pub list: List,
-    /// The row that is chosen.
+    /// Index of the selected row.
     at: usize,
-    /// The member whose figures are shown.
+    /// The member whose details are shown.
     member: Option<String>,
-    /// Only keys below it are counted.
+    /// Only keys with this prefix are counted.
     pub prefix: String,
     filter: String,
     is_filtering: bool,
@@ -46,7 +46,7 @@ pub struct View {
 }
 
 impl View {
-    /// Does what a key means. Returns false if it means the end.
+    /// Handles a key press. Returns false to quit.
     pub fn press(&mut self, key: Key, cluster: &Cluster, keys: &Grid) -> bool {
         if self.is_filtering {
             match key {
@@ -114,7 +114,7 @@ impl View {
             .truncate(above.filter(|at| *at > 0).map_or(0, |at| at + 1));
     }
 
-    /// The rows that the filter lets through.
+    /// Returns the rows that match the filter.
     fn chosen(&self, grid: &Grid) -> Vec<Vec<String>> {
         let fits = |row: &&Vec<String>| row.iter().any(|cell| cell.contains(&self.filter));
         grid.rows.iter().filter(fits).cloned().collect()
@@ -167,7 +167,7 @@ impl View {
         }
         grid.rows = self.chosen(&grid);
         self.at = self.at.min(grid.rows.len().saturating_sub(1));
-        // The chosen row stays on the screen.
+        // Scroll so that the selected row is visible.
         let room = terminal::height().saturating_sub(FRAME_LINES).max(1);
         let first = (self.at + 1).saturating_sub(room);
         grid.rows = grid.rows.into_iter().skip(first).take(room).collect();

@@ -1,4 +1,4 @@
-//! Users and roles of the second API: `user`, `role` and `auth`.
+//! The v2 commands `user`, `role` and `auth`.
 
 use http::Method;
 use serde::Deserialize;

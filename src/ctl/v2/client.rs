@@ -1,4 +1,4 @@
-//! Requests to the second API, from one member to the next until one answers.
+//! HTTP client for the v2 API. Tries the endpoints in order until one answers.
 
 use std::io;
 use std::time::Duration;
@@ -35,7 +35,7 @@ const DEFAULT: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 const NO_ETCD: &str =
     "client: response is invalid json. The endpoint is probably not valid etcd cluster endpoint";
 
-/// A member as the second API shows it.
+/// A member in the JSON of the v2 API.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Member {
@@ -52,20 +52,20 @@ struct Members {
     members: Vec<Member>,
 }
 
-/// Why a request came to nothing.
+/// Why a request failed.
 #[derive(Debug)]
 pub enum Error {
-    /// No member answered; why, one by one.
+    /// No member answered. Holds the error of each endpoint that was tried.
     Unreached(Vec<String>),
-    /// A member said no: about a key, with its number, or about anything else.
+    /// The request was rejected. For an error about a key, the text starts with the error code.
     Refused(String),
 }
 
-/// A request, the same for whichever member takes it.
+/// An HTTP request that can be sent to any member.
 #[derive(Clone, Debug)]
 pub struct Ask {
     pub method: Method,
-    /// With its query.
+    /// Includes the query string.
     pub path: String,
     pub kind: &'static str,
     pub body: String,
@@ -98,7 +98,7 @@ impl Ask {
     }
 }
 
-/// What a member answered.
+/// A member's HTTP response.
 pub struct Reply {
     pub status: StatusCode,
     pub index: u64,
@@ -109,14 +109,14 @@ pub struct Client {
     dialer: Dialer,
     endpoints: Vec<String>,
     login: Option<String>,
-    /// For one request, and for all of a command.
+    /// `timeout` limits the attempt at one endpoint, and `total` limits all attempts of a request.
     timeout: Duration,
     total: Duration,
     debug: bool,
 }
 
 impl Client {
-    /// Reads the flags and their variables.
+    /// Creates a client from the flags and their environment variables.
     pub async fn new(line: &Line) -> Result<Client, Failure> {
         let endpoints = flag(line, "endpoints", &["ETCDCTL_ENDPOINTS"])
             .or_else(|| flag(line, "endpoint", &["ETCDCTL_ENDPOINT"]))
@@ -155,7 +155,7 @@ impl Client {
         })
     }
 
-    /// The same, at the addresses that the cluster tells, unless that is not wanted.
+    /// Like [`Client::new`], but replaces the endpoints with the members' client URLs unless `--no-sync` is set.
     pub async fn connect(line: &Line) -> Result<Client, Failure> {
         let mut client = Client::new(line).await?;
         if line.is_on("no-sync") {
@@ -185,26 +185,26 @@ impl Client {
         Ok(members.members)
     }
 
-    /// Asks for something that comes as JSON.
+    /// Sends a request and parses the response as JSON.
     pub async fn ask_json<T: for<'a> Deserialize<'a>>(&self, ask: Ask) -> Result<T, Error> {
         let reply = self.ask(ask).await?;
         let garbled = |_| Error::Refused(NO_ETCD.into());
         serde_json::from_slice(&reply.body).map_err(garbled)
     }
 
-    /// Asks one member after the other, within the time of a command.
+    /// Tries the endpoints in order, within `--total-timeout`.
     pub async fn ask(&self, ask: Ask) -> Result<Reply, Error> {
         let asked = tokio::time::timeout(self.total, self.try_all(&ask, Some(self.timeout)));
         let late = || Err(Error::Refused("context deadline exceeded".into()));
         asked.await.unwrap_or_else(|_| late())
     }
 
-    /// The same for as long as it takes.
+    /// Like [`Client::ask`], but without timeouts. Used for watches.
     pub async fn wait(&self, ask: Ask) -> Result<Reply, Error> {
         self.try_all(&ask, None).await
     }
 
-    /// Any page of one member.
+    /// Fetches `path` from one member.
     pub async fn page(&self, url: &str, path: &str) -> Result<Bytes, String> {
         let ask = Ask::get(path);
         let sent = tokio::time::timeout(self.total, self.send(url, &ask, &mut false)).await;
@@ -232,7 +232,7 @@ impl Client {
                 None => Ok(sent.await),
             };
             match reply {
-                // A member in trouble: the next one may be well.
+                // This member has a problem; the next one may work.
                 Ok(Ok(reply)) if reply.status.is_server_error() => {
                     reasons.push(refusal(&reply));
                 }
@@ -241,7 +241,7 @@ impl Client {
                 Ok(Err(reason)) => reasons.push(reason),
                 Err(_) => reasons.push(format!("client: endpoint {url} exceeded header timeout")),
             }
-            // The member may have done it all the same. Another one would do it again.
+            // The member may have applied the write despite the error. A retry could apply it twice.
             if may_have_come && ask.method != Method::GET {
                 break;
             }
@@ -249,7 +249,7 @@ impl Client {
         Err(Error::Unreached(reasons))
     }
 
-    /// Sets `may_have_come` as soon as the member may know of the request.
+    /// Sets `may_have_come` once connected, because the member may receive the request from then on.
     async fn send(&self, url: &str, ask: &Ask, may_have_come: &mut bool) -> Result<Reply, String> {
         let (scheme, address) = Address::read(url);
         let target = Target {
@@ -291,7 +291,7 @@ impl Client {
 }
 
 impl Error {
-    /// Ends a command for keys.
+    /// Converts the error for a key command, which exits with `code`.
     pub fn end(self, code: u8) -> Failure {
         let exit = Exit::Child(code);
         match self {
@@ -309,7 +309,7 @@ impl Error {
         }
     }
 
-    /// Ends a command about anything else.
+    /// Prints the error for any other command, which exits with 1.
     pub fn told(self) -> Failure {
         match self {
             Error::Refused(text) => complain(text),
@@ -326,7 +326,7 @@ impl Error {
     }
 }
 
-/// What a member says when it says no.
+/// Extracts the error message from a response.
 fn refusal(reply: &Reply) -> String {
     #[derive(Default, Deserialize)]
     #[serde(default, rename_all = "camelCase")]
@@ -346,21 +346,21 @@ fn refusal(reply: &Reply) -> String {
     }
 }
 
-/// A flag, or the variable that stands for it.
+/// Returns the value of a flag, or else of its environment variable.
 fn flag(line: &Line, name: &str, variables: &[&str]) -> Option<String> {
     let typed = line.get(name).map(str::to_string);
     let variable = || variables.iter().find_map(|name| std::env::var(name).ok());
     typed.or_else(variable).filter(|value| !value.is_empty())
 }
 
-/// The header of `name[:password]`.
+/// Builds the `Authorization` header from `name[:password]`.
 fn login_of(text: &str) -> Result<String, Failure> {
     let (name, password) = name_and_password(text, "Password: ")?;
     let code = BASE64_STANDARD.encode(format!("{name}:{password}"));
     Ok(format!("Basic {code}"))
 }
 
-/// Asks for a password that was not given.
+/// Splits `name[:password]`, and prompts for a missing password.
 pub fn name_and_password(text: &str, prompt: &str) -> Result<(String, String), Failure> {
     match text.split_once(':') {
         Some((name, password)) => Ok((name.into(), password.into())),
@@ -368,7 +368,7 @@ pub fn name_and_password(text: &str, prompt: &str) -> Result<(String, String), F
     }
 }
 
-/// A text as it stands in an address or a form.
+/// Percent-encodes text for a URL or a form, except for the characters in `keep`.
 pub fn escape(text: &str, keep: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -400,7 +400,7 @@ mod tests {
         (listener, format!("http://{address}"))
     }
 
-    /// A member that gives each request the same answer, and ends the connection.
+    /// Starts a fake member that sends `answer` to every request and closes the connection.
     async fn member(answer: &'static str) -> String {
         let (listener, url) = listen().await;
         task::spawn(async move {
@@ -416,7 +416,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_a_member_may_have_done_is_not_asked_of_another() {
-        // It takes connections and says nothing.
+        // This listener accepts connections but never responds.
         let (_silent, silent) = listen().await;
         for url in [silent, member("").await, member(TROUBLE).await] {
             let client = Client {

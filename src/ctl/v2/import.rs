@@ -17,10 +17,10 @@ use super::line::Line;
 use crate::cli::failure::Failure;
 use crate::cli::say;
 
-/// Whoever used a key had no chance to renew it meanwhile.
+/// Minimum TTL of an imported key, in seconds, because its owner could not refresh it during the migration.
 const SHORTEST_TTL: i64 = 300;
 
-/// A file of the snapshot.
+/// A key of the snapshot that is not a directory.
 struct File {
     key: String,
     value: String,
@@ -62,7 +62,7 @@ async fn copy(client: &Client, file: File) -> Result<(), Failure> {
     copied.map_err(|error| error.end(SERVER_ERROR)).map(drop)
 }
 
-/// Takes the files out of a node. Of etcd 2, the users' keys are below `/1`.
+/// Collects the keys below a node. In etcd 2 snapshots, user keys are below `/1`.
 fn collect(node: &Value, hidden: &[String], now: Timestamp, files: &mut Vec<File>) {
     let path = node["Path"].as_str().unwrap_or("/");
     let key = path.strip_prefix("/1").unwrap_or(path);

@@ -1,4 +1,4 @@
-//! Files and directories: `get`, `set`, `ls` and their like.
+//! The v2 commands for keys and directories, such as `get`, `set` and `ls`.
 
 use std::io::Read;
 
@@ -17,7 +17,7 @@ use super::line::Line;
 use crate::cli;
 use crate::cli::failure::Failure;
 
-/// A node as the old client prints it.
+/// A node in the JSON form that etcdctl v2 prints.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Node {
@@ -42,7 +42,7 @@ fn is_zero(number: &i64) -> bool {
     *number == 0
 }
 
-/// An answer about keys.
+/// A response of the v2 keys API.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Answer {
@@ -90,7 +90,7 @@ impl Answer {
     }
 }
 
-/// JSON as Go prints it, which is wary of HTML.
+/// Formats JSON like Go, which escapes the HTML characters `<`, `>` and `&`.
 fn print_json(answer: &Answer) -> String {
     let text = serde_json::to_string(answer).unwrap_or_default();
     let text = text.replace('<', "\\u003c").replace('>', "\\u003e");
@@ -101,12 +101,12 @@ pub fn format(line: &Line) -> &str {
     line.get("output").unwrap_or("simple")
 }
 
-/// The page of a key.
+/// Returns the URL path of a key.
 pub fn path(key: &str) -> String {
     format!("/v2/keys/{}", escape(key.trim_start_matches('/'), "/"))
 }
 
-/// The first argument, which nearly every command needs.
+/// Returns the first argument, which is the key for most commands.
 pub fn key(line: &Line) -> Result<&str, Failure> {
     let key = line.args.first().map(String::as_str);
     key.ok_or_else(|| bad_args("key required"))
@@ -148,7 +148,7 @@ pub async fn run(line: &Line) -> Result<(), Failure> {
     }
 }
 
-/// Switches of a query, each with its value.
+/// Builds a query string with `name=true` for each enabled option.
 fn query(options: &[(&str, bool)]) -> String {
     let on = options.iter().filter(|(_, on)| *on);
     let on: Vec<String> = on.map(|(name, _)| format!("{name}=true")).collect();
@@ -211,7 +211,7 @@ fn add_condition(query: &mut String, name: &str, value: Option<&str>) {
     }
 }
 
-/// The part of a form about time.
+/// Returns the `&ttl=` form field, or an empty string without a positive `--ttl`.
 fn ttl(line: &Line) -> Result<String, Failure> {
     let Some(ttl) = line.get("ttl") else {
         return Ok(String::new());
@@ -238,7 +238,7 @@ async fn make_directory(line: &Line, client: &Client) -> Result<(), Failure> {
     }
 }
 
-/// `set`, `mk` and `update`.
+/// Runs `set`, `mk` or `update`.
 async fn write(line: &Line, client: &Client) -> Result<(), Failure> {
     let path = path(key(line)?);
     let form = format!("value={}{}", escape(&value(line)?, ""), ttl(line)?);

@@ -1,8 +1,8 @@
-//! Command lines of the old etcdctl: flags stand anywhere, with one dash or two.
+//! Parses the command line of etcdctl v2. Flags can be in any position, with one or two dashes.
 
 use std::fmt::Write;
 
-/// A flag by its names, the first one for the table of what was given.
+/// A flag definition. Values are stored under the first of its names.
 #[derive(Debug)]
 struct Flag {
     names: &'static [&'static str],
@@ -57,7 +57,7 @@ const GLOBALS: &[Flag] = &[
     switch(&["version", "v"], "print the version"),
 ];
 
-/// A command: its words, its arguments, its flags.
+/// A command definition.
 #[derive(Debug)]
 struct Command {
     name: &'static str,
@@ -221,7 +221,7 @@ const BACKUP: &[Flag] = &[
     switch(&["with-v3"], ""),
 ];
 
-/// A command with what was typed for it.
+/// A parsed command with its arguments and flags.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Line {
     pub command: &'static str,
@@ -230,7 +230,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// The last value of a flag.
+    /// Returns the last value of a flag.
     pub fn get(&self, name: &str) -> Option<&str> {
         let found = self.flags.iter().rfind(|(it, _)| *it == name);
         found.map(|(_, value)| value.as_str())
@@ -240,7 +240,7 @@ impl Line {
         self.get(name).is_some_and(|value| value != "false")
     }
 
-    /// All values of a list, which may be given at once or one by one.
+    /// Returns all values of a list flag, which may be comma-separated or repeated.
     pub fn list(&self, name: &str) -> Vec<String> {
         let given = self.flags.iter().filter(|(it, _)| *it == name);
         let items = given.flat_map(|(_, value)| value.split(','));
@@ -249,7 +249,7 @@ impl Line {
     }
 }
 
-/// What a command line asks for.
+/// The action that a command line requests.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Wanted {
     Run(Line),
@@ -257,7 +257,7 @@ pub enum Wanted {
     Version,
 }
 
-/// Why it was not understood.
+/// An invalid command line.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Mistake {
     Command(String),
@@ -268,7 +268,7 @@ fn group_of(name: &str) -> &str {
     name.split(' ').next().unwrap_or_default()
 }
 
-/// Reads the words after the program's name.
+/// Parses the arguments after the program name.
 pub fn parse(words: Vec<String>) -> Result<Wanted, Mistake> {
     let mut line = Line::default();
     let mut command: Option<&'static Command> = None;
@@ -286,7 +286,7 @@ pub fn parse(words: Vec<String>) -> Result<Wanted, Mistake> {
         }
         if command.is_some() {
             line.args.push(word);
-            // What follows the command to run is its own.
+            // The remaining arguments belong to the command that `exec-watch` runs.
             if line.command == "exec-watch" && line.args.len() == 2 {
                 line.args.extend(rest.by_ref());
             }

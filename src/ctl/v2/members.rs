@@ -1,4 +1,4 @@
-//! Members and how they are: `member` and `cluster-health`.
+//! The v2 commands `member` and `cluster-health`.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 use crate::cli::say;
 
-/// The pause between two looks with `--forever`, as in etcdctl, which announces it.
+/// Interval between checks with `--forever`. etcdctl's output states this value.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 pub async fn run(line: &Line) -> Result<(), Failure> {

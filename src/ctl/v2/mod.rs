@@ -1,14 +1,14 @@
-//! `ETCDCTL_API=2`: the commands of etcdctl before version 3, on etcd's second API.
+//! `ETCDCTL_API=2`: the commands of etcdctl v2, which use the v2 API.
 //!
 //! | | |
 //! |---|---|
-//! | [`line`] | the command line, and the table of all commands |
-//! | [`client`] | requests, from one member to the next |
-//! | [`keys`] | files and directories |
-//! | [`watch`] | waiting for changes |
-//! | [`members`] | members and how they are |
+//! | [`line`] | command line parsing, and the table of all commands |
+//! | [`client`] | HTTP client with failover between members |
+//! | [`keys`] | keys and directories |
+//! | [`watch`] | watches |
+//! | [`members`] | membership and health |
 //! | [`auth`] | users and roles |
-//! | [`import`] | keys out of old snapshots |
+//! | [`import`] | import from old snapshots |
 
 mod auth;
 mod client;
@@ -29,13 +29,13 @@ use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 use crate::util::task;
 
-/// Exit codes of the old etcdctl.
+/// Exit codes of etcdctl v2.
 const BAD_CONNECTION: u8 = 2;
 const BAD_COMMAND: u8 = 3;
 const SERVER_ERROR: u8 = 4;
 const UNHEALTHY: u8 = 5;
 
-/// Which commands a value of `ETCDCTL_API` stands for; true are those of this module.
+/// Returns true if this value of `ETCDCTL_API` selects the v2 commands.
 pub fn is_wanted(api: Option<&str>) -> Result<bool, Failure> {
     match api.unwrap_or_default() {
         "" | "3" => Ok(false),
@@ -47,7 +47,7 @@ pub fn is_wanted(api: Option<&str>) -> Result<bool, Failure> {
     }
 }
 
-/// What to type instead of a command that only the old etcdctl has.
+/// If `args` name a v2-only command, returns a hint with its v3 equivalent.
 pub fn advice(args: &[OsString]) -> Option<String> {
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let word = words.into_iter().find(|word| !word.starts_with('-'))?;
@@ -67,18 +67,18 @@ pub fn advice(args: &[OsString]) -> Option<String> {
     ))
 }
 
-/// Ends with a line on standard error that has no `Error:` before it.
+/// Prints `text` on standard error without the `Error:` prefix, and returns a failure.
 fn say(exit: Exit, text: &dyn Display) -> Failure {
     cli::remark(text);
     Failure::told(exit)
 }
 
-/// A complaint of a group that ends with 1, whatever it is about.
+/// Prints `text` on standard error, and returns a failure with exit code 1.
 fn complain(text: impl Display) -> Failure {
     say(Exit::Error, &text)
 }
 
-/// A complaint about the arguments of a command for keys.
+/// An error in the arguments of a key command. etcdctl v2 prints two spaces after `Error:`.
 fn bad_args(text: &str) -> Failure {
     Failure::error(format!(" {text}"))
 }
@@ -104,7 +104,7 @@ pub fn run(args: &[OsString]) -> Result<(), Failure> {
         .build()
         .map_err(Failure::error)?;
     let outcome = task::run(&runtime, dispatch(&line));
-    // A thread may be waiting for input that never comes.
+    // Do not wait for threads: one may be blocked on standard input.
     runtime.shutdown_background();
     outcome
 }

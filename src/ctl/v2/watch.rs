@@ -1,4 +1,4 @@
-//! Waiting for changes: `watch` and `exec-watch`.
+//! The v2 commands `watch` and `exec-watch`.
 
 use std::collections::VecDeque;
 
@@ -15,7 +15,7 @@ use super::line::Line;
 use crate::cli;
 use crate::cli::failure::Failure;
 
-/// Runs until there is nothing to wait for, or until somebody interrupts it, which is no failure.
+/// Runs until the watch ends or the user presses Ctrl-C, which counts as success.
 pub async fn run(line: &Line) -> Result<(), Failure> {
     let client = Client::connect(line).await?;
     let watch = async {
@@ -30,7 +30,7 @@ pub async fn run(line: &Line) -> Result<(), Failure> {
     }
 }
 
-/// The changes of a key, one after the other.
+/// Reads the changes of a key in order, by long polling.
 struct Changes<'a> {
     client: &'a Client,
     path: String,
@@ -60,7 +60,7 @@ impl<'a> Changes<'a> {
             let reply = self.client.wait(ask).await;
             let reply = reply.map_err(|error| error.end(SERVER_ERROR))?;
             if reply.body.is_empty() {
-                // The server has let go of everybody who waits; nothing has happened yet.
+                // The server ended the long poll without an event. Poll again.
                 self.next = self.next.max(reply.index + 1);
                 continue;
             }
@@ -113,7 +113,7 @@ async fn execute(line: &Line, client: &Client) -> Result<(), Failure> {
                 "ETCD_WATCH_MODIFIED_INDEX",
                 change.node.modified_index.to_string(),
             );
-        // One after the other, so that what they print and do keeps the order of the changes.
+        // Wait for each command, so that its output and effects follow the order of the changes.
         let ended = command.status().await;
         ended.map_err(|error| complain(format!("exec: {program:?}: {}", cli::reason(&error))))?;
     }

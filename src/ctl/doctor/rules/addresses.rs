@@ -1,4 +1,4 @@
-//! How clients reach the members: addresses, certificates, users, clocks.
+//! Rules about connecting to members: addresses, certificates, authentication and clocks.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +15,13 @@ use crate::ctl::doctor::cluster::bare;
 use crate::error::ApiError;
 use crate::proto::etcdserverpb::Member;
 
-/// Endpoints without an answer, except further addresses of a member that answers.
+/// Returns the endpoints that did not answer, unless their member answered at another endpoint.
 fn silent(cluster: &Cluster) -> impl Iterator<Item = &Node> {
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
     silent.filter(|node| !is_other_address(cluster, node))
 }
 
-/// Why these endpoints do not answer: a line for each reason, with the endpoints that it applies to.
+/// Formats the errors of `nodes`: one line per distinct error, with the endpoints that it applies to.
 fn reasons(cluster: &Cluster, nodes: &[&Node]) -> String {
     let mut reasons: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for node in nodes {
@@ -90,7 +90,7 @@ pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     vec![finding(Level::Broken, problem, evidence, fix)]
 }
 
-/// Returns true for a server that answers, but not to this user.
+/// Returns true if the server rejected the user's credentials or permissions.
 fn refuses(node: &Node) -> bool {
     let refusals = [
         ApiError::UserEmpty,
@@ -114,7 +114,7 @@ pub fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-/// The certificates that members show each other. They are only known if a member is cut off.
+/// Checks the peer certificates. They are fetched only if a member is cut off.
 pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
     let certificates = cluster.peer_certificates.iter();
     let invalid = certificates.clone().filter(|(_, it)| !it.is_valid_now());
@@ -135,7 +135,7 @@ pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
         let members = issuers.entry(&certificate.issuer).or_default();
         members.push(cluster.name(*id));
     }
-    // With --peer-auto-tls every member signs its own.
+    // With --peer-auto-tls, every certificate is self-signed, so different issuers are normal.
     if issuers.len() > 1 && !certificates.clone().all(|(_, it)| it.is_self_signed) {
         let lines = issuers.iter();
         let lines = lines.map(|(issuer, members)| format!("{}: issued by {issuer}", list(members)));
@@ -149,7 +149,7 @@ pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
     findings
 }
 
-/// Returns true for an address without an answer whose member answers on another one.
+/// Returns true if the member that advertises this failed endpoint answered at another one.
 fn is_other_address(cluster: &Cluster, node: &Node) -> bool {
     let owner = cluster.owner(node);
     owner.is_some_and(|owner| cluster.answers(owner))
@@ -172,7 +172,7 @@ pub fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
     silent.map(tell).collect()
 }
 
-/// Returns true for an address that refers to another machine wherever it is used.
+/// Returns true for a loopback or unspecified address, which does not work from other machines.
 fn is_local(url: &str) -> bool {
     let hosts = ["localhost", "127.0.0.1", "[::1]", "0.0.0.0"];
     hosts.iter().any(|host| url.contains(host))
@@ -206,7 +206,7 @@ fn is_plain(url: &str) -> bool {
     !url.starts_with("https:") && !url.starts_with("unix")
 }
 
-/// Addresses that clients reach over a network without TLS.
+/// Returns the non-local client URLs without TLS.
 fn plain_urls(cluster: &Cluster) -> Vec<&str> {
     let urls = cluster
         .members

@@ -1,4 +1,4 @@
-//! Whether the members form one cluster with a quorum and a leader.
+//! Rules about consensus: cluster identity, quorum, leader and elections.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::util::text::format_duration;
 
 const FIX_OTHERS: &str = "Fix the other problems in this list first.";
 
-/// How many voting members answer, how many there are, and how many of them are a quorum.
+/// Returns the number of voters that answer, the total number of voters, and the quorum size.
 fn quorum(cluster: &Cluster) -> (usize, usize, usize) {
     let all = cluster.voters().count();
     let alive = cluster.voters().filter(|it| cluster.answers(it)).count();
@@ -24,7 +24,7 @@ fn quorum(cluster: &Cluster) -> (usize, usize, usize) {
 
 fn has_quorum(cluster: &Cluster) -> bool {
     let (alive, all, needed) = quorum(cluster);
-    // A majority that is not reachable from here may still answer the cluster.
+    // A successful linearizable read proves a quorum, even if this client cannot reach those members.
     all == 0 || alive >= needed || matches!(cluster.read, Some(Ok(_)))
 }
 

@@ -1,4 +1,4 @@
-//! The stored data, and the space for it.
+//! Rules about stored data: corruption, quota, compaction and disk space.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::HashKvResponse;
 use crate::util::text::human_size;
 
-/// The members that have raised an alarm.
+/// Returns the names of the members that have raised the alarm `kind`.
 fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
     let raised = cluster.alarms.iter().filter(|alarm| alarm.alarm() == kind);
     raised.map(|alarm| cluster.name(alarm.member_id)).collect()
@@ -24,7 +24,7 @@ fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
 
 pub fn no_space(cluster: &Cluster) -> Vec<Finding> {
     let mut names = alarm(cluster, AlarmType::Nospace);
-    // Their alarms are about the disk: see `disk_full`.
+    // These alarms are caused by a full disk, not by the quota. `disk_full` reports them.
     for (node, _) in cluster.alive().filter(|(_, status)| has_full_disk(status)) {
         names.retain(|name| *name != cluster.name_of(node));
     }
@@ -56,7 +56,7 @@ pub fn corrupt(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-/// Members whose hash differs from others at the same revision.
+/// Finds members whose hashes differ at the same revision.
 pub fn data_differs(cluster: &Cluster) -> Vec<Finding> {
     let hashes = cluster.hashes.iter();
     let hashes: Vec<(u64, &HashKvResponse)> = hashes

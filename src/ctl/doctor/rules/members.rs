@@ -1,4 +1,4 @@
-//! The list of members, and the state that each is in.
+//! Rules about membership: cluster size, names, learners, versions and restarts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -128,7 +128,7 @@ pub fn downgrade(cluster: &Cluster) -> Vec<Finding> {
         .collect()
 }
 
-/// Members that restarted while others kept running. A cluster that was started as a whole is no finding.
+/// Finds members that restarted while others kept running. A recent start of the whole cluster is not reported.
 pub fn young(cluster: &Cluster) -> Vec<Finding> {
     const JUST_STARTED: Duration = Duration::from_secs(60);
     let ages = cluster.alive().filter_map(|(node, _)| {

@@ -1,7 +1,7 @@
-//! What can be wrong with a cluster: one function for each condition, from the evidence to the fix.
+//! The rules of `doctor`: one function per condition, which returns the problem, its evidence and a fix.
 //!
-//! [`RULES`] lists all of them. The texts are read by an operator at night: the problem in one sentence, the evidence as
-//! numbers and names, the fix as commands.
+//! [`RULES`] lists all of them. An operator reads the texts during an incident, so they are short: the problem is one
+//! sentence, the evidence is numbers and names, and the fix is commands.
 
 mod addresses;
 mod agreement;
@@ -24,7 +24,7 @@ pub enum Level {
     Broken,
     /// Requests will fail after the next fault, or when a limit is reached.
     Risk,
-    /// Nothing to do, or not today.
+    /// No immediate action is needed.
     Note,
 }
 
@@ -123,7 +123,7 @@ pub fn examine(cluster: &Cluster) -> Vec<(&'static str, Finding)> {
     found
 }
 
-/// One finding for each server that `test` returns one for.
+/// Runs `test` for each member that answered, and collects the findings.
 fn each(
     cluster: &Cluster,
     test: impl Fn(&Node, &StatusResponse, String) -> Option<Finding>,
@@ -134,7 +134,7 @@ fn each(
         .collect()
 }
 
-/// `m1, m2 and m3`.
+/// Joins names as in `m1, m2 and m3`.
 fn list<T: AsRef<str>>(names: &[T]) -> String {
     let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
     match names.split_last() {
@@ -144,7 +144,7 @@ fn list<T: AsRef<str>>(names: &[T]) -> String {
     }
 }
 
-/// A time in its largest unit.
+/// Formats a duration in one unit: seconds, minutes, hours or days.
 fn rough(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {

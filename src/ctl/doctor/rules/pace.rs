@@ -1,4 +1,4 @@
-//! What is too slow, and what there is too much of.
+//! Rules about performance: slow disks and networks, lagging members, and overload.
 
 use super::Finding;
 use super::Level;
@@ -8,20 +8,21 @@ use super::rough;
 use crate::ctl::doctor::cluster::Cluster;
 use crate::ctl::doctor::cluster::age;
 
-/// With fewer samples, the 99th percentile may be a single one, such as the first after the start.
+/// With fewer samples, one outlier, such as the first operation after startup, can dominate the 99th percentile.
 const MANY_SAMPLES: f64 = 1000.0;
 
-/// With fewer samples, the median means nothing either.
+/// With fewer samples, the median is unreliable too.
 const FEWEST_SAMPLES: f64 = 20.0;
 
-/// A histogram whose 99th percentile is over `limit`: in the last second, or since the start if that had too few samples.
+/// Finds members where the histogram `figure` exceeds `limit` seconds. Uses the samples of the last second, or all
+/// samples since startup if the last second had too few.
 fn slow(cluster: &Cluster, figure: &str, limit: f64, what: &str, fix: &str) -> Vec<Finding> {
     each(cluster, |node, _, name| {
         let count = node.metrics.get(&format!("{figure}_count"));
         let count = count.unwrap_or_default();
         let recent = |share| node.metrics.quantile(figure, share, &node.before);
         let ever = |share| node.metrics.quantile(figure, share, &Default::default());
-        // Very slow operations produce few samples. Then the median has to be over the limit.
+        // Very slow operations produce few samples. If there are too few for the 99th percentile, use the median.
         let (value, share, is_now) = match (recent(0.99), recent(0.5)) {
             (Some(value), _) => (value, "p99", true),
             (None, Some(value)) => (value, "median", true),

@@ -1,4 +1,4 @@
-//! Each condition in a cluster that is healthy otherwise.
+//! Tests each rule on a cluster that is otherwise healthy.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::Member;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::storage::free_space;
 
-/// Three members that are well; `m1` leads.
+/// Three healthy members. `m1` is the leader.
 fn healthy() -> Cluster {
     let member = |id: u64| Member {
         id,
@@ -73,7 +73,7 @@ fn silence(cluster: &mut Cluster, at: usize) {
     cluster.nodes[at].problem = "nothing listens".into();
 }
 
-/// What the first server shows, and showed a second ago.
+/// Sets both metric samples of the first server.
 fn show(cluster: &mut Cluster, before: &str, now: &str) {
     cluster.nodes[0].before = Metrics::parse(before);
     cluster.nodes[0].metrics = Metrics::parse(now);
@@ -151,7 +151,7 @@ fn each_condition_is_found_by_its_signs() {
     let cases: &[Case] = &[
         (&[], |_| {}),
         (&["unreachable", "no-redundancy"], |c| silence(c, 2)),
-        // Without a quorum, failing reads and missing leaders are no news.
+        // Without a quorum, failed reads and a missing leader are consequences, and are not reported.
         (&["no-quorum", "unreachable"], |c| {
             silence(c, 1);
             silence(c, 2);
@@ -199,7 +199,7 @@ fn each_condition_is_found_by_its_signs() {
         (&["data-differs"], |c| {
             c.hashes = vec![(1, hash(5, 9)), (2, hash(5, 9)), (3, hash(6, 9))];
         }),
-        // One of them has compacted already.
+        // Only one member has compacted so far, so the hashes are not comparable.
         (&[], |c| c.hashes = vec![(1, hash(5, 9)), (2, hash(6, 10))]),
         (&["not-compared"], |c| {
             c.hashes = vec![(1, hash(5, 9)), (2, Err("too slow".into()))];
@@ -301,7 +301,7 @@ fn each_condition_is_found_by_its_signs() {
             show(c, "", "kv_disk_free_bytes 9000\n");
             status(c, 0).errors.push(free_space::WARNING.into());
         }),
-        // The alarm of one member is about the quota, and the disk of another one is full.
+        // One member has reached its quota, and another has a full disk.
         (&["no-space", "disk-full"], |c| {
             alarm(c, AlarmType::Nospace);
             c.nodes[1].metrics = Metrics::parse("kv_disk_free_bytes 9000\n");
