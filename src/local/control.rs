@@ -1,4 +1,4 @@
-//! How the other commands reach the running `up`: a socket in its directory, one JSON line each way.
+//! The control socket through which other commands reach the running `up`. Request and reply are one JSON line each.
 
 use std::fs;
 use std::fs::File;
@@ -18,7 +18,7 @@ use tokio::net::UnixStream;
 
 use crate::local::home::Member;
 
-/// How long a running `up` may take to answer.
+/// Timeout for a request to the running `up`.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,32 +29,32 @@ pub enum Action {
     Kill,
 }
 
-/// What to do to a member, if anything; the answer tells how all of them are.
+/// An optional action and the name of its member. The reply contains the state of all members.
 #[derive(Serialize, Deserialize)]
 pub struct Request(pub Option<(Action, String)>);
 
 pub type Answer = Result<Vec<Standing>, String>;
 
-/// A member, and what its process does.
+/// A member and the state of its process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Standing {
     pub member: Member,
     pub state: State,
-    /// Nothing, if no process runs.
+    /// `None` if no process is running.
     pub pid: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// Runs, and has not answered yet.
+    /// The process runs, but has not answered a request yet.
     Starting,
     Running,
-    /// Was asked to end in order.
+    /// The process was sent SIGTERM.
     Stopping,
     Stopped,
     Killed,
-    /// Ended by itself.
+    /// The process exited unexpectedly.
     Failed,
 }
 
@@ -71,24 +71,24 @@ impl State {
     }
 }
 
-/// The path of a socket has room for a hundred bytes; through the open directory it always fits.
+/// Returns the socket path via the directory's descriptor, because socket paths are limited to about 100 bytes.
 fn socket(dir: &File) -> PathBuf {
     format!("/proc/self/fd/{}/control.sock", dir.as_raw_fd()).into()
 }
 
-/// Listens in a directory whose lock is held, so that a socket found there is a leftover.
+/// Binds the control socket. The caller holds the directory lock, so an existing socket is stale and is removed.
 pub fn listen(dir: &File) -> io::Result<UnixListener> {
     close(dir);
     UnixListener::bind(socket(dir))
 }
 
-/// Leaves nothing behind to connect to.
+/// Removes the socket file.
 pub fn close(dir: &File) {
-    // If it cannot be removed, the next `bind` says why.
+    // If the removal fails, the next `bind` reports the problem.
     let _ = fs::remove_file(socket(dir));
 }
 
-/// Reads the request of one connection, and sends what `decide` makes of it.
+/// Reads one request from the connection, and replies with the result of `decide`.
 pub async fn answer(
     stream: UnixStream,
     decide: impl AsyncFnOnce(Request) -> Answer,
@@ -105,7 +105,7 @@ pub async fn answer(
     stream.write_all(&text).await
 }
 
-/// Asks the `up` that runs the cluster in `path`.
+/// Sends a request to the `up` that runs the cluster in `path`.
 pub async fn ask(path: &Path, request: &Request) -> Answer {
     let asked = async {
         let dir = File::open(path)?;
@@ -125,7 +125,7 @@ pub async fn ask(path: &Path, request: &Request) -> Answer {
         ));
     };
     answer.unwrap_or_else(|error| match error.kind() {
-        // The last is an `up` that ended while it was asked.
+        // `UnexpectedEof` means that `up` exited during the request.
         io::ErrorKind::NotFound
         | io::ErrorKind::ConnectionRefused
         | io::ErrorKind::UnexpectedEof => Err(format!(

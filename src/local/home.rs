@@ -1,8 +1,8 @@
-//! The directory of a local cluster: who its members are, and where their data and logs are.
+//! The directory of a local cluster: the member list, and the members' data and logs.
 //!
-//! The first `up` decides who the members are and notes it in `cluster.json`; later ones bring the same
-//! cluster back, since the members' data names the ports of their peers. Whoever holds the lock on the
-//! directory runs the cluster, so a leftover of one that was killed is never mistaken for a running one.
+//! The first `up` writes the member list to `cluster.json`. Later runs reuse it, because each member's data contains
+//! the ports of its peers. The running `up` holds a lock on the directory, so files left by a killed `up` are never
+//! mistaken for a running cluster.
 
 use std::fs;
 use std::fs::DirBuilder;
@@ -18,12 +18,12 @@ use std::time::Instant;
 use serde::Deserialize;
 use serde::Serialize;
 
-/// Client ports of the members; peers listen on the next one. The first three are those of etcd's example.
+/// Client ports of the members. Each peer port is one higher. The first three are those of etcd's example cluster.
 const CLIENT_PORTS: [u16; 7] = [2379, 22379, 32379, 42379, 52379, 62379, 12379];
 
 pub const MOST_MEMBERS: i64 = CLIENT_PORTS.len() as i64;
 
-/// The fewest that go on without one.
+/// The smallest cluster that tolerates the failure of a member.
 const DEFAULT_MEMBERS: u16 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// The members of a new cluster, on etcd's ports or on consecutive ones.
+    /// Assigns names and ports to the members of a new cluster: etcd's ports, or consecutive ones from `base_port`.
     fn plan(count: u16, base_port: Option<u16>) -> Result<Vec<Member>, String> {
         let member = |at: u16| {
             let client_port = match base_port {
@@ -69,7 +69,7 @@ impl Member {
     }
 }
 
-/// What the user wants the cluster to be; nothing means: as it was.
+/// The cluster requested on the command line. `None` keeps the value of the existing cluster.
 pub struct Wish {
     pub members: Option<u16>,
     pub base_port: Option<u16>,
@@ -86,7 +86,7 @@ impl Wish {
     }
 }
 
-/// The directory, in the hands of this process alone.
+/// The cluster directory, locked by this process.
 pub struct Home {
     path: PathBuf,
     /// Holds the lock for as long as it is open.
@@ -94,7 +94,7 @@ pub struct Home {
 }
 
 impl Home {
-    /// Makes the directory if there is none; refused while another process runs its cluster.
+    /// Creates the directory if needed, and locks it. Fails if another process runs a cluster in it.
     pub fn enter(path: &Path) -> Result<Home, String> {
         let named = |error: io::Error| format!("{}: {error}", path.display());
         let mut builder = DirBuilder::new();
@@ -112,7 +112,7 @@ impl Home {
         })
     }
 
-    /// Decides who the members are. Old data is removed only once nothing else is in the way.
+    /// Returns the existing members, or creates a new member list. Removes old data only after the ports were checked.
     pub fn settle(&self, wish: &Wish) -> Result<Vec<Member>, String> {
         let known = known(&self.path)?;
         if self.has_data(&known) && !wish.fresh {
@@ -134,7 +134,7 @@ impl Home {
         Ok(members)
     }
 
-    /// Whether any of the members has run here before.
+    /// Returns true if any of the members has a data directory.
     pub fn has_data(&self, members: &[Member]) -> bool {
         members.iter().any(|member| self.data_dir(member).exists())
     }
@@ -149,7 +149,7 @@ impl Home {
                 "it has data of another cluster; use another --dir",
             ));
         }
-        // In place as a whole or not at all.
+        // Replace the file atomically.
         let draft = self.path.join("cluster.json.new");
         fs::write(&draft, serde_json::to_vec(new)?)?;
         fs::rename(&draft, self.path.join("cluster.json"))
@@ -168,7 +168,7 @@ impl Home {
     }
 }
 
-/// The members of the cluster in a directory, as its first `up` noted them; none if there is no cluster.
+/// Reads the members from `cluster.json`. Returns an empty list if the file does not exist.
 pub fn known(dir: &Path) -> Result<Vec<Member>, String> {
     let note = dir.join("cluster.json");
     match fs::read(&note) {
@@ -180,7 +180,7 @@ pub fn known(dir: &Path) -> Result<Vec<Member>, String> {
     }
 }
 
-/// What is to be removed may be gone already.
+/// Treats "not found" as a successful removal.
 fn absent(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -188,8 +188,7 @@ fn absent(removed: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Names the first port that somebody else keeps. Members of a cluster that was killed just now let go of
-/// theirs in a moment.
+/// Fails if a port is in use. Waits up to a second, because members that were just killed need time to release theirs.
 fn check_ports(members: &[Member]) -> Result<(), String> {
     let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
     let deadline = Instant::now() + Duration::from_secs(1);

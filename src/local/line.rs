@@ -1,4 +1,4 @@
-//! What a person sees of a member's log: the message, then its fields, without the frame of JSON.
+//! Converts a member's JSON log lines to plain text: the message, then its fields.
 
 use serde_json::Map;
 use serde_json::Value;
@@ -9,13 +9,13 @@ use crate::util::telemetry::Level;
 /// One line of a member's log.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Line {
-    /// The member has become the leader of this term.
+    /// The member became leader in this term.
     Leads(u64),
     Said(Level, String),
 }
 
 impl Line {
-    /// Reads what a member wrote. What is not in the usual form is not usual, and counts as an error.
+    /// Parses a log line. Output that is not JSON, such as a panic, counts as an error.
     pub fn read(raw: &str) -> Line {
         let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(raw) else {
             return Line::Said(Level::Error, raw.to_string());
@@ -37,7 +37,7 @@ impl Line {
         Line::Said(level, text)
     }
 
-    /// What the line says is wrong, if anything.
+    /// Returns the text of the line if it is a warning or an error.
     pub fn complaint(raw: &str) -> Option<String> {
         match Line::read(raw) {
             Line::Said(level, text) if level >= Level::Warn => Some(text),

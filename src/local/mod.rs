@@ -1,7 +1,7 @@
-//! `kv local`: a cluster on this machine, to learn on, to test with, and to break.
+//! `kv local`: runs a cluster on this machine, for learning, testing and trying out failures.
 //!
-//! `up` starts the members and lives as long as they do; the other commands reach it through a socket in
-//! the directory of the cluster. A member is a plain `kv server`, and so is what it stores.
+//! `up` starts the members and supervises them. The other commands reach it through a socket in the cluster directory.
+//! Each member is an ordinary `kv server` process with an ordinary data directory.
 
 mod control;
 mod home;
@@ -30,10 +30,9 @@ use control::Request;
 use control::Standing;
 use control::State;
 
-/// Where a cluster is unless the user says otherwise.
 const DEFAULT_DIR: &str = "local.etcd";
 
-/// How long a member may take to do as it was told, and the pause between two looks at it.
+/// How long to wait for a member to start or stop, or for a leader, and the polling interval.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -70,23 +69,23 @@ struct Names {
     names: Vec<String>,
 }
 
-/// The definitions, for help, completions and the manual page.
+/// Returns the clap definitions, for help, completion and the manual page.
 pub fn command() -> clap::Command {
     Local::command()
 }
 
-/// The members that the cluster in `dir` has, by name.
+/// Returns the member names of the cluster in `dir`.
 pub fn names(dir: &Path) -> Vec<String> {
     let members = home::known(dir).unwrap_or_default().into_iter();
     members.map(|member| member.name).collect()
 }
 
-/// Where a cluster is if `--dir` does not say.
+/// Returns the default of `--dir`.
 pub fn default_dir() -> &'static Path {
     Path::new(DEFAULT_DIR)
 }
 
-/// Runs the command that the words after the program's name ask for.
+/// Runs the program. `args` are the arguments after its name.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter().peekable();
     if args.next_if(|word| word == "leash").is_some() {
@@ -107,7 +106,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let done = match runtime {
         Ok(runtime) => {
             let done = runtime.block_on(local.run());
-            // A terminal that takes no more lines is not waited for.
+            // Do not wait for a write to a blocked terminal.
             runtime.shutdown_background();
             done
         }
@@ -135,7 +134,7 @@ impl Local {
 }
 
 impl Names {
-    /// Has the same done to all of them, then waits for each.
+    /// Applies `action` to all named members, then waits for each.
     async fn order(self, dir: &Path, action: Action) -> Result<(), String> {
         let mut names = self.names;
         if let Some(name) = names.iter_mut().find(|name| *name == "leader") {
@@ -154,7 +153,7 @@ impl Names {
     }
 }
 
-/// The member that leads. Just after a loss, it is waited for.
+/// Returns the name of the leader. Waits if an election is in progress.
 async fn leader(dir: &Path) -> Result<String, String> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -173,7 +172,7 @@ async fn leader(dir: &Path) -> Result<String, String> {
     }
 }
 
-/// Waits until a member has done as it was told.
+/// Waits until `action` has taken effect on a member, and returns its state as text.
 async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, String> {
     let deadline = Instant::now() + PATIENCE;
     loop {

@@ -1,7 +1,7 @@
 //! The process of a member: a `kv server` that does not outlive the `up` that started it.
 //!
-//! The kernel kills a process when its parent dies, whatever the parent died of, if the process itself
-//! has asked for it. So a member starts as `kv local leash`, asks, and becomes the server.
+//! With `PR_SET_PDEATHSIG`, the kernel kills a process when its parent exits for any reason, but the process must set
+//! this itself. So a member starts as `kv local leash`, sets the signal, and then executes `kv server`.
 
 use std::ffi::OsString;
 use std::io;
@@ -20,7 +20,7 @@ use crate::local::home::Home;
 use crate::local::home::Member;
 use crate::local::line::Line;
 
-/// Becomes the server of the `up` with the number that comes first; returns only if that fails.
+/// Sets the parent-death signal and executes the server. The first word is the PID of `up`. Returns only on failure.
 pub fn leash(mut words: impl Iterator<Item = OsString>) -> io::Error {
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return error.into();
@@ -34,7 +34,7 @@ pub fn leash(mut words: impl Iterator<Item = OsString>) -> io::Error {
     }
 }
 
-/// The server flags by which a member differs from the others, or knows them.
+/// The server flags that `kv local` sets for each member.
 const SETTINGS: [&str; 7] = [
     "name",
     "data-dir",
@@ -60,7 +60,7 @@ pub fn settings(home: &Home, members: &[Member], member: &Member) -> [String; SE
     ]
 }
 
-/// Refuses flags that cannot be the same for every member, and what the server does not understand.
+/// Rejects flags that `kv local` sets itself, and flags that the server does not accept.
 pub fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
     for name in SETTINGS.into_iter().chain(["config-file"]) {
         let given = |flag: &OsString| {
@@ -73,7 +73,7 @@ pub fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
             ));
         }
     }
-    // With `--version` it reads all flags and starts nothing.
+    // With `--version`, the server parses all flags but does not start.
     let mut command = Command::new(program);
     let output = command.args(["server", "--version"]).args(flags).output();
     let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
@@ -83,9 +83,9 @@ pub fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
     complaint.map_or(Ok(()), Err)
 }
 
-/// Starts a member, and returns the reading end of all it will print.
+/// Starts a member. Also returns a pipe with its standard output and standard error.
 ///
-/// Belongs on the main thread: for the kernel, the parent of a process is the thread that made it.
+/// Call this on the main thread: the parent-death signal fires when the thread that spawned the process exits.
 pub fn spawn(
     program: &Path,
     settings: &[String; SETTINGS.len()],
@@ -96,18 +96,18 @@ pub fn spawn(
     command.args(["local", "leash", &std::process::id().to_string()]);
     for (name, value) in SETTINGS.iter().zip(settings) {
         command.arg(format!("--{name}={value}"));
-        // The server refuses to be told twice.
+        // The server rejects a flag that is also set by its variable.
         let variable = name.replace('-', "_").to_uppercase();
         command.env_remove(format!("ETCD_{variable}"));
     }
     let child = command
         .args(flags)
-        // With a file, the server would not look at its flags.
+        // With a configuration file, the server would ignore its flags.
         .env_remove("ETCD_CONFIG_FILE")
         .stdin(Stdio::null())
         .stdout(writer.try_clone()?)
         .stderr(writer)
-        // Ctrl-C reaches `up` alone, which stops the members in order.
+        // With its own process group, the member does not get Ctrl-C. `up` stops the members in order.
         .process_group(0)
         .spawn()?;
     Ok((child, reader.into()))

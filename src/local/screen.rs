@@ -1,6 +1,6 @@
-//! What `up` shows: one line at a time, each with the time and the member it is about.
+//! The output of `up`: lines with a timestamp and a member name.
 //!
-//! Showing holds up nobody: a terminal that does not take its lines loses them.
+//! Printing never blocks the caller. If the terminal does not keep up, lines are dropped.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Lines on their way to the terminal.
+/// Capacity of the output queue.
 const QUEUED_LINES: usize = 1024;
 
-/// How long the last lines may take.
+/// How long to wait for the queue to drain on exit.
 const LAST_LINES_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Foreground colours of the members' names; the darkest and the reddest are left out.
+/// ANSI colours for member names. Black and red are not used.
 const COLOURS: [u8; 7] = [36, 33, 32, 35, 34, 96, 93];
 
 pub struct Screen {
@@ -31,7 +31,7 @@ impl Screen {
         let writer = tokio::spawn(async move {
             let mut out = tokio::io::stdout();
             while let Some(line) = queue.recv().await {
-                // The cluster goes on when nobody reads any more.
+                // The cluster keeps running if standard output is closed.
                 let _ = out.write_all(line.as_bytes()).await;
                 let _ = out.flush().await;
             }
@@ -46,7 +46,7 @@ impl Screen {
         }
     }
 
-    /// Shows a line about the member `name`, which is number `at`.
+    /// Prints a line about the member `name`. Its index `at` selects the colour.
     pub fn tell(&self, at: usize, name: &str, text: &str) {
         let time = jiff::ZonedDateTime::now().strftime("%H:%M:%S%.3f");
         let name = match self.colours {
@@ -57,12 +57,12 @@ impl Screen {
     }
 
     pub fn show(&self, text: &str) {
-        // Back to the margin first: a terminal shows Ctrl-C as `^C` there.
+        // Return to the first column, to overwrite the `^C` that the terminal echoes for Ctrl-C.
         let margin = if self.terminal { "\r" } else { "" };
         let _ = self.lines.try_send(format!("{margin}{text}\n"));
     }
 
-    /// Waits until everything is shown, if somebody reads it.
+    /// Waits until all queued lines are printed, or the timeout expires.
     pub async fn close(self) {
         drop(self.lines);
         let _ = tokio::time::timeout(LAST_LINES_PATIENCE, self.writer).await;

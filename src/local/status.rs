@@ -1,4 +1,4 @@
-//! `kv local status`: what the processes do, and what the members say of themselves.
+//! `kv local status`: the state of each member's process, and the status that the member reports.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,10 +25,10 @@ use crate::proto::etcdserverpb::StatusResponse;
 use crate::util::table::Grid;
 use crate::util::text::human_size;
 
-/// How long a member may take to tell how it is.
+/// Timeout for a status or metrics request.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// The pause before a member that is not there yet is asked again.
+/// Delay before retrying a member that is not available yet.
 const PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Args)]
@@ -59,12 +59,12 @@ impl Status {
     }
 }
 
-/// Asks all members at once.
+/// Queries all members concurrently.
 pub async fn reports(standings: Vec<Standing>) -> Vec<Report> {
     join_all(standings.into_iter().map(Report::of)).await
 }
 
-/// A member as its process and its own words have it. What a member does not tell is nothing.
+/// A member's process state and status. Fields that the member did not report are `None`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
@@ -75,7 +75,7 @@ pub struct Report {
     client_url: String,
     #[serde(rename = "peerURL")]
     peer_url: String,
-    /// What the member is to the others; nothing while they have no leader.
+    /// Leader, follower or learner. `None` if the member does not answer or has no leader.
     pub role: Option<&'static str>,
     raft_term: Option<u64>,
     raft_applied_index: Option<u64>,
@@ -91,7 +91,7 @@ impl Report {
         };
         let role = match &status {
             Some(Ok(status)) => role(status),
-            // With users on, it tells only them.
+            // With authentication enabled, the status request needs credentials.
             Some(Err(_)) => shown_role(&member).await,
             None => None,
         };
@@ -135,7 +135,7 @@ fn role(status: &StatusResponse) -> Option<&'static str> {
     }
 }
 
-/// The role that the metrics tell, which anybody may read.
+/// Reads the member's role from `/metrics`, which needs no credentials.
 async fn shown_role(member: &Member) -> Option<&'static str> {
     let endpoint = Config::new([member.endpoint()]).endpoint(&member.endpoint());
     let page = endpoint.http_get("/metrics", PATIENCE).await.ok()?;
@@ -172,7 +172,7 @@ async fn ask(member: &Member, limit: Option<Duration>) -> client::Result<StatusR
     client.maintenance().status(StatusRequest {}).await
 }
 
-/// Returns once the member answers, be it with a refusal.
+/// Waits until the member answers a request, even if with an error.
 pub async fn first_answer(member: &Member) {
     while ask(member, None)
         .await

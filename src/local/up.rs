@@ -1,7 +1,7 @@
-//! `kv local up`: starts the members, shows what they say, does what the other commands ask, and stops all.
+//! `kv local up`: starts the members, shows their logs, serves the control socket, and stops the members on exit.
 //!
-//! One loop owns the cluster. Whatever else runs only tells it things: what a member printed, that it
-//! answers, that it ended, that somebody asks for something.
+//! One event loop owns the cluster state. All other tasks only send it events: a member printed a line, answered or
+//! exited, or a control request arrived.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -42,10 +42,10 @@ use crate::local::screen::Screen;
 use crate::local::status;
 use crate::util::telemetry::Level;
 
-/// What the loop has been told and not yet looked at.
+/// Capacity of the event queue.
 const QUEUED_EVENTS: usize = 256;
 
-/// How long all members together may take to end in order.
+/// Time for all members to shut down cleanly. After it, they are killed.
 const PATIENCE: Duration = Duration::from_secs(15);
 
 #[derive(Args)]
@@ -75,7 +75,7 @@ fn level(text: &str) -> Result<Level, &'static str> {
     Level::parse(text).ok_or("expected debug, info, warn or error")
 }
 
-/// What the loop is told.
+/// An input of the event loop. The numbers are member indexes.
 enum Event {
     Printed(usize, Vec<u8>),
     Answers(usize),
@@ -85,18 +85,18 @@ enum Event {
     Interrupted,
 }
 
-/// The process of the member with the same number, or what became of it.
+/// The process state of the member with the same index.
 struct Process {
     state: State,
     child: Option<Child>,
     log: File,
-    /// A complaint that was not shown. If the process ends now, it may be the reason.
+    /// The last warning, if `--log-level` hid it. If the process now exits, this may be the reason.
     unshown: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Until every member that runs has answered.
+    /// Until every running member has answered.
     Starting,
     Ready,
     Ending,
@@ -107,9 +107,9 @@ struct Cluster {
     members: Vec<Member>,
     processes: Vec<Process>,
     phase: Phase,
-    /// Whether the members had data before.
+    /// True if the members already had data.
     returning: bool,
-    /// The last member that said so.
+    /// The last member that logged that it became leader.
     leader: Option<usize>,
     program: PathBuf,
     flags: Vec<OsString>,
@@ -120,7 +120,7 @@ struct Cluster {
 
 impl Up {
     pub async fn run(self, dir: &Path) -> Result<(), String> {
-        // Whatever is made here is for this user alone.
+        // Only this user may access the files created from here on.
         rustix::process::umask(Mode::RWXG | Mode::RWXO);
         let home = Home::enter(dir)?;
         let (events, mut inbox) = mpsc::channel(QUEUED_EVENTS);
@@ -137,7 +137,7 @@ impl Up {
     }
 
     fn prepare(self, home: Home, events: mpsc::Sender<Event>) -> Result<Cluster, String> {
-        // By its path, so that a member started later runs what is built by then.
+        // Keep the path, so that a member started after a rebuild runs the new binary.
         let program = std::env::current_exe().map_err(|error| error.to_string())?;
         process::check(&program, &self.flags)?;
         let members = home.settle(&Wish {
@@ -176,7 +176,7 @@ impl Up {
 }
 
 impl Cluster {
-    /// Lets the user and the other commands in.
+    /// Starts the tasks that turn control requests and signals into events.
     fn listen(&self) -> io::Result<()> {
         let listener = control::listen(&self.home.dir)?;
         let events = self.events.clone();
@@ -211,7 +211,7 @@ impl Cluster {
         (0..self.members.len()).try_for_each(|at| self.start(at))
     }
 
-    /// Returns when the user wants it to end, or there is nothing to go on with.
+    /// Handles events until a signal arrives. Fails if no member could start.
     async fn run(&mut self, inbox: &mut mpsc::Receiver<Event>) -> Result<(), String> {
         while let Some(event) = inbox.recv().await {
             match event {
@@ -231,7 +231,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops all members, the leader last, so that nobody has to elect another.
+    /// Stops all members, the leader last to avoid an election.
     async fn end(&mut self, inbox: &mut mpsc::Receiver<Event>) {
         self.phase = Phase::Ending;
         let in_order = async {
@@ -244,7 +244,7 @@ impl Cluster {
                 }
                 while group.iter().any(|at| self.processes[*at].child.is_some()) {
                     match inbox.recv().await {
-                        // Who asks twice does not want to wait.
+                        // A second Ctrl-C kills the members at once.
                         Some(Event::Interrupted) | None => return,
                         Some(event) => self.take(event),
                     }
@@ -268,7 +268,7 @@ impl Cluster {
             Event::Printed(at, raw) => self.show(at, &raw),
             Event::Answers(at) => self.welcome(at),
             Event::Ended(at) => self.bury(at),
-            // Whoever asked may have gone away.
+            // The client may have disconnected.
             Event::Asked(request, reply) => drop(reply.send(self.obey(request))),
             Event::Interrupted => {}
         }
@@ -278,9 +278,9 @@ impl Cluster {
         self.screen.tell(at, &self.members[at].name, text);
     }
 
-    /// Keeps what a member printed, and shows it if it matters enough.
+    /// Appends a line to the member's log file, and prints it if its level is high enough.
     fn show(&mut self, at: usize, raw: &[u8]) {
-        // If the disk is full, the member has more to say about it.
+        // Ignore errors: if the disk is full, the member reports that itself.
         let _ = self.processes[at].log.write_all(raw);
         match Line::read(String::from_utf8_lossy(raw).trim_end()) {
             Line::Leads(term) => {
@@ -306,7 +306,7 @@ impl Cluster {
         );
     }
 
-    /// What to do with a cluster that is ready, to be copied from the screen.
+    /// Returns the message for a ready cluster, with commands to copy.
     fn summary(&self) -> String {
         let endpoints = self.members.iter().map(Member::endpoint);
         let endpoints = endpoints.collect::<Vec<_>>().join(",");
@@ -336,7 +336,7 @@ In another terminal:
         )
     }
 
-    /// Takes leave of a process that has closed its output.
+    /// Reaps a member's process after it has closed its output or was killed, and reports how it ended.
     fn bury(&mut self, at: usize) {
         let process = &mut self.processes[at];
         let Some(mut child) = process.child.take() else {
@@ -394,7 +394,7 @@ In another terminal:
             .collect())
     }
 
-    /// Starts a member that does not run.
+    /// Starts a member unless it is already running.
     fn start(&mut self, at: usize) -> Result<(), String> {
         let member = &self.members[at];
         let process = &mut self.processes[at];
@@ -419,18 +419,18 @@ In another terminal:
         Ok(())
     }
 
-    /// Sends a signal, if there is a process to receive it.
+    /// Sends a signal to the member's process, if there is one.
     fn signal(&mut self, at: usize, state: State, signal: Signal) {
         let process = &mut self.processes[at];
         if let Some(child) = &process.child {
             process.state = state;
-            // Until it is waited for, the number of the process is its own.
+            // The PID cannot be reused before the child is reaped.
             let _ = rustix::process::kill_process(Pid::from_child(child), signal);
         }
     }
 }
 
-/// Tells what a member prints, when it first answers, and when it ends.
+/// Sends events for a member's output lines, its first answer, and its exit.
 async fn follow(at: usize, output: OwnedFd, member: Member, events: mpsc::Sender<Event>) {
     let printed = async {
         let mut output = BufReader::new(pipe::Receiver::from_owned_fd(output)?);
