@@ -1,4 +1,4 @@
-//! Time as an argument: the real clock, and one that tests turn by hand.
+//! An injectable clock: the real one, and a manual one for tests.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -7,7 +7,7 @@ use std::time::Instant;
 use std::time::SystemTime;
 use std::time::UNIX_EPOCH;
 
-/// Time since some fixed moment of this process. Never goes back, says nothing of the calendar.
+/// Monotonic time since a fixed moment in this process. It is unrelated to wall-clock time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Uptime(pub Duration);
 
@@ -25,7 +25,7 @@ impl std::ops::Add<Duration> for Uptime {
     }
 }
 
-/// Where time comes from.
+/// A source of monotonic and wall-clock time.
 pub trait Clock: Send + Sync + 'static {
     fn uptime(&self) -> Uptime;
     /// Milliseconds since the Unix epoch.
@@ -63,7 +63,7 @@ impl Clock for RealClock {
     }
 }
 
-/// A clock that stands still until it is told otherwise.
+/// A clock that moves only when `advance` is called.
 #[derive(Default)]
 pub struct ManualClock {
     millis: AtomicU64,

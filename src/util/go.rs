@@ -1,11 +1,11 @@
-//! Texts as Go reads and prints them: quoted strings, numbers, switches, durations, CSV.
+//! Go-compatible parsing and formatting: quoted strings, numbers, booleans, durations and CSV.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::util::text;
 
-/// Why a text is no number.
+/// Go's `strconv.ErrSyntax` and `strconv.ErrRange`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NumError {
     Syntax,
@@ -21,7 +21,7 @@ impl fmt::Display for NumError {
     }
 }
 
-/// Quotes bytes as Go's `%q`: what can be printed stays, the rest is escaped.
+/// Quotes bytes like Go's `%q`: printable characters are kept, and everything else is escaped.
 pub fn quote(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -52,16 +52,16 @@ fn quote_char(c: char, out: &mut String) {
     }
 }
 
-/// Letters, marks, numbers, punctuation, symbols and the blank.
+/// Like Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the ASCII space.
 fn is_printable(c: char) -> bool {
-    // After another character, `escape_debug` escapes exactly what is none of these.
+    // `escape_debug` escapes the non-printable characters. The leading `a` stops it from escaping combining marks.
     let text = ['a', c].iter().collect::<String>();
     text.escape_debug().count() == 2 || matches!(c, '\'')
 }
 
-/// Reads a Go string literal in double quotes or backquotes off the front of `text`.
+/// Parses a Go string literal, in double quotes or backquotes, at the start of `text`.
 ///
-/// Returns its value and what follows it.
+/// Returns its value and the remaining text.
 pub fn unquote_prefix(text: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(rest) = text.strip_prefix('`') {
         let end = rest.find('`')?;
@@ -80,7 +80,7 @@ pub fn unquote_prefix(text: &str) -> Option<(Vec<u8>, &str)> {
     }
 }
 
-/// Reads what follows a backslash; returns the rest.
+/// Decodes the escape sequence after a backslash into `value`. Returns the remaining text.
 fn unescape<'a>(text: &'a str, value: &mut Vec<u8>) -> Option<&'a str> {
     let c = text.chars().next()?;
     let rest = &text[c.len_utf8()..];
@@ -114,7 +114,7 @@ fn unescape<'a>(text: &'a str, value: &mut Vec<u8>) -> Option<&'a str> {
     Some(rest)
 }
 
-/// Reads a whole number; base 0 goes by the prefix.
+/// Parses a signed integer. With base 0, the prefix determines the base.
 pub fn int(text: &str, base: u32) -> Result<i64, NumError> {
     let (negative, digits) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
@@ -130,7 +130,7 @@ pub fn int(text: &str, base: u32) -> Result<i64, NumError> {
     value.ok_or(NumError::Range)
 }
 
-/// Reads a number without sign; base 0 goes by the prefix.
+/// Parses an unsigned integer. With base 0, the prefix determines the base.
 pub fn uint(text: &str, base: u32) -> Result<u64, NumError> {
     let (digits, base) = match base {
         0 => prefixed(text).ok_or(NumError::Syntax)?,
@@ -142,7 +142,7 @@ pub fn uint(text: &str, base: u32) -> Result<u64, NumError> {
     u64::from_str_radix(&digits, base).map_err(|_| NumError::Range)
 }
 
-/// Reads a switch.
+/// Parses a boolean in any spelling that Go accepts.
 pub fn boolean(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -151,23 +151,23 @@ pub fn boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// The same with the words of `strconv.ParseInt` for what is none.
+/// Like [`int`], with the error text of `strconv.ParseInt`.
 pub fn parse_int(text: &str, base: u32) -> Result<i64, String> {
     int(text, base).map_err(|error| complaint("ParseInt", text, error))
 }
 
-/// The same with the words of `strconv.ParseUint`.
+/// Like [`uint`], with the error text of `strconv.ParseUint`.
 pub fn parse_uint(text: &str, base: u32) -> Result<u64, String> {
     uint(text, base).map_err(|error| complaint("ParseUint", text, error))
 }
 
-/// Reads a number that need not be whole, with the words of `strconv.ParseFloat` for what is none.
+/// Parses a float, with the error text of `strconv.ParseFloat`.
 pub fn parse_float(text: &str) -> Result<f64, String> {
     let number = text.parse();
     number.map_err(|_| complaint("ParseFloat", text, NumError::Syntax))
 }
 
-/// The same with the words of `strconv.ParseBool`.
+/// Like [`boolean`], with the error text of `strconv.ParseBool`.
 pub fn parse_bool(text: &str) -> Result<bool, String> {
     boolean(text).ok_or_else(|| complaint("ParseBool", text, NumError::Syntax))
 }
@@ -179,7 +179,7 @@ fn complaint(function: &str, text: &str, error: NumError) -> String {
     )
 }
 
-/// Splits `0x…`, `0b…`, `0o…`, `0…` and plain digits, with `_` allowed between digits.
+/// Returns the digits and the base of `0x…`, `0b…`, `0o…`, `0…` or a decimal number. Allows `_` between digits.
 fn prefixed(text: &str) -> Option<(String, u32)> {
     let lower = text.to_ascii_lowercase();
     let (digits, base) = match lower.as_bytes() {
@@ -194,7 +194,7 @@ fn prefixed(text: &str) -> Option<(String, u32)> {
     (!misplaced).then(|| (digits.replace('_', ""), base))
 }
 
-/// Prints a number as `%g`: as short as it can be read back, with an exponent below 0.0001 and from a million on.
+/// Formats a float like Go's `%g`: the shortest exact form, with an exponent below 0.0001 and from a million on.
 pub fn format_float(number: f64) -> String {
     let scientific = format!("{number:e}");
     let (digits, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
@@ -206,7 +206,7 @@ pub fn format_float(number: f64) -> String {
     }
 }
 
-/// Reads a duration as `time.ParseDuration`; negative ones count as zero.
+/// Parses a duration like `time.ParseDuration`. A negative duration becomes zero.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if let Some(nanos) = text::parse_duration_ns(text) {
         return Ok(Duration::from_nanos(nanos.max(0) as u64));
@@ -230,14 +230,14 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// Prints nanoseconds as Go prints a duration.
+/// Formats nanoseconds like Go's `time.Duration`.
 pub fn format_duration(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     let length = text::format_duration(Duration::from_nanos(nanos.unsigned_abs()));
     format!("{sign}{length}")
 }
 
-/// Splits one line of comma separated values, where items may stand in double quotes.
+/// Splits one line of CSV. Items may be in double quotes.
 pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
     if text.is_empty() {
         return Ok(Vec::new());
@@ -270,7 +270,7 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// An item after its opening quote, in which `""` stands for a quote.
+/// Parses a quoted item, starting after its opening quote. `""` is an escaped quote.
 fn quoted_item(text: &str) -> Option<(String, &str)> {
     let mut item = String::new();
     let mut rest = text;
@@ -293,7 +293,7 @@ fn csv_error(text: &str, rest: &str, what: &str) -> String {
     format!("parse error on line 1, column {column}: {what}")
 }
 
-/// A lease ID as Go's `%016x` has it: a minus sign takes the place of a digit.
+/// Formats a lease ID like Go's `%016x`, where a minus sign counts towards the width.
 pub fn lease_id(id: i64) -> String {
     match id < 0 {
         true => format!("-{:015x}", id.unsigned_abs()),

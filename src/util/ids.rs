@@ -1,9 +1,9 @@
-//! Numbers that no other member gives, and none before a restart: made as etcd makes them.
+//! Generates IDs that are unique across members and restarts, with the layout of etcd's `idutil`.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
-/// Two bytes of the member, five of the time when it started, one of a counter that may run over into the time.
+/// An ID has two bytes of the member ID, five of the start time, and one of a counter that overflows into the time.
 pub struct Ids {
     member: u64,
     next: AtomicU64,
@@ -22,7 +22,7 @@ impl Ids {
         self.member | (count & 0xffff_ffff_ffff)
     }
 
-    /// The same as a lease has it, which is never negative, nor zero.
+    /// Returns a positive ID, as leases require.
     pub fn next_positive(&self) -> i64 {
         loop {
             let id = self.next() as i64 & i64::MAX;

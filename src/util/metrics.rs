@@ -1,7 +1,7 @@
-//! What is counted and timed, under etcd's metric names, in one static registry.
+//! All Prometheus metrics, under etcd's names, in one static registry.
 //!
-//! Every row records into the statics below; `server/http` prints them. A metric whose value exists only
-//! when somebody asks (memory, open files, revisions) is set just before it is printed.
+//! Every layer records into the statics below, and `server/http` exports them. Metrics that are computed on demand
+//! (memory, open files, revisions) are set just before a scrape.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -23,14 +23,14 @@ use prometheus::TextEncoder;
 
 static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::new);
 
-/// Upper bounds that double: a smallest one, and how many there are.
+/// Exponential histogram buckets with factor 2: the first upper bound, and the number of buckets.
 #[derive(Clone, Copy)]
 struct Doubling(f64, usize);
 
 const DISK: Doubling = Doubling(0.001, 14);
-/// What clients wait for, which is mostly a disk.
+/// Request latency, which the disk usually dominates.
 const REQUEST: Doubling = DISK;
-/// Applying and reading, mostly in memory.
+/// Latency of applying and reading, which are mostly in memory.
 const WORK: Doubling = Doubling(0.0001, 20);
 const SNAPSHOT_TRANSFER: Doubling = Doubling(0.1, 10);
 const DEFRAG: Doubling = Doubling(0.1, 13);
@@ -96,7 +96,7 @@ macro_rules! table {
     ($($name:ident: $kind:ident = $make:expr;)*) => {
         $(pub static $name: LazyLock<$kind> = LazyLock::new(|| $make);)*
 
-        /// Makes every metric of the table show, those that nobody has touched yet with zero.
+        /// Registers every metric, so that unused ones are exported as zero.
         pub fn register_all() {
             $(LazyLock::force(&$name);)*
         }
@@ -104,7 +104,7 @@ macro_rules! table {
 }
 
 table! {
-    // The member and its part in the cluster.
+    // The member and its role in the cluster.
     HAS_LEADER: IntGauge = gauge("etcd_server_has_leader", "1 if this member knows a leader");
     IS_LEADER: IntGauge = gauge("etcd_server_is_leader", "1 if this member leads");
     IS_LEARNER: IntGauge = gauge("etcd_server_is_learner", "1 if this member is a learner");
@@ -147,7 +147,7 @@ table! {
     SNAP_DB_FSYNC: Histogram = histogram("etcd_snap_db_fsync_duration_seconds", "Time to make a received database durable", DISK);
     SNAP_DB_SAVE: Histogram = histogram("etcd_snap_db_save_total_duration_seconds", "Time to receive a database", SNAPSHOT_TRANSFER);
 
-    // What etcd has and this server does not; dashboards find these at zero.
+    // etcd metrics that do not apply to this server. They are exported as zero for dashboards.
     BACKEND_REBALANCE: Histogram = histogram("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "Always empty: no pages are balanced", DISK);
     BACKEND_SPILL: Histogram = histogram("etcd_debugging_disk_backend_commit_spill_duration_seconds", "Always empty: no pages are split", DISK);
     BACKEND_WRITE: Histogram = histogram("etcd_debugging_disk_backend_commit_write_duration_seconds", "Always empty: see the whole commit", DISK);
@@ -204,7 +204,7 @@ table! {
     DB_COMPACTION_LAST: IntGauge = gauge("etcd_debugging_mvcc_db_compaction_last", "Unix time of the last compaction");
     DB_COMPACTION_KEYS: IntCounter = counter("etcd_debugging_mvcc_db_compaction_keys_total", "Revisions removed by compactions");
 
-    // The tree of the second API.
+    // The v2 store.
     STORE_READS: IntCounterVec = counters("etcd_debugging_store_reads_total", "Reads of v2 keys", &["action"]);
     STORE_WRITES: IntCounterVec = counters("etcd_debugging_store_writes_total", "Changes of v2 keys, and attempts", &["action"]);
     STORE_EXPIRES: IntCounter = counter("etcd_debugging_store_expires_total", "Nodes of v2 keys that ran out");
@@ -220,13 +220,13 @@ table! {
     ALARMS: IntGaugeVec = gauges("etcd_debugging_server_alarms", "Alarms raised and not cleared", &["server_id", "alarm_type"]);
     AUTH_REVISION: IntGauge = gauge("etcd_debugging_auth_revision", "Revision of users and roles");
 
-    // Where watch streams spend their time.
+    // Latency of the watch send loop.
     WATCH_STREAM_DURATION: Histogram = histogram("etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", "Time to hand a response to a watch stream", REQUEST);
     WATCH_STREAM_PER_EVENT: Histogram = histogram("etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds", "The same, for each event", REQUEST);
     WATCH_CONTROL_DURATION: Histogram = histogram("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", "Time to hand a control response to a watch stream", REQUEST);
     WATCH_PROGRESS_DURATION: Histogram = histogram("etcd_debugging_server_watch_send_loop_progress_duration_seconds", "Time to hand progress to a watch stream", REQUEST);
 
-    // Calls.
+    // gRPC calls.
     GRPC_STARTED: IntCounterVec = counters("grpc_server_started_total", "Calls begun", &["grpc_type", "grpc_service", "grpc_method"]);
     GRPC_HANDLED: IntCounterVec = counters("grpc_server_handled_total", "Calls ended, by code", &["grpc_type", "grpc_service", "grpc_method", "grpc_code"]);
     GRPC_RECEIVED: IntCounterVec = counters("grpc_server_msg_received_total", "Messages received", &["grpc_type", "grpc_service", "grpc_method"]);
@@ -242,27 +242,27 @@ table! {
     PROCESS_VIRTUAL: IntGauge = gauge("process_virtual_memory_bytes", "Virtual memory");
     PROCESS_VIRTUAL_MAX: Gauge = real("process_virtual_memory_max_bytes", "Limit of virtual memory");
     PROCESS_START: Gauge = real("process_start_time_seconds", "Unix time of the start");
-    // Dashboards of Go programs draw these two.
+    // Dashboards for Go programs expect these two.
     TASKS: IntGauge = gauge("go_goroutines", "Tasks, which are what goroutines are to Go");
     THREADS: IntGauge = gauge("go_threads", "Threads of the operating system");
-    // Named as in etcd's exposition, which has the proxy's metrics in every server.
+    // etcd exports the proxy's metrics from every server too.
     PROXY_WATCHERS: IntGauge = gauge("etcd_grpc_proxy_watchers_coalescing_total", "Watchers that share one of the proxy's");
     PROXY_EVENTS: IntCounter = counter("etcd_grpc_proxy_events_coalescing_total", "Events the proxy got once for many");
     SCRAPES: IntCounterVec = counters("promhttp_metric_handler_requests_total", "Scrapes, by HTTP status", &["code"]);
     SCRAPES_IN_FLIGHT: IntGauge = gauge("promhttp_metric_handler_requests_in_flight", "Scrapes being answered");
-    // Own.
+    // Metrics that etcd does not have.
     CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_certificate_days_left", "Days until a certificate of this member ends", &["file"]);
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");
     CLIENT_CALLS: IntCounterVec = counters("kv_client_calls_total", "Calls of each client, by its address", &["client"]);
     BUDGETS: GaugeVec = reals("kv_budget_used_bytes", "Memory used for clients, by what it is for", &["budget"]);
 }
 
-/// Clients that are told apart; the calls of others are counted together.
+/// Maximum number of clients with their own label value. Further clients are counted as `others`.
 const MOST_CLIENTS: usize = 100;
 
-/// What counts the calls of a client, by its address without the port.
+/// Returns the call counter for a client, identified by its address without the port.
 pub fn calls_of(address: &str) -> IntCounter {
-    // Clients that have a series of their own, for all connections.
+    // The clients that have their own series, across all connections.
     static KNOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let mut known = KNOWN.lock();
@@ -281,13 +281,13 @@ pub static GRPC_HANDLING: LazyLock<HistogramVec> = LazyLock::new(|| {
     )
 });
 
-/// Every metric in the text form that Prometheus reads.
+/// Returns all metrics in the Prometheus text format.
 pub fn text() -> String {
     register_all();
     write(REGISTRY.gather())
 }
 
-/// Those of a proxy, which is no member.
+/// Returns only the metrics that apply to a proxy.
 pub fn proxy_text() -> String {
     register_all();
     let mut families = REGISTRY.gather();
@@ -300,7 +300,7 @@ pub fn proxy_text() -> String {
 
 fn write(mut families: Vec<prometheus::proto::MetricFamily>) -> String {
     for family in &mut families {
-        // The process's CPU time is a counter to Prometheus; the crate's counters of floats cannot be set.
+        // CPU time must be exported as a counter, but is stored in a gauge because a counter cannot be set.
         if family.name() == "process_cpu_seconds_total" {
             as_counter(family);
         }
@@ -339,7 +339,7 @@ mod tests {
         );
     }
 
-    /// A panel without data looks like a fault of the cluster.
+    /// A dashboard panel without data looks like a fault in the cluster.
     #[test]
     fn the_dashboard_asks_for_metrics_that_there_are() {
         let board = include_str!("../../docs/deploy/grafana.json");
@@ -353,7 +353,7 @@ mod tests {
         let mut count = 0;
         for name in asked {
             let family = name.strip_suffix("_bucket").unwrap_or(name);
-            // What has labels shows with its first value; the table has it all the same.
+            // A metric with labels is exported only after its first sample, so also search the table.
             let known = text.contains(&format!("# TYPE {family} "))
                 || include_str!("metrics.rs").contains(&format!("\"{family}\""));
             assert!(known, "{name}");

@@ -1,4 +1,4 @@
-//! The few things every row may use.
+//! Utilities that every layer may use.
 
 pub mod clock;
 pub mod go;

@@ -1,6 +1,6 @@
-//! Bytes that go out together: to write to a socket costs more than to copy what is written.
+//! A write buffer that combines small writes, because a socket write costs more than copying the bytes.
 //!
-//! When a packet is complete is for whoever fills it to know.
+//! The caller decides when to send the packet.
 
 use std::io;
 use std::pin::Pin;
@@ -10,7 +10,7 @@ use std::task::ready;
 
 use tokio::io::AsyncWrite;
 
-/// What one packet holds at most: as much as the kernel makes one of.
+/// Capacity of a packet: the largest amount that the kernel handles as one packet.
 pub const FULL_BYTES: usize = 64 << 10;
 
 #[derive(Default)]
@@ -27,7 +27,7 @@ impl Packet {
         }
     }
 
-    /// Returns true if its buffer is allocated. Sending a packet keeps it.
+    /// Returns true if the buffer is allocated. It stays allocated after sending.
     pub fn has_buffer(&self) -> bool {
         self.bytes.capacity() > 0
     }
@@ -36,29 +36,29 @@ impl Packet {
         self.bytes.is_empty()
     }
 
-    /// It has to be sent before it takes more.
+    /// Returns true if the packet must be sent before it accepts more bytes.
     pub fn is_full(&self) -> bool {
         self.bytes.len() >= FULL_BYTES
     }
 
-    /// How much of it has been sent.
+    /// Returns the number of bytes already sent.
     pub fn sent(&self) -> usize {
         self.sent
     }
 
-    /// Everything in it, as long as nothing has been sent.
+    /// Returns the contents, or `None` if sending has started.
     pub fn unsent(&self) -> Option<&[u8]> {
         (self.sent == 0).then_some(&self.bytes)
     }
 
-    /// Takes as many bytes as there is room for, and returns their number.
+    /// Appends as many bytes as fit, and returns their number.
     pub fn push(&mut self, bytes: &[u8]) -> usize {
         let taken = bytes.len().min(FULL_BYTES - self.bytes.len());
         self.bytes.extend_from_slice(&bytes[..taken]);
         taken
     }
 
-    /// Sends what is left of it.
+    /// Writes the remaining bytes, flushes, and empties the packet.
     pub fn poll_send(
         &mut self,
         io: &mut (impl AsyncWrite + Unpin),
@@ -71,7 +71,7 @@ impl Packet {
                 written => self.sent += written,
             }
         }
-        // A TLS stream takes more than it has sent.
+        // A TLS stream buffers writes.
         ready!(Pin::new(&mut *io).poll_flush(cx))?;
         self.sent = 0;
         self.bytes.clear();

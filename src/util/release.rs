@@ -1,6 +1,6 @@
-//! The release of etcd that this program stands in for.
+//! The etcd release that this program is compatible with.
 
-/// As members and clients are told.
+/// The server version reported to members and clients.
 pub const VERSION: &str = "3.7.1";
-/// What a cluster of such servers agrees on.
+/// The cluster version of a cluster of such servers.
 pub const CLUSTER_VERSION: &str = "3.7";

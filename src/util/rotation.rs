@@ -1,5 +1,5 @@
-//! A log file that does not grow for ever: when it is full it is set aside under the time of that, and what was set
-//! aside is packed and dropped as the configuration says. Names and rules are those of etcd's log rotation.
+//! Log rotation. A full log file is renamed with a timestamp. These backups are compressed and deleted as configured.
+//! File names and rules are the same as in etcd.
 
 use std::fs;
 use std::fs::File;
@@ -15,20 +15,20 @@ use flate2::write::GzEncoder;
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-/// What `--log-rotation-config-json` says.
+/// The value of `--log-rotation-config-json`.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct Rotation {
-    /// Megabytes after which a file is full; 0 is 100.
+    /// Size limit of a file in megabytes. 0 means 100.
     #[serde(rename = "maxsize")]
     max_megabytes: u64,
-    /// Days after which a file that was set aside goes; 0 is never.
+    /// Age in days after which a backup is deleted. 0 means never.
     #[serde(rename = "maxage")]
     max_days: u32,
-    /// Files that are kept aside; 0 is all.
+    /// Number of backups to keep. 0 means all.
     #[serde(rename = "maxbackups")]
     max_files: usize,
-    /// Names have the local time instead of UTC.
+    /// Use local time instead of UTC in file names.
     #[serde(rename = "localtime")]
     local_time: bool,
     compress: bool,
@@ -52,7 +52,7 @@ impl Rotation {
     }
 }
 
-/// The file that is written to.
+/// The current log file.
 pub struct Rotating {
     path: PathBuf,
     rotation: Rotation,
@@ -71,7 +71,7 @@ impl Rotating {
         })
     }
 
-    /// Writes a line whole into one file.
+    /// Writes a line. Rotates first if it does not fit, so that a line is never split across files.
     pub fn write(&mut self, line: &[u8]) -> io::Result<()> {
         let length = line.len() as u64;
         if self.size > 0 && self.size + length > self.rotation.bytes() {
@@ -90,16 +90,16 @@ impl Rotating {
         let aside = Names::of(&self.path).aside(&stamp);
         fs::rename(&self.path, aside)?;
         *self = Rotating::open(&self.path, self.rotation)?;
-        // Packing takes a while, and nobody who logs a line waits for it.
+        // Compression is slow, so it must not block the thread that logs.
         let (path, rotation) = (self.path.clone(), self.rotation);
         let tidy = move || drop(tidy(&path, rotation, now));
-        // Ends when the files are packed.
+        // The thread ends when the cleanup is done.
         thread::Builder::new().name("logs".into()).spawn(tidy)?;
         Ok(())
     }
 }
 
-/// How the files of a log are called: `etcd-2026-01-02T15-04-05.000.log` beside `etcd.log`.
+/// File names of backups: `etcd-2026-01-02T15-04-05.000.log` next to `etcd.log`.
 struct Names {
     stem: String,
     extension: String,
@@ -127,7 +127,7 @@ impl Names {
         self.dir.join(name)
     }
 
-    /// The time that a name has, if it is one of a file set aside.
+    /// Returns the timestamp in a backup's name, or `None` if `name` is not a backup.
     fn stamp(&self, name: &str) -> Option<jiff::civil::DateTime> {
         let name = name.strip_suffix(".gz").unwrap_or(name);
         let rest = name.strip_prefix(&self.stem)?.strip_prefix('-')?;
@@ -136,10 +136,10 @@ impl Names {
     }
 }
 
-/// Two at a time would pack one file twice, and lose it.
+/// Serialises cleanups. Two at once could compress the same file twice and lose it.
 static TIDYING: Mutex<()> = Mutex::new(());
 
-/// Drops what is too old or too much, and packs the rest.
+/// Deletes backups beyond the age or count limit, and compresses the rest if configured.
 fn tidy(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result<()> {
     let _alone = TIDYING.lock();
     let names = Names::of(path);
@@ -161,7 +161,7 @@ fn tidy(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result<()>
         let too_many = rotation.max_files > 0 && at >= rotation.max_files;
         let too_old = rotation.max_days > 0 && stamp < oldest;
         let packed = path.extension().is_some_and(|extension| extension == "gz");
-        // One that cannot be removed now is tried again the next time.
+        // After an error, the next cleanup tries again.
         let _ = match () {
             () if too_many || too_old => fs::remove_file(path),
             () if rotation.compress && !packed => pack(&path),

@@ -1,4 +1,4 @@
-//! What systemd hears of a service with `Type=notify`.
+//! Readiness notification for systemd services with `Type=notify`.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
@@ -7,7 +7,7 @@ use std::os::unix::net::UnixDatagram;
 use tracing::error;
 use tracing::info;
 
-/// Tells whoever started this process that it serves now.
+/// Sends `READY=1` to `NOTIFY_SOCKET`, if it is set.
 pub fn notify_init() {
     info!("notifying init daemon");
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {

@@ -47,7 +47,7 @@ impl Grid {
         table.add_rows(self.rows.iter().map(trimmed));
         let widths = table.column_max_content_widths();
         let heading = self.heading.iter().zip(widths);
-        // Centred, with an odd blank on the right.
+        // Centre the heading. An odd space goes on the right.
         table.set_header(heading.map(|(name, width)| {
             let before = (usize::from(width) - name.len()) / 2;
             let after = usize::from(width) - name.len() - before;
@@ -62,7 +62,7 @@ impl Grid {
 }
 
 impl Grid {
-    /// The table without the last columns, as many as do not fit into `width`.
+    /// Renders the table, and drops columns from the right until it fits into `width`.
     pub fn within(mut self, width: Option<usize>) -> String {
         loop {
             let text = self.to_string();

@@ -1,9 +1,8 @@
-//! Log lines in the shape that etcd's operators and tools read.
+//! Server logging in etcd's format, which operators and tools rely on.
 //!
-//! One JSON object a line: `level`, `ts`, `logger` (if named), `caller`, `msg`, then the fields of the
-//! event in their order; or the tab-separated `console` form. Lines go to standard error until
-//! [`configure`] names other outputs. A message repeated more than a hundred times within a second is
-//! written every hundredth time only.
+//! Each line is a JSON object with `level`, `ts`, `logger` (if any), `caller`, `msg`, and then the event's fields in
+//! order. The `console` format is tab-separated instead. Lines go to standard error until [`configure`] sets other
+//! outputs. After 100 repetitions of a message within one second, only every 100th is written.
 
 mod line;
 mod sink;
@@ -32,13 +31,13 @@ pub use self::line::fields;
 pub use self::line::pairs;
 pub use self::line::raw;
 
-/// Target of events that are followed by the end of the process.
+/// Target of events after which the process exits.
 pub const FATAL: &str = "kv::fatal";
 
-/// Target of warnings that say why the process ends. They are written whatever the log level is.
+/// Target of warnings that explain why the process exits. They are written at every log level.
 pub const REASON: &str = "kv::reason";
 
-/// What a level means for the lines written.
+/// The log levels of zap, etcd's logger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Level {
@@ -54,7 +53,7 @@ pub enum Level {
 impl Level {
     const NAMES: [&str; 7] = ["debug", "info", "warn", "error", "dpanic", "panic", "fatal"];
 
-    /// Reads a value of `--log-level`. Nothing is the default.
+    /// Parses a value of `--log-level`. An empty string means `info`.
     pub fn parse(text: &str) -> Option<Level> {
         use Level::*;
         const ALL: [Level; 7] = [Debug, Info, Warn, Error, Dpanic, Panic, Fatal];
@@ -91,7 +90,7 @@ impl Level {
         }
     }
 
-    /// As journald counts.
+    /// Returns the syslog priority for journald.
     fn priority(self) -> u8 {
         match self {
             Level::Debug => 7,
@@ -103,13 +102,13 @@ impl Level {
     }
 }
 
-/// Where lines go and which.
+/// Log level, format and outputs.
 pub struct Options {
     pub level: Level,
     pub format: Format,
     /// `stderr`, `stdout`, `default`, `systemd/journal` or file names.
     pub outputs: Vec<String>,
-    /// How the one file among them is kept from growing.
+    /// Rotation of the log file in `outputs`.
     pub rotation: Option<Rotation>,
 }
 
@@ -126,24 +125,24 @@ fn sink() -> &'static Mutex<Sink> {
     })
 }
 
-/// Starts to write events as JSON on standard error, from level info on. Later calls change nothing.
+/// Starts logging as JSON to standard error at level `info`. Later calls have no effect.
 pub fn init() {
     let _ = tracing::subscriber::set_global_default(Writer);
 }
 
-/// Says something to whoever sits at a terminal; nothing where the log is for programs.
+/// Prints `text` on standard error, but only with the plain format, which is meant for humans.
 pub fn tell(text: &str) {
     if is_plain() {
         eprintln!("{text}");
     }
 }
 
-/// Returns true if people read the log as it is written.
+/// Returns true if the log has the plain format for terminals.
 pub fn is_plain() -> bool {
     sink().lock().format == Format::Plain
 }
 
-/// Changes level, form and outputs; on an error nothing is changed.
+/// Changes level, format and outputs. On an error, nothing is changed.
 pub fn configure(options: Options) -> io::Result<()> {
     let outputs = options
         .outputs
@@ -159,7 +158,7 @@ pub fn configure(options: Options) -> io::Result<()> {
     Ok(())
 }
 
-/// The subscriber: lines for events, nothing for spans.
+/// The `tracing` subscriber. It writes events and ignores spans.
 struct Writer;
 
 impl tracing::Subscriber for Writer {
@@ -168,8 +167,8 @@ impl tracing::Subscriber for Writer {
             return false;
         }
         let (level, shown) = (Level::of(metadata), LEVEL.load(Ordering::Relaxed));
-        // Of libraries only what is worth an operator's attention. openraft warns at every heartbeat of a
-        // member that is gone, which the member's own lines tell once.
+        // Libraries log only warnings and above. openraft logs only errors unless the level is `debug`: it warns at
+        // every heartbeat to an unreachable member, which this server already logs once.
         let worth = match metadata.target() {
             target if target.starts_with("kv") => Level::Debug,
             target if target.starts_with("openraft") && shown > Level::Debug as u8 => Level::Error,
@@ -183,7 +182,7 @@ impl tracing::Subscriber for Writer {
         [Level::Debug, Level::Info]
             .into_iter()
             .find(|known| *known as u8 == level)
-            // The reason for an end is a warning.
+            // Warnings must stay enabled for `REASON`.
             .or(Some(Level::Warn))
             .map(Level::filter)
     }
@@ -214,13 +213,13 @@ impl tracing::Subscriber for Writer {
     fn exit(&self, _span: &span::Id) {}
 }
 
-/// etcd names the logger of its consensus library.
+/// etcd sets `logger` to `raft` for its consensus library.
 fn logger(target: &str) -> Option<&'static str> {
     let consensus = target.starts_with("openraft") || target.starts_with("kv::raft");
     consensus.then_some("raft")
 }
 
-/// The last directory, the file and the line.
+/// Returns the `caller` field: last directory, file name and line.
 fn caller(metadata: &Metadata<'_>) -> String {
     let path = metadata.file().unwrap_or("unknown");
     let start = path.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);

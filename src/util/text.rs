@@ -13,7 +13,7 @@ const UNITS: &[(&str, f64)] = &[
     ("h", 3600e9),
 ];
 
-/// Parses a Go duration such as `1h30m`, `2.5s`, `300ms` or `0`; nanoseconds, may be negative.
+/// Parses a Go duration such as `1h30m`, `2.5s`, `300ms` or `0`. Returns nanoseconds, which may be negative.
 pub fn parse_duration_ns(text: &str) -> Option<i64> {
     let (negative, mut rest) = match text.as_bytes().first()? {
         b'-' => (true, &text[1..]),
@@ -86,7 +86,7 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// A size in units of 1000, as a person reads it.
+/// Formats a size with decimal units, such as `4.2 MB`.
 pub fn human_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {

@@ -1,4 +1,4 @@
-//! How one event reads: as JSON, on a console, and to somebody at a terminal.
+//! Formats one log event as JSON, console or plain text.
 
 use std::fmt;
 
@@ -11,11 +11,11 @@ use super::Level;
 pub enum Format {
     Json,
     Console,
-    /// For somebody at a terminal: what is wrong, without time and place.
+    /// For humans at a terminal: level, message and fields, without timestamp and caller.
     Plain,
 }
 
-/// A field value that is JSON already, such as a list; `?raw(..)` keeps it as it is.
+/// A field value that is already JSON, such as a list. `?raw(..)` logs it without quoting.
 pub struct Raw(serde_json::Value);
 
 /// Marks `value` to be written as JSON and not as text.
@@ -23,7 +23,7 @@ pub fn raw(value: impl Into<serde_json::Value>) -> Raw {
     Raw(value.into())
 }
 
-/// No text starts with this, so that a formatted [`Raw`] can be told from text.
+/// Prefix that distinguishes a formatted [`Raw`] from ordinary text, which never starts with it.
 const RAW_MARK: &str = "\u{1}raw\u{1}";
 
 impl fmt::Debug for Raw {
@@ -32,7 +32,7 @@ impl fmt::Debug for Raw {
     }
 }
 
-/// Many fields as one; `"" = ?fields(..)` puts them into the line one by one, where an event has no room.
+/// Several fields passed as one, for events with too many fields. `"" = ?fields(..)` logs them as separate fields.
 pub struct Spliced(Vec<(&'static str, serde_json::Value)>);
 
 pub fn fields(list: Vec<(&'static str, serde_json::Value)>) -> Spliced {
@@ -52,7 +52,7 @@ impl fmt::Debug for Spliced {
     }
 }
 
-/// The fields of one event, rendered: the message apart, the rest as `"key":value`.
+/// The rendered fields of one event: the message, and the others as `"key":value`.
 #[derive(Default)]
 pub struct Fields {
     pub message: String,
@@ -159,7 +159,7 @@ impl Line {
     }
 }
 
-/// Fields as ` name=value`, quoted only where the end of a value could not be seen.
+/// Formats fields as ` name=value`. Quotes a string only if it is empty or contains a space, `"` or `=`.
 pub fn pairs(fields: &serde_json::Map<String, serde_json::Value>) -> String {
     let plain = |value: &serde_json::Value| match value {
         serde_json::Value::String(text) if !text.is_empty() && !text.contains([' ', '"', '=']) => {
@@ -173,7 +173,7 @@ pub fn pairs(fields: &serde_json::Map<String, serde_json::Value>) -> String {
         .collect()
 }
 
-/// Microseconds, local zone, `Z` for UTC.
+/// Formats a timestamp with microseconds and the UTC offset, or `Z` for UTC.
 pub fn stamp(now: &jiff::ZonedDateTime) -> String {
     let clock = now.strftime("%Y-%m-%dT%H:%M:%S%.6f");
     if now.offset().is_zero() {
@@ -187,7 +187,7 @@ pub fn stamp(now: &jiff::ZonedDateTime) -> String {
 pub mod tests {
     use super::*;
 
-    /// A line with these fields.
+    /// Returns a warning with the fields `rest`.
     pub fn line(rest: &str) -> Line {
         Line {
             level: Level::Warn,

@@ -1,4 +1,4 @@
-//! Where lines go, and how many of a kind.
+//! Log outputs, and sampling of repeated messages.
 
 use std::fs::File;
 use std::fs::OpenOptions;
@@ -59,7 +59,7 @@ impl Sink {
         }
         let text = line.render(self.format, &stamp(&now));
         for output in &mut self.outputs {
-            // A log that cannot be written must not end the server.
+            // A failed log write must not stop the server.
             let _ = match output {
                 Output::Stderr => io::stderr().write_all(text.as_bytes()),
                 Output::Stdout => io::stdout()
@@ -73,7 +73,7 @@ impl Sink {
     }
 }
 
-/// One datagram a line; a line that does not get through goes to standard error.
+/// Sends a line as one datagram. Falls back to standard error if that fails.
 fn send_to_journal(socket: &UnixDatagram, line: &Line, text: &str) -> io::Result<()> {
     let package = line.caller.split('/').next().unwrap_or_default();
     let program = std::env::args().next().unwrap_or_default();
@@ -88,9 +88,9 @@ fn send_to_journal(socket: &UnixDatagram, line: &Line, text: &str) -> io::Result
         .or_else(|_| io::stderr().write_all(text.as_bytes()))
 }
 
-/// How often each message was seen within the running second.
+/// Counts each message within the current second, for sampling.
 ///
-/// Messages share a slot when their hashes do; the table never grows.
+/// The table has a fixed size. Messages whose hashes collide share a counter.
 pub struct Repeats {
     slots: Vec<(i64, u32)>,
 }
@@ -104,7 +104,7 @@ impl Default for Repeats {
 }
 
 impl Repeats {
-    /// As in etcd's logger: so many slots, and of a message in each second the first hundred, then each hundredth.
+    /// The same values as in etcd's logger: per second, write the first 100 repetitions, then every 100th.
     const SLOTS: usize = 4096;
     const FIRST: u32 = 100;
     const THEN_EVERY: u32 = 100;
