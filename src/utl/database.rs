@@ -1,4 +1,4 @@
-//! What the path of a database leads to: a snapshot, or the tables of a member that does not run.
+//! Opens a database path, which is either a snapshot file or the data of a stopped member.
 
 use std::fs;
 use std::io;
@@ -35,10 +35,10 @@ use crate::storage::successor;
 use crate::storage::wal;
 use crate::storage::wal::Position;
 
-/// How often a directory in use is tried again.
+/// Interval between attempts to lock a directory that is in use.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Makes sure that there is something at `path`.
+/// Fails with Go's `stat` error if `path` does not exist.
 pub fn stat(path: &Path) -> Result<(), Failure> {
     fs::metadata(path).map(drop).map_err(|error| {
         let why = cli::reason(&error);
@@ -46,14 +46,14 @@ pub fn stat(path: &Path) -> Result<(), Failure> {
     })
 }
 
-/// An open database, which is only read.
+/// A database that is open for reading.
 pub enum Database {
     Saved(Saved),
     Member(Member),
 }
 
 impl Database {
-    /// Opens what is at `path`, and waits for a member that still runs; without `patience` as long as it takes.
+    /// Opens the database at `path`. Waits up to `timeout` for a running member to stop; zero means no limit.
     pub fn open(path: &Path, patience: Duration) -> Result<Database, Failure> {
         let refused = |error: io::Error| {
             let path = path.display().to_string();
@@ -71,7 +71,7 @@ impl Database {
         Saved::open(path).map(Database::Saved).map_err(refused)
     }
 
-    /// Compares the file with the digest at its end.
+    /// Verifies the SHA-256 digest at the end of the file.
     pub fn check_digest(&self) -> Result<(), Failure> {
         let Database::Saved(saved) = self else {
             return Err(without_digest());
@@ -89,12 +89,12 @@ impl Database {
         )))
     }
 
-    /// Reads all of it and tells what it is.
+    /// Reads the whole database, and returns its hash, revision, key count and size.
     pub fn status(&self) -> Result<Status, Failure> {
         snapshot::status(&mut self.stream()?).map_err(unsound)
     }
 
-    /// The database as a snapshot without a digest.
+    /// Returns the database as a snapshot stream without a digest.
     pub fn stream(&self) -> Result<Box<dyn Read + '_>, Failure> {
         Ok(match self {
             Database::Saved(saved) => Box::new(saved.stream()),
@@ -102,7 +102,7 @@ impl Database {
         })
     }
 
-    /// The hash of its keys at `revision`, 0 for the newest.
+    /// Returns the hash of the keys at `revision`. 0 means the latest revision.
     pub fn hash(&self, revision: i64) -> Result<HashKv, Failure> {
         match self {
             Database::Saved(saved) => {
@@ -120,7 +120,7 @@ impl Database {
 
 fn hash(store: &Store, view: &dyn View, revision: i64) -> Result<HashKv, Failure> {
     store.hash_kv(view, revision).map_err(|error| match error {
-        // Said by no server.
+        // No server is involved, so strip the `etcdserver: ` prefix.
         Error::Api(refusal) => {
             let (_, text) = refusal.wire();
             Failure::error(text.trim_start_matches("etcdserver: "))
@@ -137,7 +137,7 @@ fn unreadable(error: io::Error) -> Failure {
     Failure::error(format!("read snapshot: {}", cli::reason(&error)))
 }
 
-/// Why a snapshot cannot be used.
+/// Converts an error from reading a snapshot.
 fn unsound(error: ReadError) -> Failure {
     match error {
         ReadError::Io(error) => unreadable(error),
@@ -148,31 +148,31 @@ fn unsound(error: ReadError) -> Failure {
     }
 }
 
-/// The tables of a member, which cannot start meanwhile.
+/// The tables of a stopped member. The directory lock prevents the member from starting.
 pub struct Member {
     pub tables: Tables,
     _lock: DirLock,
 }
 
 impl Member {
-    /// Opens the tables of the member that has `data_dir`.
+    /// Opens the tables in `data_dir`.
     pub fn of(data_dir: &str, patience: Duration) -> Result<Member, Failure> {
         let snap = Path::new(data_dir).join("member/snap");
         stat(&snap.join("db"))?;
         Member::open(&snap, patience)
     }
 
-    /// Opens the tables in the directory `snap`, which is a part of the member's.
+    /// Opens the tables in `snap`, a subdirectory of the member's directory.
     fn open(snap: &Path, patience: Duration) -> Result<Member, Failure> {
         let lock = lock(snap.parent().unwrap_or(snap), patience)?;
         let open = || {
-            // A newer engine may wait for its turn.
+            // Finish any pending replacement of the engine first.
             successor::settle(&RealDisk, snap)?;
             let kind = engine::find(snap)?.unwrap_or_default();
             Tables::open(
                 engine::open(kind, snap)?,
                 buffer::Options::default(),
-                // Nothing is written that a log would have to hold first.
+                // No write here depends on a log entry, so the whole log counts as durable.
                 Box::new(|| u64::MAX),
                 Box::new(|_| {}),
             )
@@ -183,8 +183,8 @@ impl Member {
         })
     }
 
-    /// Says so if the log beside the tables in `snap` may have more than they: a member answers a change once it is in
-    /// the log, and brings it to the tables later.
+    /// Warns if the write-ahead log may contain changes that the tables in `snap` lack. A member acknowledges a change
+    /// once it is in the log, and writes it to the tables later.
     fn compare_with_log(&self, snap: &Path) {
         let log = snap.with_file_name("wal");
         let flushed = self.tables.flushed();
@@ -199,8 +199,8 @@ impl Member {
         ));
     }
 
-    /// What is in the tables, if that is all that was written to them. No server starts on less, and whoever restores
-    /// from it would not notice.
+    /// Loads the state machine, and fails if the tables are incomplete. A server would refuse such tables, but a restore
+    /// from them would lose data silently.
     fn machine(&self) -> Result<Machine, Fault> {
         self.tables.check()?;
         let machine = Machine::restore(&self.tables, &Default::default())?;
@@ -214,7 +214,7 @@ impl Member {
         }
     }
 
-    /// The snapshot that the member would send.
+    /// Returns the snapshot stream that the member would send.
     fn stream(&self) -> Result<Sending<'_>, Fault> {
         let machine = self.machine()?;
         Ok(Sending {
@@ -225,7 +225,7 @@ impl Member {
     }
 }
 
-/// Takes the lock of a member's directory, as soon as nobody else has it.
+/// Locks a member's directory. Retries for up to `timeout` while it is in use; zero means no limit.
 fn lock(member: &Path, patience: Duration) -> Result<DirLock, Failure> {
     let start = Instant::now();
     loop {
@@ -239,7 +239,7 @@ fn lock(member: &Path, patience: Duration) -> Result<DirLock, Failure> {
     }
 }
 
-/// A snapshot in the making.
+/// Reads a snapshot export as a byte stream.
 struct Sending<'a> {
     export: Export,
     tables: &'a Tables,

@@ -1,4 +1,4 @@
-//! `defrag`: gives the unused space of a data directory back.
+//! `defrag`: releases the unused disk space of a data directory.
 
 use std::time::Instant;
 

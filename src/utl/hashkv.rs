@@ -1,4 +1,4 @@
-//! `hashkv`: the hash of a snapshot's keys, to compare with what a server answers.
+//! `hashkv`: hashes the keys of a database file, for comparison with a server's `HashKV` response.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -31,7 +31,7 @@ pub struct Hashkv {
     rev: i64,
 }
 
-/// A wrong number of files is a mistake in the command line.
+/// Fails with a usage error unless `hashkv` has exactly one argument.
 pub fn check(line: &Line<'_>) -> Result<(), Failure> {
     if line.command().get_name() != "hashkv" || line.words.len() == 1 {
         return Ok(());

@@ -1,7 +1,7 @@
-//! `migrate`: makes a data directory fit another version of etcd, which here it always does.
+//! `migrate`: prepares a data directory for another etcd version. Here, this never changes any data.
 //!
-//! etcd's versions differ in what they keep in their files. Ours have one form, so a migration comes down to
-//! etcd's checks: which versions there are, and whether one can lead to the other.
+//! etcd's storage schema differs between versions. This server has one format for all versions, so only etcd's checks
+//! remain: the target version must be supported, and reachable from the current one.
 
 use clap::Args;
 use tracing::info;
@@ -48,7 +48,7 @@ impl Version {
         })
     }
 
-    /// The version that `--target-version` names.
+    /// Parses and validates `--target-version`.
     fn target(text: &str) -> Result<Version, Failure> {
         if text.matches('.').count() != 1 {
             return Err(Failure::args(format!(
@@ -73,7 +73,7 @@ impl Version {
     }
 }
 
-/// Why data of version `current` cannot become data of `target`.
+/// Returns the reason why a migration from `current` to `target` is impossible, if any.
 fn obstacle(current: Version, target: Version) -> Option<String> {
     let newest = Version::parse(about::API_VERSION).unwrap_or(current);
     if target.major != current.major {
@@ -83,7 +83,7 @@ fn obstacle(current: Version, target: Version) -> Option<String> {
     (target > newest).then(|| format!("version \"{}.{next}.0\" is not supported", newest.major))
 }
 
-/// The versions that etcd goes through from `current` to `target`, which is another one.
+/// Returns the versions that etcd steps through from `current` to a different `target`.
 fn steps(current: Version, target: Version) -> Vec<String> {
     let minors: Vec<u64> = match current < target {
         true => (current.minor + 1..=target.minor).collect(),

@@ -1,4 +1,4 @@
-//! `kv utl`: what etcdutl does to files, without a server.
+//! `kv utl`: the equivalent of etcdutl. It works on snapshot files and data directories, without a server.
 
 mod database;
 mod defrag;
@@ -102,7 +102,7 @@ impl Globals {
     }
 }
 
-/// Prints a reply, if it has the format.
+/// Prints a reply. Fails if it does not support the `--write-out` format.
 fn print(reply: &dyn Render, globals: &Globals) -> Result<(), Failure> {
     let format = globals.format()?;
     let look = Look {
@@ -119,20 +119,20 @@ fn print(reply: &dyn Render, globals: &Globals) -> Result<(), Failure> {
 pub fn main(args: Vec<OsString>) -> ExitCode {
     engine::sled::hide_sync();
     let voice = Voice::of(&args);
-    // At a terminal it is told how far something is, and what came of it.
+    // On a terminal, progress bars and a summary replace the info log.
     let quiet = progress::is_watched(voice);
     log::start_columns(if quiet { Level::WARN } else { Level::INFO });
     report_panics();
     let outcome = run(voice, &args);
     let in_use = matches!(&outcome, Err(failure) if failure.exit == Exit::InUse);
     if in_use && voice == Voice::Etcd {
-        // What etcdutl says then; the reason follows.
+        // etcdutl prints this line before the reason.
         cli::remark("panic: failed to open database");
     }
     cli::end(voice, outcome)
 }
 
-/// What some damage to a data directory ends in is a panic of the engine's library.
+/// Reports storage engine panics as errors, because some kinds of corruption make the engine's library panic.
 fn report_panics() {
     let otherwise = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| match engine::describe_panic(panic) {
@@ -153,7 +153,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     about::check_completion(&line)?;
     hashkv::check(&line)?;
     parse::check_required(&line)?;
-    // What clap refuses here is a rule that `parse` does not know yet.
+    // An error from clap here means that `parse` lacks a rule.
     let matches = root.clone().try_get_matches_from(line.normal());
     let utl = matches.and_then(|matches| Utl::from_arg_matches(&matches));
     let Utl {

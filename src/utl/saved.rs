@@ -1,4 +1,4 @@
-//! A snapshot in a file: the stream, and behind it the SHA-256 that `snapshot save` was sent with it.
+//! Reads a snapshot file: the snapshot stream, followed by the SHA-256 digest from the server.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -30,14 +30,14 @@ use crate::storage::engine::memory::Memory;
 
 pub type Sha = [u8; DIGEST_BYTES as usize];
 
-/// Bytes read at once.
+/// Size of one read.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// An open snapshot file. It is never written to.
+/// A snapshot file, opened read-only.
 pub struct Saved {
     path: PathBuf,
     file: File,
-    /// Bytes of the stream.
+    /// Length of the stream in bytes, without the digest.
     length: u64,
     digest: Option<Sha>,
 }
@@ -61,12 +61,12 @@ impl Saved {
         })
     }
 
-    /// The digest the file ends with. A copy of a data directory's database has none.
+    /// Returns the digest at the end of the file. A database copied from a data directory has none.
     pub fn digest(&self) -> Option<Sha> {
         self.digest
     }
 
-    /// The digest of what is in the file.
+    /// Computes the digest of the stream.
     pub fn compute_digest(&self) -> io::Result<Sha> {
         let (mut hash, mut stream) = (digest::Context::new(&digest::SHA256), self.stream());
         let mut piece = vec![0; PIECE_BYTES];
@@ -81,7 +81,7 @@ impl Saved {
         }
     }
 
-    /// The snapshot without its digest, from the beginning.
+    /// Returns a reader over the snapshot without its digest.
     pub fn stream(&self) -> Stream<'_> {
         Stream {
             file: &self.file,
@@ -90,7 +90,7 @@ impl Saved {
         }
     }
 
-    /// Verifies the snapshot, and shows it like tables from then on.
+    /// Verifies the snapshot, and returns a read-only view of its tables.
     pub fn look(&self) -> Result<(Look<'_>, Status), ReadError> {
         let small = Memory::new();
         let status = snapshot::read(&mut self.stream(), &mut |mut records: Batch| {
@@ -106,7 +106,7 @@ impl Saved {
     }
 }
 
-/// Reads a part of a file from front to back.
+/// A sequential reader over a byte range of a file.
 pub struct Stream<'a> {
     file: &'a File,
     at: u64,
@@ -123,13 +123,13 @@ impl Read for Stream<'_> {
     }
 }
 
-/// The tables of a snapshot, of which only the small ones are in memory.
+/// A view of a snapshot's tables. The revisions table is read from the file; the others are in memory.
 ///
-/// Made for those who go through the revisions in order: to look back means to begin again.
+/// Designed for sequential scans: reading an earlier revision restarts the scan.
 pub struct Look<'a> {
     saved: &'a Saved,
     small: Memory,
-    /// How far the file is read; held while it is read on.
+    /// The read position in the file. The lock is held during a scan.
     cursor: Mutex<Cursor<'a>>,
 }
 
@@ -178,12 +178,12 @@ impl Saved {
     }
 }
 
-/// Where in the revisions a reader is.
+/// A position in the revisions table of a snapshot file.
 struct Cursor<'a> {
     stream: Stream<'a>,
     import: Import,
     ahead: VecDeque<Pair>,
-    /// Key of the last pair that was given out.
+    /// Key of the last pair returned.
     last: Option<Bytes>,
 }
 
@@ -197,7 +197,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// The next pair, if there is one before `to`.
+    /// Returns the next pair if its key is less than `to`.
     fn next(&mut self, to: Option<&[u8]>) -> Result<Option<Pair>, ReadError> {
         let mut piece = Vec::new();
         while self.ahead.is_empty() {

@@ -1,4 +1,4 @@
-//! `snapshot status` and `snapshot restore`: what a snapshot holds, and a member made of it.
+//! `snapshot status` describes a snapshot, and `snapshot restore` creates a member's data directory from it.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -201,7 +201,7 @@ impl Restore {
         if !self.skip_hash_check {
             database.check_digest()?;
         }
-        // All of it is sound before anything is made of it.
+        // Verify the whole snapshot before writing anything.
         let status = database.status()?;
         let size = path.metadata().map_or(0, |file| file.len());
         let bar = progress::bytes(globals.voice, "restoring", size);
