@@ -1,4 +1,4 @@
-//! From what was typed to a checked configuration: the environment or a file complete it, the log is set up on the way.
+//! Builds the validated configuration from flags and the environment, or from a file. Also sets up logging.
 
 use std::net::UdpSocket;
 use std::path::Path;
@@ -19,16 +19,16 @@ use crate::error::os_text;
 use crate::util::telemetry;
 use crate::util::telemetry::raw;
 
-/// Why a command line starts no server.
+/// A configuration error that prevents the server from starting.
 pub enum Unfit {
-    /// The log has no such level, over which etcd panics.
+    /// An unknown log level. etcd panics in this case.
     Level(String),
-    /// A flag is given twice: by this variable and on the command line.
+    /// This environment variable sets a flag that is also on the command line.
     Shadowed(String),
     Flags(String),
 }
 
-/// For what is found before the command line was logged.
+/// Logs the command line first, for an error that occurs before it would normally be logged.
 fn early(reason: String) -> Unfit {
     log_command_line();
     Unfit::Flags(reason)
@@ -39,7 +39,7 @@ pub fn log_command_line() {
     info!(args = ?raw(words), "Running: ");
 }
 
-/// Completes what was typed from the environment or a file, and checks all of it.
+/// Adds the environment variables to the flags, or replaces the flags with a configuration file, and validates them.
 pub fn configure(typed: Typed, for_people: bool) -> Result<Config, Unfit> {
     let environment: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
@@ -134,7 +134,7 @@ fn note(note: Note) {
     }
 }
 
-/// This machine's own address: the one that it would reach others from. No packet is sent.
+/// Returns the source address of this machine's default route. No packet is sent.
 fn default_host() -> Option<String> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
     socket.connect("192.0.2.1:9").ok()?;

@@ -1,10 +1,10 @@
-//! The configuration file: YAML or JSON with the names of the flags, on top of the built-in defaults.
+//! The configuration file: YAML or JSON with flag names as keys, applied on top of the defaults.
 //!
-//! etcd converts the file to JSON and decodes that into a structure. The consequences are kept here: keys match in any
-//! case, strings must be strings, and a duration is a number of nanoseconds. Some settings belong in sections.
+//! etcd converts the file to JSON and decodes that into a struct. This module has the same resulting rules: keys are
+//! case-insensitive, strings must be strings, and a duration is a number of nanoseconds. Some settings are in sections.
 //!
 //! etcd ignores unknown keys. Here they are an error, because a misspelled `client-transport-security` would start a
-//! member without TLS. Only a plain setting that resembles no known one is still ignored, with a warning.
+//! member without TLS. An unknown key is ignored with a warning only if it is not a section and resembles no known key.
 
 use std::fs;
 use std::path::Path;
@@ -22,8 +22,8 @@ use super::flags::Value;
 use crate::cli::parse::closest;
 use crate::error::os_text;
 
-/// A section: its name, the structure that etcd has for it, and each key with the flag that it stands for. The flag is
-/// empty for keys that have no effect here.
+/// A section of the file: its name, etcd's Go type for it, and each key with its flag. The flag is empty for keys that
+/// have no effect here.
 struct Section {
     name: &'static str,
     kind: &'static str,
@@ -108,10 +108,10 @@ const SECTIONS: &[Section] = &[
     },
 ];
 
-/// Settings that are an address or several in one text, and what else etcd reads in a second structure.
+/// Comma-separated settings that etcd decodes into its `configJSON` struct, like URLs. Error messages name the struct.
 const TEXTS: &[&str] = &["cors", "host-whitelist"];
 
-/// Lists that a file has as lists.
+/// Settings that must be YAML lists, not comma-separated strings.
 const LISTS: &[&str] = &["cipher-suites", "log-outputs", "discovery-endpoints"];
 
 /// Reads a file on top of the built-in defaults.
@@ -121,7 +121,7 @@ pub fn load(path: &Path) -> Result<Typed, String> {
     read(&text)
 }
 
-/// Puts what a mapping takes over with `<<` where it belongs: behind what the mapping says itself.
+/// Resolves YAML merge keys (`<<`). A mapping's own keys take precedence.
 fn merge(value: &mut Json) {
     match value {
         Json::Array(items) => items.iter_mut().for_each(merge),
@@ -180,7 +180,7 @@ fn take(typed: &mut Typed, key: &str, value: &Json) -> Result<(), String> {
     set(typed, flag, &name, &place, value)
 }
 
-/// Reads the settings of a section below `above`, a path of keys with dots.
+/// Reads the settings of a section. `above` is the dotted path of the enclosing keys.
 fn take_section(
     typed: &mut Typed,
     section: &Section,
@@ -199,7 +199,7 @@ fn take_section(
         let path = format!("{above}{}", key.to_lowercase());
         let below = format!("{path}.");
         let mut keys = section.keys.iter();
-        // etcd's sample file had `peer-client-cert-auth` in the section for peers up to 3.3.
+        // Up to 3.3, etcd's sample file had the flag name `peer-client-cert-auth` in the peer section.
         let known = keys
             .clone()
             .find(|(key, flag)| *key == path || *flag == path);
@@ -218,7 +218,7 @@ fn take_section(
     Ok(())
 }
 
-/// The section and the key there for a flag that a file has only in a section.
+/// Returns the section and key for a flag that a file can set only in a section.
 fn section_of(flag: &str) -> Option<(&'static str, &'static str)> {
     SECTIONS.iter().find_map(|section| {
         let (key, _) = section.keys.iter().find(|(_, name)| *name == flag)?;
@@ -226,7 +226,7 @@ fn section_of(flag: &str) -> Option<(&'static str, &'static str)> {
     })
 }
 
-/// The flag or section that was probably meant by an unknown key at the top level.
+/// Returns the flag or section whose name is closest to an unknown top-level key.
 fn likely(name: &str) -> Option<&'static str> {
     let sections = SECTIONS.iter().flat_map(|section| {
         let flags = section.keys.iter().map(|(_, flag)| *flag);
@@ -236,13 +236,13 @@ fn likely(name: &str) -> Option<&'static str> {
     closest(name, flags.map(|flag| flag.name).chain(sections))
 }
 
-/// Returns true for a plain setting of another program, which cannot be a misspelled one of the server.
+/// Returns true for an unknown key that is not a section and resembles no known key, so it is probably not a typo.
 fn is_foreign(key: &str, value: &Json) -> bool {
     let name = key.to_lowercase();
     Known::find(&name).is_none() && !value.is_object() && likely(&name).is_none()
 }
 
-/// The error for an unknown key at the top level, with the key that was probably meant.
+/// Returns the error for an unknown top-level key, with a suggestion.
 fn unknown(key: &str) -> String {
     let likely = likely(&key.to_lowercase());
     let advice = match likely.map(|flag| (flag, section_of(flag))) {
@@ -253,7 +253,7 @@ fn unknown(key: &str) -> String {
     format!("unknown key {key:?} in the configuration file; {advice}")
 }
 
-/// The same for a key of a section, which `path` names.
+/// Returns the error for the unknown key `path` in a section, with a suggestion.
 fn unknown_in(section: &Section, path: &str) -> String {
     let keys = section.keys.iter().map(|(key, _)| *key);
     let advice = match closest(path, keys.clone()) {
@@ -266,7 +266,7 @@ fn unknown_in(section: &Section, path: &str) -> String {
     )
 }
 
-/// What plain words and numbers of YAML 1.1 mean, which later versions read as text.
+/// Converts YAML 1.1 booleans and numbers, such as `yes` and `1_000`, which YAML 1.2 reads as strings.
 fn read_as_before(kind: Kind, value: &Json) -> Option<Json> {
     let text = value.as_str()?;
     match kind {
@@ -283,7 +283,7 @@ fn read_as_before(kind: Kind, value: &Json) -> Option<Json> {
     }
 }
 
-/// Sets a flag; `place` is where etcd's structures have it.
+/// Sets a flag. `place` is the Go struct field that a type error names.
 fn set(
     typed: &mut Typed,
     flag: Known,
@@ -302,7 +302,7 @@ fn set(
     let checked = match flag.kind() {
         Kind::Bool => Value::Bool(value.as_bool().ok_or_else(|| wrong("bool"))?),
         Kind::Int => Value::Int(value.as_i64().ok_or_else(|| wrong(int))?),
-        // As in etcd, where a file without it has it too.
+        // As in etcd, 0 is the same as a missing key, and means one year.
         Kind::Uint if name == "self-signed-cert-validity" && value.as_u64() == Some(0) => {
             Value::Uint(1)
         }
@@ -328,13 +328,13 @@ fn set(
     Ok(())
 }
 
-/// Text settings by the rules of their flags, with the words of the file's own checks.
+/// Parses a string setting like its flag, but with the error messages that etcd has for files.
 fn text(name: &str, kind: Kind, given: &str) -> Result<Value, String> {
     match (name, given) {
         ("initial-cluster-state", "") => return Ok(Value::Text("new".into())),
-        // As in etcd, the default holds whatever a file says. That of 3.5 was `not-yet`.
+        // As in etcd, the value is ignored and the default applies. The default in 3.5 was `not-yet`.
         ("v2-deprecation", _) => return Ok(Value::Text("write-only".into())),
-        // An empty list of origins or hosts means all, as does none.
+        // An empty list of origins or hosts allows all, like a missing key.
         ("cors" | "host-whitelist", "") => return Ok(Value::List(vec!["*".into()])),
         _ => {}
     }
@@ -348,7 +348,7 @@ fn text(name: &str, kind: Kind, given: &str) -> Result<Value, String> {
     })
 }
 
-/// Go's complaint about a value of the wrong type.
+/// Returns Go's error for a value of the wrong type.
 fn mismatch(value: &Json, wanted: &str, field: &str) -> String {
     let given = match value {
         Json::Null => "null",
@@ -368,7 +368,7 @@ fn mismatch(value: &Json, wanted: &str, field: &str) -> String {
     )
 }
 
-/// The parser's complaint in the form of Go's YAML library: line first, counted as it counts.
+/// Formats a parse error like Go's YAML library, with its line numbering.
 fn complaint(error: &serde_yaml_ng::Error) -> String {
     let text = error.to_string();
     let (problem, context) = text.split_once(", ").unwrap_or((&text, ""));
@@ -377,7 +377,7 @@ fn complaint(error: &serde_yaml_ng::Error) -> String {
         place.split(' ').next()?.parse().ok()
     };
     let what = problem.split(" at line ").next().unwrap_or(problem);
-    // Lines count from 0 there, and the first one is not named.
+    // Go's library counts lines from 0, and omits the number of the first line.
     let at = [context, problem]
         .into_iter()
         .filter_map(line)
@@ -462,7 +462,7 @@ client-transport-security:
         assert!(typed.bool("client-cert-auth"));
     }
 
-    /// As RKE2 writes it, with the names of etcd 3.5.
+    /// The file that RKE2 writes, with the flag names of etcd 3.5.
     #[test]
     fn files_of_others_are_taken_as_they_are() {
         let text = "\
@@ -522,7 +522,7 @@ snapshot-count: 10000
                 "initial_cluster_state: new",
                 "did you mean \"initial-cluster-state\"?",
             ),
-            // Flags that count only in a section.
+            // Flags that are valid only in a section.
             (
                 "cert-file: a",
                 "did you mean \"cert-file\" under \"client-transport-security\"?",
@@ -564,7 +564,7 @@ snapshot-count: 10000
             };
             assert_eq!(read(&text).err(), None, "{text}");
         }
-        // Names that no flag has.
+        // Keys that are not the name of any flag.
         let text = "\
 experimental-snapshot-catch-up-entries: 5
 v2-deprecation: not-yet

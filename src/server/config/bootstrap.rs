@@ -1,4 +1,4 @@
-//! Who the founding members are, as `--initial-cluster` has them.
+//! Parses and validates the members in `--initial-cluster`.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use super::Config;
 use crate::net::Url;
 
 impl Config {
-    /// The members of the new cluster by name, and this member's part checked against its addresses.
+    /// Returns the initial members by name. For a new cluster, checks this member's entry against its peer URLs.
     ///
-    /// `resolve` turns a host into the address it stands for, so that two spellings can be equal.
+    /// `resolve` maps a host name to its IP address, so that two spellings of one address compare equal.
     pub fn bootstrap_members(
         &self,
         resolve: &dyn Fn(&str) -> Option<String>,
@@ -92,7 +92,7 @@ impl Config {
     }
 }
 
-/// An address with its host name resolved; `localhost`, numbers and sockets stay as they are.
+/// Returns the URL with its host name resolved. `localhost`, IP addresses and Unix sockets are unchanged.
 pub fn resolved(url: &Url, resolve: &dyn Fn(&str) -> Option<String>) -> String {
     if url.can_be_bound() {
         return url.to_string();

@@ -1,20 +1,20 @@
-//! What is refused of flags that are sound one by one, and what an operator should hear of the others.
+//! Validates combinations of flags, and collects warnings for the operator.
 
 use super::Typed;
 use super::convert::BCRYPT_COSTS;
 use super::defaults::DEFAULT_NAME;
 use crate::net::Url;
 
-/// A larger quota or request is warned of, as in etcd.
+/// A larger quota or request limit causes a warning, as in etcd.
 const MAX_QUOTA: i64 = 8 << 30;
 const RECOMMENDED_MAX_REQUEST: u64 = 10 << 20;
 
-/// Refuses flags that contradict each other, in etcd's order.
+/// Rejects flags that contradict each other. The checks run in the same order as in etcd.
 pub fn combinations(typed: &Typed) -> Result<(), String> {
     addresses(typed)?;
     bootstrap(typed)?;
     timing(typed)?;
-    // A proxy has no addresses to tell.
+    // A proxy does not advertise client URLs.
     if typed.urls("advertise-client-urls").is_empty() && typed.text("proxy") == "off" {
         return Err(
             "--advertise-client-urls is required when --listen-client-urls is set explicitly"
@@ -109,7 +109,7 @@ fn timing(typed: &Typed) -> Result<(), String> {
     Ok(())
 }
 
-/// What etcd says of every server that begins with the default flags.
+/// Returns the warnings that etcd logs for every server with default flags.
 pub fn habitual(typed: &Typed) -> Vec<String> {
     said(&[
         (
@@ -162,7 +162,7 @@ pub fn warnings(typed: &Typed) -> Vec<String> {
     warnings
 }
 
-/// The texts whose condition holds.
+/// Returns the texts whose condition is true.
 fn said(texts: &[(bool, &str)]) -> Vec<String> {
     let said = texts.iter().filter(|(holds, _)| *holds);
     said.map(|(_, text)| text.to_string()).collect()

@@ -1,4 +1,4 @@
-//! What each value means for a server. One that means nothing is refused in the words of etcd.
+//! Converts flag values to a [`Config`]. Invalid values are rejected with etcd's messages.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -22,11 +22,11 @@ use crate::server::traces;
 use crate::storage::buffer;
 use crate::util::go;
 
-/// What a hash of passwords may cost; any other number counts as the default.
+/// Valid values of `--bcrypt-cost`. Any other value is replaced by the default.
 pub const BCRYPT_COSTS: RangeInclusive<u64> = 4..=31;
 const DEFAULT_BCRYPT_COST: u32 = 10;
 
-/// Converts everything; what may be refused comes first, in etcd's order.
+/// Converts all flags. Conversions that can fail come first, in the same order as in etcd.
 pub fn convert(typed: &Typed) -> Result<Config, String> {
     let retention = Retention::read(typed)?;
     let traces = traces(typed)?;
@@ -169,7 +169,7 @@ fn compact_hash_check(typed: &Typed) -> Result<Duration, String> {
     }
 }
 
-/// At most one of them is given.
+/// Returns the discovery source. Validation has ensured that there is at most one.
 fn discovery(typed: &Typed) -> Option<Source> {
     let text = |name: &str| typed.text(name).to_string();
     if !typed.text("discovery-srv").is_empty() {
@@ -235,13 +235,13 @@ fn proxy(typed: &Typed) -> proxy::Options {
     }
 }
 
-/// How calls are traced; the rate is only looked at if they are.
+/// Returns the tracing settings. The sampling rate is validated only if tracing is enabled.
 fn traces(typed: &Typed) -> Result<Option<traces::Settings>, String> {
     if !typed.bool("enable-distributed-tracing") {
         return Ok(None);
     }
     let refuse = |reason: &str| {
-        // Spelled as there.
+        // The misspelling is etcd's.
         Err(format!(
             "distributed tracing configurition is not valid: ({reason})"
         ))
@@ -289,7 +289,7 @@ fn peer_tls(typed: &Typed) -> tls::Options {
         allowed_cns: typed.list("peer-cert-allowed-cn").to_vec(),
         allowed_hosts: typed.list("peer-cert-allowed-hostname").to_vec(),
         skip_address: typed.bool("peer-skip-client-san-verification"),
-        // Members that a domain names have its certificates, if any authority may vouch for them.
+        // With DNS discovery and no trusted CA file, peer certificates must be valid for the SRV domain.
         server_name: match typed.text("peer-trusted-ca-file") {
             "" => typed.text("discovery-srv").to_string(),
             _ => String::new(),

@@ -8,7 +8,7 @@ pub const DEFAULT_NAME: &str = "default";
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 
-/// Completes defaults that follow from other flags. Only for the command line: a file speaks for itself.
+/// Derives defaults from other flags. This does not apply to a configuration file.
 pub fn derive_defaults(typed: &mut Typed) {
     if typed.is_explicit("listen-client-urls") && !typed.is_explicit("advertise-client-urls") {
         typed.replace("advertise-client-urls", Value::Urls(Vec::new()));
@@ -28,8 +28,8 @@ pub fn derive_defaults(typed: &mut Typed) {
     }
 }
 
-/// Replaces the default advertised addresses of a server that listens everywhere by `host`, this
-/// machine's own address, and names the default cluster after the member.
+/// If the server listens on `0.0.0.0`, replaces its default advertised URLs with `host`, this machine's address, and
+/// returns true. Also puts the member's name into the default `--initial-cluster`.
 pub fn use_default_host(typed: &mut Typed, host: Option<&str>) -> bool {
     let mut used = false;
     let pairs = [

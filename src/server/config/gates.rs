@@ -1,11 +1,11 @@
-//! Which features are switched on.
+//! Resolves `--feature-gates`.
 
 use std::collections::BTreeMap;
 
 use super::Typed;
 use crate::server::flags::GATES;
 
-/// Every gate by name; a gate that is named counts more than its stage.
+/// Returns the state of every gate. A gate set by name overrides `AllAlpha` and `AllBeta`.
 pub fn read(typed: &Typed) -> Result<BTreeMap<&'static str, bool>, String> {
     let mut gates: BTreeMap<&'static str, bool> =
         GATES.iter().map(|(name, _, on)| (*name, *on)).collect();

@@ -1,10 +1,10 @@
-//! How the log is wanted. This is read before anything else, since everything else is logged.
+//! The logging flags. They are validated first, because all other errors are logged.
 
 use super::Typed;
 use crate::util::rotation::Rotation;
 use crate::util::telemetry;
 
-/// Why the log cannot be as it is wanted.
+/// An invalid logging configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum LogRefusal {
     #[error("unrecognized level: {0:?}")]
@@ -25,10 +25,10 @@ impl From<&str> for LogRefusal {
     }
 }
 
-/// How to log; read before anything else, since everything else is logged.
+/// Converts the logging flags to options.
 pub fn logging(typed: &Typed) -> Result<telemetry::Options, LogRefusal> {
     match typed.text("logger") {
-        // The other one was that of 3.4.
+        // `capnslog` was the default logger in etcd 3.4.
         "zap" | "capnslog" => {}
         other => return Err(format!("unknown logger option {other:?}").into()),
     }
@@ -60,7 +60,7 @@ pub fn logging(typed: &Typed) -> Result<telemetry::Options, LogRefusal> {
     })
 }
 
-/// Rotation is for one file, with or without other outputs.
+/// Rotation requires exactly one file among the outputs.
 fn rotation(outputs: &[String], json: &str) -> Result<Rotation, String> {
     const STREAMS: [&str; 3] = ["default", "stderr", "stdout"];
     let files = outputs

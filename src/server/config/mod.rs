@@ -1,17 +1,17 @@
-//! What will run: the checked, typed form of the flags, and every complaint about them in etcd's words.
+//! The server configuration: the validated, typed form of the flags. Error messages are the same as etcd's.
 //!
-//! [`Config::check`] is the one conversion. It is pure: what depends on the network (names that must
-//! resolve alike, the machine's own address) comes in as an argument or is a method of its own.
+//! [`Config::check`] is the only conversion, and it is pure. Anything that depends on the network (resolving names,
+//! this machine's address) is passed as an argument or handled by a separate method.
 //!
 //! | | |
 //! |---|---|
-//! | `defaults` | what follows for flags that nobody gave |
-//! | `check` | what is refused, and what is warned about |
-//! | `convert` | what each value means; with rules of their own, `gates` and `retention` |
-//! | `bootstrap` | who the founding members are |
-//! | [`source`] | where else they are found |
-//! | [`proxy`] | how a process that is no member stands before them |
-//! | `logging` | how the log is wanted, before all else |
+//! | `defaults` | defaults that depend on other flags |
+//! | `check` | invalid combinations, and warnings |
+//! | `convert` | conversion of each value; `gates` and `retention` have their own rules |
+//! | `bootstrap` | the members in `--initial-cluster` |
+//! | [`source`] | discovery of the initial members |
+//! | [`proxy`] | options of the v2 proxy mode |
+//! | `logging` | logging flags, which are read first |
 
 mod bootstrap;
 mod check;
@@ -42,29 +42,29 @@ use crate::machine::command;
 use crate::net::Url;
 use crate::net::tls;
 
-/// What gRPC messages may have beyond a request's own limit.
+/// How much a gRPC message may exceed `--max-request-bytes`.
 const GRPC_OVERHEAD: usize = 512 << 10;
 
-/// Everything a server needs to know, checked.
+/// The validated configuration of a server.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
-    /// The user left the data directory to us.
+    /// True if `--data-dir` was not set.
     pub data_dir_defaulted: bool,
     pub wal_dir: Option<PathBuf>,
     pub listen_peer: Vec<Url>,
     pub listen_client: Vec<Url>,
-    /// Not empty: HTTP lives here and `listen_client` are for gRPC alone.
+    /// If not empty, HTTP is served here and `listen_client` serves only gRPC.
     pub listen_client_http: Vec<Url>,
     pub listen_metrics: Vec<Url>,
     pub advertise_peer: Vec<Url>,
     pub advertise_client: Vec<Url>,
     pub initial_cluster: String,
-    /// Where the members are found if `initial_cluster` does not have them.
+    /// How to discover the initial members if `initial_cluster` does not list them.
     pub discovery: Option<Source>,
     pub existing: bool,
-    /// How long a member that has lost its data waits for its disk before the others replace it.
+    /// How long a member that has lost its data waits for its disk, before it gets the data from the others.
     pub wait_for_disk: Duration,
     pub force_new_cluster: bool,
     pub strict_reconfig: bool,
@@ -76,7 +76,7 @@ pub struct Config {
     pub snapshot_count: u64,
     pub catchup_entries: u64,
     pub max_wals: u64,
-    /// As given: 0 is the default, negative is no limit.
+    /// The raw flag value: 0 means the default, and a negative value means no limit.
     pub quota: i64,
     pub batch_interval: Duration,
     pub max_txn_ops: usize,
@@ -87,12 +87,12 @@ pub struct Config {
     pub reuse_port: bool,
     pub reuse_address: bool,
     pub retention: Retention,
-    /// How often the leader compares the members' data; zero is never.
+    /// How often the leader compares the members' data. Zero disables the check.
     pub corrupt_check: Duration,
     pub compact_hash_check: Duration,
-    /// How often it is looked whether a downgrade is over; zero is never.
+    /// How often to check whether a downgrade is complete. Zero disables the check.
     pub downgrade_check: Duration,
-    /// Records that a slice of a compaction has at most, and the pause after it, if they were given.
+    /// Maximum number of records per compaction batch, and the pause between batches. `None` if the flag was not set.
     pub compaction_batch: Option<usize>,
     pub compaction_pause: Option<Duration>,
     pub progress_interval: Duration,
@@ -100,51 +100,51 @@ pub struct Config {
     pub warn_apply: Duration,
     pub defrag_threshold: u64,
     pub gates: BTreeMap<&'static str, bool>,
-    /// How calls are traced, if they are.
+    /// `None` if tracing is disabled.
     pub traces: Option<traces::Settings>,
     pub extensive_metrics: bool,
     pub client_tls: tls::Options,
     pub peer_tls: tls::Options,
     pub auto_tls: bool,
     pub peer_auto_tls: bool,
-    /// How long certificates made on the fly are valid.
+    /// Validity of the certificates from `--auto-tls` and `--peer-auto-tls`.
     pub self_signed_years: u64,
-    /// The oldest and the newest one, by name; empty is the default.
+    /// Names of the minimum and maximum TLS version. Empty means the default.
     pub tls_versions: (String, String),
     pub cipher_suites: Vec<String>,
     /// Serve JSON under `/v3/`.
     pub enable_gateway: bool,
-    /// Response headers have the field that etcd 3.8 has added.
+    /// Add the leader's ID to response headers, as etcd 3.8 does.
     pub leader_in_headers: bool,
     pub enable_v2: bool,
-    /// For a process that is no member.
+    /// Options for running as a v2 proxy instead of a member.
     pub proxy: proxy::Options,
-    /// Discovery URLs are handed out.
+    /// Run a discovery service that creates discovery URLs.
     pub serves_discovery: bool,
     pub cors: Vec<String>,
     pub host_whitelist: Vec<String>,
     pub unsafe_no_fsync: bool,
-    /// Kind of token, and what belongs to it.
+    /// The token type and its options.
     pub auth_token: String,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
     pub storage_engine: String,
     pub cache_bytes: usize,
     pub checkpoint_records: u64,
-    /// What was typed, for the line that tells how the server starts.
+    /// The raw flags, for the startup log line.
     pub typed: Typed,
 }
 
-/// A checked configuration, and what an operator should hear about it.
+/// A validated configuration and its warnings.
 pub struct Checked {
     pub config: Config,
-    /// What etcd says of every server that begins with the default flags.
+    /// The warnings that etcd logs for every server with default flags.
     pub habitual: Vec<String>,
     pub warnings: Vec<String>,
 }
 
 impl Config {
-    /// Checks everything that was typed, in etcd's order; the first thing wrong is the error.
+    /// Validates all flags in the same order as etcd, and returns the first error.
     pub fn check(typed: &Typed) -> Result<Checked, String> {
         check::combinations(typed)?;
         Ok(Checked {
@@ -154,7 +154,8 @@ impl Config {
         })
     }
 
-    /// The address to connect to other members from, if the gate for that is on: the first one that they are told.
+    /// Returns the source address for peer connections if `SetMemberLocalAddr` is on: the first advertised peer IP
+    /// address that is not loopback or unspecified.
     pub fn local_address(&self) -> Option<IpAddr> {
         let told = self
             .advertise_peer
@@ -172,12 +173,12 @@ impl Config {
         Duration::from_secs(5) + 2 * self.election
     }
 
-    /// The quota in force, or the negative number that means none.
+    /// Returns the quota in bytes, or a negative number if there is no limit.
     pub fn effective_quota(&self) -> i64 {
         command::quota(self.quota).map_or(self.quota, |bytes| bytes as i64)
     }
 
-    /// Largest message taken from a client.
+    /// Returns the size limit for a message from a client.
     pub fn max_receive_bytes(&self) -> usize {
         self.max_request_bytes.saturating_add(GRPC_OVERHEAD)
     }
@@ -211,7 +212,7 @@ pub mod tests {
         }
     }
 
-    /// All flags that a release had, at once and one by one, as its help shows them.
+    /// Starts with the flags from each release's help text: all at once, and one by one.
     #[test]
     fn what_started_with_an_earlier_release_starts() {
         let rows = include_str!("../../../tests/former-flags.txt").lines();
@@ -239,7 +240,7 @@ pub mod tests {
             assert!(words.len() > 60, "{release}: {words:?}");
             let config = starts(&words).expect(release);
             assert!(!config.client_tls.client_cert_auth && config.traces.is_none());
-            // Some flags were refused without this one by every release.
+            // Every release rejects some flags unless this one is also set.
             let other = "--advertise-client-urls=http://localhost:2379";
             for word in words {
                 let started = starts(&[word.clone(), other.into()]);
@@ -248,7 +249,7 @@ pub mod tests {
         }
     }
 
-    /// The flags of kubeadm's static pods, for etcd 3.5 and from 3.6 on.
+    /// The flags of kubeadm's static pods, for etcd 3.5 and for 3.6 and later.
     #[test]
     fn kubeadm_starts_a_member() {
         let pki = "/etc/kubernetes/pki/etcd";

@@ -1,26 +1,26 @@
-//! How a process that is no member hands requests on to those who are.
+//! Options of the v2 proxy mode, in which the process forwards requests to members instead of being one.
 
 use std::time::Duration;
 
-/// Whether a process is a proxy.
+/// The value of `--proxy`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     Off,
     On,
-    /// What would change something is refused.
+    /// Rejects writes.
     ReadOnly,
 }
 
-/// What `--proxy…` says.
+/// The `--proxy*` flags.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub mode: Mode,
-    /// A member for which its cluster has no place becomes a proxy to it.
+    /// Become a proxy if discovery finds that the cluster already has all its members.
     pub is_fallback: bool,
-    /// How long a member that does not answer is passed over.
+    /// How long a member is skipped after it failed.
     pub failure_wait: Duration,
     pub refresh_interval: Duration,
     pub dial_timeout: Duration,
-    /// Zero is for ever.
+    /// Zero means no timeout.
     pub read_timeout: Duration,
 }

@@ -6,7 +6,7 @@ use super::Typed;
 use crate::util::go;
 use crate::util::text;
 
-/// What automatic compaction keeps.
+/// How much history automatic compaction keeps. `Nothing` disables it, so all history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     Nothing,
@@ -15,7 +15,7 @@ pub enum Retention {
 }
 
 impl Retention {
-    /// Reads `--auto-compaction-retention` by the rules of its mode.
+    /// Parses `--auto-compaction-retention` according to `--auto-compaction-mode`.
     pub fn read(typed: &Typed) -> Result<Retention, String> {
         let given = typed.text("auto-compaction-retention");
         let periodic = match typed.text("auto-compaction-mode") {
@@ -31,7 +31,7 @@ impl Retention {
         let nanos = match given.parse::<i64>() {
             Ok(number) if number >= 0 && periodic => number.saturating_mul(3_600_000_000_000),
             Ok(number) if number >= 0 => number,
-            // In revision mode a duration counts as that many nanoseconds, one each for a revision.
+            // In revision mode, a duration is accepted too: each nanosecond counts as one revision.
             _ => match (text::parse_duration_ns(given), go::parse_duration(given)) {
                 (Some(nanos), _) => nanos,
                 (None, Err(reason)) => return refuse(reason),

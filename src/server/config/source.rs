@@ -1,11 +1,11 @@
-//! Where the members of a new cluster are found if no flag lists them.
+//! Discovery sources for the members of a new cluster, used instead of `--initial-cluster`.
 
 use std::time::Duration;
 
 use crate::client::Keepalive;
 use crate::net::tls;
 
-/// Where the members of a new cluster are found.
+/// A discovery method and its settings.
 #[derive(Clone, Debug)]
 pub enum Source {
     Domain(Domain),
@@ -13,35 +13,35 @@ pub enum Source {
     Directory(Directory),
 }
 
-/// A domain that has records of the members.
+/// DNS discovery: a domain with SRV records of the members.
 #[derive(Clone, Debug)]
 pub struct Domain {
     pub name: String,
-    /// What the names of its services end in; may be empty.
+    /// Suffix of the SRV service names. May be empty.
     pub suffix: String,
 }
 
-/// A cluster that keeps who the members of others are, and how it is reached.
+/// v3 discovery: another cluster where the new members register.
 #[derive(Clone, Debug)]
 pub struct Service {
     pub endpoints: Vec<String>,
-    /// Names the new cluster there.
+    /// Identifies the new cluster at the service.
     pub token: String,
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
     pub keepalive: Keepalive,
     pub certificates: tls::Options,
-    /// TLS is used also without certificates.
+    /// Use TLS even if no certificates are configured.
     pub is_secure: bool,
     /// May be empty.
     pub user: String,
     pub password: String,
 }
 
-/// A directory for the members of one cluster.
+/// v2 discovery: the URL of a directory where the members of one cluster register.
 #[derive(Clone, Debug)]
 pub struct Directory {
     pub url: String,
-    /// An HTTP proxy on the way to it; may be empty.
+    /// HTTP proxy for requests to `url`. May be empty.
     pub proxy: String,
 }

@@ -1,4 +1,4 @@
-//! Variables that stand for flags: `ETCD_` and the flag's name.
+//! Reads flags from `ETCD_*` environment variables.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,12 @@ use super::Typed;
 use super::former::FORMER;
 use crate::util::go;
 
-/// The variable that stands for a flag.
+/// Returns the name of a flag's environment variable.
 fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// What the environment did to the flags.
+/// A used or ignored variable, for the log.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Note {
     Used { name: String, value: String },
@@ -22,7 +22,7 @@ pub enum Note {
     Unset,
 }
 
-/// Why the environment was refused.
+/// An error in the environment variables.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Conflict {
     /// The flag was given on the command line too.
@@ -30,7 +30,7 @@ pub enum Conflict {
     Invalid(String),
 }
 
-/// Fills flags from `ETCD_` variables; each flag may come from one side only.
+/// Sets flags from `ETCD_` variables. Setting both a flag and its variable is an error.
 pub fn read_environment(
     typed: &mut Typed,
     environment: &[(String, String)],
@@ -67,7 +67,7 @@ pub fn read_environment(
         let Some((_, value)) = value.filter(|(_, value)| !value.is_empty()) else {
             continue;
         };
-        // etcd no longer knows the variable: what was typed counts.
+        // etcd no longer knows this variable, so the command line wins without a conflict.
         if former.flag().is_some_and(|flag| typed.is_explicit(flag)) {
             notes.push(Note::Unknown(format!("{name}={value}")));
             continue;

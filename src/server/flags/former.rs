@@ -1,21 +1,21 @@
-//! Names that flags had in earlier releases, so that a start that worked with them still does.
+//! Flag names from earlier etcd releases, so that existing configurations still work.
 //!
-//! Each is taken for what it is called now, and one warning says so.
+//! Each name is mapped to its current equivalent, with a warning.
 
 use super::Kind;
 
-/// What a former flag is now.
+/// The current equivalent of a former flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Now {
-    /// A flag of another name that takes the same.
+    /// A renamed flag with the same type.
     Flag(&'static str),
-    /// One of the feature gates.
+    /// A feature gate.
     Gate(&'static str),
-    /// A flag of another name, and a switch with it.
+    /// A renamed flag, and a boolean flag that it also enables.
     With(&'static str, &'static str),
-    /// If it is on, this value of another flag.
+    /// A flag, and the value to give it if the former flag is true.
     Means(&'static str, &'static str),
-    /// Without effect; what does the like.
+    /// No effect. The text suggests an alternative.
     Nothing(&'static str),
 }
 
@@ -27,16 +27,16 @@ pub struct Former {
 }
 
 impl Former {
-    /// The flag that it sets now.
+    /// Returns the current flag that this one sets.
     pub fn flag(&self) -> Option<&'static str> {
         match self.now {
             Now::Flag(flag) | Now::With(flag, _) | Now::Means(flag, _) => Some(flag),
-            // Those of several places are put together.
+            // Gates from several sources are merged, so they never conflict.
             Now::Gate(_) | Now::Nothing(_) => None,
         }
     }
 
-    /// What an operator should know.
+    /// Returns the warning for the operator.
     pub fn advice(&self) -> String {
         let now = match self.now {
             Now::Flag(flag) => format!("--{flag}"),
@@ -76,7 +76,6 @@ const fn gate(name: &'static str, now: &'static str) -> Former {
 
 use Kind::*;
 
-/// Every former name that is known.
 #[rustfmt::skip]
 pub const FORMER: &[Former] = &[
     flag("experimental-backend-bbolt-freelist-type", Text, "backend-bbolt-freelist-type"),
@@ -94,7 +93,7 @@ pub const FORMER: &[Former] = &[
     flag("experimental-max-learners", Int, "max-learners"),
     flag("experimental-memory-mlock", Bool, "memory-mlock"),
     flag("experimental-peer-skip-client-san-verification", Bool, "peer-skip-client-san-verification"),
-    // As configuration files of 3.5 and 3.6 spell the next one.
+    // Configuration files of 3.5 and 3.6 use this spelling of the next flag.
     flag("experimental-snapshot-catch-up-entries", Uint, "snapshot-catchup-entries"),
     flag("experimental-snapshot-catchup-entries", Uint, "snapshot-catchup-entries"),
     flag("experimental-warning-apply-duration", Duration, "warning-apply-duration"),

@@ -1,11 +1,11 @@
-//! What `--help` prints.
+//! The output of `--help`.
 
 use std::fmt::Write;
 
 use super::FLAGS;
 use super::table::GROUPS;
 
-/// Printed on standard error for `--help` and after a mistake.
+/// Printed on standard error for `--help` and after a syntax error.
 pub const USAGE: &str = "\
 Usage:
 
@@ -24,7 +24,7 @@ Usage:
 
 ";
 
-/// The long list of flags for `--help`.
+/// Returns the list of flags for `--help`.
 pub fn help() -> String {
     let mut out = String::new();
     for group in GROUPS {

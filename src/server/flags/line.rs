@@ -1,4 +1,4 @@
-//! A command line, read by the grammar of Go's flags and refused in its words.
+//! Parses the command line with the syntax and error messages of Go's `flag` package.
 
 use super::FLAGS;
 use super::Kind;
@@ -7,7 +7,7 @@ use super::Typed;
 use crate::cli::parse::closest;
 use crate::util::go;
 
-/// What a command line asks for.
+/// The action that a command line requests.
 #[derive(Debug)]
 pub enum Request {
     Run(Typed),
@@ -15,7 +15,7 @@ pub enum Request {
     Help,
 }
 
-/// Why a command line was not understood.
+/// An invalid command line.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// Printed with the usage; exit code 2.
@@ -24,7 +24,7 @@ pub enum Refusal {
     Stray(String),
 }
 
-/// Reads a command line (without the program's name).
+/// Parses the arguments after the program name.
 pub fn parse(args: &[String]) -> Result<Request, Refusal> {
     let mut typed = Typed::default();
     let mut rest = args.iter();
@@ -80,7 +80,7 @@ pub fn parse(args: &[String]) -> Result<Request, Refusal> {
     }
 }
 
-/// Go's message, and on a second line the flag that was probably meant.
+/// Returns Go's error for an unknown flag, with a suggestion on a second line.
 fn undefined(name: &str) -> String {
     let known = FLAGS.iter().filter(|flag| flag.is_suggested());
     let likely = closest(name, known.map(|flag| flag.name));
@@ -96,7 +96,7 @@ pub mod tests {
         line.split_whitespace().map(str::to_string).collect()
     }
 
-    /// What a line that starts a server has typed.
+    /// Parses a command line that must be valid.
     pub fn run(line: &str) -> Typed {
         match parse(&words(line)) {
             Ok(Request::Run(typed)) => typed,

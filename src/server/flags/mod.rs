@@ -1,17 +1,16 @@
-//! What the user typed: etcd's server flags as one table, read by Go's flag grammar.
+//! etcd's server flags: one table, parsed with the syntax of Go's `flag` package.
 //!
-//! A value is checked by its kind as soon as it is met, whether it comes from the command line, from an
-//! `ETCD_` variable or from a configuration file. What the values mean together is decided in
-//! [`super::config`].
+//! Each value is type-checked when it is read, whether from the command line, an `ETCD_` variable or a configuration
+//! file. [`super::config`] interprets the values and validates their combinations.
 //!
 //! | | |
 //! |---|---|
-//! | `table` | every flag, every feature gate |
-//! | `former` | names that flags had in earlier releases |
-//! | `value` | what a flag takes, and how its text is read |
-//! | `typed` | everything that was given, by whatever name |
-//! | `line`, `environment` | where it was given; for files see [`super::file`] |
-//! | `help` | what `--help` prints |
+//! | `table` | all flags and feature gates |
+//! | `former` | flag names from earlier releases |
+//! | `value` | flag types and their parsers |
+//! | `typed` | the values of all flags |
+//! | `line`, `environment` | the sources of values; for files, see [`super::file`] |
+//! | `help` | the output of `--help` |
 
 mod environment;
 mod former;

@@ -1,24 +1,24 @@
-//! Every flag of the server and every feature gate, each with all that is to be said about it.
+//! The tables of all server flags and feature gates, with types, defaults and help texts.
 
 use super::Kind;
 use super::Value;
 use super::parse_value;
 
-/// How far a flag is served.
+/// The level of support for a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
     Full,
-    /// Taken and without effect here; nothing is lost by that.
+    /// Accepted, but has no effect because this server does not need it.
     Inert,
-    /// Known to no help text.
+    /// Supported, but not listed in the help.
     Hidden,
-    /// Only a configuration file has it.
+    /// Accepted only in a configuration file.
     InFiles,
-    /// Taken as etcd takes it, whatever is given, and without any effect.
+    /// Accepted with any value and ignored, as in etcd.
     Ignored,
 }
 
-/// One row of the table.
+/// A flag definition.
 #[derive(Debug)]
 pub struct Flag {
     pub name: &'static str,
@@ -64,7 +64,7 @@ const fn row(
 use Kind::*;
 use Support::*;
 
-/// Every flag there is, in the order of the help text.
+/// All flags, in the order of the help text.
 #[rustfmt::skip]
 pub const FLAGS: &[Flag] = &[
     row("name", Text, "default", Full, MEMBER, "Name of this member. --initial-cluster must contain it."),
@@ -226,7 +226,7 @@ pub const FLAGS: &[Flag] = &[
     row("test.outputdir", Bool, "false", Ignored, MEMBER, ""),
 ];
 
-/// Feature gates: name, stage, whether on by default.
+/// Feature gates: name, stage, and whether the gate is on by default.
 pub const GATES: &[(&str, &str, bool)] = &[
     ("CompactHashCheck", "ALPHA", false),
     ("FastLeaseKeepAlive", "BETA", true),
@@ -239,7 +239,7 @@ pub const GATES: &[(&str, &str, bool)] = &[
     ("TxnModeWriteWithSharedBuffer", "BETA", true),
 ];
 
-/// Gates of etcd 3.8. What they are for is not done here, or always.
+/// Gates of etcd 3.8. They are accepted but have no effect: each feature is either absent or always on here.
 pub const LATER_GATES: &[&str] = &["NonBlockingDefrag", "RaftAsyncStorageWrites"];
 
 pub fn find(name: &str) -> Option<&'static Flag> {
@@ -257,7 +257,7 @@ impl Flag {
     }
 }
 
-/// What a flag is if nobody sets it.
+/// Returns the default value of a flag.
 pub fn default(name: &str) -> Option<Value> {
     find(name).and_then(|flag| parse_value(flag.kind, flag.default).ok())
 }

@@ -1,4 +1,4 @@
-//! Everything that was given, wherever: by the present names of flags, whatever it was called.
+//! The values of all flags from all sources, stored under their current names.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use super::former::Now;
 use super::parse_value;
 use crate::net::Url;
 
-/// A flag by whatever name.
+/// A flag, found by its current or a former name.
 #[derive(Clone, Copy)]
 pub enum Known {
     Flag(&'static Flag),
@@ -30,7 +30,7 @@ impl Known {
             .or_else(|| former().map(Known::Former))
     }
 
-    /// Returns true if a command line may have it.
+    /// Returns true if the flag is allowed on the command line.
     pub(super) fn is_typed(self) -> bool {
         !matches!(self, Known::Flag(flag) if flag.support == Support::InFiles)
     }
@@ -43,12 +43,12 @@ impl Known {
     }
 }
 
-/// Everything typed so far, each value checked by its kind and nothing more.
+/// The values of all flags. Each is type-checked, but not otherwise validated.
 #[derive(Clone, Debug)]
 pub struct Typed {
     values: BTreeMap<&'static str, Value>,
     explicit: BTreeSet<&'static str>,
-    /// Names that are no more.
+    /// The former names that were used.
     former: Vec<&'static Former>,
 }
 
@@ -78,11 +78,11 @@ impl Typed {
         Ok(())
     }
 
-    /// Sets a flag to a value that is already checked.
+    /// Sets a flag to a parsed value.
     pub fn put(&mut self, flag: &'static Flag, value: Value) {
         self.explicit.insert(flag.name);
         match (flag.kind, value) {
-            // An empty list of addresses keeps the built-in one.
+            // An empty URL list keeps the default.
             (Kind::Urls, Value::Urls(urls)) if urls.is_empty() => {}
             (Kind::Gates, Value::List(more)) => {
                 if let Some(Value::List(gates)) = self.values.get_mut(flag.name) {
@@ -95,7 +95,7 @@ impl Typed {
         }
     }
 
-    /// Sets what a name stands for, maybe a former one.
+    /// Parses `given`, and sets a flag by its current or former name.
     pub fn take(&mut self, known: Known, given: &str) -> Result<(), String> {
         let value = match known {
             Known::Flag(flag) => return self.set(flag, given),
@@ -105,7 +105,7 @@ impl Typed {
         Ok(())
     }
 
-    /// Sets what a name stands for to a value that is checked by its kind.
+    /// Sets a flag to a parsed value, by its current or former name.
     pub fn put_known(&mut self, known: Known, value: Value) {
         let former = match known {
             Known::Flag(flag) => return self.put(flag, value),
@@ -119,7 +119,7 @@ impl Typed {
                 ("feature-gates", Value::List(vec![format!("{gate}={on}")]))
             }
             (Now::With(name, switch), value) => {
-                // Without a value it never meant anything.
+                // An empty value never enabled the boolean flag.
                 if value != Value::Text(String::new()) {
                     let switch = find(switch).expect("a flag of the table");
                     self.put(switch, Value::Bool(true));
@@ -132,7 +132,7 @@ impl Typed {
         self.put(find(name).expect("a flag of the table"), value);
     }
 
-    /// What to say about names that are no more.
+    /// Returns a warning for each former name that was used.
     pub fn renamed(&self) -> impl Iterator<Item = String> {
         self.former.iter().map(|former| former.advice())
     }
@@ -142,7 +142,7 @@ impl Typed {
         self.values.insert(name, value);
     }
 
-    /// Returns true if the user gave this flag, with whatever value.
+    /// Returns true if the user set this flag, even if to its default.
     pub fn is_explicit(&self, name: &str) -> bool {
         self.explicit.contains(name)
     }

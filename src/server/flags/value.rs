@@ -1,4 +1,4 @@
-//! What a flag takes, and how its text is read: by the rules and with the complaints of Go.
+//! Flag types and their parsers, with Go's rules and error messages.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use crate::util::go;
 use crate::util::go::NumError;
 use crate::util::text;
 
-/// What a flag takes.
+/// The type of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Text,
@@ -20,18 +20,18 @@ pub enum Kind {
     Uint32,
     Duration,
     Urls,
-    /// A comma list, sorted, without repeats.
+    /// A comma-separated list, sorted and deduplicated.
     Unique,
-    /// A comma list as it is.
+    /// A comma-separated list, kept in order.
     List,
     Choice(&'static [&'static str]),
-    /// `*`, or URLs, or none, which no release from 3.4 on takes.
+    /// `*`, a list of URLs, or empty. etcd rejects the empty value from 3.4 on.
     Origins,
-    /// `Gate=true,…`; repeats merge.
+    /// `Gate=true,…`. Repeated flags are merged.
     Gates,
 }
 
-/// A checked value.
+/// A parsed value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     Text(String),
@@ -44,7 +44,7 @@ pub enum Value {
     List(Vec<String>),
 }
 
-/// Reads one value by the rules of its kind; the error is what Go prints after the colon.
+/// Parses a value of type `kind`. The error is the text that Go prints after the colon.
 pub fn parse_value(kind: Kind, given: &str) -> Result<Value, String> {
     use Kind::*;
     let list = |text: &str| -> Vec<String> {
@@ -87,7 +87,7 @@ pub fn parse_value(kind: Kind, given: &str) -> Result<Value, String> {
     })
 }
 
-/// Whole numbers choose their base by a prefix.
+/// Converts an integer parse error to the text of Go's `flag` package.
 fn number<T>(read: Result<T, NumError>) -> Result<T, String> {
     read.map_err(|error| match error {
         NumError::Syntax => "parse error".to_string(),
