@@ -38,7 +38,7 @@ Try it
 ";
 
 /// First arguments that [`main`] handles.
-const QUESTIONS: &[&str] = &[
+const COMMANDS: &[&str] = &[
     "--help",
     "-h",
     "help",
@@ -51,41 +51,43 @@ const QUESTIONS: &[&str] = &[
 ];
 
 /// Returns true if `word` is a top-level command or flag of `kv`, such as `help` or `--version`.
-pub fn answers(word: &str) -> bool {
-    QUESTIONS.contains(&word)
+pub fn is_command(word: &str) -> bool {
+    COMMANDS.contains(&word)
 }
 
 /// Runs a top-level command. Any other word is reported as an unknown program.
-pub fn main(question: &str, words: &[OsString]) -> ExitCode {
-    match (question, words) {
+pub fn main(word: &str, words: &[OsString]) -> ExitCode {
+    match (word, words) {
         ("--help" | "-h" | "help", _) => print(HELP.as_bytes()),
         ("--version" | "-V" | "version", _) => {
             print(concat!("kv ", env!("CARGO_PKG_VERSION"), " (etcd 3.7.1)\n").as_bytes())
         }
-        ("man", [] | [_]) => match manual::page(&named(words)) {
+        ("man", [] | [_]) => match manual::page(&program_name(words)) {
             Some(page) => print(page.as_bytes()),
-            None => mistake(&format!(
+            None => usage_error(&format!(
                 "unknown manual page: use one of {}",
                 programs::NAMES.join(", ")
             )),
         },
         ("completions", [shell, rest @ ..]) if rest.len() < 2 => {
-            let name = named(rest);
+            let name = program_name(rest);
             let script = shells::script(&shell.to_string_lossy(), &name);
             match script.filter(|_| programs::NAMES.contains(&&name[..])) {
                 Some(script) => print(script.as_bytes()),
-                None => mistake(
+                None => usage_error(
                     "unknown shell or program: use bash, zsh, fish or powershell, and kv, etcd, etcdctl, etcdutl or benchmark",
                 ),
             }
         }
-        ("completions", _) => mistake("completions needs a shell: bash, zsh, fish or powershell"),
-        (other, _) => mistake(&format!("unknown program {other:?}{}", meant(other))),
+        ("completions", _) => {
+            usage_error("completions needs a shell: bash, zsh, fish or powershell")
+        }
+        (other, _) => usage_error(&format!("unknown program {other:?}{}", suggestion(other))),
     }
 }
 
 /// Returns the program name in the first argument, or `kv` if there are no arguments.
-fn named(words: &[OsString]) -> String {
+fn program_name(words: &[OsString]) -> String {
     let name = words
         .first()
         .map(|name| name.to_string_lossy().into_owned());
@@ -93,7 +95,7 @@ fn named(words: &[OsString]) -> String {
 }
 
 /// Returns a "Did you mean" line with the program or subcommand closest to `word`, or an empty string.
-fn meant(word: &str) -> String {
+fn suggestion(word: &str) -> String {
     let family = programs::family();
     let programs = family.iter().flat_map(|(name, program)| {
         let below = program.get_subcommands().map(move |command| {
@@ -118,7 +120,7 @@ fn print(bytes: &[u8]) -> ExitCode {
     }
 }
 
-fn mistake(message: &str) -> ExitCode {
+fn usage_error(message: &str) -> ExitCode {
     eprintln!("Error: {message}\nRun 'kv --help' for usage.");
     ExitCode::FAILURE
 }

@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn complaints_of_the_system_read_as_in_go() {
+    fn os_errors_are_formatted_as_in_go() {
         let error = std::io::Error::from_raw_os_error(98);
         assert_eq!(os_text(&error), "address already in use");
         let fault = Fault::io("create", "/a", std::io::Error::from_raw_os_error(20));
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn each_text_finds_its_own_error() {
+    fn api_errors_round_trip_through_their_text() {
         for error in ApiError::ALL {
             assert_eq!(ApiError::from_status(&Status::from(*error)), Some(*error));
             assert_eq!(plain_reason(&reason(*error)), error.wire().1);
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_the_catalogue_is_in_no_other_list() {
+    fn unlisted_errors_are_not_in_the_catalogue() {
         for refusal in Unlisted::ALL {
             assert_eq!(ApiError::from_status(&Status::from(*refusal)), None);
         }

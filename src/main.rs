@@ -26,11 +26,11 @@ fn main() -> ExitCode {
     let called = called.map(|name| name.to_string_lossy().into_owned());
     let called = called.unwrap_or_default();
     let asks = |question: &str| args.get(1).is_some_and(|word| word == question);
-    if asks(shells::QUESTION) {
+    if asks(shells::COMPLETE_COMMAND) {
         return programs::complete(&called, &args[2..]);
     }
     let is_cobra = matches!(&called[..], "etcdctl" | "etcdutl" | "benchmark");
-    if is_cobra && asks(shells::COBRA_QUESTION) {
+    if is_cobra && asks(shells::COBRA_COMPLETE_COMMAND) {
         return programs::complete_for_cobra(&called, &args[2..]);
     }
     let mut program = match called.as_str() {
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
         "discovery" => discovery::serve::main(args),
         "local" => local::main(args.into_iter().skip(1)),
         // A client command or flag implies `ctl`: `kv get key` is `kv ctl get key`.
-        word if ctl::is_command(word) && !about::answers(word) || is_client_flag(word) => {
+        word if ctl::is_command(word) && !about::is_command(word) || is_client_flag(word) => {
             args.insert(1, word.into());
             ctl::main(args)
         }
@@ -73,5 +73,5 @@ fn is_for_proxy(args: &[OsString]) -> bool {
 
 /// Returns true if the line starts with a client flag, as in `kv --endpoints=… get key`.
 fn is_client_flag(word: &str) -> bool {
-    word.starts_with('-') && !about::answers(word)
+    word.starts_with('-') && !about::is_command(word)
 }

@@ -23,7 +23,7 @@ use kv::utl::Utl;
 use crate::programs;
 
 /// The hand-written sections of a page. An entry is a term and its description.
-struct Words {
+struct Sections {
     about: &'static str,
     synopsis: &'static [&'static str],
     description: &'static str,
@@ -35,7 +35,7 @@ struct Words {
 
 type Entry = (&'static str, &'static str);
 
-const KV: Words = Words {
+const KV: Sections = Sections {
     about: "etcd 3.7 in one binary",
     synopsis: &["kv PROGRAM [ARGUMENTS]", "kv COMMAND [ARGUMENTS]"],
     description: "A distributed key-value store that is compatible with etcd. One binary contains the server, the client, a proxy, a \
@@ -96,7 +96,7 @@ const KV: Words = Words {
     ],
 };
 
-const ETCD: Words = Words {
+const ETCD: Sections = Sections {
     about: "a member of a distributed key-value store",
     synopsis: &[
         "etcd [--FLAG VALUE]...",
@@ -151,7 +151,7 @@ const ETCD: Words = Words {
     ],
 };
 
-const ETCDCTL: Words = Words {
+const ETCDCTL: Sections = Sections {
     about: "command line client of etcd",
     synopsis: &["etcdctl [OPTIONS] COMMAND [ARGUMENTS]"],
     description: "Reads and writes keys, and manages the cluster. Options can be anywhere on the command line. Commands \
@@ -216,7 +216,7 @@ const ETCDCTL: Words = Words {
     ],
 };
 
-const ETCDUTL: Words = Words {
+const ETCDUTL: Sections = Sections {
     about: "tool for snapshots and data directories of etcd",
     synopsis: &["etcdutl [OPTIONS] COMMAND [ARGUMENTS]"],
     description: "Verifies snapshots and restores members from them. It works without a server. The member that owns a data \
@@ -248,7 +248,7 @@ const ETCDUTL: Words = Words {
     ],
 };
 
-const BENCHMARK: Words = Words {
+const BENCHMARK: Sections = Sections {
     about: "measure the performance of etcd",
     synopsis: &["benchmark COMMAND [OPTIONS]"],
     description: "Sends requests from many clients at once, and reports requests per second and latencies. With --rate, a \

@@ -11,8 +11,8 @@ use clap::CommandFactory;
 
 use kv::bench;
 use kv::cli;
-use kv::cli::complete::Choice;
-use kv::cli::complete::Place;
+use kv::cli::complete::Candidate;
+use kv::cli::complete::Cursor;
 use kv::cli::complete::shells;
 use kv::cli::complete::shells::Typed;
 use kv::cli::voice::Voice;
@@ -120,9 +120,9 @@ pub fn complete(name: &str, asked: &[OsString]) -> ExitCode {
         Some((_, program)) => (program, &words[1..]),
         None => (definitions(name), words),
     };
-    let place = Place::find(&root, words);
-    let choices = place.choices(|what| ask(what, &place));
-    match cli::write(shells::answer(&asked, &typed, choices).as_bytes()) {
+    let cursor = Cursor::find(&root, words);
+    let candidates = cursor.candidates(|what| ask(what, &cursor));
+    match cli::write(shells::answer(&asked, &typed, candidates).as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
@@ -133,30 +133,30 @@ pub fn complete_for_cobra(name: &str, words: &[OsString]) -> ExitCode {
     let words = words.iter().map(|word| word.to_string_lossy().into_owned());
     let words: Vec<String> = words.collect();
     let root = definitions(name);
-    let place = Place::find(&root, &words);
-    let choices = place.choices(|what| ask(what, &place));
+    let cursor = Cursor::find(&root, &words);
+    let candidates = cursor.candidates(|what| ask(what, &cursor));
     let typed = words.last().map_or("", String::as_str);
-    match cli::write(shells::for_cobra(typed, &choices).as_bytes()) {
+    match cli::write(shells::for_cobra(typed, &candidates).as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
     }
 }
 
-fn ask(what: &str, place: &Place<'_>) -> Vec<Choice> {
-    let is_local = place
+fn ask(what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
+    let is_local = cursor
         .path
         .iter()
         .any(|command| command.get_name() == "local");
     match (is_local, what) {
-        (false, _) => return ctl::complete::live(what, place),
+        (false, _) => return ctl::complete::live(what, cursor),
         (true, "NAME") => {}
         (true, _) => return Vec::new(),
     }
-    let dir = place.flags.get("dir").and_then(|values| values.last());
+    let dir = cursor.flags.get("dir").and_then(|values| values.last());
     let dir = dir.map_or(local::default_dir(), Path::new);
     let names = local::names(dir)
         .into_iter()
-        .map(|name| Choice::new(name, ""));
-    let leader = Choice::new("leader", "current leader");
+        .map(|name| Candidate::new(name, ""));
+    let leader = Candidate::new("leader", "current leader");
     names.chain([leader]).collect()
 }

@@ -24,7 +24,7 @@ pub fn help_about(root: &Command, words: &[OsString]) -> String {
     }
     let words: Vec<_> = words.iter().map(|word| word.to_string_lossy()).collect();
     let usage = help::usage(&[root]);
-    super::tell(&format!(
+    super::eprint(&format!(
         "Unknown help topic [`{}`]\n{usage}\n",
         words.join(" ")
     ));
@@ -37,7 +37,7 @@ pub fn check_completion(line: &Line<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     let program = line.path[0].get_name();
-    let mistake = match &line.words[..] {
+    let message = match &line.words[..] {
         [shell] if !script(program, &line.words).is_empty() => return Ok(()),
         [shell] => {
             let shell = go::quote(shell.to_string_lossy().as_bytes());
@@ -45,7 +45,7 @@ pub fn check_completion(line: &Line<'_>) -> Result<(), Failure> {
         }
         words => format!("accepts 1 arg(s), received {}", words.len()),
     };
-    Err(parse::misused(line, mistake))
+    Err(parse::misused(line, message))
 }
 
 /// Returns the completion script of `program` for the shell in `words`, or an empty string for an unknown shell.

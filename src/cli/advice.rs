@@ -3,7 +3,7 @@
 //! Servers, clients and file tools of all versions use etcd's fixed error texts, so the text identifies the cause. Only
 //! `kv …` prints the advice. Under etcd's names, the programs print exactly what etcd prints.
 
-use crate::cli::evidence::Evidence;
+use crate::cli::diagnostics::Diagnostics;
 use crate::error::ApiError;
 
 /// A substring of an error message, and the advice for it: an explanation, then commands.
@@ -274,11 +274,11 @@ pub fn on(message: &str) -> Option<String> {
 }
 
 /// Formats the diagnostics and then the advice as two indented paragraphs.
-pub fn paragraph(message: &str, evidence: &Evidence) -> String {
+pub fn paragraph(message: &str, diagnostics: &Diagnostics) -> String {
     // The diagnostics identify the cause more precisely than the error message.
-    let advice = on(&evidence.text).or_else(|| on(message));
-    let advice = evidence.fill(&advice.unwrap_or_default());
-    let parts = [&evidence.text, &advice].into_iter();
+    let advice = on(&diagnostics.text).or_else(|| on(message));
+    let advice = diagnostics.fill(&advice.unwrap_or_default());
+    let parts = [&diagnostics.text, &advice].into_iter();
     let set_in = parts.filter(|part| !part.is_empty()).map(|part| {
         let lines = part.lines().map(|line| format!("  {line}\n"));
         format!("\n{}", lines.collect::<String>())
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_row_hides_another() {
+    fn no_row_shadows_a_later_one() {
         for Row(words, advice) in TABLE {
             assert_eq!(on(words).as_deref(), Some(*advice), "{words}");
         }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::cli::evidence::Evidence;
+use crate::cli::diagnostics::Diagnostics;
 use crate::client;
 
 /// The exit codes of etcdctl.
@@ -46,7 +46,7 @@ pub struct Failure {
     /// Printed after the error line, such as the usage for an invalid command line.
     pub advice: String,
     /// Diagnostics about the cause.
-    pub evidence: Evidence,
+    pub diagnostics: Diagnostics,
 }
 
 impl Failure {
@@ -55,17 +55,17 @@ impl Failure {
             exit,
             message: Some(message.to_string()),
             advice: String::new(),
-            evidence: Evidence::default(),
+            diagnostics: Diagnostics::default(),
         }
     }
 
     /// A failure whose reason has been printed already.
-    pub fn told(exit: Exit) -> Failure {
+    pub fn reported(exit: Exit) -> Failure {
         Failure {
             exit,
             message: None,
             advice: String::new(),
-            evidence: Evidence::default(),
+            diagnostics: Diagnostics::default(),
         }
     }
 
@@ -85,8 +85,11 @@ impl Failure {
         Failure::new(Exit::InvalidInput, message)
     }
 
-    pub fn with_evidence(self, evidence: Evidence) -> Failure {
-        Failure { evidence, ..self }
+    pub fn with_diagnostics(self, diagnostics: Diagnostics) -> Failure {
+        Failure {
+            diagnostics,
+            ..self
+        }
     }
 
     pub fn with_advice(self, advice: String) -> Failure {

@@ -6,13 +6,13 @@ use http::Request;
 use http::Version;
 
 /// True with `GODEBUG=http2debug=2`, which operators and etcd's test suites use to see what clients send.
-static WANTED: LazyLock<bool> = LazyLock::new(|| {
+static ENABLED: LazyLock<bool> = LazyLock::new(|| {
     std::env::var("GODEBUG").is_ok_and(|settings| settings.contains("http2debug=2"))
 });
 
 /// If enabled, prints each header of an HTTP/2 request on standard error, in the format of Go's server.
 pub fn show<B>(request: &Request<B>) {
-    if request.version() != Version::HTTP_2 || !*WANTED {
+    if request.version() != Version::HTTP_2 || !*ENABLED {
         return;
     }
     let uri = request.uri();

@@ -51,7 +51,7 @@ const GROUPS: &[(&str, &[&str])] = &[
 ];
 
 /// Replacements in the help text when the program runs as `kv`.
-const OURS: &[(&str, &str)] = &[
+const KV_REPLACEMENTS: &[(&str, &str)] = &[
     ("etcdctl ", "kv ctl "),
     ("etcdutl ", "kv utl "),
     (
@@ -66,7 +66,7 @@ pub fn help(path: &[&Command]) -> String {
     if Voice::of_program(path[0]) == Voice::Etcd {
         return text;
     }
-    let text = OURS
+    let text = KV_REPLACEMENTS
         .iter()
         .fold(text, |text, (etcd, own)| text.replace(etcd, own));
     match Terminal::output() {

@@ -22,7 +22,7 @@ pub mod about;
 pub mod advice;
 pub mod complete;
 pub mod decode;
-pub mod evidence;
+pub mod diagnostics;
 pub mod failure;
 pub mod headers;
 pub mod help;
@@ -39,7 +39,7 @@ use std::io;
 use std::io::Write;
 use std::process::ExitCode;
 
-use evidence::Evidence;
+use diagnostics::Diagnostics;
 use failure::Exit;
 use failure::Failure;
 use terminal::Terminal;
@@ -61,25 +61,25 @@ pub fn complain(voice: Voice, failure: &Failure) {
     };
     let mut text = format!("Error: {message}\n{}", failure.advice);
     if voice == Voice::Own {
-        let evidence = match failure.evidence == Evidence::default() {
-            true => evidence::of(message).unwrap_or_default(),
-            false => failure.evidence.clone(),
+        let diagnostics = match failure.diagnostics == Diagnostics::default() {
+            true => diagnostics::of(message).unwrap_or_default(),
+            false => failure.diagnostics.clone(),
         };
-        text.push_str(&advice::paragraph(message, &evidence));
+        text.push_str(&advice::paragraph(message, &diagnostics));
         if let Some(terminal) = Terminal::errors() {
             text = terminal::fit(&text, terminal.width);
         }
     }
-    tell(&text);
+    eprint(&text);
 }
 
 /// Prints a line on standard error, so that it does not mix with the command's output.
 pub fn remark(text: impl Display) {
-    tell(&format!("{text}\n"));
+    eprint(&format!("{text}\n"));
 }
 
 /// Prints `text` on standard error without adding a newline.
-pub fn tell(text: &str) {
+pub fn eprint(text: &str) {
     // A write error on standard error cannot be reported.
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
@@ -89,7 +89,7 @@ pub fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut output = io::stdout().lock();
     let written = output.write_all(bytes).and_then(|()| output.flush());
     // The reader has closed the pipe. Exit with 141, like a process killed by SIGPIPE.
-    written.map_err(|_| Failure::told(Exit::Child(141)))
+    written.map_err(|_| Failure::reported(Exit::Child(141)))
 }
 
 /// Prints a line on standard output. Exits the process if the write fails.

@@ -156,7 +156,7 @@ pub fn parse<'a>(root: &'a Command, args: &[OsString]) -> Result<Line<'a>, Failu
     if let (true, Some(at)) = (strict, first_word(&rest, &flags(&line.path))) {
         return Err(unknown_command(&line.path, &rest[at]));
     }
-    read_flags(&mut line, rest).map_err(|mistake| misused(&line, mistake))?;
+    read_flags(&mut line, rest).map_err(|message| misused(&line, message))?;
     Ok(line)
 }
 
@@ -255,17 +255,17 @@ pub fn check_required(line: &Line<'_>) -> Result<(), Failure> {
 }
 
 /// Builds a usage error. Under etcd's names it includes the usage; as `kv` it points to `--help`.
-pub fn misused(line: &Line<'_>, mistake: impl std::fmt::Display) -> Failure {
+pub fn misused(line: &Line<'_>, message: impl std::fmt::Display) -> Failure {
     if Voice::of_program(line.path[0]) == Voice::Etcd {
-        return Failure::error(mistake).with_advice(format!("{}\n", help::usage(&line.path)));
+        return Failure::error(message).with_advice(format!("{}\n", help::usage(&line.path)));
     }
-    let mistake = mistake.to_string();
+    let message = message.to_string();
     let flags = flags(&line.path);
-    let wrong = mistake.strip_prefix("unknown flag: --");
+    let wrong = message.strip_prefix("unknown flag: --");
     let likely = wrong.and_then(|wrong| closest(wrong, flags.iter().filter_map(|f| f.get_long())));
     let likely = likely.map_or(String::new(), |name| format!("  Did you mean --{name}?\n"));
     let name = names(&line.path);
-    Failure::error(mistake)
+    Failure::error(message)
         .with_advice(format!("{likely}  `{name} --help` shows how it is used.\n"))
 }
 
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_overlooked_where_none_are_taken() {
+    fn arguments_are_ignored_if_the_command_takes_none() {
         let takes = Command::new("put").arg(Arg::new("key"));
         let root = Command::new("etcdctl").subcommands([takes, Command::new("list")]);
         for (name, left) in [("put", 1), ("list", 0)] {

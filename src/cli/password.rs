@@ -9,7 +9,7 @@ use crate::cli::failure::Failure;
 /// Prints `prompt` on standard output and reads a line. Disables echo if standard input is a terminal.
 pub fn ask(prompt: &str) -> Result<String, Failure> {
     cli::write(prompt.as_bytes())?;
-    let hidden = Hidden::start();
+    let hidden = EchoOff::start();
     let mut bytes = Vec::new();
     let read = io::stdin().lock().read_until(b'\n', &mut bytes);
     drop(hidden);
@@ -20,26 +20,26 @@ pub fn ask(prompt: &str) -> Result<String, Failure> {
 }
 
 /// Disables terminal echo until dropped.
-struct Hidden {
-    was: rustix::termios::Termios,
+struct EchoOff {
+    saved: rustix::termios::Termios,
 }
 
-impl Hidden {
-    fn start() -> Option<Hidden> {
+impl EchoOff {
+    fn start() -> Option<EchoOff> {
         let stdin = io::stdin();
-        let was = rustix::termios::tcgetattr(&stdin).ok()?;
-        let mut quiet = was.clone();
+        let saved = rustix::termios::tcgetattr(&stdin).ok()?;
+        let mut quiet = saved.clone();
         quiet.local_modes.remove(rustix::termios::LocalModes::ECHO);
         let now = rustix::termios::OptionalActions::Now;
         rustix::termios::tcsetattr(&stdin, now, &quiet).ok()?;
-        Some(Hidden { was })
+        Some(EchoOff { saved })
     }
 }
 
-impl Drop for Hidden {
+impl Drop for EchoOff {
     fn drop(&mut self) {
         let now = rustix::termios::OptionalActions::Now;
         // The terminal may be gone.
-        let _ = rustix::termios::tcsetattr(io::stdin(), now, &self.was);
+        let _ = rustix::termios::tcsetattr(io::stdin(), now, &self.saved);
     }
 }

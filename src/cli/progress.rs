@@ -12,7 +12,7 @@ use crate::cli::voice::Voice;
 const TICK: Duration = Duration::from_millis(200);
 
 /// Returns true if progress bars are shown.
-pub fn is_watched(voice: Voice) -> bool {
+pub fn is_shown(voice: Voice) -> bool {
     voice == Voice::Own && Terminal::errors().is_some()
 }
 
@@ -39,7 +39,7 @@ pub fn time(voice: Voice, doing: String) -> ProgressBar {
 }
 
 fn begin(voice: Voice, doing: impl Into<String>, line: &str, bar: ProgressBar) -> ProgressBar {
-    if !is_watched(voice) {
+    if !is_shown(voice) {
         return ProgressBar::hidden();
     }
     let style = ProgressStyle::with_template(line).expect("a valid template");

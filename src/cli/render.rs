@@ -78,7 +78,7 @@ impl Format {
 
 /// Output options other than the format.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Look {
+pub struct RenderOptions {
     pub hex: bool,
     /// Set if the output is a terminal. Control characters are then escaped.
     pub terminal: Option<Terminal>,
@@ -114,19 +114,19 @@ pub trait Render {
 }
 
 /// Renders a reply. Returns `None` if the reply does not support `format`.
-pub fn render(reply: &dyn Render, format: Format, look: Look) -> Option<Vec<u8>> {
+pub fn render(reply: &dyn Render, format: Format, options: RenderOptions) -> Option<Vec<u8>> {
     if !reply.formats().contains(&format.base()) {
         return None;
     }
-    let mut page = Page::new(look);
-    let readable = || decode::readable(reply.json(look.hex), look.decode);
+    let mut page = Page::new(options);
+    let readable = || decode::readable(reply.json(options.hex), options.decode);
     match format {
         Format::Simple => reply.simple(&mut page),
         Format::Fields => reply.fields(&mut page),
-        Format::Json => page.line(reply.json(look.hex)),
+        Format::Json => page.line(reply.json(options.hex)),
         Format::PrettyJson => page.line(pretty(&readable())),
         Format::Yaml => page.text = yaml(&readable()).into_bytes(),
-        Format::Table => page.line(fitted(reply, look.terminal)),
+        Format::Table => page.line(fitted(reply, options.terminal)),
         Format::Wide => page.line(reply.table()),
         Format::Protobuf => page.text = reply.protobuf(),
     }
@@ -147,9 +147,9 @@ fn fitted(reply: &dyn Render, terminal: Option<Terminal>) -> String {
         false => reply.brief().within(Some(terminal.width)),
     };
     let marks = [
-        ("leader", Colour::Chief),
-        ("NOSPACE", Colour::Wrong),
-        ("CORRUPT", Colour::Wrong),
+        ("leader", Colour::Leader),
+        ("NOSPACE", Colour::Error),
+        ("CORRUPT", Colour::Error),
     ];
     marks.into_iter().fold(text, |text, (word, colour)| {
         text.replace(word, &Terminal::paint(Some(terminal), colour, word))
@@ -165,19 +165,19 @@ fn yaml(json: &Json) -> String {
 }
 
 /// On a terminal, binary data up to this size is printed escaped. Longer data is only described.
-const SHORT_BYTES: usize = 64;
+const MAX_ESCAPED_BYTES: usize = 64;
 
 /// An output buffer. It may hold bytes that are not UTF-8.
 pub struct Page {
     text: Vec<u8>,
-    look: Look,
+    options: RenderOptions,
 }
 
 impl Page {
-    pub fn new(look: Look) -> Page {
+    pub fn new(options: RenderOptions) -> Page {
         Page {
             text: Vec::new(),
-            look,
+            options,
         }
     }
 
@@ -187,7 +187,7 @@ impl Page {
 
     /// Writes a key or value on its own line. With `--hex`, escapes every byte.
     pub fn raw(&mut self, bytes: &[u8]) {
-        if self.look.hex {
+        if self.options.hex {
             let escaped = bytes.iter().map(|byte| format!("\\x{byte:02x}"));
             self.line(escaped.collect::<String>());
         } else {
@@ -197,8 +197,8 @@ impl Page {
 
     /// Writes bytes unchanged on their own line. Binary data is escaped only on a terminal.
     pub fn verbatim(&mut self, bytes: &[u8]) {
-        match self.look.terminal {
-            Some(_) if decode::text(bytes).is_none() => self.line(harmless(bytes)),
+        match self.options.terminal {
+            Some(_) if decode::text(bytes).is_none() => self.line(escape_binary(bytes)),
             _ => {
                 self.text.extend_from_slice(bytes);
                 self.text.push(b'\n');
@@ -208,7 +208,7 @@ impl Page {
 
     /// Writes a value, decoded if requested.
     pub fn value(&mut self, bytes: &[u8]) {
-        let content = if self.look.decode {
+        let content = if self.options.decode {
             decode::decode(bytes)
         } else {
             None
@@ -222,9 +222,9 @@ impl Page {
     }
 
     pub fn key_value(&mut self, kv: &KeyValue) {
-        match (self.look.terminal, decode::text(&kv.key)) {
-            (Some(terminal), Some(key)) if !self.look.hex => {
-                self.line(Terminal::paint(Some(terminal), Colour::Strong, key));
+        match (self.options.terminal, decode::text(&kv.key)) {
+            (Some(terminal), Some(key)) if !self.options.hex => {
+                self.line(Terminal::paint(Some(terminal), Colour::Bold, key));
             }
             _ => self.raw(&kv.key),
         }
@@ -242,7 +242,7 @@ impl Page {
 
     /// Writes an ID in decimal, or in hexadecimal with `--hex`.
     pub fn id(&mut self, name: &str, id: u64) {
-        if self.look.hex {
+        if self.options.hex {
             self.field(name, format_args!("{id:016x}"));
         } else {
             self.field(name, id);
@@ -251,7 +251,7 @@ impl Page {
 
     /// Like [`Page::id`], but for a lease ID, which is signed.
     pub fn lease(&mut self, name: &str, id: i64) {
-        if self.look.hex {
+        if self.options.hex {
             self.field(name, go::lease_id(id));
         } else {
             self.field(name, id);
@@ -280,8 +280,8 @@ impl Page {
 }
 
 /// Escapes or describes binary data, which a terminal could interpret as control sequences.
-fn harmless(bytes: &[u8]) -> String {
-    if bytes.len() <= SHORT_BYTES {
+fn escape_binary(bytes: &[u8]) -> String {
+    if bytes.len() <= MAX_ESCAPED_BYTES {
         return bytes.escape_ascii().to_string();
     }
     let (kind, size) = (decode::kind(bytes), human_size(bytes.len() as u64));
@@ -300,9 +300,9 @@ mod tests {
             lease: 1,
             ..Default::default()
         };
-        let mut page = Page::new(Look {
+        let mut page = Page::new(RenderOptions {
             hex: true,
-            ..Look::default()
+            ..RenderOptions::default()
         });
         page.key_value(&kv);
         page.pair("Prev", &kv);
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminal_gets_text_and_values_can_be_read() {
+    fn terminal_output_escapes_binary_data_and_decodes_on_request() {
         let terminal = Some(Terminal {
             width: 80,
             colours: false,
@@ -324,7 +324,7 @@ mod tests {
             ..Default::default()
         };
         let shown = |value: &[u8], decode| {
-            let mut page = Page::new(Look {
+            let mut page = Page::new(RenderOptions {
                 terminal,
                 decode,
                 hex: false,

@@ -13,11 +13,11 @@ pub struct Terminal {
 }
 
 /// Output is never formatted for fewer columns. A narrower terminal wraps the lines itself.
-const LEAST_WIDTH: usize = 40;
+const MIN_WIDTH: usize = 40;
 
 /// Size to assume if the terminal reports none.
-const USUAL_WIDTH: usize = 80;
-const USUAL_HEIGHT: usize = 24;
+const DEFAULT_WIDTH: usize = 80;
+const DEFAULT_HEIGHT: usize = 24;
 
 impl Terminal {
     /// Returns the terminal of standard output, or `None` for a pipe or file.
@@ -41,8 +41,8 @@ impl Terminal {
         Some(Terminal {
             width: width
                 .filter(|width| *width > 0)
-                .unwrap_or(USUAL_WIDTH)
-                .max(LEAST_WIDTH),
+                .unwrap_or(DEFAULT_WIDTH)
+                .max(MIN_WIDTH),
             colours: !set("NO_COLOR") && !dumb,
         })
     }
@@ -60,24 +60,24 @@ impl Terminal {
 pub fn height() -> usize {
     let size = rustix::termios::tcgetwinsize(io::stdout()).ok();
     let rows = size.map(|size| usize::from(size.ws_row));
-    rows.filter(|rows| *rows > 0).unwrap_or(USUAL_HEIGHT)
+    rows.filter(|rows| *rows > 0).unwrap_or(DEFAULT_HEIGHT)
 }
 
 /// Text styles by meaning. The values are ANSI SGR codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Colour {
     /// Red.
-    Wrong = 31,
+    Error = 31,
     /// Green.
-    Well = 32,
+    Success = 32,
     /// Yellow.
-    Doubtful = 33,
+    Warning = 33,
     /// Cyan.
-    Chief = 36,
+    Leader = 36,
     /// Faint, for labels.
-    Quiet = 2,
+    Faint = 2,
     /// Bold.
-    Strong = 1,
+    Bold = 1,
 }
 
 /// Wraps lines at `width`. Continuation lines are aligned with the start of the line's last column.
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_lines_go_on_below_their_last_column() {
+    fn wrapped_lines_align_with_the_last_column() {
         let text = "  --a   one two three four five six seven\nshort\n  plain words that go on\n";
         let wanted =
             "  --a   one two three four\n        five six seven\nshort\n  plain words that go on\n";

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_the_program_decides() {
+    fn the_executable_name_selects_the_voice() {
         let cases = [
             ("/usr/bin/etcdctl", Voice::Etcd),
             ("etcd", Voice::Etcd),

@@ -68,7 +68,7 @@ impl Alarm {
             let response = maintenance.alarm(request(action, alarm)).await?;
             disarmed.alarms.extend(response.alarms);
         }
-        if context.look()?.terminal.is_some() && context.format()? == Format::Simple {
+        if context.render_options()?.terminal.is_some() && context.format()? == Format::Simple {
             // etcd prints only the alarm, which reads as if it were still active.
             for alarm in &disarmed.alarms {
                 context.line(format_args!("disarmed {}", describe(alarm)))?;

@@ -34,8 +34,8 @@ const KEY_BYTES: usize = 256;
 const VALUE_BYTES: usize = 1024;
 
 /// Pass thresholds for the latency of the slowest request, and for the standard deviation of latencies.
-const SLOWEST_SECONDS: f64 = 0.5;
-const STDDEV_SECONDS: f64 = 0.1;
+const MAX_LATENCY_SECONDS: f64 = 0.5;
+const MAX_STDDEV_SECONDS: f64 = 0.1;
 
 /// commands for checking properties of the etcd cluster
 #[derive(Debug, Args)]
@@ -125,14 +125,14 @@ impl Perf {
         let rate = [150, 1000, 8000, 15_000][size];
         let clients = [50, 200, 500, 1000][size];
         let delete = format!("'etcdctl del --prefix {}'", self.prefix);
-        let place = Place::empty(&self.prefix, &delete, context).await?;
-        let outcome = place.write_for(PERF_TIME, rate, clients).await;
-        let revision = place.clean().await?;
-        tidy(
+        let target = TestPrefix::empty(&self.prefix, &delete, context).await?;
+        let outcome = target.write_for(PERF_TIME, rate, clients).await;
+        let revision = target.clean().await?;
+        compact_and_defrag(
             self.auto_compact,
             self.auto_defrag,
             revision,
-            &place.client,
+            &target.client,
             context,
         )
         .await?;
@@ -164,7 +164,7 @@ fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Fa
         false => line(FAIL, format!("Throughput too low: {throughput} writes/s"))?,
     }
     let slowest = outcome.slowest();
-    match slowest <= SLOWEST_SECONDS {
+    match slowest <= MAX_LATENCY_SECONDS {
         true => line(PASS, format!("Slowest request took {slowest:.6}s"))?,
         false => line(
             TOO_SLOW,
@@ -172,14 +172,14 @@ fn verdict(outcome: &Outcome, rate: u64, context: &mut Context) -> Result<(), Fa
         )?,
     }
     let stddev = outcome.stddev();
-    match stddev <= STDDEV_SECONDS {
+    match stddev <= MAX_STDDEV_SECONDS {
         true => line(PASS, format!("Stddev is {stddev:.6}s"))?,
         false => line(TOO_SLOW, format!("Stddev too high: {stddev:.6}s"))?,
     }
     context.line(if good { "PASS" } else { "FAIL" })?;
     match good {
         true => Ok(()),
-        false => Err(Failure::told(Exit::Error)),
+        false => Err(Failure::reported(Exit::Error)),
     }
 }
 
@@ -189,7 +189,7 @@ impl DataScale {
         let keys = [10_000, 100_000, 1_000_000, 3_000_000][size];
         let clients = [50, 200, 500, 1000][size];
         let delete = format!("etcdctl del --prefix {}", self.prefix);
-        let place = Place::empty(&self.prefix, &delete, context).await?;
+        let target = TestPrefix::empty(&self.prefix, &delete, context).await?;
         let config = &context.settings()?.config;
         let endpoint = config.endpoint(&config.endpoints[0]);
         let before = resident_memory(&endpoint).await;
@@ -200,14 +200,14 @@ impl DataScale {
         context.line(format_args!(
             "Start data scale check for work load [{keys} key-value pairs, {VALUE_BYTES} bytes per key-value, {clients} concurrent clients]."
         ))?;
-        let outcome = place.write(keys, clients).await;
+        let outcome = target.write(keys, clients).await;
         let after = resident_memory(&endpoint).await;
-        let revision = place.clean().await?;
-        tidy(
+        let revision = target.clean().await?;
+        compact_and_defrag(
             self.auto_compact,
             self.auto_defrag,
             revision,
-            &place.client,
+            &target.client,
             context,
         )
         .await?;
@@ -219,7 +219,7 @@ impl DataScale {
             for (error, count) in &outcome.errors {
                 context.line(format_args!("FAIL: ERROR({error}) -> {count}"))?;
             }
-            return Err(Failure::told(Exit::Error));
+            return Err(Failure::reported(Exit::Error));
         }
         let used = (after - before).max(0.0) / (1024.0 * 1024.0);
         context.line(format_args!(
@@ -232,11 +232,11 @@ fn unreadable(when: &str, context: &mut Context) -> Result<(), Failure> {
     context.line(format_args!(
         "FAIL: Could not read process_resident_memory_bytes {when} the put operations."
     ))?;
-    Err(Failure::told(Exit::Error))
+    Err(Failure::reported(Exit::Error))
 }
 
 /// Compacts and defragments after a check, if requested.
-async fn tidy(
+async fn compact_and_defrag(
     compact: bool,
     defrag: bool,
     revision: i64,
@@ -302,31 +302,35 @@ impl Outcome {
 }
 
 /// The key prefix that a check writes to.
-struct Place {
+struct TestPrefix {
     client: Client,
     prefix: Vec<u8>,
 }
 
-impl Place {
-    /// Fails if the prefix already has keys, because the check would count them and then delete them. The error suggests
-    /// the command `delete`.
-    async fn empty(prefix: &str, delete: &str, context: &mut Context) -> Result<Place, Failure> {
-        let place = Place {
-            client: context.patient_client().await?,
+impl TestPrefix {
+    /// Fails if the prefix already has keys, because the check would count them and then delete them. The error
+    /// suggests the command `delete`.
+    async fn empty(
+        prefix: &str,
+        delete: &str,
+        context: &mut Context,
+    ) -> Result<TestPrefix, Failure> {
+        let target = TestPrefix {
+            client: context.client_without_timeout().await?,
             prefix: prefix.as_bytes().to_vec(),
         };
         let request = RangeRequest {
-            key: place.prefix.clone(),
-            range_end: prefix_end(&place.prefix),
+            key: target.prefix.clone(),
+            range_end: prefix_end(&target.prefix),
             limit: 1,
             ..Default::default()
         };
-        let response = place.client.kv().range(request).await?;
+        let response = target.client.kv().range(request).await?;
         match response.kvs.is_empty() {
-            true => Ok(place),
+            true => Ok(target),
             false => Err(Failure::input(format!(
                 "prefix {} has keys. Delete with {delete} first",
-                go::quote(&place.prefix)
+                go::quote(&target.prefix)
             ))),
         }
     }
@@ -433,11 +437,15 @@ fn bar(length: u64) -> ProgressBar {
 }
 
 /// Timeout for fetching `/metrics`.
-const PATIENCE: Duration = Duration::from_secs(5);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the server's resident memory in bytes from `/metrics`.
 async fn resident_memory(endpoint: &Endpoint) -> Option<f64> {
-    let text = endpoint.http_get("/metrics", PATIENCE).await.ok()?.text();
+    let text = endpoint
+        .http_get("/metrics", METRICS_TIMEOUT)
+        .await
+        .ok()?
+        .text();
     let line = text
         .lines()
         .find(|line| line.starts_with("process_resident_memory_bytes "))?;
@@ -449,14 +457,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loads_have_letters_and_words() {
+    fn loads_have_short_and_long_names() {
         assert_eq!(load("s"), Ok(0));
         assert_eq!(load("xLarge"), Ok(3));
         assert_eq!(load("zz"), Err(Failure::feature("unknown load option zz")));
     }
 
     #[test]
-    fn outcomes_are_summed_up() {
+    fn outcome_reports_rate_maximum_and_stddev() {
         let outcome = Outcome {
             took: Duration::from_secs(2),
             latencies: vec![1.0, 3.0],

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::cli::complete::Choice;
-use crate::cli::complete::Place;
+use crate::cli::complete::Candidate;
+use crate::cli::complete::Cursor;
 use crate::cli::voice::Voice;
 use crate::client;
 use crate::client::Client;
@@ -19,30 +19,30 @@ use crate::proto::etcdserverpb::StatusRequest;
 use crate::util::go;
 
 /// How long a TAB press waits for the cluster. The candidates received until then are shown.
-const PATIENCE: Duration = Duration::from_millis(80);
+const TIMEOUT: Duration = Duration::from_millis(80);
 
 /// A login needs more time, because password hashing is deliberately slow.
-const PATIENCE_WITH_PASSWORD: Duration = Duration::from_millis(400);
+const TIMEOUT_WITH_LOGIN: Duration = Duration::from_millis(400);
 
 /// Keys and leases are fetched until there are this many candidates.
-const MOST_CHOICES: usize = 100;
+const MAX_CANDIDATES: usize = 100;
 
 /// Returns the candidates for the placeholder `what`, from the cluster that the command line refers to.
-pub fn live(what: &str, place: &Place<'_>) -> Vec<Choice> {
+pub fn live(what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
     let env = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    let Ok(globals) = Globals::read(&place.flags, &env.collect(), false, Voice::Own) else {
+    let Ok(globals) = Globals::read(&cursor.flags, &env.collect(), false, Voice::Own) else {
         return Vec::new();
     };
-    let config = globals.config(&place.flags);
+    let config = globals.config(&cursor.flags);
     let (Ok(config), false) = (config, globals.needs_password()) else {
         return Vec::new();
     };
     // An explicit timeout overrides the defaults.
-    let patience = match std::env::var_os("ETCDCTL_COMMAND_TIMEOUT") {
+    let timeout = match std::env::var_os("ETCDCTL_COMMAND_TIMEOUT") {
         Some(_) => globals.command_timeout,
-        None if config.user.is_some() => PATIENCE_WITH_PASSWORD,
-        None => PATIENCE,
+        None if config.user.is_some() => TIMEOUT_WITH_LOGIN,
+        None => TIMEOUT,
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -50,28 +50,28 @@ pub fn live(what: &str, place: &Place<'_>) -> Vec<Choice> {
     let Ok(runtime) = runtime else {
         return Vec::new();
     };
-    let found = runtime.block_on(ask(what, &place.typed, config, patience));
+    let found = runtime.block_on(ask(what, &cursor.typed, config, timeout));
     runtime.shutdown_background();
     found
 }
 
 /// Returns the candidates for the placeholder `what`, from the cluster of `config`.
-pub async fn ask(what: &str, typed: &str, config: Config, patience: Duration) -> Vec<Choice> {
+pub async fn ask(what: &str, typed: &str, config: Config, timeout: Duration) -> Vec<Candidate> {
     let mut found = Vec::new();
     let asking = async {
         let client = Client::connect(config).await?;
-        look(&what.to_lowercase(), typed, &client, &mut found).await
+        fetch(&what.to_lowercase(), typed, &client, &mut found).await
     };
     // Ignore errors and timeouts: completion must not print messages while the user types.
-    let _ = tokio::time::timeout(patience, asking).await;
+    let _ = tokio::time::timeout(timeout, asking).await;
     found
 }
 
-async fn look(
+async fn fetch(
     what: &str,
     typed: &str,
     client: &Client,
-    found: &mut Vec<Choice>,
+    found: &mut Vec<Candidate>,
 ) -> client::Result<()> {
     match what {
         "key" | "key or prefix" | "prefix" | "range_end" | "end" | "endkey" | "lockname"
@@ -81,8 +81,8 @@ async fn look(
             found.extend(
                 leases
                     .iter()
-                    .take(MOST_CHOICES)
-                    .map(|lease| Choice::new(go::lease_id(lease.id), "")),
+                    .take(MAX_CANDIDATES)
+                    .map(|lease| Candidate::new(go::lease_id(lease.id), "")),
             );
         }
         "memberid" | "transferee-member-id" => {
@@ -90,7 +90,7 @@ async fn look(
             found.extend(
                 members
                     .iter()
-                    .map(|member| Choice::new(format!("{:x}", member.id), &member.name)),
+                    .map(|member| Candidate::new(format!("{:x}", member.id), &member.name)),
             );
         }
         "--endpoints" => {
@@ -98,20 +98,20 @@ async fn look(
             let urls = members
                 .iter()
                 .flat_map(|member| member.client_ur_ls.iter().map(|url| (url, &member.name)));
-            found.extend(urls.map(|(url, name)| Choice::new(url, name)));
+            found.extend(urls.map(|(url, name)| Candidate::new(url, name)));
         }
         "user name" | "--user" => {
             let users = client.auth().user_list(AuthUserListRequest {}).await?;
-            found.extend(users.users.iter().map(|name| Choice::new(name, "")));
+            found.extend(users.users.iter().map(|name| Candidate::new(name, "")));
         }
         "role name" => {
             let roles = client.auth().role_list(AuthRoleListRequest {}).await?;
-            found.extend(roles.roles.iter().map(|name| Choice::new(name, "")));
+            found.extend(roles.roles.iter().map(|name| Candidate::new(name, "")));
         }
         "revision" | "--rev" => {
             let status = client.maintenance().status(StatusRequest {}).await?;
             let revision = status.header.unwrap_or_default().revision;
-            found.push(Choice::new(revision.to_string(), "latest revision"));
+            found.push(Candidate::new(revision.to_string(), "latest revision"));
         }
         _ => {}
     }
@@ -128,7 +128,7 @@ async fn members(client: &Client) -> client::Result<Vec<Member>> {
 /// Finds the keys that start with `prefix`, each truncated after its next slash.
 ///
 /// Each page starts after the previous segment, so a segment with a million keys costs one request.
-pub async fn keys(prefix: &str, client: &Client, found: &mut Vec<Choice>) -> client::Result<()> {
+pub async fn keys(prefix: &str, client: &Client, found: &mut Vec<Candidate>) -> client::Result<()> {
     let (mut key, range_end) = match prefix.is_empty() {
         true => (vec![0], vec![0]),
         false => (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes())),
@@ -137,7 +137,7 @@ pub async fn keys(prefix: &str, client: &Client, found: &mut Vec<Choice>) -> cli
         let request = RangeRequest {
             key,
             range_end: range_end.clone(),
-            limit: MOST_CHOICES as i64,
+            limit: MAX_CANDIDATES as i64,
             keys_only: true,
             serializable: true,
             ..Default::default()
@@ -149,10 +149,10 @@ pub async fn keys(prefix: &str, client: &Client, found: &mut Vec<Choice>) -> cli
             // Skip keys that are not UTF-8: they cannot be typed.
             let word = String::from_utf8(last.clone()).unwrap_or_default();
             if !word.is_empty() && found.last().is_none_or(|before| before.word != word) {
-                found.push(Choice::new(word, ""));
+                found.push(Candidate::new(word, ""));
             }
         }
-        if !page.more || found.len() >= MOST_CHOICES {
+        if !page.more || found.len() >= MAX_CANDIDATES {
             return Ok(());
         }
         key = match last.ends_with(b"/") {

@@ -14,8 +14,8 @@ use crate::cli::log;
 use crate::cli::parse::Line;
 use crate::cli::render;
 use crate::cli::render::Format;
-use crate::cli::render::Look;
 use crate::cli::render::Render;
+use crate::cli::render::RenderOptions;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
 use crate::client;
@@ -26,7 +26,7 @@ use crate::ctl::flags::Typed;
 use crate::ctl::input;
 
 /// How long refused connections are retried, because a server that was just started may not be listening yet.
-const START_PATIENCE: Duration = Duration::from_secs(1);
+const SERVER_START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The context of one run of one command.
 pub struct Context {
@@ -114,7 +114,7 @@ impl Context {
             config.refused_limit = Some(if waits {
                 globals.command_timeout
             } else {
-                START_PATIENCE
+                SERVER_START_TIMEOUT
             });
         }
         if globals.needs_password() {
@@ -129,12 +129,12 @@ impl Context {
 
     /// Returns a client that applies `--command-timeout` to each call.
     pub async fn client(&mut self) -> Result<Client, Failure> {
-        let config = self.reach().await?;
+        let config = self.client_config().await?;
         connect(config).await
     }
 
     /// Returns the client configuration. With `--discovery-srv`, the endpoints come from DNS.
-    async fn reach(&mut self) -> Result<Config, Failure> {
+    async fn client_config(&mut self) -> Result<Config, Failure> {
         let settings = self.settings()?.clone();
         let (globals, mut config) = (settings.globals, settings.config);
         if !globals.discovery_srv.is_empty() {
@@ -154,7 +154,7 @@ impl Context {
     }
 
     /// Returns a client whose calls have no timeout.
-    pub async fn patient_client(&mut self) -> Result<Client, Failure> {
+    pub async fn client_without_timeout(&mut self) -> Result<Client, Failure> {
         let client = self.client().await?;
         if let Some(limit) = self.settings()?.config.refused_limit {
             client.wait_for_server(limit).await?;
@@ -187,13 +187,13 @@ impl Context {
     }
 
     /// Returns the output options other than the format.
-    pub fn look(&mut self) -> Result<Look, Failure> {
+    pub fn render_options(&mut self) -> Result<RenderOptions, Failure> {
         let terminal = match self.voice {
             Voice::Etcd => None,
             Voice::Own => Terminal::output(),
         };
         let globals = &self.settings()?.globals;
-        Ok(Look {
+        Ok(RenderOptions {
             hex: globals.hex,
             decode: globals.decode == "auto",
             terminal,
@@ -208,8 +208,8 @@ impl Context {
 
     /// Renders a reply in the `--write-out` format.
     pub fn render(&mut self, reply: &dyn Render) -> Result<Vec<u8>, Failure> {
-        let (format, look) = (self.format()?, self.look()?);
-        render::render(reply, format, look).ok_or_else(|| {
+        let (format, render_options) = (self.format()?, self.render_options()?);
+        render::render(reply, format, render_options).ok_or_else(|| {
             Failure::feature(format!("{} not supported as output format", format.name()))
         })
     }

@@ -45,7 +45,7 @@ impl Defrag {
             }
         }
         match failed {
-            true => Err(Failure::told(Exit::Error)),
+            true => Err(Failure::reported(Exit::Error)),
             false => Ok(()),
         }
     }

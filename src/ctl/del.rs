@@ -26,7 +26,7 @@ use crate::proto::json::Json;
 use crate::util::go;
 
 /// Delay before a range is deleted without `--range`, so that the user can interrupt the command.
-const SECOND_THOUGHTS: Duration = Duration::from_secs(2);
+const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);
 
 /// Number of keys listed by `--dry-run` and in the confirmation prompt.
 const SAMPLE_KEYS: i64 = 10;
@@ -66,17 +66,17 @@ pub struct Del {
 impl Del {
     pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
         let (dry_run, yes) = (self.dry_run, self.yes);
-        let asks = progress::is_watched(context.voice) && io::stdin().is_terminal() && !yes;
+        let asks = progress::is_shown(context.voice) && io::stdin().is_terminal() && !yes;
         // The delay is unnecessary for a dry run, or if the user confirms the deletion.
         self.range |= dry_run || asks || yes;
         let request = self.into_request().await?;
         if dry_run {
-            let doomed = Doomed::find(&request, context).await?;
-            return context.line(doomed);
+            let preview = Preview::find(&request, context).await?;
+            return context.line(preview);
         }
         if asks && !request.range_end.is_empty() {
-            let doomed = Doomed::find(&request, context).await?;
-            if doomed.count > 1 && !is_sure(&doomed)? {
+            let preview = Preview::find(&request, context).await?;
+            if preview.count > 1 && !confirm(&preview)? {
                 return Err(Failure::error("cancelled: no keys were deleted"));
             }
         }
@@ -101,7 +101,7 @@ impl Del {
                 go::quote(&key),
                 go::quote(&range_end)
             ));
-            tokio::time::sleep(SECOND_THOUGHTS).await;
+            tokio::time::sleep(RANGE_DELETE_DELAY).await;
         }
         Ok(DeleteRangeRequest {
             key,
@@ -112,14 +112,14 @@ impl Del {
 }
 
 /// The keys that a request would delete.
-struct Doomed {
+struct Preview {
     count: i64,
     /// The first `SAMPLE_KEYS` keys.
     keys: Vec<String>,
 }
 
-impl Doomed {
-    async fn find(request: &DeleteRangeRequest, context: &mut Context) -> Result<Doomed, Failure> {
+impl Preview {
+    async fn find(request: &DeleteRangeRequest, context: &mut Context) -> Result<Preview, Failure> {
         let range = RangeRequest {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
@@ -129,14 +129,14 @@ impl Doomed {
         };
         let response = context.client().await?.kv().range(range).await?;
         let keys = response.kvs.iter();
-        Ok(Doomed {
+        Ok(Preview {
             count: response.count,
             keys: keys.map(|kv| kv.key.escape_ascii().to_string()).collect(),
         })
     }
 }
 
-impl fmt::Display for Doomed {
+impl fmt::Display for Preview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let keys = if self.count == 1 { "key" } else { "keys" };
         write!(f, "{} {keys} to delete", self.count)?;
@@ -151,8 +151,8 @@ impl fmt::Display for Doomed {
     }
 }
 
-fn is_sure(doomed: &Doomed) -> Result<bool, Failure> {
-    cli::tell(&format!("{doomed}\nDelete them? [y/N] "));
+fn confirm(preview: &Preview) -> Result<bool, Failure> {
+    cli::eprint(&format!("{preview}\nDelete them? [y/N] "));
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);
     read.map_err(Failure::input)?;

@@ -25,7 +25,7 @@ use crate::util::text::human_size;
 const PAGE: i64 = 500;
 
 /// Maximum number of prefixes counted separately. Further prefixes are added to `OTHERS`.
-const MOST_PREFIXES: usize = 10_000;
+const MAX_PREFIXES: usize = 10_000;
 
 /// Name of the row that sums up the remaining prefixes.
 const OTHERS: &str = "(others)";
@@ -52,7 +52,7 @@ impl Du {
             [prefix] => prefix.clone(),
             _ => return Err(Failure::args("du accepts only one prefix")),
         };
-        let kv = context.patient_client().await?.kv();
+        let kv = context.client_without_timeout().await?.kv();
         let (mut key, range_end) = match prefix.is_empty() {
             true => (vec![0], vec![0]),
             false => (prefix.clone(), prefix_end(&prefix)),
@@ -109,7 +109,7 @@ struct Usage(HashMap<String, Sum>);
 impl Usage {
     fn add(&mut self, kv: &KeyValue, typed: usize) {
         let name = group(&kv.key, typed).escape_ascii().to_string();
-        let is_known = self.0.len() < MOST_PREFIXES || self.0.contains_key(&name);
+        let is_known = self.0.len() < MAX_PREFIXES || self.0.contains_key(&name);
         let name = if is_known { name } else { OTHERS.into() };
         self.0.entry(name).or_default().add(Sum {
             bytes: (kv.key.len() + kv.value.len()) as u64,

@@ -10,7 +10,7 @@ use crate::cli::failure::Failure;
 use crate::client::Observer;
 use crate::client::Session;
 use crate::ctl::context::Context;
-use crate::ctl::lock::Stop;
+use crate::ctl::lock::StopSignals;
 
 /// Session TTL: a leader that crashes keeps its leadership for up to this long.
 const TTL: Duration = Duration::from_secs(60);
@@ -42,9 +42,9 @@ impl Elect {
 }
 
 async fn observe(name: &[u8], context: &mut Context) -> Result<(), Failure> {
-    let client = context.patient_client().await?;
+    let client = context.client_without_timeout().await?;
     let mut observer = Observer::new(&client, name);
-    let mut stop = Stop::new()?;
+    let mut stop = StopSignals::new()?;
     loop {
         tokio::select! {
             () = stop.wait() => return Ok(()),
@@ -57,10 +57,10 @@ async fn observe(name: &[u8], context: &mut Context) -> Result<(), Failure> {
 }
 
 async fn campaign(name: &[u8], proposal: &[u8], context: &mut Context) -> Result<(), Failure> {
-    let client = context.patient_client().await?;
-    let mut stop = Stop::new()?;
+    let client = context.client_without_timeout().await?;
+    let mut stop = StopSignals::new()?;
     let session = stop.unless(Session::open(&client, TTL)).await?;
-    let (mut session, turn, own) = stop.turn(session, name, proposal).await?;
+    let (mut session, turn, own) = stop.acquire(session, name, proposal).await?;
     if own.kvs.is_empty() {
         return Err(Failure::error("elect: session expired"));
     }

@@ -179,7 +179,7 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
     }
     context.print(&Status(rows))?;
     match failed {
-        true => Err(Failure::told(Exit::Error)),
+        true => Err(Failure::reported(Exit::Error)),
         false => Ok(()),
     }
 }

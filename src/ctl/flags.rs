@@ -360,7 +360,7 @@ fn conflict(variable: &str) -> Failure {
          (either unset environment variable or disable flag))",
         vec![("environment-variable".into(), Json::text(variable))],
     );
-    Failure::told(Exit::Error)
+    Failure::reported(Exit::Error)
 }
 
 #[cfg(test)]
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_fill_in_what_was_not_typed() {
+    fn variables_set_flags_that_were_not_given() {
         let globals = read(
             &[("write-out", "json")],
             &[
@@ -397,13 +397,13 @@ mod tests {
     }
 
     #[test]
-    fn the_same_setting_twice_is_fatal() {
+    fn a_flag_and_its_variable_together_are_fatal() {
         let failure = read(&[("hex", "true")], &[("ETCDCTL_HEX", "1")]).unwrap_err();
-        assert_eq!(failure, Failure::told(Exit::Error));
+        assert_eq!(failure, Failure::reported(Exit::Error));
     }
 
     #[test]
-    fn names_and_passwords_are_split_once() {
+    fn user_is_split_at_the_first_colon() {
         let cases = [
             ("a:b:c", "", Some("a"), Some("b:c")),
             ("a:b", "p", Some("a:b"), Some("p")),

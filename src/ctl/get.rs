@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn the_natural_order_is_not_asked_for() {
+    fn ascending_key_order_requests_no_sort() {
         assert_eq!(
             sort("ascend", "key").unwrap(),
             (SortOrder::None, SortTarget::Key)

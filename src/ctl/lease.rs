@@ -84,7 +84,7 @@ impl Lease {
             Command::Revoke(Words { words }) => revoke(words, context).await,
             Command::Timetolive(command) => time_to_live(command, context).await,
             Command::List(_) => {
-                let lease = context.patient_client().await?.lease();
+                let lease = context.client_without_timeout().await?.lease();
                 let response = lease.list().await.map_err(no_connection)?;
                 context.print(&response)
             }
@@ -124,7 +124,7 @@ async fn time_to_live(command: TimeToLive, context: &mut Context) -> Result<(), 
         id,
         keys: command.keys,
     };
-    let lease = context.patient_client().await?.lease();
+    let lease = context.client_without_timeout().await?.lease();
     let response = lease.time_to_live(request).await.map_err(no_connection)?;
     context.print(&Remaining {
         keys: command.keys,
@@ -137,7 +137,7 @@ async fn keep_alive(command: KeepAlive, context: &mut Context) -> Result<(), Fai
         &command.words,
         "lease keep-alive command needs lease ID as argument",
     )?;
-    let lease = context.patient_client().await?.lease();
+    let lease = context.client_without_timeout().await?.lease();
     if command.once {
         let response = lease.keep_alive_once(id).await.map_err(no_connection)?;
         return context.print(&response);

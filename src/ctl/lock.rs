@@ -39,13 +39,13 @@ impl Lock {
                 "lock takes a lock name argument and an optional command to execute",
             ));
         };
-        let client = context.patient_client().await?;
-        let mut stop = Stop::new()?;
+        let client = context.client_without_timeout().await?;
+        let mut stop = StopSignals::new()?;
         // 60 seconds is the default session TTL of etcd's client.
         let ttl = if self.ttl > 0 { self.ttl as u64 } else { 60 };
         let ttl = Duration::from_secs(ttl);
         let session = stop.unless(Session::open(&client, ttl)).await?;
-        let (mut session, turn, own) = stop.turn(session, name.as_bytes(), b"").await?;
+        let (mut session, turn, own) = stop.acquire(session, name.as_bytes(), b"").await?;
         if own.kvs.is_empty() {
             return Err(Failure::error("mutex: session is expired"));
         }
@@ -94,14 +94,14 @@ async fn run(command: &[OsString], turn: &Turn, taken: i64) -> Result<(), Failur
 }
 
 /// Listens for SIGINT and SIGTERM, which end a long-running command.
-pub struct Stop {
+pub struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
 }
 
-impl Stop {
-    pub fn new() -> Result<Stop, Failure> {
-        Ok(Stop {
+impl StopSignals {
+    pub fn new() -> Result<StopSignals, Failure> {
+        Ok(StopSignals {
             interrupt: signal(SignalKind::interrupt()).map_err(Failure::error)?,
             terminate: signal(SignalKind::terminate()).map_err(Failure::error)?,
         })
@@ -128,7 +128,7 @@ impl Stop {
 
     /// Joins the wait queue of the lock or election `name`, and waits to be first. Also returns this client's key as of
     /// that moment. If the wait fails or a signal arrives, deletes the key and closes the session.
-    pub async fn turn(
+    pub async fn acquire(
         &mut self,
         session: Session,
         name: &[u8],

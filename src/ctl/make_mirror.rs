@@ -101,7 +101,7 @@ impl MakeMirror {
             ));
         }
         let destination = self.destination(&destination.to_string_lossy(), context)?;
-        let source = context.patient_client().await?;
+        let source = context.client_without_timeout().await?;
         let target = Client::connect(destination).await;
         let target = target.map_err(|error| Failure::new(Exit::BadConnection, error))?;
         let copied = Arc::new(AtomicU64::new(0));
@@ -190,7 +190,7 @@ impl Mirror {
             ..=1 => self.copy().await?,
             later => later - 1,
         };
-        if progress::is_watched(self.voice) {
+        if progress::is_shown(self.voice) {
             let copied = self.copied.load(Ordering::Relaxed);
             cli::remark(format_args!(
                 "Copied {copied} keys at revision {revision}. Copying new changes until you press Ctrl-C."

@@ -11,6 +11,7 @@ pub mod complete;
 mod context;
 mod defrag;
 mod del;
+mod diagnose;
 mod doctor;
 mod done;
 mod downgrade;
@@ -35,7 +36,6 @@ mod user;
 mod v2;
 mod version;
 mod watch;
-mod witness;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -81,7 +81,7 @@ macro_rules! commands {
         }
 
         impl Command {
-            async fn ask(self, context: &mut Context) -> Result<(), Failure> {
+            async fn run_async(self, context: &mut Context) -> Result<(), Failure> {
                 match self {
                     $(Command::$command(command) => command.run(context).await,)*
                     // `run` handles the shell outside the runtime, because it blocks on input and child processes.
@@ -143,7 +143,7 @@ pub fn is_command(name: &str) -> bool {
 }
 
 fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
-    if v2::is_wanted(std::env::var("ETCDCTL_API").ok().as_deref())? {
+    if v2::is_selected(std::env::var("ETCDCTL_API").ok().as_deref())? {
         return v2::run(args);
     }
     let root = program(voice);
@@ -166,13 +166,13 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         .map_err(Failure::error)?;
     let mut outcome = match ctl.command {
         Command::Shell(shell) => shell.run(&mut context, &line, &runtime),
-        command => task::run(&runtime, command.ask(&mut context)),
+        command => task::run(&runtime, command.run_async(&mut context)),
     };
     if let (Voice::Own, Err(failure)) = (voice, &outcome)
         && let Some(settings) = context.known_settings()
     {
-        let witness = witness::hear(failure.clone(), settings.config.clone());
-        outcome = Err(runtime.block_on(witness));
+        let diagnosed = diagnose::add_diagnostics(failure.clone(), settings.config.clone());
+        outcome = Err(runtime.block_on(diagnosed));
     }
     // Do not wait for threads: one may be blocked on standard input.
     runtime.shutdown_background();

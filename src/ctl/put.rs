@@ -6,7 +6,7 @@ use std::io::Read;
 use clap::Args;
 use prost::Message;
 
-use crate::cli::evidence::Evidence;
+use crate::cli::diagnostics::Diagnostics;
 use crate::cli::failure::Failure;
 use crate::cli::parse;
 use crate::cli::render::Page;
@@ -62,7 +62,7 @@ impl Put {
         let size = request.encoded_len() as u64;
         let response = context.client().await?.kv().put(request).await;
         let response = response.map_err(|error| match error.is(ApiError::RequestTooLarge) {
-            true => Failure::from(error).with_evidence(Evidence::new(format!(
+            true => Failure::from(error).with_diagnostics(Diagnostics::new(format!(
                 "This request has {}",
                 human_size(size)
             ))),

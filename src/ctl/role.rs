@@ -82,7 +82,7 @@ impl Role {
         match self.command {
             Command::Add(Words { words }) => {
                 let name = one(&words, "add")?;
-                let auth = context.patient_client().await?.auth();
+                let auth = context.client_without_timeout().await?.auth();
                 let response = auth
                     .role_add(AuthRoleAddRequest { name: name.clone() })
                     .await?;
@@ -90,14 +90,14 @@ impl Role {
             }
             Command::Delete(Words { words }) => {
                 let role = one(&words, "delete")?;
-                let auth = context.patient_client().await?.auth();
+                let auth = context.client_without_timeout().await?.auth();
                 let request = AuthRoleDeleteRequest { role: role.clone() };
                 let response = auth.role_delete(request).await?;
                 context.print(&Done::new(format!("Role {role} deleted"), response.header))
             }
             Command::Get(Words { words }) => {
                 let role = one(&words, "get")?;
-                let auth = context.patient_client().await?.auth();
+                let auth = context.client_without_timeout().await?.auth();
                 let response = auth
                     .role_get(AuthRoleGetRequest { role: role.clone() })
                     .await?;
@@ -107,7 +107,7 @@ impl Role {
                 if !words.is_empty() {
                     return Err(Failure::args("role list command requires no arguments"));
                 }
-                let auth = context.patient_client().await?.auth();
+                let auth = context.client_without_timeout().await?.auth();
                 context.print(&auth.role_list(AuthRoleListRequest {}).await?)
             }
             Command::GrantPermission(range) => range.grant(context).await,
@@ -132,7 +132,7 @@ impl Range {
         };
         let (key, range_end) = self.range(2)?;
         let name = self.words[0].to_string_lossy().into_owned();
-        let auth = context.patient_client().await?.auth();
+        let auth = context.client_without_timeout().await?.auth();
         let request = AuthRoleGrantPermissionRequest {
             name: name.clone(),
             perm: Some(Permission {
@@ -163,7 +163,7 @@ impl Range {
             _ => format!("range [{from}, {to})"),
         };
         let sentence = format!("Permission of {what} is revoked from role {role}");
-        let auth = context.patient_client().await?.auth();
+        let auth = context.client_without_timeout().await?.auth();
         let request = AuthRoleRevokePermissionRequest {
             role,
             key: stored(key),

@@ -93,12 +93,12 @@ async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
     let part = Part::create(path)?;
     let voice = context.voice;
     // On a terminal, a progress bar replaces the log lines.
-    let tell = |message: &str, fields: &[(&str, String)]| {
-        if !progress::is_watched(voice) {
-            tell(message, fields);
+    let log_info = |message: &str, fields: &[(&str, String)]| {
+        if !progress::is_shown(voice) {
+            log_info(message, fields);
         }
     };
-    tell(
+    log_info(
         "created temporary db file",
         &[("path", part.path.display().to_string())],
     );
@@ -108,11 +108,11 @@ async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
         let responses = maintenance.snapshot().await;
         let responses = responses.map_err(|error| interrupted(status_text(&error)))?;
         let logger = [("logger", "client".to_string())];
-        tell("opened snapshot stream; downloading", &logger);
-        tell("fetching snapshot", &[("endpoint", endpoint.clone())]);
+        log_info("opened snapshot stream; downloading", &logger);
+        log_info("fetching snapshot", &[("endpoint", endpoint.clone())]);
         let bar = progress::bytes(voice, "saving", 0);
         let filled = part.fill(responses, bar).await;
-        filled.inspect(|_| tell("completed snapshot read; closing", &logger))
+        filled.inspect(|_| log_info("completed snapshot read; closing", &logger))
     };
     let (mut part, version) = match timeout {
         Some(timeout) => tokio::time::timeout(timeout, fetch)
@@ -122,7 +122,7 @@ async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
     };
     let size = part.finish(path)?;
     let took = format_duration(start.elapsed());
-    tell(
+    log_info(
         "fetched snapshot",
         &[
             ("endpoint", endpoint.clone()),
@@ -131,7 +131,7 @@ async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
             ("etcd-version", version.clone()),
         ],
     );
-    tell("saved", &[("path", path.display().to_string())]);
+    log_info("saved", &[("path", path.display().to_string())]);
     Ok(version)
 }
 
@@ -151,7 +151,7 @@ impl Part {
         path.push(".part");
         let path = PathBuf::from(path);
         let shown = path.display().to_string();
-        let file = open_alone(&path).map_err(|error| {
+        let file = open_exclusive(&path).map_err(|error| {
             let why = cli::unreadable(&shown, &error);
             interrupted(format!("could not open {shown} ({why})"))
         })?;
@@ -238,7 +238,7 @@ impl Drop for Part {
 }
 
 /// Opens and locks a file, so that no other save writes to it. Discards data left by an earlier attempt.
-fn open_alone(path: &Path) -> io::Result<File> {
+fn open_exclusive(path: &Path) -> io::Result<File> {
     let file = OpenOptions::new()
         .write(true)
         .create(true)
@@ -271,7 +271,7 @@ fn interrupted(message: impl std::fmt::Display) -> Failure {
     Failure::new(Exit::Interrupted, message)
 }
 
-fn tell(message: &str, fields: &[(&str, String)]) {
+fn log_info(message: &str, fields: &[(&str, String)]) {
     let fields = fields.iter();
     let fields = fields.map(|(name, value)| (name.to_string(), Json::text(value)));
     log::line("info", "ctl/snapshot.rs", message, fields.collect());
@@ -282,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_has_its_name_only_if_it_is_what_was_sent() {
+    fn a_snapshot_is_renamed_only_if_its_digest_matches() {
         let name = format!("kv-snapshot-save-{}", std::process::id());
         let target = std::env::temp_dir().join(name);
         let sent = [b's'; 1024];
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_belongs_to_one_save_at_a_time() {
+    fn concurrent_saves_to_one_file_are_rejected() {
         let name = format!("kv-snapshot-alone-{}", std::process::id());
         let target = std::env::temp_dir().join(name);
         let left = target.with_extension("part");
@@ -315,7 +315,7 @@ mod tests {
         let first = Part::create(&target).expect("a file");
         assert_eq!(fs::read(&left).expect("the same file"), b"");
         assert!(Part::create(&target).is_err());
-        assert!(left.exists(), "whoever is refused removes nothing");
+        assert!(left.exists(), "a rejected save must not remove the file");
         drop(first);
         assert!(Part::create(&target).is_ok());
     }

@@ -13,7 +13,7 @@ use clap::Subcommand;
 use prost::Message;
 
 use crate::cli;
-use crate::cli::evidence::Evidence;
+use crate::cli::diagnostics::Diagnostics;
 use crate::cli::failure::Failure;
 use crate::cli::parse;
 use crate::cli::render::Page;
@@ -74,7 +74,7 @@ impl Txn {
         if !self.words.is_empty() {
             return Err(Failure::args("txn command does not accept argument"));
         }
-        let client = context.patient_client().await?;
+        let client = context.client_without_timeout().await?;
         let mut input = context.input();
         let prompt = |text: &str| match self.interactive {
             true => write(format!("{text}\n").as_bytes()),
@@ -99,7 +99,7 @@ impl Txn {
         let response = client.kv().txn(request).await;
         let response = response.map_err(|error| match error.is(ApiError::TooManyOps) {
             true => Failure::from(error)
-                .with_evidence(Evidence::new(format!("This transaction has {most}"))),
+                .with_diagnostics(Diagnostics::new(format!("This transaction has {most}"))),
             false => error.into(),
         })?;
         context.print(&response)
@@ -213,7 +213,7 @@ async fn operation(line: &[u8]) -> Result<RequestOp, Failure> {
     let root = Line::command();
     let parsed = parse::parse(&root, &args).map_err(|failure| {
         if failure.advice.starts_with("Usage") {
-            cli::tell(&failure.advice);
+            cli::eprint(&failure.advice);
         }
         invalid()
     })?;
@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comparisons_are_read_or_explained() {
+    fn comparisons_are_parsed_with_etcdctl_errors() {
         let read = compare(r#"mod("a b") > "3""#).unwrap();
         assert_eq!(read.key, b"a b");
         assert_eq!(read.target_union, Some(TargetUnion::ModRevision(3)));

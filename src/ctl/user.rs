@@ -104,7 +104,7 @@ impl User {
                     &words,
                     "user delete command requires user name as its argument",
                 )?;
-                let auth = context.patient_client().await?.auth();
+                let auth = context.client_without_timeout().await?.auth();
                 let request = AuthUserDeleteRequest { name: name.clone() };
                 let response = auth.user_delete(request).await?;
                 let sentence = format!("User {name} deleted");
@@ -115,7 +115,7 @@ impl User {
                 if !words.is_empty() {
                     return Err(Failure::args("user list command requires no arguments"));
                 }
-                let auth = context.patient_client().await?.auth();
+                let auth = context.client_without_timeout().await?.auth();
                 context.print(&auth.user_list(AuthUserListRequest {}).await?)
             }
             Command::Passwd(command) => command.run(context).await,
@@ -123,7 +123,7 @@ impl User {
                 let missing = "user grant command requires user name and role name as its argument";
                 let (user, role) = two(&words, missing)?;
                 let sentence = format!("Role {role} is granted to user {user}");
-                let auth = context.patient_client().await?.auth();
+                let auth = context.client_without_timeout().await?.auth();
                 let response = auth
                     .user_grant_role(AuthUserGrantRoleRequest { user, role })
                     .await?;
@@ -133,7 +133,7 @@ impl User {
                 let missing = "user revoke-role requires user name and role name as its argument";
                 let (name, role) = two(&words, missing)?;
                 let sentence = format!("Role {role} is revoked from user {name}");
-                let auth = context.patient_client().await?.auth();
+                let auth = context.client_without_timeout().await?.auth();
                 let request = AuthUserRevokeRoleRequest { name, role };
                 let response = auth.user_revoke_role(request).await?;
                 context.print(&Done::new(sentence, response.header))
@@ -166,7 +166,7 @@ impl Add {
         if name.is_empty() && word.starts_with(':') {
             return Err(Failure::args("empty user name is not allowed"));
         }
-        let auth = context.patient_client().await?.auth();
+        let auth = context.client_without_timeout().await?.auth();
         let password = match given {
             Some(password) => password,
             None => new_password(&name, self.interactive, context)?,
@@ -190,7 +190,7 @@ impl Get {
             &self.words,
             "user get command requires user name as its argument",
         )?;
-        let auth = context.patient_client().await?.auth();
+        let auth = context.client_without_timeout().await?.auth();
         let response = auth
             .user_get(AuthUserGetRequest { name: name.clone() })
             .await?;
@@ -215,7 +215,7 @@ impl Passwd {
             &self.words,
             "user passwd command requires user name as its argument",
         )?;
-        let auth = context.patient_client().await?.auth();
+        let auth = context.client_without_timeout().await?.auth();
         let request = AuthUserChangePasswordRequest {
             password: new_password(&name, self.interactive, context)?,
             name,

@@ -19,9 +19,9 @@ use crate::cli::failure::Failure;
 use crate::cli::parse;
 use crate::cli::render;
 use crate::cli::render::Format;
-use crate::cli::render::Look;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
+use crate::cli::render::RenderOptions;
 use crate::client;
 use crate::client::prefix_end;
 use crate::ctl::context::Context;
@@ -97,7 +97,7 @@ impl Watch {
         let (words, command) = self.words(context.dash, &variables)?;
         let request = self.request(words).map_err(Failure::args)?;
         let stream = context
-            .patient_client()
+            .client_without_timeout()
             .await?
             .with_required_leader()
             .watch();
@@ -168,7 +168,7 @@ const BAD_NUMBER: &str = "bad number of arguments";
 /// Reads watch commands from standard input. As in etcdctl, end of input is an error.
 async fn interactive(variables: Variables, context: &mut Context) -> Result<(), Failure> {
     let stream = context
-        .patient_client()
+        .client_without_timeout()
         .await?
         .with_required_leader()
         .watch();
@@ -195,7 +195,7 @@ async fn interactive(variables: Variables, context: &mut Context) -> Result<(), 
                 watches.spawn(async move { printer.follow(watcher, command).await });
             }
             Instruction::Progress => stream.request_progress(),
-            Instruction::Complaint(text) => cli::remark(text),
+            Instruction::Invalid(text) => cli::remark(text),
         }
     }
 }
@@ -217,19 +217,19 @@ fn lines(context: &mut Context) -> mpsc::Receiver<Vec<u8>> {
 enum Instruction {
     Watch(WatchCreateRequest, Vec<OsString>),
     Progress,
-    Complaint(String),
+    Invalid(String),
 }
 
 fn instruction(line: &[u8], variables: &Variables) -> Result<Instruction, Failure> {
     let words = input::words(line)?;
     let line = String::from_utf8_lossy(line);
     let Some(name) = words.first() else {
-        return Ok(Instruction::Complaint(format!(
+        return Ok(Instruction::Invalid(format!(
             "Invalid command: {line} (watch and progress supported)"
         )));
     };
     match &name[..] {
-        b"watch" if words.len() < 2 && variables.key.is_empty() => Ok(Instruction::Complaint(
+        b"watch" if words.len() < 2 && variables.key.is_empty() => Ok(Instruction::Invalid(
             format!("Invalid command {line} (command type or key is not provided)"),
         )),
         b"watch" => {
@@ -242,11 +242,11 @@ fn instruction(line: &[u8], variables: &Variables) -> Result<Instruction, Failur
             let (words, command) = watch.watch.words(parsed.dash, variables)?;
             Ok(match watch.watch.request(words) {
                 Ok(request) => Instruction::Watch(request, command),
-                Err(why) => Instruction::Complaint(format!("Invalid command {line} ({why})")),
+                Err(why) => Instruction::Invalid(format!("Invalid command {line} ({why})")),
             })
         }
         b"progress" => Ok(Instruction::Progress),
-        _ => Ok(Instruction::Complaint(format!(
+        _ => Ok(Instruction::Invalid(format!(
             "Invalid command {line} (only support watch)"
         ))),
     }
@@ -256,14 +256,14 @@ fn instruction(line: &[u8], variables: &Variables) -> Result<Instruction, Failur
 #[derive(Clone)]
 struct Printer {
     format: Format,
-    look: Look,
+    render_options: RenderOptions,
 }
 
 impl Printer {
     fn new(context: &mut Context) -> Result<Arc<Printer>, Failure> {
         Ok(Arc::new(Printer {
             format: context.format()?,
-            look: context.look()?,
+            render_options: context.render_options()?,
         }))
     }
 
@@ -276,7 +276,7 @@ impl Printer {
         while let Some(response) = watcher.next().await {
             let (response, reason) = match response {
                 Ok(response) => {
-                    let reason = response.canceled.then(|| ending(&response));
+                    let reason = response.canceled.then(|| cancel_reason_of(&response));
                     (response, reason)
                 }
                 Err(error) => (WatchResponse::default(), Some(error.to_string())),
@@ -297,10 +297,11 @@ impl Printer {
                 canceled: reason.is_some(),
                 response,
             };
-            let text = render::render(&shown, self.format, self.look).ok_or_else(|| {
-                let format = self.format.name();
-                Failure::feature(format!("{format} not supported as output format"))
-            })?;
+            let text =
+                render::render(&shown, self.format, self.render_options).ok_or_else(|| {
+                    let format = self.format.name();
+                    Failure::feature(format!("{format} not supported as output format"))
+                })?;
             cli::write(&text)?;
             if !command.is_empty() {
                 for event in &shown.response.events {
@@ -316,7 +317,7 @@ impl Printer {
 }
 
 /// Returns the reason why the server cancelled a watch.
-fn ending(response: &WatchResponse) -> String {
+fn cancel_reason_of(response: &WatchResponse) -> String {
     if response.compact_revision != 0 {
         return ApiError::Compacted.to_string();
     }
@@ -352,7 +353,7 @@ async fn run(command: &[OsString], event: &Event, revision: i64) -> Result<(), F
         "command [{}] error ({problem})",
         words.join(" ")
     ));
-    Err(Failure::told(Exit::Error))
+    Err(Failure::reported(Exit::Error))
 }
 
 /// Formats the exit status of a child process as Go does.
@@ -463,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn watch_lines_say_what_to_watch_and_what_to_run() {
+    fn watch_lines_are_split_into_range_and_command() {
         let Ok(Instruction::Watch(request, command)) =
             parse("watch --rev=3 'a b' c -- echo -n x", "")
         else {
@@ -497,7 +498,7 @@ mod tests {
             ),
         ];
         for (line, wanted) in complaints {
-            let Ok(Instruction::Complaint(text)) = parse(line, "") else {
+            let Ok(Instruction::Invalid(text)) = parse(line, "") else {
                 panic!("a complaint about {line}");
             };
             assert_eq!(text, wanted);

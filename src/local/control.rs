@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 use crate::local::home::Member;
 
 /// Timeout for a request to the running `up`.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -33,11 +33,11 @@ pub enum Action {
 #[derive(Serialize, Deserialize)]
 pub struct Request(pub Option<(Action, String)>);
 
-pub type Answer = Result<Vec<Standing>, String>;
+pub type Answer = Result<Vec<MemberState>, String>;
 
 /// A member and the state of its process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Standing {
+pub struct MemberState {
     pub member: Member,
     pub state: State,
     /// `None` if no process is running.
@@ -117,7 +117,7 @@ pub async fn ask(path: &Path, request: &Request) -> Answer {
         stream.read_line(&mut line).await?;
         serde_json::from_str::<Answer>(&line).map_err(io::Error::from)
     };
-    let asked = tokio::time::timeout(PATIENCE, asked).await;
+    let asked = tokio::time::timeout(REQUEST_TIMEOUT, asked).await;
     let Ok(answer) = asked else {
         let dir = path.display();
         return Err(format!(

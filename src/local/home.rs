@@ -21,7 +21,7 @@ use serde::Serialize;
 /// Client ports of the members. Each peer port is one higher. The first three are those of etcd's example cluster.
 const CLIENT_PORTS: [u16; 7] = [2379, 22379, 32379, 42379, 52379, 62379, 12379];
 
-pub const MOST_MEMBERS: i64 = CLIENT_PORTS.len() as i64;
+pub const MAX_MEMBERS: i64 = CLIENT_PORTS.len() as i64;
 
 /// The smallest cluster that tolerates the failure of a member.
 const DEFAULT_MEMBERS: u16 = 3;
@@ -70,13 +70,13 @@ impl Member {
 }
 
 /// The cluster requested on the command line. `None` keeps the value of the existing cluster.
-pub struct Wish {
+pub struct Options {
     pub members: Option<u16>,
     pub base_port: Option<u16>,
     pub fresh: bool,
 }
 
-impl Wish {
+impl Options {
     fn is_met_by(&self, members: &[Member]) -> bool {
         let count = self.members.map(usize::from);
         count.is_none_or(|count| count == members.len())
@@ -87,15 +87,15 @@ impl Wish {
 }
 
 /// The cluster directory, locked by this process.
-pub struct Home {
+pub struct ClusterDir {
     path: PathBuf,
     /// Holds the lock for as long as it is open.
     pub dir: File,
 }
 
-impl Home {
+impl ClusterDir {
     /// Creates the directory if needed, and locks it. Fails if another process runs a cluster in it.
-    pub fn enter(path: &Path) -> Result<Home, String> {
+    pub fn lock(path: &Path) -> Result<ClusterDir, String> {
         let named = |error: io::Error| format!("{}: {error}", path.display());
         let mut builder = DirBuilder::new();
         let made = builder.recursive(true).mode(0o700).create(path);
@@ -106,17 +106,17 @@ impl Home {
                 path.display()
             ));
         }
-        Ok(Home {
+        Ok(ClusterDir {
             path: path.to_path_buf(),
             dir,
         })
     }
 
     /// Returns the existing members, or creates a new member list. Removes old data only after the ports were checked.
-    pub fn settle(&self, wish: &Wish) -> Result<Vec<Member>, String> {
+    pub fn resolve_members(&self, options: &Options) -> Result<Vec<Member>, String> {
         let known = known(&self.path)?;
-        if self.has_data(&known) && !wish.fresh {
-            if !wish.is_met_by(&known) {
+        if self.has_data(&known) && !options.fresh {
+            if !options.is_met_by(&known) {
                 return Err(format!(
                     "{} has a cluster with --members={} and first port {}; use the same values, or delete it with --fresh",
                     self.path.display(),
@@ -127,7 +127,10 @@ impl Home {
             check_ports(&known)?;
             return Ok(known);
         }
-        let members = Member::plan(wish.members.unwrap_or(DEFAULT_MEMBERS), wish.base_port)?;
+        let members = Member::plan(
+            options.members.unwrap_or(DEFAULT_MEMBERS),
+            options.base_port,
+        )?;
         check_ports(&members)?;
         self.replace(&known, &members)
             .map_err(|error| format!("{}: {error}", self.path.display()))?;
@@ -141,8 +144,8 @@ impl Home {
 
     fn replace(&self, old: &[Member], new: &[Member]) -> io::Result<()> {
         for member in old {
-            absent(fs::remove_dir_all(self.data_dir(member)))?;
-            absent(fs::remove_file(self.log(member)))?;
+            ignore_not_found(fs::remove_dir_all(self.data_dir(member)))?;
+            ignore_not_found(fs::remove_file(self.log(member)))?;
         }
         if self.has_data(new) {
             return Err(io::Error::other(
@@ -181,7 +184,7 @@ pub fn known(dir: &Path) -> Result<Vec<Member>, String> {
 }
 
 /// Treats "not found" as a successful removal.
-fn absent(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

@@ -5,7 +5,7 @@
 
 mod control;
 mod home;
-mod line;
+mod log_line;
 mod process;
 mod screen;
 mod status;
@@ -26,15 +26,15 @@ use tokio::time::Instant;
 
 use crate::cli;
 use control::Action;
+use control::MemberState;
 use control::Request;
-use control::Standing;
 use control::State;
 
 const DEFAULT_DIR: &str = "local.etcd";
 
 /// How long to wait for a member to start or stop, or for a leader, and the polling interval.
-const PATIENCE: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Run a cluster on this machine, for learning and for tests
 #[derive(Parser)]
@@ -155,10 +155,10 @@ impl Names {
 
 /// Returns the name of the leader. Waits if an election is in progress.
 async fn leader(dir: &Path) -> Result<String, String> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let standings = control::ask(dir, &Request(None)).await?;
-        let reports = status::reports(standings).await;
+        let states = control::ask(dir, &Request(None)).await?;
+        let reports = status::reports(states).await;
         let leader = reports.iter().find(|report| report.role == Some("leader"));
         match leader {
             Some(report) => return Ok(report.name.clone()),
@@ -167,20 +167,20 @@ async fn leader(dir: &Path) -> Result<String, String> {
                     "the cluster has no leader; `kv local status` shows which members run".into(),
                 );
             }
-            None => tokio::time::sleep(PAUSE).await,
+            None => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// Waits until `action` has taken effect on a member, and returns its state as text.
 async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, String> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let standings = control::ask(dir, &Request(None)).await?;
-        let running = standings.iter().filter(|s| s.pid.is_some()).count();
-        let (all, needed) = (standings.len(), standings.len() / 2 + 1);
-        let Some(Standing { state, pid, .. }) =
-            standings.into_iter().find(|s| s.member.name == name)
+        let states = control::ask(dir, &Request(None)).await?;
+        let running = states.iter().filter(|s| s.pid.is_some()).count();
+        let (all, needed) = (states.len(), states.len() / 2 + 1);
+        let Some(MemberState { state, pid, .. }) =
+            states.into_iter().find(|s| s.member.name == name)
         else {
             return Err(format!(
                 "unknown member {name}; `kv local status` lists the members"
@@ -206,6 +206,6 @@ async fn outcome(dir: &Path, name: &str, action: Action) -> Result<String, Strin
         if Instant::now() > deadline {
             return Err(format!("{name} is still {}", state.name()));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

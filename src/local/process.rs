@@ -16,9 +16,9 @@ use std::process::Stdio;
 use rustix::process::Signal;
 use rustix::process::set_parent_process_death_signal;
 
-use crate::local::home::Home;
+use crate::local::home::ClusterDir;
 use crate::local::home::Member;
-use crate::local::line::Line;
+use crate::local::log_line::LogLine;
 
 /// Sets the parent-death signal and executes the server. The first word is the PID of `up`. Returns only on failure.
 pub fn leash(mut words: impl Iterator<Item = OsString>) -> io::Error {
@@ -46,7 +46,11 @@ const SETTINGS: [&str; 7] = [
 ];
 
 /// The values of `SETTINGS` for one member.
-pub fn settings(home: &Home, members: &[Member], member: &Member) -> [String; SETTINGS.len()] {
+pub fn settings(
+    home: &ClusterDir,
+    members: &[Member],
+    member: &Member,
+) -> [String; SETTINGS.len()] {
     let peers = members.iter();
     let peers = peers.map(|peer| format!("{}={}", peer.name, peer.peer_url()));
     [
@@ -79,7 +83,7 @@ pub fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
     let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
     let complaint = String::from_utf8_lossy(&output.stderr)
         .lines()
-        .find_map(Line::complaint);
+        .find_map(LogLine::complaint);
     complaint.map_or(Ok(()), Err)
 }
 

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 const QUEUED_LINES: usize = 1024;
 
 /// How long to wait for the queue to drain on exit.
-const LAST_LINES_PATIENCE: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// ANSI colours for member names. Black and red are not used.
 const COLOURS: [u8; 7] = [36, 33, 32, 35, 34, 96, 93];
@@ -47,7 +47,7 @@ impl Screen {
     }
 
     /// Prints a line about the member `name`. Its index `at` selects the colour.
-    pub fn tell(&self, at: usize, name: &str, text: &str) {
+    pub fn print_for(&self, at: usize, name: &str, text: &str) {
         let time = jiff::ZonedDateTime::now().strftime("%H:%M:%S%.3f");
         let name = match self.colours {
             true => format!("\x1b[{}m{name} |\x1b[0m", COLOURS[at % COLOURS.len()]),
@@ -65,6 +65,6 @@ impl Screen {
     /// Waits until all queued lines are printed, or the timeout expires.
     pub async fn close(self) {
         drop(self.lines);
-        let _ = tokio::time::timeout(LAST_LINES_PATIENCE, self.writer).await;
+        let _ = tokio::time::timeout(DRAIN_TIMEOUT, self.writer).await;
     }
 }

@@ -16,8 +16,8 @@ use crate::client::Client;
 use crate::client::Config;
 use crate::client::Metrics;
 use crate::local::control;
+use crate::local::control::MemberState;
 use crate::local::control::Request;
-use crate::local::control::Standing;
 use crate::local::control::State;
 use crate::local::home::Member;
 use crate::proto::etcdserverpb::StatusRequest;
@@ -26,10 +26,10 @@ use crate::util::table::Grid;
 use crate::util::text::human_size;
 
 /// Timeout for a status or metrics request.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay before retrying a member that is not available yet.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Args)]
 pub struct Status {
@@ -46,8 +46,8 @@ enum Form {
 
 impl Status {
     pub async fn run(self, dir: &Path) -> Result<(), String> {
-        let standings = control::ask(dir, &Request(None)).await?;
-        let reports = reports(standings).await;
+        let states = control::ask(dir, &Request(None)).await?;
+        let reports = reports(states).await;
         let text = match self.write_out {
             Form::Table => {
                 table(&reports).within(Terminal::output().map(|terminal| terminal.width))
@@ -60,8 +60,8 @@ impl Status {
 }
 
 /// Queries all members concurrently.
-pub async fn reports(standings: Vec<Standing>) -> Vec<Report> {
-    join_all(standings.into_iter().map(Report::of)).await
+pub async fn reports(states: Vec<MemberState>) -> Vec<Report> {
+    join_all(states.into_iter().map(Report::of)).await
 }
 
 /// A member's process state and status. Fields that the member did not report are `None`.
@@ -83,10 +83,10 @@ pub struct Report {
 }
 
 impl Report {
-    async fn of(standing: Standing) -> Report {
-        let Standing { member, state, pid } = standing;
+    async fn of(standing: MemberState) -> Report {
+        let MemberState { member, state, pid } = standing;
         let status = match pid {
-            Some(_) => Some(ask(&member, Some(PATIENCE)).await),
+            Some(_) => Some(ask(&member, Some(REQUEST_TIMEOUT)).await),
             None => None,
         };
         let role = match &status {
@@ -138,7 +138,7 @@ fn role(status: &StatusResponse) -> Option<&'static str> {
 /// Reads the member's role from `/metrics`, which needs no credentials.
 async fn shown_role(member: &Member) -> Option<&'static str> {
     let endpoint = Config::new([member.endpoint()]).endpoint(&member.endpoint());
-    let page = endpoint.http_get("/metrics", PATIENCE).await.ok()?;
+    let page = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await.ok()?;
     let metrics = Metrics::parse(&page.text());
     let is = |name| metrics.get(name) == Some(1.0);
     match is("etcd_server_has_leader") {
@@ -178,6 +178,6 @@ pub async fn first_answer(member: &Member) {
         .await
         .is_err_and(|error| error.code() == Code::Unavailable)
     {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -29,14 +29,14 @@ use crate::local::DEFAULT_DIR;
 use crate::local::control;
 use crate::local::control::Action;
 use crate::local::control::Answer;
+use crate::local::control::MemberState;
 use crate::local::control::Request;
-use crate::local::control::Standing;
 use crate::local::control::State;
-use crate::local::home::Home;
-use crate::local::home::MOST_MEMBERS;
+use crate::local::home::ClusterDir;
+use crate::local::home::MAX_MEMBERS;
 use crate::local::home::Member;
-use crate::local::home::Wish;
-use crate::local::line::Line;
+use crate::local::home::Options;
+use crate::local::log_line::LogLine;
 use crate::local::process;
 use crate::local::screen::Screen;
 use crate::local::status;
@@ -46,12 +46,12 @@ use crate::util::telemetry::Level;
 const QUEUED_EVENTS: usize = 256;
 
 /// Time for all members to shut down cleanly. After it, they are killed.
-const PATIENCE: Duration = Duration::from_secs(15);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Args)]
 pub struct Up {
     /// Number of members [default: that of the existing cluster, or 3]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=MOST_MEMBERS))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=MAX_MEMBERS))]
     members: Option<u16>,
 
     /// Use consecutive ports from this one on [default: 2379, 2380, 22379, 22380, 32379 and so on]
@@ -78,9 +78,9 @@ fn level(text: &str) -> Result<Level, &'static str> {
 /// An input of the event loop. The numbers are member indexes.
 enum Event {
     Printed(usize, Vec<u8>),
-    Answers(usize),
+    Answered(usize),
     Ended(usize),
-    Asked(Request, oneshot::Sender<Answer>),
+    Control(Request, oneshot::Sender<Answer>),
     /// Ctrl-C or SIGTERM.
     Interrupted,
 }
@@ -103,12 +103,12 @@ enum Phase {
 }
 
 struct Cluster {
-    home: Home,
+    home: ClusterDir,
     members: Vec<Member>,
     processes: Vec<Process>,
     phase: Phase,
     /// True if the members already had data.
-    returning: bool,
+    had_data: bool,
     /// The last member that logged that it became leader.
     leader: Option<usize>,
     program: PathBuf,
@@ -122,11 +122,11 @@ impl Up {
     pub async fn run(self, dir: &Path) -> Result<(), String> {
         // Only this user may access the files created from here on.
         rustix::process::umask(Mode::RWXG | Mode::RWXO);
-        let home = Home::enter(dir)?;
+        let home = ClusterDir::lock(dir)?;
         let (events, mut inbox) = mpsc::channel(QUEUED_EVENTS);
         let mut cluster = self.prepare(home, events)?;
-        let told = cluster.listen().map_err(|error| error.to_string());
-        let ended = match told.and_then(|()| cluster.start_all()) {
+        let listening = cluster.listen().map_err(|error| error.to_string());
+        let ended = match listening.and_then(|()| cluster.start_all()) {
             Ok(()) => cluster.run(&mut inbox).await,
             Err(reason) => Err(reason),
         };
@@ -136,16 +136,16 @@ impl Up {
         ended
     }
 
-    fn prepare(self, home: Home, events: mpsc::Sender<Event>) -> Result<Cluster, String> {
+    fn prepare(self, home: ClusterDir, events: mpsc::Sender<Event>) -> Result<Cluster, String> {
         // Keep the path, so that a member started after a rebuild runs the new binary.
         let program = std::env::current_exe().map_err(|error| error.to_string())?;
         process::check(&program, &self.flags)?;
-        let members = home.settle(&Wish {
+        let members = home.resolve_members(&Options {
             members: self.members,
             base_port: self.base_port,
             fresh: self.fresh,
         })?;
-        let returning = home.has_data(&members);
+        let had_data = home.has_data(&members);
         let process = |member: &Member| {
             Ok(Process {
                 state: State::Stopped,
@@ -163,7 +163,7 @@ impl Up {
             processes: processes.map_err(|error| error.to_string())?,
             program,
             phase: Phase::Starting,
-            returning,
+            had_data,
             leader: None,
             flags,
             log_level: self.log_level,
@@ -185,7 +185,7 @@ impl Cluster {
                 let events = events.clone();
                 tokio::spawn(control::answer(stream, async move |request| {
                     let (reply, answer) = oneshot::channel();
-                    let _ = events.send(Event::Asked(request, reply)).await;
+                    let _ = events.send(Event::Control(request, reply)).await;
                     answer
                         .await
                         .unwrap_or_else(|_| Err("the cluster has stopped".into()))
@@ -251,10 +251,10 @@ impl Cluster {
                 }
             }
         };
-        let _ = tokio::time::timeout(PATIENCE, in_order).await;
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, in_order).await;
         for at in 0..self.members.len() {
             self.signal(at, State::Killed, Signal::KILL);
-            self.bury(at);
+            self.reap(at);
         }
     }
 
@@ -266,41 +266,41 @@ impl Cluster {
     fn take(&mut self, event: Event) {
         match event {
             Event::Printed(at, raw) => self.show(at, &raw),
-            Event::Answers(at) => self.welcome(at),
-            Event::Ended(at) => self.bury(at),
+            Event::Answered(at) => self.mark_running(at),
+            Event::Ended(at) => self.reap(at),
             // The client may have disconnected.
-            Event::Asked(request, reply) => drop(reply.send(self.obey(request))),
+            Event::Control(request, reply) => drop(reply.send(self.handle_request(request))),
             Event::Interrupted => {}
         }
     }
 
-    fn tell(&self, at: usize, text: &str) {
-        self.screen.tell(at, &self.members[at].name, text);
+    fn print_for(&self, at: usize, text: &str) {
+        self.screen.print_for(at, &self.members[at].name, text);
     }
 
     /// Appends a line to the member's log file, and prints it if its level is high enough.
     fn show(&mut self, at: usize, raw: &[u8]) {
         // Ignore errors: if the disk is full, the member reports that itself.
         let _ = self.processes[at].log.write_all(raw);
-        match Line::read(String::from_utf8_lossy(raw).trim_end()) {
-            Line::Leads(term) => {
+        match LogLine::read(String::from_utf8_lossy(raw).trim_end()) {
+            LogLine::BecameLeader(term) => {
                 self.leader = Some(at);
-                self.tell(at, &format!("is the leader in term {term}"));
+                self.print_for(at, &format!("is the leader in term {term}"));
             }
-            Line::Said(level, text) if level >= self.log_level => {
+            LogLine::Message(level, text) if level >= self.log_level => {
                 self.processes[at].unshown = None;
-                self.tell(at, &text);
+                self.print_for(at, &text);
             }
-            Line::Said(Level::Warn, text) => self.processes[at].unshown = Some(text),
-            Line::Said(..) => {}
+            LogLine::Message(Level::Warn, text) => self.processes[at].unshown = Some(text),
+            LogLine::Message(..) => {}
         }
     }
 
-    fn welcome(&mut self, at: usize) {
+    fn mark_running(&mut self, at: usize) {
         if self.processes[at].state == State::Starting {
             self.processes[at].state = State::Running;
         }
-        self.tell(
+        self.print_for(
             at,
             &format!("accepts clients on {}", self.members[at].endpoint()),
         );
@@ -315,7 +315,7 @@ impl Cluster {
             true => String::new(),
             false => format!(" --dir={}", dir.display()),
         };
-        let kept = match self.returning {
+        let kept = match self.had_data {
             true => " (existing data; --fresh deletes it)",
             false => "",
         };
@@ -337,7 +337,7 @@ In another terminal:
     }
 
     /// Reaps a member's process after it has closed its output or was killed, and reports how it ended.
-    fn bury(&mut self, at: usize) {
+    fn reap(&mut self, at: usize) {
         let process = &mut self.processes[at];
         let Some(mut child) = process.child.take() else {
             return;
@@ -366,10 +366,10 @@ In another terminal:
         if all > 1 && running < needed && self.phase != Phase::Ending {
             text += &format!("; {running} of {all} members are running, a quorum needs {needed}");
         }
-        self.tell(at, &text);
+        self.print_for(at, &text);
     }
 
-    fn obey(&mut self, Request(order): Request) -> Answer {
+    fn handle_request(&mut self, Request(order): Request) -> Answer {
         if let Some((action, name)) = order {
             let found = self.members.iter().position(|member| member.name == name);
             let at = found.ok_or_else(|| {
@@ -381,7 +381,7 @@ In another terminal:
                 Action::Kill => self.signal(at, State::Killed, Signal::KILL),
             }
         }
-        let standing = |(member, process): (&Member, &Process)| Standing {
+        let standing = |(member, process): (&Member, &Process)| MemberState {
             member: member.clone(),
             state: process.state,
             pid: process.child.as_ref().map(Child::id),
@@ -415,7 +415,7 @@ In another terminal:
         process.unshown = None;
         process.child = Some(child);
         tokio::spawn(follow(at, output, member.clone(), self.events.clone()));
-        self.tell(at, &format!("started, pid {pid}"));
+        self.print_for(at, &format!("started, pid {pid}"));
         Ok(())
     }
 
@@ -444,7 +444,7 @@ async fn follow(at: usize, output: OwnedFd, member: Member, events: mpsc::Sender
     };
     let answers = async {
         status::first_answer(&member).await;
-        let _ = events.send(Event::Answers(at)).await;
+        let _ = events.send(Event::Answered(at)).await;
         std::future::pending::<()>().await;
     };
     tokio::select! {

@@ -464,7 +464,7 @@ client-transport-security:
 
     /// The file that RKE2 writes, with the flag names of etcd 3.5.
     #[test]
-    fn files_of_others_are_taken_as_they_are() {
+    fn the_rke2_file_is_accepted_unchanged() {
         let text = "\
 advertise-client-urls: https://10.0.0.1:2379
 client-transport-security:
@@ -587,7 +587,7 @@ discovery-config: {client: {max-request-bytes: 5}}
     }
 
     #[test]
-    fn mistakes_are_told_in_the_words_of_etcd() {
+    fn invalid_files_are_rejected_with_etcd_messages() {
         let cases = [
             (
                 "name: 12",

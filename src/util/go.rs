@@ -153,26 +153,26 @@ pub fn boolean(text: &str) -> Option<bool> {
 
 /// Like [`int`], with the error text of `strconv.ParseInt`.
 pub fn parse_int(text: &str, base: u32) -> Result<i64, String> {
-    int(text, base).map_err(|error| complaint("ParseInt", text, error))
+    int(text, base).map_err(|error| strconv_error("ParseInt", text, error))
 }
 
 /// Like [`uint`], with the error text of `strconv.ParseUint`.
 pub fn parse_uint(text: &str, base: u32) -> Result<u64, String> {
-    uint(text, base).map_err(|error| complaint("ParseUint", text, error))
+    uint(text, base).map_err(|error| strconv_error("ParseUint", text, error))
 }
 
 /// Parses a float, with the error text of `strconv.ParseFloat`.
 pub fn parse_float(text: &str) -> Result<f64, String> {
     let number = text.parse();
-    number.map_err(|_| complaint("ParseFloat", text, NumError::Syntax))
+    number.map_err(|_| strconv_error("ParseFloat", text, NumError::Syntax))
 }
 
 /// Like [`boolean`], with the error text of `strconv.ParseBool`.
 pub fn parse_bool(text: &str) -> Result<bool, String> {
-    boolean(text).ok_or_else(|| complaint("ParseBool", text, NumError::Syntax))
+    boolean(text).ok_or_else(|| strconv_error("ParseBool", text, NumError::Syntax))
 }
 
-fn complaint(function: &str, text: &str, error: NumError) -> String {
+fn strconv_error(function: &str, text: &str, error: NumError) -> String {
     format!(
         "strconv.{function}: parsing {}: {error}",
         quote(text.as_bytes())
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn lease_ids_have_sixteen_places() {
+    fn lease_ids_are_sixteen_characters_wide() {
         assert_eq!(lease_id(0x1234), "0000000000001234");
         assert_eq!(lease_id(-1), "-000000000000001");
         assert_eq!(lease_id(i64::MIN), "-8000000000000000");

@@ -258,7 +258,7 @@ table! {
 }
 
 /// Maximum number of clients with their own label value. Further clients are counted as `others`.
-const MOST_CLIENTS: usize = 100;
+const MAX_CLIENTS: usize = 100;
 
 /// Returns the call counter for a client, identified by its address without the port.
 pub fn calls_of(address: &str) -> IntCounter {
@@ -266,7 +266,7 @@ pub fn calls_of(address: &str) -> IntCounter {
     static KNOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let mut known = KNOWN.lock();
-    let is_known = known.contains(host) || known.len() < MOST_CLIENTS && known.insert(host.into());
+    let is_known = known.contains(host) || known.len() < MAX_CLIENTS && known.insert(host.into());
     let name = if is_known { host } else { "others" };
     CLIENT_CALLS.with_label_values(&[name])
 }
@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn untouched_metrics_show_with_zero() {
+    fn unused_metrics_are_exported_as_zero() {
         let text = text();
         assert!(text.contains("\netcd_snap_fsync_duration_seconds_count 0\n"));
         assert!(text.contains("# TYPE etcd_disk_wal_fsync_duration_seconds histogram\n"));
@@ -341,7 +341,7 @@ mod tests {
 
     /// A dashboard panel without data looks like a fault in the cluster.
     #[test]
-    fn the_dashboard_asks_for_metrics_that_there_are() {
+    fn the_dashboard_uses_only_existing_metrics() {
         let board = include_str!("../../docs/deploy/grafana.json");
         let text = text();
         let words = board.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');

@@ -87,14 +87,14 @@ impl Rotating {
             false => jiff::tz::TimeZone::UTC,
         };
         let stamp = now.to_zoned_datetime(zone).strftime(STAMP).to_string();
-        let aside = Names::of(&self.path).aside(&stamp);
-        fs::rename(&self.path, aside)?;
+        let backup = Names::of(&self.path).backup(&stamp);
+        fs::rename(&self.path, backup)?;
         *self = Rotating::open(&self.path, self.rotation)?;
         // Compression is slow, so it must not block the thread that logs.
         let (path, rotation) = (self.path.clone(), self.rotation);
-        let tidy = move || drop(tidy(&path, rotation, now));
+        let clean_up = move || drop(clean_up(&path, rotation, now));
         // The thread ends when the cleanup is done.
-        thread::Builder::new().name("logs".into()).spawn(tidy)?;
+        thread::Builder::new().name("logs".into()).spawn(clean_up)?;
         Ok(())
     }
 }
@@ -122,7 +122,7 @@ impl Names {
         }
     }
 
-    fn aside(&self, stamp: &str) -> PathBuf {
+    fn backup(&self, stamp: &str) -> PathBuf {
         let name = format!("{}-{stamp}{}", self.stem, self.extension);
         self.dir.join(name)
     }
@@ -137,41 +137,41 @@ impl Names {
 }
 
 /// Serialises cleanups. Two at once could compress the same file twice and lose it.
-static TIDYING: Mutex<()> = Mutex::new(());
+static CLEANUP_LOCK: Mutex<()> = Mutex::new(());
 
 /// Deletes backups beyond the age or count limit, and compresses the rest if configured.
-fn tidy(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result<()> {
-    let _alone = TIDYING.lock();
+fn clean_up(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result<()> {
+    let _alone = CLEANUP_LOCK.lock();
     let names = Names::of(path);
     let dir = match names.dir.as_os_str().is_empty() {
         true => Path::new("."),
         false => &names.dir,
     };
-    let mut aside: Vec<_> = fs::read_dir(dir)?
+    let mut backups: Vec<_> = fs::read_dir(dir)?
         .filter_map(Result::ok)
         .filter_map(|entry| {
             let stamp = names.stamp(&entry.file_name().to_string_lossy())?;
             Some((stamp, entry.path()))
         })
         .collect();
-    aside.sort_by(|one, other| other.cmp(one));
+    backups.sort_by(|one, other| other.cmp(one));
     let oldest = now.to_zoned_datetime(jiff::tz::TimeZone::UTC).datetime()
         - jiff::Span::new().days(rotation.max_days);
-    for (at, (stamp, path)) in aside.into_iter().enumerate() {
+    for (at, (stamp, path)) in backups.into_iter().enumerate() {
         let too_many = rotation.max_files > 0 && at >= rotation.max_files;
         let too_old = rotation.max_days > 0 && stamp < oldest;
         let packed = path.extension().is_some_and(|extension| extension == "gz");
         // After an error, the next cleanup tries again.
         let _ = match () {
             () if too_many || too_old => fs::remove_file(path),
-            () if rotation.compress && !packed => pack(&path),
+            () if rotation.compress && !packed => compress_file(&path),
             () => Ok(()),
         };
     }
     Ok(())
 }
 
-fn pack(path: &Path) -> io::Result<()> {
+fn compress_file(path: &Path) -> io::Result<()> {
     let mut packed = path.as_os_str().to_os_string();
     packed.push(".gz");
     let mut encoder = GzEncoder::new(File::create(&packed)?, Compression::default());
@@ -194,13 +194,13 @@ mod tests {
             (r#"{"maxsize": "1"}"#, "invalid log rotation config: "),
         ];
         for (json, want) in wrong {
-            let told = Rotation::parse(json).expect_err(json);
-            assert!(told.starts_with(want), "{told}");
+            let error = Rotation::parse(json).expect_err(json);
+            assert!(error.starts_with(want), "{error}");
         }
     }
 
     #[test]
-    fn a_full_file_is_set_aside_and_old_ones_go() {
+    fn a_full_file_is_rotated_and_old_backups_are_deleted() {
         let dir = std::env::temp_dir().join(format!("kv-rotation-{}", std::process::id()));
         fs::create_dir_all(&dir).expect("a directory");
         let path = dir.join("etcd.log");
@@ -216,7 +216,7 @@ mod tests {
         for _ in 0..4 {
             log.write(&line).expect("written");
             now += jiff::SignedDuration::from_secs(1);
-            log.rotate(now).expect("set aside");
+            log.rotate(now).expect("rotated");
         }
         log.write(&line).expect("written");
         log.write(&line).expect("written into the next file");
@@ -224,7 +224,7 @@ mod tests {
             fs::metadata(&path).expect("a file").len(),
             line.len() as u64
         );
-        tidy(&path, rotation, now).ok();
+        clean_up(&path, rotation, now).ok();
         let wait = std::time::Instant::now();
         let listed = || -> Vec<String> {
             let entries = fs::read_dir(&dir).expect("a directory").flatten();
@@ -238,7 +238,7 @@ mod tests {
             names.len() == 3 && names.iter().filter(|name| name.ends_with(".gz")).count() == 2
         };
         while !settled(&listed()) && wait.elapsed().as_secs() < 10 {
-            tidy(&path, rotation, now).ok();
+            clean_up(&path, rotation, now).ok();
         }
         let names = listed();
         assert!(settled(&names), "{names:?}");

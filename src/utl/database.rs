@@ -54,7 +54,7 @@ pub enum Database {
 
 impl Database {
     /// Opens the database at `path`. Waits up to `timeout` for a running member to stop; zero means no limit.
-    pub fn open(path: &Path, patience: Duration) -> Result<Database, Failure> {
+    pub fn open(path: &Path, timeout: Duration) -> Result<Database, Failure> {
         let refused = |error: io::Error| {
             let path = path.display().to_string();
             Failure::error(cli::unreadable(&path, &error))
@@ -64,7 +64,7 @@ impl Database {
         if let Some(dir) = dir
             && engine::find(dir).map_err(Failure::error)?.is_some()
         {
-            let member = Member::open(dir, patience)?;
+            let member = Member::open(dir, timeout)?;
             member.compare_with_log(dir);
             return Ok(Database::Member(member));
         }
@@ -91,7 +91,7 @@ impl Database {
 
     /// Reads the whole database, and returns its hash, revision, key count and size.
     pub fn status(&self) -> Result<Status, Failure> {
-        snapshot::status(&mut self.stream()?).map_err(unsound)
+        snapshot::status(&mut self.stream()?).map_err(read_failure)
     }
 
     /// Returns the database as a snapshot stream without a digest.
@@ -106,9 +106,9 @@ impl Database {
     pub fn hash(&self, revision: i64) -> Result<HashKv, Failure> {
         match self {
             Database::Saved(saved) => {
-                let (look, _) = saved.look().map_err(unsound)?;
-                let store = Store::restore(&look, 0).map_err(Failure::error)?;
-                hash(&store, &look, revision)
+                let (view, _) = saved.view().map_err(read_failure)?;
+                let store = Store::restore(&view, 0).map_err(Failure::error)?;
+                hash(&store, &view, revision)
             }
             Database::Member(member) => {
                 let machine = member.machine().map_err(Failure::error)?;
@@ -138,7 +138,7 @@ fn unreadable(error: io::Error) -> Failure {
 }
 
 /// Converts an error from reading a snapshot.
-fn unsound(error: ReadError) -> Failure {
+fn read_failure(error: ReadError) -> Failure {
     match error {
         ReadError::Io(error) => unreadable(error),
         ReadError::Fault(Fault::Damaged { place, reason }) => Failure::error(format!(
@@ -156,15 +156,15 @@ pub struct Member {
 
 impl Member {
     /// Opens the tables in `data_dir`.
-    pub fn of(data_dir: &str, patience: Duration) -> Result<Member, Failure> {
+    pub fn of(data_dir: &str, timeout: Duration) -> Result<Member, Failure> {
         let snap = Path::new(data_dir).join("member/snap");
         stat(&snap.join("db"))?;
-        Member::open(&snap, patience)
+        Member::open(&snap, timeout)
     }
 
     /// Opens the tables in `snap`, a subdirectory of the member's directory.
-    fn open(snap: &Path, patience: Duration) -> Result<Member, Failure> {
-        let lock = lock(snap.parent().unwrap_or(snap), patience)?;
+    fn open(snap: &Path, timeout: Duration) -> Result<Member, Failure> {
+        let lock = lock(snap.parent().unwrap_or(snap), timeout)?;
         let open = || {
             // Finish any pending replacement of the engine first.
             successor::settle(&RealDisk, snap)?;
@@ -199,8 +199,8 @@ impl Member {
         ));
     }
 
-    /// Loads the state machine, and fails if the tables are incomplete. A server would refuse such tables, but a restore
-    /// from them would lose data silently.
+    /// Loads the state machine, and fails if the tables are incomplete. A server would refuse such tables, but a
+    /// restore from them would lose data silently.
     fn machine(&self) -> Result<Machine, Fault> {
         self.tables.check()?;
         let machine = Machine::restore(&self.tables, &Default::default())?;
@@ -215,9 +215,9 @@ impl Member {
     }
 
     /// Returns the snapshot stream that the member would send.
-    fn stream(&self) -> Result<Sending<'_>, Fault> {
+    fn stream(&self) -> Result<ExportReader<'_>, Fault> {
         let machine = self.machine()?;
-        Ok(Sending {
+        Ok(ExportReader {
             export: Export::begin(&machine, &self.tables)?,
             tables: &self.tables,
             piece: Bytes::new(),
@@ -226,11 +226,11 @@ impl Member {
 }
 
 /// Locks a member's directory. Retries for up to `timeout` while it is in use; zero means no limit.
-fn lock(member: &Path, patience: Duration) -> Result<DirLock, Failure> {
+fn lock(member: &Path, timeout: Duration) -> Result<DirLock, Failure> {
     let start = Instant::now();
     loop {
         match disk::lock_dir(member) {
-            Err(Fault::InUse(_)) if patience.is_zero() || start.elapsed() < patience => {
+            Err(Fault::InUse(_)) if timeout.is_zero() || start.elapsed() < timeout => {
                 std::thread::sleep(RETRY);
             }
             Err(Fault::InUse(reason)) => return Err(Failure::new(Exit::InUse, reason)),
@@ -240,13 +240,13 @@ fn lock(member: &Path, patience: Duration) -> Result<DirLock, Failure> {
 }
 
 /// Reads a snapshot export as a byte stream.
-struct Sending<'a> {
+struct ExportReader<'a> {
     export: Export,
     tables: &'a Tables,
     piece: Bytes,
 }
 
-impl Read for Sending<'_> {
+impl Read for ExportReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.piece.is_empty() {
             let next = self.export.next(self.tables);

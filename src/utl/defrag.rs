@@ -47,7 +47,7 @@ impl Defrag {
         let compacted = compact();
         bar.finish_and_clear();
         let (before, after) = compacted.map_err(|fault| failed(fault.to_string()))?;
-        if progress::is_watched(globals.voice) {
+        if progress::is_shown(globals.voice) {
             let sizes = [before, after].map(human_size);
             cli::remark(format_args!(
                 "Defragmented {dir}: {} before, {} now.",

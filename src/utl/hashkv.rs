@@ -36,8 +36,8 @@ pub fn check(line: &Line<'_>) -> Result<(), Failure> {
     if line.command().get_name() != "hashkv" || line.words.len() == 1 {
         return Ok(());
     }
-    let mistake = format!("accepts 1 arg(s), received {}", line.words.len());
-    Err(parse::misused(line, mistake))
+    let message = format!("accepts 1 arg(s), received {}", line.words.len());
+    Err(parse::misused(line, message))
 }
 
 impl Hashkv {

@@ -28,8 +28,8 @@ use crate::cli::parse;
 use crate::cli::progress;
 use crate::cli::render;
 use crate::cli::render::Format;
-use crate::cli::render::Look;
 use crate::cli::render::Render;
+use crate::cli::render::RenderOptions;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
 use crate::cli::write;
@@ -105,11 +105,11 @@ impl Globals {
 /// Prints a reply. Fails if it does not support the `--write-out` format.
 fn print(reply: &dyn Render, globals: &Globals) -> Result<(), Failure> {
     let format = globals.format()?;
-    let look = Look {
+    let render_options = RenderOptions {
         terminal: Terminal::output().filter(|_| globals.voice == Voice::Own),
-        ..Look::default()
+        ..RenderOptions::default()
     };
-    let text = render::render(reply, format, look).ok_or_else(|| {
+    let text = render::render(reply, format, render_options).ok_or_else(|| {
         Failure::feature(format!("{} not supported as output format", format.name()))
     })?;
     write(&text)
@@ -120,7 +120,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     engine::sled::hide_sync();
     let voice = Voice::of(&args);
     // On a terminal, progress bars and a summary replace the info log.
-    let quiet = progress::is_watched(voice);
+    let quiet = progress::is_shown(voice);
     log::start_columns(if quiet { Level::WARN } else { Level::INFO });
     report_panics();
     let outcome = run(voice, &args);

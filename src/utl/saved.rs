@@ -91,18 +91,18 @@ impl Saved {
     }
 
     /// Verifies the snapshot, and returns a read-only view of its tables.
-    pub fn look(&self) -> Result<(Look<'_>, Status), ReadError> {
+    pub fn view(&self) -> Result<(SnapshotView<'_>, Status), ReadError> {
         let small = Memory::new();
         let status = snapshot::read(&mut self.stream(), &mut |mut records: Batch| {
             records.writes.retain(|it| it.table() != Table::Revisions);
             small.commit(&records).map(drop)
         })?;
-        let look = Look {
+        let view = SnapshotView {
             saved: self,
             small,
             cursor: Mutex::new(Cursor::new(self)),
         };
-        Ok((look, status))
+        Ok((view, status))
     }
 }
 
@@ -126,14 +126,14 @@ impl Read for Stream<'_> {
 /// A view of a snapshot's tables. The revisions table is read from the file; the others are in memory.
 ///
 /// Designed for sequential scans: reading an earlier revision restarts the scan.
-pub struct Look<'a> {
+pub struct SnapshotView<'a> {
     saved: &'a Saved,
     small: Memory,
     /// The read position in the file. The lock is held during a scan.
     cursor: Mutex<Cursor<'a>>,
 }
 
-impl View for Look<'_> {
+impl View for SnapshotView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> storage::Result<Option<Bytes>> {
         let found = self.scan(table, key, Some(&[key, &[0]].concat()), 1)?;
         Ok(found.into_iter().next().map(|(_, value)| value))

@@ -185,7 +185,7 @@ impl Restore {
         let (data, wal) = (restore.data_dir.clone(), restore.wal_dir.clone());
         let planned = restore.plan().map_err(Failure::error)?;
         let path = Path::new(path);
-        let tell = |what: &str| {
+        let log_step = |what: &str| {
             let wal = wal.clone().unwrap_or_else(|| data.join("member/wal"));
             info!(
                 path = %path.display(),
@@ -196,7 +196,7 @@ impl Restore {
                 "{what}"
             );
         };
-        tell("restoring snapshot");
+        log_step("restoring snapshot");
         let database = Database::open(path, globals.timeout)?;
         if !self.skip_hash_check {
             database.check_digest()?;
@@ -208,8 +208,8 @@ impl Restore {
         let made = planned.run(&status, &mut bar.wrap_read(database.stream()?));
         bar.finish_and_clear();
         made.map_err(Failure::error)?;
-        tell("restored snapshot");
-        if progress::is_watched(globals.voice) {
+        log_step("restored snapshot");
+        if progress::is_shown(globals.voice) {
             let data = data.display();
             cli::remark(format_args!(
                 "Restored. Start the member with the same flags:  kv server --data-dir={data}"

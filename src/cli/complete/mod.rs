@@ -45,31 +45,31 @@ const FILES: &[&str] = &["file", "filename", "cert", "--key", "-key"];
 const DIRECTORIES: &[&str] = &["dir"];
 
 /// Maximum number of candidates from one directory.
-const MOST_FILES: usize = 1000;
+const MAX_FILES: usize = 1000;
 
 /// A completion candidate and its description.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Choice {
+pub struct Candidate {
     pub word: String,
     pub about: String,
 }
 
-impl Choice {
-    pub fn new(word: impl Into<String>, about: impl Into<String>) -> Choice {
-        Choice {
+impl Candidate {
+    pub fn new(word: impl Into<String>, about: impl Into<String>) -> Candidate {
+        Candidate {
             word: word.into(),
             about: about.into(),
         }
     }
 
     /// Returns true if the word is incomplete, so that the shell must not append a space.
-    pub fn is_part(&self) -> bool {
+    pub fn is_partial(&self) -> bool {
         self.word.ends_with(['/', '='])
     }
 }
 
 /// The cursor on a partly typed command line: the command and flags before it, and the kind of word expected.
-pub struct Place<'a> {
+pub struct Cursor<'a> {
     /// The program and its subcommands, outermost first.
     pub path: Vec<&'a Command>,
     /// The flags that were given, by long name.
@@ -89,13 +89,13 @@ enum Next<'a> {
     Word(usize),
 }
 
-impl<'a> Place<'a> {
+impl<'a> Cursor<'a> {
     /// Parses a partial command line. `words` are the arguments after the program name; the last one is unfinished.
-    pub fn find(root: &'a Command, words: &[String]) -> Place<'a> {
+    pub fn find(root: &'a Command, words: &[String]) -> Cursor<'a> {
         let (last, done) = words
             .split_last()
             .map_or(("", &[][..]), |(last, done)| (&last[..], done));
-        let mut place = Place {
+        let mut cursor = Cursor {
             path: vec![root],
             flags: BTreeMap::new(),
             typed: last.to_string(),
@@ -105,44 +105,44 @@ impl<'a> Place<'a> {
         let (mut waiting, mut position, mut only_words) = (None, 0, false);
         for word in done {
             if let Some(flag) = waiting.take() {
-                place.set(flag, word);
+                cursor.set(flag, word);
             } else if word == "--" && !only_words {
                 only_words = true;
             } else if word.starts_with('-') && !only_words {
                 let (name, value) = word
                     .split_once('=')
                     .map_or((&word[..], None), |(name, value)| (name, Some(value)));
-                match (place.flag(name), value) {
-                    (Some(flag), Some(value)) => place.set(flag, value),
-                    (Some(flag), None) if Kind::of(flag) == Kind::Bool => place.set(flag, "true"),
+                match (cursor.flag(name), value) {
+                    (Some(flag), Some(value)) => cursor.set(flag, value),
+                    (Some(flag), None) if Kind::of(flag) == Kind::Bool => cursor.set(flag, "true"),
                     (flag, _) => waiting = flag,
                 }
             } else {
-                let command = place.path[place.path.len() - 1];
+                let command = cursor.path[cursor.path.len() - 1];
                 let voice = Voice::of_program(root);
                 match parse::find(voice, command, word.as_ref()).filter(|_| position == 0) {
-                    Some(command) => place.path.push(command),
+                    Some(command) => cursor.path.push(command),
                     None => position += 1,
                 }
             }
         }
         let given = last.split_once('=').filter(|_| last.starts_with("--"));
-        let given = given.and_then(|(name, value)| Some((place.flag(name)?, value)));
-        place.next = match (waiting, given) {
+        let given = given.and_then(|(name, value)| Some((cursor.flag(name)?, value)));
+        cursor.next = match (waiting, given) {
             (Some(flag), _) => Next::Value(flag),
             (None, _) if only_words => Next::Word(position),
             (None, Some((flag, value))) => {
-                place.cut(last.len() - value.len());
+                cursor.cut(last.len() - value.len());
                 Next::Value(flag)
             }
             (None, None) if last.starts_with('-') => Next::Flag,
-            (None, None) if position == 0 && place.command().has_subcommands() => Next::Command,
+            (None, None) if position == 0 && cursor.command().has_subcommands() => Next::Command,
             (None, None) => Next::Word(position),
         };
-        if matches!(place.next, Next::Value(flag) if Kind::of(flag) == Kind::List) {
-            place.cut(place.typed.rfind(',').map_or(0, |comma| comma + 1));
+        if matches!(cursor.next, Next::Value(flag) if Kind::of(flag) == Kind::List) {
+            cursor.cut(cursor.typed.rfind(',').map_or(0, |comma| comma + 1));
         }
-        place
+        cursor
     }
 
     /// Moves the first `at` bytes of `typed` to `before`.
@@ -175,14 +175,16 @@ impl<'a> Place<'a> {
     }
 
     /// Returns the sorted candidates. `ask` supplies them for a placeholder, given its name in the usage line.
-    pub fn choices(&self, ask: impl FnOnce(&str) -> Vec<Choice>) -> Vec<Choice> {
-        let mut choices = match &self.next {
+    pub fn candidates(&self, ask: impl FnOnce(&str) -> Vec<Candidate>) -> Vec<Candidate> {
+        let mut candidates = match &self.next {
             Next::Command => self.commands(),
             Next::Flag => self.all_flags(),
             Next::Value(flag) => {
                 let known = flag.get_possible_values();
-                let known = known.iter().map(|value| Choice::new(value.get_name(), ""));
-                let known: Vec<Choice> = known.collect();
+                let known = known
+                    .iter()
+                    .map(|value| Candidate::new(value.get_name(), ""));
+                let known: Vec<Candidate> = known.collect();
                 match known.is_empty() || Kind::of(flag) == Kind::Bool {
                     true => {
                         let name = format!("--{}", flag.get_long().unwrap_or_default());
@@ -200,32 +202,32 @@ impl<'a> Place<'a> {
                 }
             }
         };
-        choices.retain(|choice| {
-            choice.word.starts_with(&self.typed) && !choice.word.contains(char::is_control)
+        candidates.retain(|candidate| {
+            candidate.word.starts_with(&self.typed) && !candidate.word.contains(char::is_control)
         });
-        choices.sort();
-        choices.dedup_by(|a, b| a.word == b.word);
-        for choice in &mut choices {
-            choice.word.insert_str(0, &self.before);
+        candidates.sort();
+        candidates.dedup_by(|a, b| a.word == b.word);
+        for candidate in &mut candidates {
+            candidate.word.insert_str(0, &self.before);
         }
-        choices
+        candidates
     }
 
-    fn commands(&self) -> Vec<Choice> {
+    fn commands(&self) -> Vec<Candidate> {
         let voice = Voice::of_program(self.path[0]);
         let commands = self.command().get_subcommands();
         let commands = commands.filter(|it| !it.is_hide_set() && voice.has_command(it));
         commands
-            .map(|it| Choice::new(it.get_name(), first_line(it.get_about())))
+            .map(|it| Candidate::new(it.get_name(), first_line(it.get_about())))
             .collect()
     }
 
-    fn all_flags(&self) -> Vec<Choice> {
+    fn all_flags(&self) -> Vec<Candidate> {
         let flags = parse::flags(&self.path).into_iter();
         let flags = flags.filter(|flag| !flag.is_hide_set());
         let named = flags.filter_map(|flag| {
             let name = format!("--{}", flag.get_long()?);
-            Some(Choice::new(name, first_line(flag.get_help())))
+            Some(Candidate::new(name, first_line(flag.get_help())))
         });
         named.collect()
     }
@@ -236,8 +238,8 @@ impl<'a> Place<'a> {
     }
 
     /// Returns the candidates for the flag or placeholder `name`.
-    fn values(&self, name: &str, ask: impl FnOnce(&str) -> Vec<Choice>) -> Vec<Choice> {
-        let named = |words: &[&str]| words.iter().map(|word| Choice::new(*word, "")).collect();
+    fn values(&self, name: &str, ask: impl FnOnce(&str) -> Vec<Candidate>) -> Vec<Candidate> {
+        let named = |words: &[&str]| words.iter().map(|word| Candidate::new(*word, "")).collect();
         let is = |ends: &[&str]| ends.iter().any(|end| name.ends_with(end));
         if let Some((_, known)) = SETS.iter().find(|(set, _)| *set == name) {
             return named(known);
@@ -284,24 +286,24 @@ fn arguments(command: &Command) -> Vec<String> {
 }
 
 /// The files, or only the directories, whose path begins with `typed`.
-fn files(typed: &str, only_directories: bool) -> Vec<Choice> {
+fn files(typed: &str, only_directories: bool) -> Vec<Candidate> {
     let (directory, name) = typed.split_at(typed.rfind('/').map_or(0, |slash| slash + 1));
     let home = std::env::var("HOME").unwrap_or_default();
-    let place = match directory.strip_prefix("~/") {
+    let cursor = match directory.strip_prefix("~/") {
         Some(rest) => format!("{home}/{rest}"),
         None if directory.is_empty() => ".".into(),
         None => directory.into(),
     };
-    let entries = fs::read_dir(place).into_iter().flatten().flatten();
+    let entries = fs::read_dir(cursor).into_iter().flatten().flatten();
     let named = entries.filter_map(|entry| {
         let file = entry.file_name().into_string().ok()?;
         let is_directory = fs::metadata(entry.path()).is_ok_and(|it| it.is_dir());
         let fits = file.starts_with(name) && (name.starts_with('.') || !file.starts_with('.'));
         let end = if is_directory { "/" } else { "" };
         let wanted = fits && (is_directory || !only_directories);
-        wanted.then(|| Choice::new(format!("{directory}{file}{end}"), ""))
+        wanted.then(|| Candidate::new(format!("{directory}{file}{end}"), ""))
     });
-    named.take(MOST_FILES).collect()
+    named.take(MAX_FILES).collect()
 }
 
 #[cfg(test)]
@@ -309,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn usage_lines_say_what_a_command_takes() {
+    fn placeholders_are_read_from_the_usage_line() {
         let cases: &[(&str, &[&str])] = &[
             ("get [options] <key> [range_end]", &["key", "range_end"]),
             ("list", &[]),

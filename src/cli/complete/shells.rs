@@ -3,13 +3,13 @@
 //! A shell's script only passes the line to the program: `NAME __words SHELL LINE`. All logic is in the program, so it
 //! is the same for every shell and can be tested without a shell.
 
-use super::Choice;
+use super::Candidate;
 
 /// The hidden command that this program's completion scripts call.
-pub const QUESTION: &str = "__words";
+pub const COMPLETE_COMMAND: &str = "__words";
 
 /// The hidden command that cobra's completion scripts call, followed by the words of the line.
-pub const COBRA_QUESTION: &str = "__complete";
+pub const COBRA_COMPLETE_COMMAND: &str = "__complete";
 
 const SHELLS: &[(&str, &str)] = &[
     ("bash", include_str!("script.bash")),
@@ -81,7 +81,7 @@ impl Typed {
 }
 
 /// Formats the candidates for a shell. `asked` holds the shell's name, the line, and any shell-specific arguments.
-pub fn answer(asked: &[String], typed: &Typed, choices: Vec<Choice>) -> String {
+pub fn answer(asked: &[String], typed: &Typed, candidates: Vec<Candidate>) -> String {
     let (shell, more) = (&asked[0][..], asked.get(2..).unwrap_or_default());
     if shell == "bash" {
         let text = more.first().map_or("", String::as_str);
@@ -89,54 +89,54 @@ pub fn answer(asked: &[String], typed: &Typed, choices: Vec<Choice>) -> String {
         let lists = more
             .get(1)
             .is_some_and(|kind| matches!(&kind[..], "33" | "63" | "64"));
-        return for_bash(typed, text, choices, lists);
+        return for_bash(typed, text, candidates, lists);
     }
-    let line = |choice: Choice| match shell {
+    let line = |candidate: Candidate| match shell {
         "zsh" => {
-            let mark = if choice.is_part() { '+' } else { '-' };
-            let word = choice.word.replace('\\', "\\\\").replace(':', "\\:");
-            format!("{mark}{word}:{}\n", choice.about)
+            let mark = if candidate.is_partial() { '+' } else { '-' };
+            let word = candidate.word.replace('\\', "\\\\").replace(':', "\\:");
+            format!("{mark}{word}:{}\n", candidate.about)
         }
-        _ => format!("{}\t{}\n", choice.word, choice.about),
+        _ => format!("{}\t{}\n", candidate.word, candidate.about),
     };
-    choices.into_iter().map(line).collect()
+    candidates.into_iter().map(line).collect()
 }
 
 /// Formats the candidates for cobra's scripts. The final `:4` is cobra's directive that disables file completion.
-pub fn for_cobra(typed: &str, choices: &[Choice]) -> String {
+pub fn for_cobra(typed: &str, candidates: &[Candidate]) -> String {
     // The script adds the `--flag=` prefix itself.
     let flag = typed.strip_prefix("--").and(typed.find('='));
     let from = flag.map_or(0, |at| at + 1);
-    let line = |choice: &Choice| {
-        let line = format!("{}\t{}", &choice.word[from..], choice.about);
+    let line = |candidate: &Candidate| {
+        let line = format!("{}\t{}", &candidate.word[from..], candidate.about);
         format!("{}\n", line.trim_end())
     };
-    choices.iter().map(line).collect::<String>() + ":4\n"
+    candidates.iter().map(line).collect::<String>() + ":4\n"
 }
 
 /// Formats the candidates for bash, which replaces `text`, a suffix of the last word, with a candidate verbatim.
-fn for_bash(typed: &Typed, text: &str, choices: Vec<Choice>, lists: bool) -> String {
+fn for_bash(typed: &Typed, text: &str, candidates: Vec<Candidate>, lists: bool) -> String {
     let last = typed.words.last().map_or("", String::as_str);
     let text = match typed.quote {
         None => Typed::read(text).words.pop().unwrap_or_default(),
         Some(_) => text.to_string(),
     };
     let kept = last.strip_suffix(&text[..]).map_or(0, str::len);
-    let several = choices.len() > 1;
-    let line = |choice: Choice| {
-        let is_part = choice.is_part() || typed.quote.is_some();
-        let word = choice.word.get(kept..).unwrap_or_default();
+    let several = candidates.len() > 1;
+    let line = |candidate: Candidate| {
+        let is_partial = candidate.is_partial() || typed.quote.is_some();
+        let word = candidate.word.get(kept..).unwrap_or_default();
         let word = match typed.quote {
             None => quoted(word),
             Some(_) => word.to_string(),
         };
         match lists && several {
-            true if !choice.about.is_empty() => format!("{word}  ({})\n", choice.about),
-            false if !is_part => format!("{word} \n"),
+            true if !candidate.about.is_empty() => format!("{word}  ({})\n", candidate.about),
+            false if !is_partial => format!("{word} \n"),
             _ => format!("{word}\n"),
         }
     };
-    choices.into_iter().map(line).collect()
+    candidates.into_iter().map(line).collect()
 }
 
 /// Escapes shell metacharacters with backslashes.
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_taken_apart_as_in_a_shell() {
+    fn lines_are_split_by_shell_rules() {
         let cases: &[(&str, &[&str], Option<char>)] = &[
             ("kv get /a", &["kv", "get", "/a"], None),
             ("kv get ", &["kv", "get", ""], None),
@@ -180,15 +180,15 @@ mod tests {
     }
 
     #[test]
-    fn scripts_of_cobra_get_values_without_their_flag() {
-        let choices = [Choice::new("--order=ASCEND", "")];
-        assert_eq!(for_cobra("--order=A", &choices), "ASCEND\n:4\n");
-        let choices = [Choice::new("get", "reads")];
-        assert_eq!(for_cobra("g", &choices), "get\treads\n:4\n");
+    fn cobra_scripts_get_values_without_the_flag_prefix() {
+        let candidates = [Candidate::new("--order=ASCEND", "")];
+        assert_eq!(for_cobra("--order=A", &candidates), "ASCEND\n:4\n");
+        let candidates = [Candidate::new("get", "reads")];
+        assert_eq!(for_cobra("g", &candidates), "get\treads\n:4\n");
     }
 
     #[test]
-    fn bash_gets_what_replaces_its_part_of_the_word() {
+    fn bash_gets_only_the_suffix_that_it_replaces() {
         let cases = [
             ("kv get --order=AS", "AS", "--order=ASCEND", "ASCEND \n"),
             (
@@ -203,11 +203,14 @@ mod tests {
             ("kv get /a", "/a", "/a/", "/a/\n"),
         ];
         for (line, text, word, wanted) in cases {
-            let choice = Choice::new(word, "what it is");
-            let answer = for_bash(&Typed::read(line), text, vec![choice], true);
+            let candidate = Candidate::new(word, "what it is");
+            let answer = for_bash(&Typed::read(line), text, vec![candidate], true);
             assert_eq!(answer, wanted, "{line}");
         }
-        let two = vec![Choice::new("get", "reads"), Choice::new("get-all", "")];
+        let two = vec![
+            Candidate::new("get", "reads"),
+            Candidate::new("get-all", ""),
+        ];
         let answer = for_bash(&Typed::read("kv g"), "g", two, true);
         assert_eq!(answer, "get  (reads)\nget-all\n");
     }

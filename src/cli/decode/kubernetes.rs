@@ -18,7 +18,7 @@ use crate::proto::json::Json;
 pub const MAGIC: &[u8] = b"k8s\0";
 
 /// Nesting limit for messages. No real kind is nested this deeply.
-const DEEPEST: usize = 64;
+const MAX_DEPTH: usize = 64;
 
 struct Field {
     number: u32,
@@ -126,7 +126,7 @@ fn next<'a>(encoded: &mut &'a [u8]) -> Option<(u32, Raw<'a>)> {
 }
 
 fn message(name: &str, mut encoded: &[u8], depth: usize) -> Option<Json> {
-    if depth > DEEPEST {
+    if depth > MAX_DEPTH {
         return None;
     }
     let known = MESSAGES.get(name)?;
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_objects_are_none() {
+    fn truncated_objects_are_not_decoded() {
         let whole = object("v1", "Pod", &field(1, &field(1, b"a")));
         for length in 0..whole.len() {
             assert_eq!(decode(&whole[..length]), None, "{length}");
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn every_type_in_the_table_is_there() {
+    fn every_referenced_type_is_defined() {
         for (name, fields) in MESSAGES.iter() {
             for field in fields {
                 let is_known =

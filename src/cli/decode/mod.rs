@@ -9,7 +9,7 @@ use flate2::read::MultiGzDecoder;
 use crate::proto::json::Json;
 
 /// Limit on the decompressed size, because a small gzip value can expand to any size.
-const LARGEST_BYTES: u64 = 64 << 20;
+const MAX_DECOMPRESSED_BYTES: u64 = 64 << 20;
 
 /// Returns the decoded value, or `None` if its format is not recognised.
 pub fn decode(value: &[u8]) -> Option<Json> {
@@ -19,10 +19,10 @@ pub fn decode(value: &[u8]) -> Option<Json> {
     if value.starts_with(&[0x1f, 0x8b]) {
         let mut unpacked = Vec::new();
         let read = MultiGzDecoder::new(value)
-            .take(LARGEST_BYTES)
+            .take(MAX_DECOMPRESSED_BYTES)
             .read_to_end(&mut unpacked);
         read.ok()
-            .filter(|length| (*length as u64) < LARGEST_BYTES)?;
+            .filter(|length| (*length as u64) < MAX_DECOMPRESSED_BYTES)?;
         return decode(&unpacked).or_else(|| text(&unpacked).map(Json::text));
     }
     let begins = value.iter().find(|byte| !byte.is_ascii_whitespace())?;
@@ -53,7 +53,7 @@ pub fn text(bytes: &[u8]) -> Option<&str> {
     text.chars().all(is_harmless).then_some(text)
 }
 
-/// Replaces byte fields with text, or with a `base64` object if they are not text. If `decoded`, tries [`decode`] first.
+/// Replaces byte fields with text, or with a `base64` object if they are binary. If `decoded`, tries [`decode`] first.
 pub fn readable(json: Json, decoded: bool) -> Json {
     let all = |json| readable(json, decoded);
     match json {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_known_by_their_content() {
+    fn the_format_is_detected_from_the_content() {
         let cases = [
             (
                 b"{\"b\":1,\"a\":[true]}".to_vec(),
@@ -109,15 +109,15 @@ mod tests {
     }
 
     #[test]
-    fn a_small_value_does_not_fill_the_memory() {
+    fn decompressed_size_is_limited() {
         assert_eq!(
-            decode(&packed(&vec![b' '; LARGEST_BYTES as usize + 1])),
+            decode(&packed(&vec![b' '; MAX_DECOMPRESSED_BYTES as usize + 1])),
             None
         );
     }
 
     #[test]
-    fn a_terminal_is_shown_nothing_that_it_obeys() {
+    fn control_characters_are_not_treated_as_text() {
         for (bytes, shown) in [
             (&b"a\tb\n"[..], true),
             ("ü€".as_bytes(), true),

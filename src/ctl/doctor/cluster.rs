@@ -33,13 +33,13 @@ use crate::proto::etcdserverpb::StatusResponse;
 use crate::storage::free_space;
 
 /// Timeout for one request.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for a hash request, for which the member reads all of its data.
-const HASH_PATIENCE: Duration = Duration::from_secs(10);
+const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The time between two samples of the metrics, which separate current problems from past ones.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The value of [`Node::problem`] if nothing listens at the endpoint.
 pub const REFUSED: &str = "connection refused";
@@ -53,7 +53,7 @@ pub struct Cluster {
     /// The latency of a linearizable read, or its error.
     pub read: Option<Result<Duration, String>>,
     /// Whether authentication is enabled, if known.
-    pub has_users: Option<bool>,
+    pub auth_enabled: Option<bool>,
     /// The longest prefix that holds at least half of all keys, its key count, and the total key count.
     pub heaviest: Option<(String, i64, i64)>,
     /// The hash of each member's data at one revision, by member ID. Empty if there is nothing to compare.
@@ -88,7 +88,7 @@ impl Node {
 
     /// Returns the increase of a counter per second.
     pub fn rate(&self, name: &str) -> Option<f64> {
-        Some((self.metrics.get(name)? - self.before.get(name)?) / LOOK_AGAIN_AFTER.as_secs_f64())
+        Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())
     }
 
     async fn ask(endpoint: String, advertised: bool, config: &Config) -> Node {
@@ -125,13 +125,13 @@ impl Node {
     }
 
     async fn measure(&mut self, endpoint: Endpoint) {
-        if let Ok(page) = endpoint.http_get("/metrics", PATIENCE).await {
+        if let Ok(page) = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await {
             self.before = Metrics::parse(&page.text());
             let date = page.headers.get("date").and_then(|date| date.to_str().ok());
             self.clock = date.and_then(ahead);
         }
-        tokio::time::sleep(LOOK_AGAIN_AFTER).await;
-        if let Ok(page) = endpoint.http_get("/metrics", PATIENCE).await {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        if let Ok(page) = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await {
             self.metrics = Metrics::parse(&page.text());
         }
     }
@@ -146,8 +146,11 @@ fn ahead(date: &str) -> Option<i64> {
 }
 
 /// Returns `config` with a short timeout, and without retries of refused connections.
-fn impatient(config: &Config) -> Config {
-    let limit = config.request_timeout.unwrap_or(PATIENCE).min(PATIENCE);
+fn with_short_timeout(config: &Config) -> Config {
+    let limit = config
+        .request_timeout
+        .unwrap_or(REQUEST_TIMEOUT)
+        .min(REQUEST_TIMEOUT);
     Config {
         request_timeout: Some(limit),
         refused_limit: Some(Duration::ZERO),
@@ -156,7 +159,7 @@ fn impatient(config: &Config) -> Config {
 }
 
 async fn connect(config: &Config) -> client::Result<Client> {
-    Client::connect(impatient(config)).await
+    Client::connect(with_short_timeout(config)).await
 }
 
 async fn client_of(endpoint: &str, config: &Config) -> client::Result<Client> {
@@ -174,7 +177,7 @@ pub fn has_full_disk(status: &StatusResponse) -> bool {
 
 impl Cluster {
     /// Fetches the status of every member. Finds the members through the endpoints in `config`.
-    pub async fn call(config: &Config) -> Cluster {
+    pub async fn fetch_status(config: &Config) -> Cluster {
         Cluster::ask(config, false).await
     }
 
@@ -192,9 +195,15 @@ impl Cluster {
         let given = given.map(|endpoint| ask(endpoint.clone(), false));
         let others = async {
             let members = members(config).await;
-            let given: BTreeSet<String> = config.endpoints.iter().map(|it| bare(it)).collect();
+            let given: BTreeSet<String> = config
+                .endpoints
+                .iter()
+                .map(|it| without_scheme(it))
+                .collect();
             let urls = members.iter().flat_map(|member| &member.client_ur_ls);
-            let urls: BTreeSet<&String> = urls.filter(|url| !given.contains(&bare(url))).collect();
+            let urls: BTreeSet<&String> = urls
+                .filter(|url| !given.contains(&without_scheme(url)))
+                .collect();
             let others = urls.into_iter().map(|url| ask(url.clone(), true));
             let others = join_all(others).await;
             (members, others)
@@ -211,16 +220,17 @@ impl Cluster {
     }
 
     /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and times a linearizable read.
-    pub async fn look(config: &Config) -> Cluster {
-        let (mut cluster, read, alarms, has_users, heaviest) = tokio::join!(
+    pub async fn inspect(config: &Config) -> Cluster {
+        let (mut cluster, read, alarms, auth_enabled, heaviest) = tokio::join!(
             Cluster::ask(config, true),
             read(config),
             alarms(config),
-            has_users(config),
+            auth_enabled(config),
             heaviest(config),
         );
         (cluster.read, cluster.alarms) = (Some(read), alarms);
-        (cluster.has_users, cluster.heaviest) = (has_users.ok(), heaviest.unwrap_or_default());
+        (cluster.auth_enabled, cluster.heaviest) =
+            (auth_enabled.ok(), heaviest.unwrap_or_default());
         cluster
     }
 
@@ -251,7 +261,7 @@ impl Cluster {
         };
         let hash = async |endpoint: &str| {
             let client = client_of(endpoint, config).await?;
-            let maintenance = client.with_timeout(Some(HASH_PATIENCE)).maintenance();
+            let maintenance = client.with_timeout(Some(HASH_TIMEOUT)).maintenance();
             maintenance.hash_kv(request).await
         };
         let asked = self.comparable().map(async |(node, _)| {
@@ -278,7 +288,7 @@ impl Cluster {
             let url = Url::parse(member.peer_ur_ls.first()?).ok()?;
             let target = Some(url.target()).filter(|target| target.is_secure)?;
             let inspected = config.dialer.inspect(&target);
-            let inspected = tokio::time::timeout(LOOK_AGAIN_AFTER, inspected).await;
+            let inspected = tokio::time::timeout(SAMPLE_INTERVAL, inspected).await;
             Some((member.id, inspected.ok()?.ok()?))
         });
         join_all(inspected).await.into_iter().flatten().collect()
@@ -286,10 +296,11 @@ impl Cluster {
 
     /// Marks the endpoints from `--endpoints` that a member also advertises.
     fn mark_advertised(&mut self) {
-        let told = self.members.iter().flat_map(|member| &member.client_ur_ls);
-        let told: BTreeSet<String> = told.map(|url| bare(url)).collect();
+        let advertised_urls = self.members.iter().flat_map(|member| &member.client_ur_ls);
+        let advertised_urls: BTreeSet<String> =
+            advertised_urls.map(|url| without_scheme(url)).collect();
         for node in &mut self.nodes {
-            node.advertised |= told.contains(&bare(&node.endpoint));
+            node.advertised |= advertised_urls.contains(&without_scheme(&node.endpoint));
         }
     }
 
@@ -308,10 +319,10 @@ impl Cluster {
 
     /// Returns the member that advertises the node's endpoint.
     pub fn owner(&self, node: &Node) -> Option<&Member> {
-        let endpoint = bare(&node.endpoint);
+        let endpoint = without_scheme(&node.endpoint);
         self.members.iter().find(|member| {
             let mut urls = member.client_ur_ls.iter();
-            urls.any(|url| bare(url) == endpoint)
+            urls.any(|url| without_scheme(url) == endpoint)
         })
     }
 
@@ -376,7 +387,7 @@ impl Cluster {
 }
 
 /// Strips the scheme and trailing slashes from an endpoint.
-pub fn bare(endpoint: &str) -> String {
+pub fn without_scheme(endpoint: &str) -> String {
     let rest = endpoint
         .split_once("://")
         .map_or(endpoint, |(_, rest)| rest);
@@ -440,16 +451,16 @@ async fn alarms(config: &Config) -> Vec<AlarmMember> {
     asked.await.map(|answer| answer.alarms).unwrap_or_default()
 }
 
-async fn has_users(config: &Config) -> client::Result<bool> {
+async fn auth_enabled(config: &Config) -> client::Result<bool> {
     let auth = connect(config).await?.auth();
     Ok(auth.status(AuthStatusRequest {}).await?.enabled)
 }
 
 /// With fewer keys, their distribution does not matter, and prefixes are not counted.
-const MANY_KEYS: i64 = 10_000;
+const MIN_KEYS_TO_COUNT: i64 = 10_000;
 
 /// Maximum number of prefixes whose keys are counted per level.
-const MOST_COUNTED: usize = 30;
+const MAX_PREFIXES_PER_LEVEL: usize = 30;
 
 /// Descends segment by segment to the longest prefix that holds at least half of all keys.
 async fn heaviest(config: &Config) -> client::Result<Option<(String, i64, i64)>> {
@@ -469,7 +480,7 @@ async fn heaviest(config: &Config) -> client::Result<Option<(String, i64, i64)>>
         client.kv().range(request).await.map(|answer| answer.count)
     };
     let all = count("").await?;
-    if all < MANY_KEYS {
+    if all < MIN_KEYS_TO_COUNT {
         return Ok(None);
     }
     let mut found = None;
@@ -479,10 +490,10 @@ async fn heaviest(config: &Config) -> client::Result<Option<(String, i64, i64)>>
             .map_or("", |(prefix, ..): &(String, i64, i64)| &prefix[..]);
         let mut below = Vec::new();
         complete::keys(above, &client, &mut below).await?;
-        let prefixes = below.into_iter().map(|choice| choice.word);
+        let prefixes = below.into_iter().map(|candidate| candidate.word);
         let prefixes = prefixes
             .filter(|word| word.ends_with('/'))
-            .take(MOST_COUNTED);
+            .take(MAX_PREFIXES_PER_LEVEL);
         let mut next = None;
         for prefix in prefixes {
             let keys = count(&prefix).await?;

@@ -44,7 +44,7 @@ impl Doctor {
             let reason = "etcdclient: no available endpoints".into();
             return Err(client::Error::Setup(reason).into());
         }
-        let mut cluster = Cluster::look(&config).await;
+        let mut cluster = Cluster::inspect(&config).await;
         cluster.compare(&config).await;
         let report = Report {
             findings: rules::examine(&cluster),
@@ -54,7 +54,7 @@ impl Doctor {
         context.print(&report)?;
         let is_broken = |(_, finding): &(_, Finding)| finding.level == Level::Broken;
         match report.findings.iter().any(is_broken) {
-            true => Err(Failure::told(Exit::Error)),
+            true => Err(Failure::reported(Exit::Error)),
             false => Ok(()),
         }
     }
@@ -87,9 +87,9 @@ impl Report {
 
     fn colour(level: Level) -> Colour {
         match level {
-            Level::Broken => Colour::Wrong,
-            Level::Risk => Colour::Doubtful,
-            Level::Note => Colour::Quiet,
+            Level::Broken => Colour::Error,
+            Level::Risk => Colour::Warning,
+            Level::Note => Colour::Faint,
         }
     }
 }

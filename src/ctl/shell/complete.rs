@@ -11,15 +11,15 @@ use rustyline::hint::Hinter;
 use rustyline::validate::Validator;
 use tokio::runtime::Runtime;
 
-use crate::cli::complete::Choice;
-use crate::cli::complete::Place;
+use crate::cli::complete::Candidate;
+use crate::cli::complete::Cursor;
 use crate::cli::complete::shells::Typed;
 use crate::client::Config;
 use crate::ctl::complete;
 use crate::util::go;
 
 /// Timeout for fetching candidates from the cluster. It is short because the user is waiting.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIMEOUT: Duration = Duration::from_millis(500);
 
 pub struct Completer<'a> {
     pub root: &'a Command,
@@ -47,16 +47,16 @@ impl rustyline::completion::Completer for Completer<'_> {
         let Typed { words, width, .. } = Typed::read(before);
         let word = before.chars().rev().take(width);
         let start = cursor - word.map(char::len_utf8).sum::<usize>();
-        Ok((start, candidates(self.choices(&words))))
+        Ok((start, replacements(self.candidates(&words))))
     }
 }
 
 impl Completer<'_> {
-    fn choices(&self, words: &[String]) -> Vec<Choice> {
-        let place = Place::find(self.root, words);
-        place.choices(|what| {
+    fn candidates(&self, words: &[String]) -> Vec<Candidate> {
+        let place = Cursor::find(self.root, words);
+        place.candidates(|what| {
             let config = self.config.clone();
-            let asking = complete::ask(what, &place.typed, config, PATIENCE);
+            let asking = complete::ask(what, &place.typed, config, TIMEOUT);
             self.runtime.block_on(asking)
         })
     }
@@ -64,29 +64,29 @@ impl Completer<'_> {
 
 /// Quotes the candidates so that each is parsed as one word. If one needs quotes, all are quoted, because the editor
 /// inserts their common prefix.
-fn candidates(choices: Vec<Choice>) -> Vec<Pair> {
+fn replacements(candidates: Vec<Candidate>) -> Vec<Pair> {
     let is_special = |letter: char| letter.is_whitespace() || matches!(letter, '"' | '\'' | '\\');
-    let needs_quotes = choices
+    let needs_quotes = candidates
         .iter()
-        .any(|choice| choice.word.contains(is_special));
-    let is_only = choices.len() == 1;
-    let candidate = |choice: Choice| {
+        .any(|candidate| candidate.word.contains(is_special));
+    let is_only = candidates.len() == 1;
+    let pair = |candidate: Candidate| {
         let mut replacement = match needs_quotes {
-            true => go::quote(choice.word.as_bytes()),
-            false => choice.word.clone(),
+            true => go::quote(candidate.word.as_bytes()),
+            false => candidate.word.clone(),
         };
-        if is_only && !choice.is_part() {
+        if is_only && !candidate.is_partial() {
             replacement.push(' ');
         } else if needs_quotes {
             // The word is incomplete, so omit the closing quote.
             replacement.pop();
         }
         Pair {
-            display: choice.word,
+            display: candidate.word,
             replacement,
         }
     };
-    choices.into_iter().map(candidate).collect()
+    candidates.into_iter().map(pair).collect()
 }
 
 #[cfg(test)]
@@ -104,8 +104,10 @@ mod tests {
             (&["/users' \"data"], &["\"/users' \\\"data\" "]),
         ];
         for (words, wanted) in cases {
-            let choices = words.iter().map(|word| Choice::new(*word, "")).collect();
-            let found = candidates(choices).into_iter().map(|it| it.replacement);
+            let candidates = words.iter().map(|word| Candidate::new(*word, "")).collect();
+            let found = replacements(candidates)
+                .into_iter()
+                .map(|it| it.replacement);
             assert_eq!(found.collect::<Vec<_>>(), *wanted);
         }
     }

@@ -164,17 +164,17 @@ impl Commands {
 
     /// Runs all lines of standard input. Continues after a failed command, but then fails at the end.
     fn run_all(&self) -> Result<(), Failure> {
-        let mut well = true;
+        let mut succeeded = true;
         for line in io::stdin().lines() {
             let line = line.map_err(Failure::input)?;
             if matches!(line.trim(), "exit" | "quit") {
                 break;
             }
-            well &= self.run(&line)?;
+            succeeded &= self.run(&line)?;
         }
-        match well {
+        match succeeded {
             true => Ok(()),
-            false => Err(Failure::told(Exit::Error)),
+            false => Err(Failure::reported(Exit::Error)),
         }
     }
 }

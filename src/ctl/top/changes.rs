@@ -11,7 +11,7 @@ use crate::util::table::Grid;
 use crate::util::text::human_size;
 
 /// Maximum number of prefixes. Changes below further prefixes are not counted.
-const MOST_PREFIXES: usize = 10_000;
+const MAX_PREFIXES: usize = 10_000;
 
 /// The selected prefix, and the changes and bytes per prefix below it since the last `take`.
 #[derive(Clone, Default)]
@@ -30,7 +30,7 @@ impl Changes {
             let kvs = response.events.iter().filter_map(|event| event.kv.as_ref());
             for kv in kvs.filter(|kv| kv.key.starts_with(below.as_bytes())) {
                 let prefix = prefix(&kv.key, below);
-                if counts.len() < MOST_PREFIXES || counts.contains_key(&prefix) {
+                if counts.len() < MAX_PREFIXES || counts.contains_key(&prefix) {
                     let traffic = counts.entry(prefix).or_default();
                     traffic.changes += 1;
                     traffic.bytes += (kv.key.len() + kv.value.len()) as u64;

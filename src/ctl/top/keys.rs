@@ -79,28 +79,28 @@ fn byte(input: &mut impl Read) -> io::Result<Option<u8>> {
 
 /// Switches the terminal to raw mode, in which reading returns after each key, or after a tenth of a second without one.
 /// Restores its settings when dropped.
-pub struct Raw {
-    was: Termios,
+pub struct RawMode {
+    saved: Termios,
 }
 
-impl Raw {
-    pub fn start() -> io::Result<Raw> {
-        let was = termios::tcgetattr(io::stdin())?;
-        let mut raw = was.clone();
+impl RawMode {
+    pub fn start() -> io::Result<RawMode> {
+        let saved = termios::tcgetattr(io::stdin())?;
+        let mut raw = saved.clone();
         raw.make_raw();
         // Line ends are still translated on output.
-        raw.output_modes = was.output_modes;
+        raw.output_modes = saved.output_modes;
         raw.special_codes[SpecialCodeIndex::VMIN] = 0;
         raw.special_codes[SpecialCodeIndex::VTIME] = 1;
         termios::tcsetattr(io::stdin(), OptionalActions::Drain, &raw)?;
-        Ok(Raw { was })
+        Ok(RawMode { saved })
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
         // The terminal may be gone.
-        let _ = termios::tcsetattr(io::stdin(), OptionalActions::Drain, &self.was);
+        let _ = termios::tcsetattr(io::stdin(), OptionalActions::Drain, &self.saved);
     }
 }
 

@@ -18,7 +18,7 @@ use self::changes::Changes;
 use self::grids::clients;
 use self::grids::members;
 use self::keys::Key;
-use self::keys::Raw;
+use self::keys::RawMode;
 use self::view::List;
 use self::view::View;
 use crate::cli;
@@ -35,7 +35,7 @@ use crate::util::table::Grid;
 const BUSIEST_ROWS: usize = 10;
 
 /// Delay between polls while no member answers. Also the timeout for starting the watch.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Show live statistics of all members
 ///
@@ -61,7 +61,7 @@ impl Top {
                 self.follow(terminal, config, changes, context).await
             }
             _ => {
-                let cluster = Cluster::look(&config).await;
+                let cluster = Cluster::inspect(&config).await;
                 let width = Terminal::output().map(|terminal| terminal.width);
                 let mut text = members(&cluster).within(width) + "\n";
                 let mut others = vec![clients(&cluster)];
@@ -88,11 +88,11 @@ impl Top {
         let (mut cluster, mut keys) = (Cluster::default(), Grid::default());
         let _screen = Screen::open().map_err(Failure::error)?;
         let mut typed = read_keys();
-        let mut look = Box::pin(look(&config));
+        let mut poll = Box::pin(poll(&config));
         loop {
             if view.list == List::Keys && !watches {
                 // If no member answers, the next iteration tries again.
-                let begun = tokio::time::timeout(PAUSE, watch(&changes, context)).await;
+                let begun = tokio::time::timeout(RETRY_INTERVAL, watch(&changes, context)).await;
                 watches = matches!(begun, Ok(Ok(())));
             }
             let grid = match view.list {
@@ -100,12 +100,12 @@ impl Top {
                 List::Keys => keys.clone(),
                 List::Clients => clients(&cluster),
             };
-            cli::write(over(&view.draw(&cluster, grid, terminal)).as_bytes())?;
+            cli::write(overwrite(&view.draw(&cluster, grid, terminal)).as_bytes())?;
             tokio::select! {
-                seen = &mut look => {
+                seen = &mut poll => {
                     cluster = seen;
                     keys = changes.take(&view.prefix);
-                    look.set(self::look(&config));
+                    poll.set(self::poll(&config));
                 }
                 key = typed.recv() => {
                     if !key.is_some_and(|key| view.press(key, &cluster, &keys)) {
@@ -118,17 +118,17 @@ impl Top {
 }
 
 /// Polls the cluster. This takes at least a second, so the caller needs no timer.
-async fn look(config: &Config) -> Cluster {
-    let cluster = Cluster::look(config).await;
+async fn poll(config: &Config) -> Cluster {
+    let cluster = Cluster::inspect(config).await;
     if cluster.alive().next().is_none() {
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
     cluster
 }
 
 /// Counts the changes of all keys from now on.
 async fn watch(changes: &Changes, context: &mut Context) -> Result<(), Failure> {
-    let watch = context.patient_client().await?.watch();
+    let watch = context.client_without_timeout().await?.watch();
     let all = WatchCreateRequest {
         key: vec![0],
         range_end: vec![0],
@@ -141,12 +141,12 @@ async fn watch(changes: &Changes, context: &mut Context) -> Result<(), Failure> 
 
 /// Switches the terminal to the alternate screen and raw mode until dropped.
 struct Screen {
-    _raw: Raw,
+    _raw: RawMode,
 }
 
 impl Screen {
     fn open() -> io::Result<Screen> {
-        let raw = Raw::start()?;
+        let raw = RawMode::start()?;
         // If this write fails, the next one reports the error.
         let _ = cli::write(b"\x1b[?1049h\x1b[?25l");
         Ok(Screen { _raw: raw })
@@ -178,7 +178,7 @@ fn read_keys() -> mpsc::UnboundedReceiver<Key> {
 }
 
 /// Adds escape codes that overwrite the screen in place. Clearing it first would flicker.
-fn over(text: &str) -> String {
+fn overwrite(text: &str) -> String {
     let lines: Vec<String> = text.lines().map(|line| format!("{line}\x1b[K")).collect();
     format!("\x1b[H{}\x1b[J", lines.join("\r\n"))
 }

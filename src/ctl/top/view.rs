@@ -66,9 +66,9 @@ impl View {
             Key::Letter('q') | Key::Interrupt | Key::EndOfInput => return false,
             Key::Letter('?') => self.wants_help = !self.wants_help,
             Key::Letter('/') => self.is_filtering = true,
-            Key::Letter('1') => self.turn_to(List::Members),
-            Key::Letter('2') => self.turn_to(List::Keys),
-            Key::Letter('3') => self.turn_to(List::Clients),
+            Key::Letter('1') => self.switch_to(List::Members),
+            Key::Letter('2') => self.switch_to(List::Keys),
+            Key::Letter('3') => self.switch_to(List::Clients),
             Key::Letter('j') | Key::Down => self.at += 1,
             Key::Letter('k') | Key::Up => self.at = self.at.saturating_sub(1),
             Key::Home => self.at = 0,
@@ -77,7 +77,7 @@ impl View {
                     List::Members => members(cluster),
                     _ => keys.clone(),
                 };
-                let rows = self.chosen(&all);
+                let rows = self.filtered(&all);
                 let row = rows.get(self.at.min(rows.len().saturating_sub(1)));
                 match (self.list, row) {
                     (List::Members, Some(row)) => self.member = Some(row[0].clone()),
@@ -94,7 +94,7 @@ impl View {
         true
     }
 
-    fn turn_to(&mut self, list: List) {
+    fn switch_to(&mut self, list: List) {
         *self = View {
             list,
             ..View::default()
@@ -115,7 +115,7 @@ impl View {
     }
 
     /// Returns the rows that match the filter.
-    fn chosen(&self, grid: &Grid) -> Vec<Vec<String>> {
+    fn filtered(&self, grid: &Grid) -> Vec<Vec<String>> {
         let fits = |row: &&Vec<String>| row.iter().any(|cell| cell.contains(&self.filter));
         grid.rows.iter().filter(fits).cloned().collect()
     }
@@ -128,9 +128,9 @@ impl View {
         ];
         let names = lists.map(|(list, name)| {
             let colour = if list == self.list {
-                Colour::Strong
+                Colour::Bold
             } else {
-                Colour::Quiet
+                Colour::Faint
             };
             Terminal::paint(Some(terminal), colour, name)
         });
@@ -145,7 +145,7 @@ impl View {
                 .map(|alarm| alarm.alarm().as_str_name());
             let alarms = Vec::from_iter(alarms.collect::<BTreeSet<_>>()).join(", ");
             let text = format!(" {alarms}: writes are rejected; run kv doctor.");
-            summary += &Terminal::paint(Some(terminal), Colour::Wrong, &text);
+            summary += &Terminal::paint(Some(terminal), Colour::Error, &text);
         }
         let mut text = format!("{summary}\n{}   ? help   q quit", names.join("  "));
         if self.is_filtering || !self.filter.is_empty() {
@@ -165,12 +165,17 @@ impl View {
             let lines = lines.map(|(what, value)| format!("  {what:<12} {value}\n"));
             return text + "\n" + &lines.collect::<String>();
         }
-        grid.rows = self.chosen(&grid);
+        grid.rows = self.filtered(&grid);
         self.at = self.at.min(grid.rows.len().saturating_sub(1));
         // Scroll so that the selected row is visible.
-        let room = terminal::height().saturating_sub(FRAME_LINES).max(1);
-        let first = (self.at + 1).saturating_sub(room);
-        grid.rows = grid.rows.into_iter().skip(first).take(room).collect();
+        let visible_rows = terminal::height().saturating_sub(FRAME_LINES).max(1);
+        let first = (self.at + 1).saturating_sub(visible_rows);
+        grid.rows = grid
+            .rows
+            .into_iter()
+            .skip(first)
+            .take(visible_rows)
+            .collect();
         let marked = 3 + self.at - first;
         for (number, line) in grid.within(Some(terminal.width)).lines().enumerate() {
             match number == marked {

@@ -5,12 +5,12 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::json;
 
-use super::client::Ask;
 use super::client::Client;
 use super::client::Error;
+use super::client::HttpRequest;
 use super::client::escape;
 use super::client::name_and_password;
-use super::complain;
+use super::fail;
 use super::line::Line;
 use crate::cli::failure::Failure;
 use crate::cli::say;
@@ -64,9 +64,9 @@ pub async fn run(line: &Line) -> Result<(), Failure> {
     let name = match (&line.args[..], takes_name) {
         ([name], true) => name.as_str(),
         ([], false) => "",
-        (_, false) => return Err(complain("No arguments accepted")),
-        _ if group == "user" => return Err(complain("Please provide a username")),
-        _ => return Err(complain("Please provide a role name")),
+        (_, false) => return Err(fail("No arguments accepted")),
+        _ if group == "user" => return Err(fail("Please provide a username")),
+        _ => return Err(fail("Please provide a role name")),
     };
     match (group, action) {
         ("user", "grant" | "revoke") => user_roles(line, name, action).await,
@@ -82,8 +82,8 @@ async fn switch(client: &Client, action: &str) -> Result<(), Failure> {
         "enable" => (Method::PUT, "Enabled"),
         _ => (Method::DELETE, "Disabled"),
     };
-    let ask = Ask::new(method, "/v2/auth/enable");
-    client.ask(ask).await.map_err(Error::told)?;
+    let ask = HttpRequest::new(method, "/v2/auth/enable");
+    client.ask(ask).await.map_err(Error::report)?;
     say(format!("Authentication {word}"));
     Ok(())
 }
@@ -93,22 +93,22 @@ fn page(group: &str, name: &str) -> String {
 }
 
 async fn put(client: &Client, group: &str, name: &str, value: Value) -> Result<(), Failure> {
-    let ask = Ask::new(Method::PUT, page(group, name)).json(&value);
-    client.ask(ask).await.map_err(Error::told).map(drop)
+    let ask = HttpRequest::new(Method::PUT, page(group, name)).json(&value);
+    client.ask(ask).await.map_err(Error::report).map(drop)
 }
 
 async fn get_user(client: &Client, name: &str) -> Result<User, Failure> {
-    let user = client.ask_json(Ask::get(page("users", name)));
-    user.await.map_err(Error::told)
+    let user = client.ask_json(HttpRequest::get(page("users", name)));
+    user.await.map_err(Error::report)
 }
 
 async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> {
     match action {
         "list" => {
             let users: Users = client
-                .ask_json(Ask::get("/v2/auth/users"))
+                .ask_json(HttpRequest::get("/v2/auth/users"))
                 .await
-                .map_err(Error::told)?;
+                .map_err(Error::report)?;
             users.users.iter().flatten().for_each(|it| say(&it.user));
         }
         "get" => {
@@ -117,8 +117,8 @@ async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
             say(format!("User: {}\nRoles:  {}", user.user, roles.join(" ")));
         }
         "remove" => {
-            let ask = Ask::new(Method::DELETE, page("users", name));
-            client.ask(ask).await.map_err(Error::told)?;
+            let ask = HttpRequest::new(Method::DELETE, page("users", name));
+            client.ask(ask).await.map_err(Error::report)?;
             say(format!("User {name} removed"));
         }
         "passwd" => {
@@ -130,8 +130,12 @@ async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
         }
         _ => {
             let user = name.split(':').next().unwrap_or_default();
-            if client.ask(Ask::get(page("users", user))).await.is_ok() {
-                return Err(complain(format!("User {user} already exists")));
+            if client
+                .ask(HttpRequest::get(page("users", user)))
+                .await
+                .is_ok()
+            {
+                return Err(fail(format!("User {user} already exists")));
             }
             let (user, password) = name_and_password(name, "New password: ")?;
             let value = json!({ "user": user, "password": password });
@@ -145,7 +149,7 @@ async fn user(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
 async fn user_roles(line: &Line, name: &str, action: &str) -> Result<(), Failure> {
     let roles = line.list("roles");
     if roles.is_empty() {
-        return Err(complain("No roles specified; please use `--roles`"));
+        return Err(fail("No roles specified; please use `--roles`"));
     }
     let client = Client::connect(line).await?;
     get_user(&client, name).await?;
@@ -161,17 +165,17 @@ async fn user_roles(line: &Line, name: &str, action: &str) -> Result<(), Failure
 }
 
 async fn get_role(client: &Client, name: &str) -> Result<Role, Failure> {
-    let role = client.ask_json(Ask::get(page("roles", name)));
-    role.await.map_err(Error::told)
+    let role = client.ask_json(HttpRequest::get(page("roles", name)));
+    role.await.map_err(Error::report)
 }
 
 async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> {
     match action {
         "list" => {
             let roles: Roles = client
-                .ask_json(Ask::get("/v2/auth/roles"))
+                .ask_json(HttpRequest::get("/v2/auth/roles"))
                 .await
-                .map_err(Error::told)?;
+                .map_err(Error::report)?;
             roles.roles.iter().flatten().for_each(|it| say(&it.role));
         }
         "get" => {
@@ -185,13 +189,17 @@ async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
             say(format!("Role: {}\nKV Read:\n{read}KV Write:\n{write}", role.role).trim_end());
         }
         "remove" => {
-            let ask = Ask::new(Method::DELETE, page("roles", name));
-            client.ask(ask).await.map_err(Error::told)?;
+            let ask = HttpRequest::new(Method::DELETE, page("roles", name));
+            client.ask(ask).await.map_err(Error::report)?;
             say(format!("Role {name} removed"));
         }
         _ => {
-            if client.ask(Ask::get(page("roles", name))).await.is_ok() {
-                return Err(complain(format!("Role {name} already exists")));
+            if client
+                .ask(HttpRequest::get(page("roles", name)))
+                .await
+                .is_ok()
+            {
+                return Err(fail(format!("Role {name} already exists")));
             }
             put(client, "roles", name, json!({ "role": name })).await?;
             say(format!("Role {name} created"));
@@ -203,11 +211,11 @@ async fn role(client: &Client, name: &str, action: &str) -> Result<(), Failure> 
 async fn role_access(line: &Line, name: &str, action: &str) -> Result<(), Failure> {
     let path = line.get("path").unwrap_or_default();
     if path.is_empty() {
-        return Err(complain("No path specified; please use `--path`"));
+        return Err(fail("No path specified; please use `--path`"));
     }
     if !path.starts_with('/') {
         let text = format!("Not canonical path; please use `--path=/{path}`");
-        return Err(complain(text));
+        return Err(fail(text));
     }
     let kinds = ["read", "write", "readwrite"].map(|name| line.is_on(name));
     let (read, write) = match kinds {
@@ -216,7 +224,7 @@ async fn role_access(line: &Line, name: &str, action: &str) -> Result<(), Failur
         [false, false, true] => (vec![path], vec![path]),
         _ => {
             let text = "Please specify exactly one of --read, --write or --readwrite";
-            return Err(complain(text));
+            return Err(fail(text));
         }
     };
     let client = Client::connect(line).await?;

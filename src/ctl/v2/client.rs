@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::BAD_CONNECTION;
 use super::SERVER_ERROR;
-use super::complain;
+use super::fail;
 use super::line::Line;
 use crate::cli;
 use crate::cli::failure::Exit;
@@ -56,14 +56,14 @@ struct Members {
 #[derive(Debug)]
 pub enum Error {
     /// No member answered. Holds the error of each endpoint that was tried.
-    Unreached(Vec<String>),
+    Unreachable(Vec<String>),
     /// The request was rejected. For an error about a key, the text starts with the error code.
     Refused(String),
 }
 
 /// An HTTP request that can be sent to any member.
 #[derive(Clone, Debug)]
-pub struct Ask {
+pub struct HttpRequest {
     pub method: Method,
     /// Includes the query string.
     pub path: String,
@@ -71,13 +71,13 @@ pub struct Ask {
     pub body: String,
 }
 
-impl Ask {
-    pub fn get(path: impl Into<String>) -> Ask {
-        Ask::new(Method::GET, path)
+impl HttpRequest {
+    pub fn get(path: impl Into<String>) -> HttpRequest {
+        HttpRequest::new(Method::GET, path)
     }
 
-    pub fn new(method: Method, path: impl Into<String>) -> Ask {
-        Ask {
+    pub fn new(method: Method, path: impl Into<String>) -> HttpRequest {
+        HttpRequest {
             method,
             path: path.into(),
             kind: "",
@@ -85,13 +85,13 @@ impl Ask {
         }
     }
 
-    pub fn form(mut self, body: String) -> Ask {
+    pub fn form(mut self, body: String) -> HttpRequest {
         self.kind = "application/x-www-form-urlencoded";
         self.body = body;
         self
     }
 
-    pub fn json(mut self, value: &impl Serialize) -> Ask {
+    pub fn json(mut self, value: &impl Serialize) -> HttpRequest {
         self.kind = "application/json";
         self.body = serde_json::to_string(value).unwrap_or_default();
         self
@@ -130,10 +130,10 @@ impl Client {
         if let Some(domain) = flag(line, "discovery-srv", &["ETCDCTL_DISCOVERY_SRV"]) {
             let name = std::env::var("ETCDCTL_DISCOVERY_SRV_NAME").unwrap_or_default();
             let found = discover(&domain, &name, true).await;
-            (endpoints, _) = found.map_err(complain)?;
+            (endpoints, _) = found.map_err(fail)?;
         }
         let time = |name, default| match line.get(name) {
-            Some(text) => go::parse_duration(text).map_err(complain),
+            Some(text) => go::parse_duration(text).map_err(fail),
             None => Ok(Duration::from_secs(default)),
         };
         let login = flag(line, "username", &["ETCDCTL_USERNAME"]);
@@ -144,7 +144,7 @@ impl Client {
             trusted_ca: file("ca-file", "ETCDCTL_CA_FILE"),
             ..tls::Options::default()
         })
-        .map_err(complain)?;
+        .map_err(fail)?;
         Ok(Client {
             dialer,
             endpoints,
@@ -162,7 +162,7 @@ impl Client {
             return Ok(client);
         }
         let members = client.members().await.map_err(|error| match &error {
-            Error::Unreached(_) => error.end(BAD_CONNECTION),
+            Error::Unreachable(_) => error.end(BAD_CONNECTION),
             Error::Refused(_) => error.end(SERVER_ERROR),
         })?;
         let urls = members.into_iter().flat_map(|member| member.client_urls);
@@ -181,38 +181,38 @@ impl Client {
     }
 
     pub async fn members(&self) -> Result<Vec<Member>, Error> {
-        let members: Members = self.ask_json(Ask::get("/v2/members")).await?;
+        let members: Members = self.ask_json(HttpRequest::get("/v2/members")).await?;
         Ok(members.members)
     }
 
     /// Sends a request and parses the response as JSON.
-    pub async fn ask_json<T: for<'a> Deserialize<'a>>(&self, ask: Ask) -> Result<T, Error> {
+    pub async fn ask_json<T: for<'a> Deserialize<'a>>(&self, ask: HttpRequest) -> Result<T, Error> {
         let reply = self.ask(ask).await?;
         let garbled = |_| Error::Refused(NO_ETCD.into());
         serde_json::from_slice(&reply.body).map_err(garbled)
     }
 
     /// Tries the endpoints in order, within `--total-timeout`.
-    pub async fn ask(&self, ask: Ask) -> Result<Reply, Error> {
+    pub async fn ask(&self, ask: HttpRequest) -> Result<Reply, Error> {
         let asked = tokio::time::timeout(self.total, self.try_all(&ask, Some(self.timeout)));
         let late = || Err(Error::Refused("context deadline exceeded".into()));
         asked.await.unwrap_or_else(|_| late())
     }
 
     /// Like [`Client::ask`], but without timeouts. Used for watches.
-    pub async fn wait(&self, ask: Ask) -> Result<Reply, Error> {
+    pub async fn wait(&self, ask: HttpRequest) -> Result<Reply, Error> {
         self.try_all(&ask, None).await
     }
 
     /// Fetches `path` from one member.
     pub async fn page(&self, url: &str, path: &str) -> Result<Bytes, String> {
-        let ask = Ask::get(path);
+        let ask = HttpRequest::get(path);
         let sent = tokio::time::timeout(self.total, self.send(url, &ask, &mut false)).await;
         let sent = sent.unwrap_or_else(|_| Err("context deadline exceeded".into()));
         Ok(sent?.body)
     }
 
-    async fn try_all(&self, ask: &Ask, patience: Option<Duration>) -> Result<Reply, Error> {
+    async fn try_all(&self, ask: &HttpRequest, timeout: Option<Duration>) -> Result<Reply, Error> {
         let mut reasons = Vec::new();
         for url in &self.endpoints {
             if self.debug {
@@ -225,10 +225,10 @@ impl Client {
                     ask.method, ask.path
                 ));
             }
-            let mut may_have_come = false;
-            let sent = self.send(url, ask, &mut may_have_come);
-            let reply = match patience {
-                Some(patience) => tokio::time::timeout(patience, sent).await,
+            let mut maybe_sent = false;
+            let sent = self.send(url, ask, &mut maybe_sent);
+            let reply = match timeout {
+                Some(timeout) => tokio::time::timeout(timeout, sent).await,
                 None => Ok(sent.await),
             };
             match reply {
@@ -242,15 +242,20 @@ impl Client {
                 Err(_) => reasons.push(format!("client: endpoint {url} exceeded header timeout")),
             }
             // The member may have applied the write despite the error. A retry could apply it twice.
-            if may_have_come && ask.method != Method::GET {
+            if maybe_sent && ask.method != Method::GET {
                 break;
             }
         }
-        Err(Error::Unreached(reasons))
+        Err(Error::Unreachable(reasons))
     }
 
     /// Sets `may_have_come` once connected, because the member may receive the request from then on.
-    async fn send(&self, url: &str, ask: &Ask, may_have_come: &mut bool) -> Result<Reply, String> {
+    async fn send(
+        &self,
+        url: &str,
+        ask: &HttpRequest,
+        maybe_sent: &mut bool,
+    ) -> Result<Reply, String> {
         let (scheme, address) = Address::read(url);
         let target = Target {
             is_secure: scheme.and_then(Scheme::says_tls).unwrap_or(false),
@@ -263,7 +268,7 @@ impl Client {
             .map_err(|error| error.to_string())?;
         let stream = self.dialer.connect(&target, false).await;
         let stream = stream.map_err(failed)?;
-        *may_have_come = true;
+        *maybe_sent = true;
         let response = Dialer::send_on(stream, request).await.map_err(failed)?;
         let index = response.headers().get("x-etcd-index");
         let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
@@ -276,7 +281,7 @@ impl Client {
         })
     }
 
-    fn request(&self, address: &str, ask: &Ask) -> io::Result<Request<Full<Bytes>>> {
+    fn request(&self, address: &str, ask: &HttpRequest) -> io::Result<Request<Full<Bytes>>> {
         let request = Request::builder().method(&ask.method).uri(&ask.path);
         let mut request = request.header(header::HOST, address);
         if !ask.kind.is_empty() {
@@ -296,7 +301,7 @@ impl Error {
         let exit = Exit::Child(code);
         match self {
             Error::Refused(text) => Failure::new(exit, format!(" {text}")),
-            Error::Unreached(reasons) => {
+            Error::Unreachable(reasons) => {
                 let lines: String = reasons
                     .iter()
                     .enumerate()
@@ -310,15 +315,15 @@ impl Error {
     }
 
     /// Prints the error for any other command, which exits with 1.
-    pub fn told(self) -> Failure {
+    pub fn report(self) -> Failure {
         match self {
-            Error::Refused(text) => complain(text),
-            Error::Unreached(reasons) => {
+            Error::Refused(text) => fail(text),
+            Error::Unreachable(reasons) => {
                 let reasons = reasons.iter().enumerate();
                 let list: String = reasons
                     .map(|(at, reason)| format!("; error #{at}: {reason}\n"))
                     .collect();
-                complain(format!(
+                fail(format!(
                     "client: etcd cluster is unavailable or misconfigured{list}"
                 ))
             }
@@ -391,8 +396,8 @@ mod tests {
     use super::*;
     use crate::util::task;
 
-    const NOBODY: &str = "http://127.0.0.1:1";
-    const TROUBLE: &str = "HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n";
+    const CLOSED_PORT: &str = "http://127.0.0.1:1";
+    const INTERNAL_ERROR: &str = "HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n";
 
     async fn listen() -> (TcpListener, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -415,22 +420,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_member_may_have_done_is_not_asked_of_another() {
+    async fn a_write_with_unknown_outcome_is_not_retried() {
         // This listener accepts connections but never responds.
         let (_silent, silent) = listen().await;
-        for url in [silent, member("").await, member(TROUBLE).await] {
+        for url in [silent, member("").await, member(INTERNAL_ERROR).await] {
             let client = Client {
                 dialer: Dialer::default(),
-                endpoints: vec![NOBODY.into(), url.clone(), url],
+                endpoints: vec![CLOSED_PORT.into(), url.clone(), url],
                 login: None,
                 timeout: Duration::from_millis(500),
                 total: Duration::from_secs(20),
                 debug: false,
             };
             for (method, asked) in [(Method::GET, 3), (Method::POST, 2)] {
-                let reply = client.ask(Ask::new(method, "/v2/keys/a")).await;
-                let Err(Error::Unreached(reasons)) = reply else {
-                    panic!("nobody can have answered");
+                let reply = client.ask(HttpRequest::new(method, "/v2/keys/a")).await;
+                let Err(Error::Unreachable(reasons)) = reply else {
+                    panic!("no member can have answered");
                 };
                 assert_eq!(reasons.len(), asked, "{reasons:?}");
             }

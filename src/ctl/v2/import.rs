@@ -8,17 +8,17 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::SERVER_ERROR;
-use super::client::Ask;
 use super::client::Client;
+use super::client::HttpRequest;
 use super::client::escape;
-use super::complain;
+use super::fail;
 use super::keys;
 use super::line::Line;
 use crate::cli::failure::Failure;
 use crate::cli::say;
 
 /// Minimum TTL of an imported key, in seconds, because its owner could not refresh it during the migration.
-const SHORTEST_TTL: i64 = 300;
+const MIN_TTL_SECONDS: i64 = 300;
 
 /// A key of the snapshot that is not a directory.
 struct File {
@@ -29,11 +29,11 @@ struct File {
 
 pub async fn run(line: &Line) -> Result<(), Failure> {
     let Some(path) = line.get("snap") else {
-        return Err(complain("no snapshot file provided (use --snap)"));
+        return Err(fail("no snapshot file provided (use --snap)"));
     };
-    let unreadable = |_| complain(format!("cannot read snapshot file {path}"));
+    let unreadable = |_| fail(format!("cannot read snapshot file {path}"));
     let text = std::fs::read(path).map_err(unreadable)?;
-    let garbled = |error| complain(format!("{path} is not a valid snapshot: {error}"));
+    let garbled = |error| fail(format!("{path} is not a valid snapshot: {error}"));
     let store: Value = serde_json::from_slice(&text).map_err(garbled)?;
     let clients = line.get("c").and_then(|count| count.parse().ok());
     let clients: usize = clients.filter(|count| *count > 0).unwrap_or(10);
@@ -54,10 +54,10 @@ pub async fn run(line: &Line) -> Result<(), Failure> {
 async fn copy(client: &Client, file: File) -> Result<(), Failure> {
     let ttl = match file.ttl {
         0 => String::new(),
-        ttl => format!("&ttl={}", ttl.max(SHORTEST_TTL)),
+        ttl => format!("&ttl={}", ttl.max(MIN_TTL_SECONDS)),
     };
     let form = format!("value={}{ttl}", escape(&file.value, ""));
-    let ask = Ask::new(Method::PUT, keys::path(&file.key)).form(form);
+    let ask = HttpRequest::new(Method::PUT, keys::path(&file.key)).form(form);
     let copied = client.ask(ask).await;
     copied.map_err(|error| error.end(SERVER_ERROR)).map(drop)
 }
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_keys_of_users_are_found_with_what_they_have_left() {
+    fn user_keys_are_collected_with_their_remaining_ttl() {
         let store = serde_json::json!({"Path": "/", "Children": {
         "0": {"Path": "/0", "Children": {"m": {"Path": "/0/m", "Value": "x"}}},
         "1": {"Path": "/1", "Children": {

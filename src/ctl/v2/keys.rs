@@ -8,11 +8,11 @@ use serde::Serialize;
 
 use super::SERVER_ERROR;
 use super::bad_args;
-use super::client::Ask;
 use super::client::Client;
 use super::client::Error;
+use super::client::HttpRequest;
 use super::client::escape;
-use super::complain;
+use super::fail;
 use super::line::Line;
 use crate::cli;
 use crate::cli::failure::Failure;
@@ -124,7 +124,7 @@ fn value(line: &Line) -> Result<String, Failure> {
     }
 }
 
-pub async fn answer(client: &Client, ask: Ask) -> Result<Answer, Error> {
+pub async fn answer(client: &Client, ask: HttpRequest) -> Result<Answer, Error> {
     let reply = client.ask(ask).await?;
     let answer = serde_json::from_slice::<Answer>(&reply.body);
     let mut answer = answer.map_err(|error| Error::Refused(error.to_string()))?;
@@ -132,7 +132,7 @@ pub async fn answer(client: &Client, ask: Ask) -> Result<Answer, Error> {
     Ok(answer)
 }
 
-async fn ask(client: &Client, ask: Ask) -> Result<Answer, Failure> {
+async fn ask(client: &Client, ask: HttpRequest) -> Result<Answer, Failure> {
     let answered = answer(client, ask).await;
     answered.map_err(|error| error.end(SERVER_ERROR))
 }
@@ -158,9 +158,13 @@ fn query(options: &[(&str, bool)]) -> String {
 async fn get(line: &Line, client: &Client) -> Result<(), Failure> {
     let (sort, quorum) = (line.is_on("sort"), line.is_on("quorum"));
     let query = query(&[("quorum", quorum), ("sorted", sort)]);
-    let answer = ask(client, Ask::get(format!("{}?{query}", path(key(line)?)))).await?;
+    let answer = ask(
+        client,
+        HttpRequest::get(format!("{}?{query}", path(key(line)?))),
+    )
+    .await?;
     if answer.node.dir {
-        return Err(complain(format!("{}: is a directory", answer.node.key)));
+        return Err(fail(format!("{}: is a directory", answer.node.key)));
     }
     answer.print(format(line))
 }
@@ -172,7 +176,7 @@ async fn list(line: &Line, client: &Client) -> Result<(), Failure> {
         ("recursive", line.is_on("recursive")),
         ("sorted", line.is_on("sort")),
     ]);
-    let answer = ask(client, Ask::get(format!("{}?{query}", path(key)))).await?;
+    let answer = ask(client, HttpRequest::get(format!("{}?{query}", path(key)))).await?;
     if format(line) == "json" {
         return answer.print("json");
     }
@@ -198,7 +202,7 @@ async fn remove(line: &Line, client: &Client) -> Result<(), Failure> {
     add_condition(&mut query, "prevValue", line.get("with-value"));
     add_condition(&mut query, "prevIndex", line.get("with-index"));
     let path = format!("{}?{query}", path(key(line)?));
-    let answer = ask(client, Ask::new(Method::DELETE, path)).await?;
+    let answer = ask(client, HttpRequest::new(Method::DELETE, path)).await?;
     match answer.node.dir {
         true => Ok(()),
         false => answer.print(format(line)),
@@ -219,7 +223,7 @@ fn ttl(line: &Line) -> Result<String, Failure> {
     match ttl.parse::<i64>() {
         Ok(ttl) if ttl > 0 => Ok(format!("&ttl={ttl}")),
         Ok(_) => Ok(String::new()),
-        Err(_) => Err(complain(format!("invalid value {ttl:?} for flag -ttl"))),
+        Err(_) => Err(fail(format!("invalid value {ttl:?} for flag -ttl"))),
     }
 }
 
@@ -230,7 +234,7 @@ async fn make_directory(line: &Line, client: &Client) -> Result<(), Failure> {
         _ => "",
     };
     let path = format!("{}?dir=true{exists}", path(key(line)?));
-    let ask_for = Ask::new(Method::PUT, path).form(ttl(line)?);
+    let ask_for = HttpRequest::new(Method::PUT, path).form(ttl(line)?);
     let answer = ask(client, ask_for).await?;
     match format(line) {
         "json" => answer.print("json"),
@@ -253,6 +257,6 @@ async fn write(line: &Line, client: &Client) -> Result<(), Failure> {
         true => Method::POST,
         false => Method::PUT,
     };
-    let asked = Ask::new(method, format!("{path}?{query}")).form(form);
+    let asked = HttpRequest::new(method, format!("{path}?{query}")).form(form);
     ask(client, asked).await?.print(format(line))
 }

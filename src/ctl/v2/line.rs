@@ -251,7 +251,7 @@ impl Line {
 
 /// The action that a command line requests.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum Action {
     Run(Line),
     Help(String),
     Version,
@@ -259,7 +259,7 @@ pub enum Wanted {
 
 /// An invalid command line.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Mistake {
+pub enum ParseError {
     Command(String),
     Flag(String),
 }
@@ -269,7 +269,7 @@ fn group_of(name: &str) -> &str {
 }
 
 /// Parses the arguments after the program name.
-pub fn parse(words: Vec<String>) -> Result<Wanted, Mistake> {
+pub fn parse(words: Vec<String>) -> Result<Action, ParseError> {
     let mut line = Line::default();
     let mut command: Option<&'static Command> = None;
     let mut group: Option<&'static str> = None;
@@ -301,16 +301,16 @@ pub fn parse(words: Vec<String>) -> Result<Wanted, Mistake> {
         } else if let Some(found) = COMMANDS.iter().find(|it| group_of(it.name) == name) {
             group = Some(group_of(found.name));
         } else if name != "help" && name != "h" {
-            return Err(Mistake::Command(name));
+            return Err(ParseError::Command(name));
         }
     }
     if line.is_on("version") && command.is_none() {
-        return Ok(Wanted::Version);
+        return Ok(Action::Version);
     }
     match command {
-        Some(command) if line.is_on("help") => Ok(Wanted::Help(help_of(command))),
-        Some(_) => Ok(Wanted::Run(line)),
-        None => Ok(Wanted::Help(help(group))),
+        Some(command) if line.is_on("help") => Ok(Action::Help(help_of(command))),
+        Some(_) => Ok(Action::Run(line)),
+        None => Ok(Action::Help(help(group))),
     }
 }
 
@@ -319,7 +319,7 @@ fn read_flag(
     command: Option<&Command>,
     body: &str,
     rest: &mut impl Iterator<Item = String>,
-) -> Result<(), Mistake> {
+) -> Result<(), ParseError> {
     let (name, given) = match body.split_once('=') {
         Some((name, given)) => (name, Some(given.to_string())),
         None => (body, None),
@@ -331,14 +331,14 @@ fn read_flag(
         .find(|it| it.names.contains(&name));
     let Some(flag) = flag else {
         let text = format!("flag provided but not defined: -{name}");
-        return Err(Mistake::Flag(text));
+        return Err(ParseError::Flag(text));
     };
     let given = match given {
         Some(given) => given,
         None if !flag.takes_value => "true".into(),
         None => rest.next().ok_or_else(|| {
             let text = format!("flag needs an argument: -{name}");
-            Mistake::Flag(text)
+            ParseError::Flag(text)
         })?,
     };
     line.flags.push((flag.names[0], given));
@@ -390,12 +390,12 @@ fn add_flags(out: &mut String, flags: &[Flag]) {
 mod tests {
     use super::*;
 
-    fn run(text: &str) -> Result<Wanted, Mistake> {
+    fn run(text: &str) -> Result<Action, ParseError> {
         parse(text.split_whitespace().map(str::to_string).collect())
     }
 
     #[test]
-    fn flags_stand_anywhere_and_what_is_run_keeps_its_own() {
+    fn flags_are_accepted_anywhere_except_in_the_exec_command() {
         let cases = [
             ("-C x get /a --quorum", "get", "/a", "peers=x quorum=true"),
             ("mk /a v --ttl 1", "mk", "/a v", "ttl=1"),
@@ -421,7 +421,7 @@ mod tests {
             ("exec-watch /k sh -c x", "exec-watch", "/k sh -c x", ""),
         ];
         for (text, command, args, flags) in cases {
-            let Ok(Wanted::Run(line)) = run(text) else {
+            let Ok(Action::Run(line)) = run(text) else {
                 panic!("{text}");
             };
             let given = line
@@ -438,15 +438,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_is_told_by_name() {
-        assert_eq!(run("nosuch"), Err(Mistake::Command("nosuch".into())));
+    fn unknown_commands_and_flags_are_named_in_the_error() {
+        assert_eq!(run("nosuch"), Err(ParseError::Command("nosuch".into())));
         assert_eq!(
             run("user nosuch"),
-            Err(Mistake::Command("user nosuch".into()))
+            Err(ParseError::Command("user nosuch".into()))
         );
-        let flag = Mistake::Flag("flag provided but not defined: -x".into());
+        let flag = ParseError::Flag("flag provided but not defined: -x".into());
         assert_eq!(run("get -x /a"), Err(flag));
-        assert_eq!(run("--version"), Ok(Wanted::Version));
-        assert!(matches!(run("member"), Ok(Wanted::Help(text)) if text.contains("member add")));
+        assert_eq!(run("--version"), Ok(Action::Version));
+        assert!(matches!(run("member"), Ok(Action::Help(text)) if text.contains("member add")));
     }
 }

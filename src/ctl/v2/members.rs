@@ -8,11 +8,11 @@ use serde_json::json;
 
 use super::SERVER_ERROR;
 use super::UNHEALTHY;
-use super::client::Ask;
 use super::client::Client;
 use super::client::Error;
+use super::client::HttpRequest;
 use super::client::Member;
-use super::complain;
+use super::fail;
 use super::line::Line;
 use crate::cli;
 use crate::cli::failure::Exit;
@@ -27,22 +27,22 @@ pub async fn run(line: &Line) -> Result<(), Failure> {
     match (line.command, &args[..]) {
         ("cluster-health", _) => health(line).await,
         ("member list", []) => list(&Client::connect(line).await?).await,
-        ("member list", _) => Err(complain("No arguments accepted")),
+        ("member list", _) => Err(fail("No arguments accepted")),
         ("member add", [name, url]) => add(&Client::connect(line).await?, name, url).await,
-        ("member add", _) => Err(complain("Provide a name and a single member peerURL")),
+        ("member add", _) => Err(fail("Provide a name and a single member peerURL")),
         ("member remove", [id]) => remove(&Client::connect(line).await?, id).await,
-        ("member remove", _) => Err(complain("Provide a single member ID")),
+        ("member remove", _) => Err(fail("Provide a single member ID")),
         (_, [id, urls]) => update(&Client::connect(line).await?, id, urls).await,
-        _ => Err(complain(
+        _ => Err(fail(
             "Provide an ID and a list of comma separated peerURL (0xabcd http://example.com,http://example1.com)",
         )),
     }
 }
 
 async fn list(client: &Client) -> Result<(), Failure> {
-    let members = client.members().await.map_err(Error::told)?;
-    let leader = client.ask_json::<Member>(Ask::get("/v2/members/leader"));
-    let leader = leader.await.map_err(Error::told)?;
+    let members = client.members().await.map_err(Error::report)?;
+    let leader = client.ask_json::<Member>(HttpRequest::get("/v2/members/leader"));
+    let leader = leader.await.map_err(Error::report)?;
     for member in members {
         let (id, peers) = (&member.id, member.peer_urls.join(","));
         if member.name.is_empty() {
@@ -59,13 +59,16 @@ async fn list(client: &Client) -> Result<(), Failure> {
 }
 
 async fn add(client: &Client, name: &str, url: &str) -> Result<(), Failure> {
-    let ask = Ask::new(Method::POST, "/v2/members").json(&json!({ "peerURLs": [url] }));
-    let added = client.ask_json::<Member>(ask).await.map_err(Error::told)?;
+    let ask = HttpRequest::new(Method::POST, "/v2/members").json(&json!({ "peerURLs": [url] }));
+    let added = client
+        .ask_json::<Member>(ask)
+        .await
+        .map_err(Error::report)?;
     let id = &added.id;
     say(format!(
         "Added member named {name} with ID {id} to cluster\n"
     ));
-    let members = client.members().await.map_err(Error::told)?;
+    let members = client.members().await.map_err(Error::report)?;
     let cluster: Vec<String> = members
         .iter()
         .flat_map(|member| {
@@ -81,7 +84,7 @@ async fn add(client: &Client, name: &str, url: &str) -> Result<(), Failure> {
 }
 
 async fn remove(client: &Client, id: &str) -> Result<(), Failure> {
-    let members = client.members().await.map_err(Error::told)?;
+    let members = client.members().await.map_err(Error::report)?;
     if !members.iter().any(|member| member.id == id) {
         if let Some(member) = members.iter().find(|member| member.name == id) {
             cli::remark(format_args!(
@@ -90,19 +93,19 @@ async fn remove(client: &Client, id: &str) -> Result<(), Failure> {
             ));
         }
         let text = format!("Couldn't find a member in the cluster with an ID of {id}.");
-        return Err(complain(text));
+        return Err(fail(text));
     }
-    let ask = Ask::new(Method::DELETE, format!("/v2/members/{id}"));
-    client.ask(ask).await.map_err(Error::told)?;
+    let ask = HttpRequest::new(Method::DELETE, format!("/v2/members/{id}"));
+    client.ask(ask).await.map_err(Error::report)?;
     say(format!("Removed member {id} from cluster"));
     Ok(())
 }
 
 async fn update(client: &Client, id: &str, urls: &str) -> Result<(), Failure> {
     let urls: Vec<&str> = urls.split(',').collect();
-    let ask = Ask::new(Method::PUT, format!("/v2/members/{id}"));
+    let ask = HttpRequest::new(Method::PUT, format!("/v2/members/{id}"));
     let ask = ask.json(&json!({ "peerURLs": urls }));
-    client.ask(ask).await.map_err(Error::told)?;
+    client.ask(ask).await.map_err(Error::report)?;
     say(format!("Updated member with ID {id} in cluster"));
     Ok(())
 }
@@ -130,7 +133,7 @@ async fn health(line: &Line) -> Result<(), Failure> {
         if !line.is_on("forever") {
             return match state {
                 "healthy" => Ok(()),
-                _ => Err(Failure::told(Exit::Child(UNHEALTHY))),
+                _ => Err(Failure::reported(Exit::Child(UNHEALTHY))),
             };
         }
         say("\nnext check after 10 second...\n");

@@ -21,8 +21,8 @@ mod watch;
 use std::ffi::OsString;
 use std::fmt::Display;
 
+use self::line::Action;
 use self::line::Line;
-use self::line::Wanted;
 use crate::cli;
 use crate::cli::about;
 use crate::cli::failure::Exit;
@@ -36,7 +36,7 @@ const SERVER_ERROR: u8 = 4;
 const UNHEALTHY: u8 = 5;
 
 /// Returns true if this value of `ETCDCTL_API` selects the v2 commands.
-pub fn is_wanted(api: Option<&str>) -> Result<bool, Failure> {
+pub fn is_selected(api: Option<&str>) -> Result<bool, Failure> {
     match api.unwrap_or_default() {
         "" | "3" => Ok(false),
         "2" => Ok(true),
@@ -70,11 +70,11 @@ pub fn advice(args: &[OsString]) -> Option<String> {
 /// Prints `text` on standard error without the `Error:` prefix, and returns a failure.
 fn say(exit: Exit, text: &dyn Display) -> Failure {
     cli::remark(text);
-    Failure::told(exit)
+    Failure::reported(exit)
 }
 
 /// Prints `text` on standard error, and returns a failure with exit code 1.
-fn complain(text: impl Display) -> Failure {
+fn fail(text: impl Display) -> Failure {
     say(Exit::Error, &text)
 }
 
@@ -87,14 +87,14 @@ fn bad_args(text: &str) -> Failure {
 pub fn run(args: &[OsString]) -> Result<(), Failure> {
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let line = match line::parse(words.map(|word| word.into_owned()).collect()) {
-        Ok(Wanted::Run(line)) => line,
-        Ok(Wanted::Help(text)) => return cli::write(text.as_bytes()),
-        Ok(Wanted::Version) => {
+        Ok(Action::Run(line)) => line,
+        Ok(Action::Help(text)) => return cli::write(text.as_bytes()),
+        Ok(Action::Version) => {
             let text = format!("etcdctl version: {}\nAPI version: 2\n", about::VERSION);
             return cli::write(text.as_bytes());
         }
-        Err(line::Mistake::Flag(text)) => return Err(complain(text)),
-        Err(line::Mistake::Command(name)) => {
+        Err(line::ParseError::Flag(text)) => return Err(fail(text)),
+        Err(line::ParseError::Command(name)) => {
             let text = format!("No help topic for '{name}'");
             return Err(say(Exit::Child(BAD_COMMAND), &text));
         }
@@ -116,7 +116,7 @@ async fn dispatch(line: &Line) -> Result<(), Failure> {
         "user" | "role" | "auth" => auth::run(line).await,
         "watch" | "exec-watch" => watch::run(line).await,
         "import" => import::run(line).await,
-        "backup" => Err(complain(
+        "backup" => Err(fail(
             "to save the data of this server, including its v2 keys, run 'ETCDCTL_API=3 etcdctl snapshot save FILE'",
         )),
         _ => keys::run(line).await,

@@ -6,9 +6,9 @@ use tokio::process::Command;
 
 use super::SERVER_ERROR;
 use super::bad_args;
-use super::client::Ask;
 use super::client::Client;
-use super::complain;
+use super::client::HttpRequest;
+use super::fail;
 use super::keys;
 use super::keys::Answer;
 use super::line::Line;
@@ -43,7 +43,7 @@ impl<'a> Changes<'a> {
             None => 0,
             Some(text) => text.parse::<u64>().map_err(|_| {
                 let text = format!("invalid value {text:?} for flag -after-index");
-                complain(text)
+                fail(text)
             })?,
         };
         let recursive = line.is_on("recursive");
@@ -56,7 +56,7 @@ impl<'a> Changes<'a> {
 
     async fn next(&mut self) -> Result<Answer, Failure> {
         loop {
-            let ask = Ask::get(format!("{}&waitIndex={}", self.path, self.next));
+            let ask = HttpRequest::get(format!("{}&waitIndex={}", self.path, self.next));
             let reply = self.client.wait(ask).await;
             let reply = reply.map_err(|error| error.end(SERVER_ERROR))?;
             if reply.body.is_empty() {
@@ -115,6 +115,6 @@ async fn execute(line: &Line, client: &Client) -> Result<(), Failure> {
             );
         // Wait for each command, so that its output and effects follow the order of the changes.
         let ended = command.status().await;
-        ended.map_err(|error| complain(format!("exec: {program:?}: {}", cli::reason(&error))))?;
+        ended.map_err(|error| fail(format!("exec: {program:?}: {}", cli::reason(&error))))?;
     }
 }

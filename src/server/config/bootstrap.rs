@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_member_must_stand_in_the_initial_cluster() {
+    fn a_new_member_must_be_listed_in_the_initial_cluster() {
         let resolve = |host: &str| (host == "member").then(|| "127.0.0.1".to_string());
         let check = |line: &str| {
             config(line)

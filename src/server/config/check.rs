@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn combinations_are_refused_in_the_words_of_etcd() {
+    fn invalid_combinations_are_rejected_with_etcd_messages() {
         let cases = [
             (
                 "--heartbeat-interval=0",

@@ -214,7 +214,7 @@ pub mod tests {
 
     /// Starts with the flags from each release's help text: all at once, and one by one.
     #[test]
-    fn what_started_with_an_earlier_release_starts() {
+    fn flags_of_earlier_releases_are_accepted() {
         let rows = include_str!("../../../tests/former-flags.txt").lines();
         let rows = rows.filter(|row| !row.starts_with('#'));
         let rows: Vec<_> = rows
@@ -274,7 +274,7 @@ pub mod tests {
     }
 
     #[test]
-    fn a_member_connects_from_the_address_that_it_tells() {
+    fn a_member_connects_from_its_advertised_address() {
         let local = |flags: &str| {
             let addresses = "--initial-advertise-peer-urls=http://127.0.0.1:1,http://member:1,http://[fd00::1]:1";
             config(&format!(

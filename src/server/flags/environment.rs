@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_fill_flags_that_were_not_typed() {
+    fn variables_set_flags_that_were_not_given() {
         let variables = |list: &[(&str, &str)]| -> Vec<(String, String)> {
             list.iter()
                 .map(|(key, value)| (key.to_string(), value.to_string()))

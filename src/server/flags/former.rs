@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_flag_was_renamed_to_takes_the_same() {
+    fn renamed_flags_keep_their_type() {
         for former in FORMER {
             assert!(find(former.name).is_none(), "{}", former.name);
             match former.now {

@@ -122,7 +122,7 @@ pub mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_in_the_words_of_go() {
+    fn syntax_errors_have_go_messages() {
         let cases = [
             ("--foo", "flag provided but not defined: -foo"),
             (
@@ -187,7 +187,7 @@ pub mod tests {
     }
 
     #[test]
-    fn words_that_are_no_flags_are_refused() {
+    fn positional_arguments_are_rejected() {
         let cases = [
             ("foo", r#""foo" is not a valid flag"#),
             ("--pre-vote true", r#""true" is not a valid flag"#),

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn former_names_stand_for_what_they_are_now() {
+    fn former_names_set_the_current_flags() {
         let typed =
             run("--experimental-corrupt-check-time=1s --experimental-initial-corrupt-check");
         assert_eq!(typed.duration("corrupt-check-time"), 1_000_000_000);

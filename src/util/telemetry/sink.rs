@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeated_message_is_thinned_out_within_a_second() {
+    fn a_repeated_message_is_sampled_within_a_second() {
         let mut repeats = Repeats::default();
         let admitted = |repeats: &mut Repeats, second| {
             (0..350)

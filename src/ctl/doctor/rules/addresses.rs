@@ -11,7 +11,7 @@ use crate::cli::advice;
 use crate::ctl::doctor::cluster::Cluster;
 use crate::ctl::doctor::cluster::Node;
 use crate::ctl::doctor::cluster::REFUSED;
-use crate::ctl::doctor::cluster::bare;
+use crate::ctl::doctor::cluster::without_scheme;
 use crate::error::ApiError;
 use crate::proto::etcdserverpb::Member;
 
@@ -47,7 +47,7 @@ pub fn tls(cluster: &Cluster) -> Vec<Finding> {
             None => causes.push((cause, vec![node])),
         }
     }
-    let tell = |(cause, nodes): (&advice::Tls, Vec<&Node>)| {
+    let report = |(cause, nodes): (&advice::Tls, Vec<&Node>)| {
         let mut evidence = reasons(cluster, &nodes);
         let own = cluster.own_certificate.as_ref();
         if let Some(own) = own.filter(|_| evidence.contains("remote error")) {
@@ -55,7 +55,7 @@ pub fn tls(cluster: &Cluster) -> Vec<Finding> {
         }
         finding(Level::Broken, cause.problem, evidence, cause.fix)
     };
-    causes.into_iter().map(tell).collect()
+    causes.into_iter().map(report).collect()
 }
 
 pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
@@ -83,7 +83,7 @@ pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
         false => format!(
             "Read the server's log: a member answers only while a majority of the members runs.\n\
              To check the network:  nc -vz {}",
-            bare(&first.endpoint).replacen(':', " ", 1)
+            without_scheme(&first.endpoint).replacen(':', " ", 1)
         ),
     };
     let evidence = reasons(cluster, &silent);
@@ -158,7 +158,7 @@ fn is_other_address(cluster: &Cluster, node: &Node) -> bool {
 pub fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
     let silent = silent.filter(|node| node.advertised && is_other_address(cluster, node));
-    let tell = |node: &Node| {
+    let report = |node: &Node| {
         finding(
             Level::Risk,
             format!(
@@ -169,7 +169,7 @@ pub fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
             "Start the member with a correct --advertise-client-urls.",
         )
     };
-    silent.map(tell).collect()
+    silent.map(report).collect()
 }
 
 /// Returns true for a loopback or unspecified address, which does not work from other machines.
@@ -187,7 +187,7 @@ pub fn local_address(cluster: &Cluster) -> Vec<Finding> {
     if other.is_empty() {
         return Vec::new();
     }
-    let tell = |member: &&Member| {
+    let report = |member: &&Member| {
         finding(
             Level::Risk,
             format!(
@@ -198,7 +198,7 @@ pub fn local_address(cluster: &Cluster) -> Vec<Finding> {
             "Start it with --advertise-client-urls=http://HOST:2379",
         )
     };
-    local.iter().map(tell).collect()
+    local.iter().map(report).collect()
 }
 
 /// Returns true for an address without TLS.
@@ -219,7 +219,7 @@ fn plain_urls(cluster: &Cluster) -> Vec<&str> {
 
 pub fn plain_passwords(cluster: &Cluster) -> Vec<Finding> {
     let plain = plain_urls(cluster);
-    if cluster.has_users != Some(true) || plain.is_empty() {
+    if cluster.auth_enabled != Some(true) || plain.is_empty() {
         return Vec::new();
     }
     vec![finding(
@@ -232,7 +232,7 @@ pub fn plain_passwords(cluster: &Cluster) -> Vec<Finding> {
 
 pub fn unguarded(cluster: &Cluster) -> Vec<Finding> {
     let open = plain_urls(cluster);
-    let Some(url) = open.first().filter(|_| cluster.has_users == Some(false)) else {
+    let Some(url) = open.first().filter(|_| cluster.auth_enabled == Some(false)) else {
         return Vec::new();
     };
     vec![finding(

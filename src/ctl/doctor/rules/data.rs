@@ -8,7 +8,7 @@ use super::Level;
 use super::each;
 use super::finding;
 use super::list;
-use super::rough;
+use super::rounded_duration;
 use crate::ctl::doctor::cluster::Cluster;
 use crate::ctl::doctor::cluster::age;
 use crate::ctl::doctor::cluster::has_full_disk;
@@ -167,7 +167,7 @@ pub fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
         let is_late = kept > REVISIONS_KEPT && last.max(start) > 0.0 && since > LONGEST_INTERVAL;
         let evidence = match is_first {
             true => format!("{revision} revisions, and no compaction"),
-            false => format!("{kept} revisions, and no compaction for {}", rough(since)),
+            false => format!("{kept} revisions, and no compaction for {}", rounded_duration(since)),
         };
         (is_much && is_first || is_late).then(|| {
             finding(
@@ -215,7 +215,7 @@ pub fn disk_full(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub fn heavy_prefix(cluster: &Cluster) -> Vec<Finding> {
-    let tell = |(prefix, keys, all): &(String, i64, i64)| {
+    let report = |(prefix, keys, all): &(String, i64, i64)| {
         finding(
             Level::Note,
             format!("Most keys begin with {prefix}"),
@@ -223,5 +223,5 @@ pub fn heavy_prefix(cluster: &Cluster) -> Vec<Finding> {
             "If this is not intended, find out who writes them (kv top --keys) and how much space they take (kv du).",
         )
     };
-    cluster.heaviest.iter().map(tell).collect()
+    cluster.heaviest.iter().map(report).collect()
 }

@@ -7,7 +7,7 @@ use super::Finding;
 use super::Level;
 use super::finding;
 use super::list;
-use super::rough;
+use super::rounded_duration;
 use crate::ctl::doctor::cluster::Cluster;
 use crate::ctl::doctor::cluster::age;
 use crate::proto::etcdserverpb::Member;
@@ -42,7 +42,7 @@ pub fn never_started(cluster: &Cluster) -> Vec<Finding> {
         .members
         .iter()
         .filter(|member| member.name.is_empty());
-    let tell = |member: &Member| {
+    let report = |member: &Member| {
         finding(
             Level::Risk,
             format!("Member {:x} has never started", member.id),
@@ -56,7 +56,7 @@ pub fn never_started(cluster: &Cluster) -> Vec<Finding> {
             ),
         )
     };
-    absent.map(tell).collect()
+    absent.map(report).collect()
 }
 
 pub fn same_name(cluster: &Cluster) -> Vec<Finding> {
@@ -66,7 +66,7 @@ pub fn same_name(cluster: &Cluster) -> Vec<Finding> {
         .iter()
         .filter(|member| !member.name.is_empty());
     let again = named.filter(|member| !seen.insert(&member.name));
-    let tell = |member: &Member| {
+    let report = |member: &Member| {
         finding(
             Level::Note,
             format!("Two members have the name {}", member.name),
@@ -74,12 +74,12 @@ pub fn same_name(cluster: &Cluster) -> Vec<Finding> {
             "Start one of them with another --name.",
         )
     };
-    again.map(tell).collect()
+    again.map(report).collect()
 }
 
 pub fn learner(cluster: &Cluster) -> Vec<Finding> {
     let learners = cluster.members.iter().filter(|member| member.is_learner);
-    let tell = |member: &Member| {
+    let report = |member: &Member| {
         finding(
             Level::Note,
             format!("{} is a learner: it has no vote", cluster.name(member.id)),
@@ -90,7 +90,7 @@ pub fn learner(cluster: &Cluster) -> Vec<Finding> {
             ),
         )
     };
-    learners.map(tell).collect()
+    learners.map(report).collect()
 }
 
 pub fn versions_differ(cluster: &Cluster) -> Vec<Finding> {
@@ -114,7 +114,7 @@ pub fn downgrade(cluster: &Cluster) -> Vec<Finding> {
         .alive()
         .filter_map(|(_, status)| status.downgrade_info.as_ref());
     let under_way = downgrades.into_iter().find(|info| info.enabled);
-    let tell = |version: &str| {
+    let report = |version: &str| {
         finding(
             Level::Note,
             format!("A downgrade to {version} is in progress"),
@@ -123,7 +123,7 @@ pub fn downgrade(cluster: &Cluster) -> Vec<Finding> {
         )
     };
     under_way
-        .map(|info| tell(&info.target_version))
+        .map(|info| report(&info.target_version))
         .into_iter()
         .collect()
 }
@@ -141,7 +141,7 @@ pub fn young(cluster: &Cluster) -> Vec<Finding> {
     }
     let since = young
         .iter()
-        .map(|(name, age)| format!("{name} {} ago", rough(*age)));
+        .map(|(name, age)| format!("{name} {} ago", rounded_duration(*age)));
     vec![finding(
         Level::Note,
         "A member was restarted",

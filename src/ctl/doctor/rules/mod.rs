@@ -4,10 +4,10 @@
 //! sentence, the evidence is numbers and names, and the fix is commands.
 
 mod addresses;
-mod agreement;
+mod consensus;
 mod data;
 mod members;
-mod pace;
+mod performance;
 #[cfg(test)]
 mod tests;
 
@@ -65,46 +65,46 @@ type Rule = fn(&Cluster) -> Vec<Finding>;
 
 /// Every condition with its name in JSON. Among findings of one level, causes come before their consequences.
 pub const RULES: &[(&str, Rule)] = &[
-    ("clusters-differ", agreement::clusters_differ),
+    ("clusters-differ", consensus::clusters_differ),
     ("tls", addresses::tls),
     ("unknown-caller", addresses::unknown_caller),
     ("peer-certificates", addresses::peer_certificates),
-    ("no-quorum", agreement::no_quorum),
+    ("no-quorum", consensus::no_quorum),
     ("unreachable", addresses::unreachable),
     ("data-differs", data::data_differs),
     ("corrupt", data::corrupt),
     ("no-space", data::no_space),
-    ("no-leader", agreement::no_leader),
-    ("leaders-differ", agreement::leaders_differ),
-    ("no-agreement", agreement::no_agreement),
-    ("slow-agreement", agreement::slow_agreement),
+    ("no-leader", consensus::no_leader),
+    ("leaders-differ", consensus::leaders_differ),
+    ("no-agreement", consensus::no_agreement),
+    ("slow-agreement", consensus::slow_agreement),
     ("not-compared", data::not_compared),
     ("nearly-full", data::nearly_full),
     ("unused-space", data::unused_space),
-    ("no-redundancy", agreement::no_redundancy),
+    ("no-redundancy", consensus::no_redundancy),
     ("single-member", members::single_member),
     ("even-members", members::even_members),
     ("never-started", members::never_started),
     ("same-name", members::same_name),
     ("learner", members::learner),
-    ("lagging", pace::lagging),
-    ("slow-apply", pace::slow_apply),
+    ("lagging", performance::lagging),
+    ("slow-apply", performance::slow_apply),
     ("versions-differ", members::versions_differ),
     ("downgrade", members::downgrade),
     ("clock", addresses::clock),
     ("certificate", addresses::certificate),
     ("wrong-address", addresses::wrong_address),
     ("local-address", addresses::local_address),
-    ("slow-log", pace::slow_log),
-    ("slow-storage", pace::slow_storage),
-    ("slow-network", pace::slow_network),
-    ("elections", agreement::elections),
-    ("proposals-wait", pace::proposals_wait),
-    ("proposals-fail", agreement::proposals_fail),
-    ("watchers-behind", pace::watchers_behind),
-    ("lease-storm", pace::lease_storm),
+    ("slow-log", performance::slow_log),
+    ("slow-storage", performance::slow_storage),
+    ("slow-network", performance::slow_network),
+    ("elections", consensus::elections),
+    ("proposals-wait", performance::proposals_wait),
+    ("proposals-fail", consensus::proposals_fail),
+    ("watchers-behind", performance::watchers_behind),
+    ("lease-storm", performance::lease_storm),
     ("never-compacted", data::never_compacted),
-    ("few-files", pace::few_files),
+    ("few-files", performance::few_files),
     ("disk-full", data::disk_full),
     ("heavy-prefix", data::heavy_prefix),
     ("plain-passwords", addresses::plain_passwords),
@@ -145,7 +145,7 @@ fn list<T: AsRef<str>>(names: &[T]) -> String {
 }
 
 /// Formats a duration in one unit: seconds, minutes, hours or days.
-fn rough(time: Duration) -> String {
+fn rounded_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
         0..120 => format!("{seconds} s"),

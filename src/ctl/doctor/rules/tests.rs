@@ -79,8 +79,8 @@ fn show(cluster: &mut Cluster, before: &str, now: &str) {
     cluster.nodes[0].metrics = Metrics::parse(now);
 }
 
-fn slow(cluster: &mut Cluster, figure: &str) {
-    let lines = format!("{figure}_bucket{{le=\"0.001\"}} 50\n{figure}_bucket{{le=\"4\"}} 100\n");
+fn slow(cluster: &mut Cluster, metric: &str) {
+    let lines = format!("{metric}_bucket{{le=\"0.001\"}} 50\n{metric}_bucket{{le=\"4\"}} 100\n");
     show(cluster, "", &lines);
 }
 
@@ -146,7 +146,7 @@ fn endpoints_with_the_same_tls_error_are_one_finding() {
 }
 
 #[test]
-fn each_condition_is_found_by_its_signs() {
+fn each_rule_detects_its_condition() {
     type Case = (&'static [&'static str], fn(&mut Cluster));
     let cases: &[Case] = &[
         (&[], |_| {}),
@@ -310,8 +310,8 @@ fn each_condition_is_found_by_its_signs() {
         (&["heavy-prefix"], |c| {
             c.heaviest = Some(("/logs/".into(), 900, 1000));
         }),
-        (&["plain-passwords"], |c| c.has_users = Some(true)),
-        (&["unguarded"], |c| c.has_users = Some(false)),
+        (&["plain-passwords"], |c| c.auth_enabled = Some(true)),
+        (&["unguarded"], |c| c.auth_enabled = Some(false)),
         (&["young"], |c| {
             let now = Timestamp::now().as_second();
             show(c, "", &format!("process_start_time_seconds {now}\n"));
@@ -327,11 +327,11 @@ fn each_condition_is_found_by_its_signs() {
         wanted.sort_unstable();
         assert_eq!(found, wanted);
     }
-    let told: BTreeSet<&str> = cases
+    let covered: BTreeSet<&str> = cases
         .iter()
         .flat_map(|(names, _)| names.iter().copied())
         .collect();
     let all = RULES.iter().map(|(name, _)| *name);
-    let missing: Vec<&str> = all.filter(|name| !told.contains(name)).collect();
+    let missing: Vec<&str> = all.filter(|name| !covered.contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }

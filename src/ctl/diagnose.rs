@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::cli::evidence::Evidence;
+use crate::cli::diagnostics::Diagnostics;
 use crate::cli::failure::Failure;
 use crate::client;
 use crate::client::Client;
@@ -22,28 +22,28 @@ use crate::proto::etcdserverpb::StatusResponse;
 use crate::util::text::human_size;
 
 /// Timeout for each diagnostic request. It is short because it delays the error message.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of lease IDs listed.
-const MOST_NAMED: usize = 5;
+const MAX_LISTED_LEASES: usize = 5;
 
 /// A kind of diagnostic query.
 #[derive(Clone, Copy)]
-enum Question {
+enum Query {
     Members,
     Load,
     Space,
     Hashes,
     Leases,
     Revisions,
-    Rights,
+    Permissions,
     Users,
 }
 
 /// The errors that trigger each query.
-const QUESTIONS: &[(Question, &[ApiError])] = &[
+const QUERIES: &[(Query, &[ApiError])] = &[
     (
-        Question::Members,
+        Query::Members,
         &[
             NoLeader,
             MemberNotEnoughStarted,
@@ -54,80 +54,80 @@ const QUESTIONS: &[(Question, &[ApiError])] = &[
             NotSupportedForLearner,
         ],
     ),
-    (Question::Load, &[TooManyRequests]),
-    (Question::Space, &[NoSpace]),
-    (Question::Hashes, &[Corrupt]),
-    (Question::Leases, &[LeaseNotFound]),
-    (Question::Revisions, &[Compacted, FutureRev]),
-    (Question::Rights, &[PermissionDenied]),
-    (Question::Users, &[RootUserNotExist, RootRoleNotExist]),
+    (Query::Load, &[TooManyRequests]),
+    (Query::Space, &[NoSpace]),
+    (Query::Hashes, &[Corrupt]),
+    (Query::Leases, &[LeaseNotFound]),
+    (Query::Revisions, &[Compacted, FutureRev]),
+    (Query::Permissions, &[PermissionDenied]),
+    (Query::Users, &[RootUserNotExist, RootRoleNotExist]),
 ];
 
 /// Timeout messages. They are matched by substring, because there are several variants.
-const SILENCE: &[&str] = &["context deadline exceeded", "etcdserver: request timed out"];
+const TIMEOUT_MESSAGES: &[&str] = &["context deadline exceeded", "etcdserver: request timed out"];
 
-fn question(message: &str) -> Option<Question> {
-    if SILENCE.iter().any(|words| message.contains(words)) {
-        return Some(Question::Members);
+fn query(message: &str) -> Option<Query> {
+    if TIMEOUT_MESSAGES.iter().any(|words| message.contains(words)) {
+        return Some(Query::Members);
     }
-    let raised = QUESTIONS.iter().find(|(_, refusals)| {
+    let raised = QUERIES.iter().find(|(_, refusals)| {
         let mut refusals = refusals.iter();
         refusals.any(|refusal| message.contains(refusal.wire().1))
     });
-    raised.map(|(question, _)| *question)
+    raised.map(|(query, _)| *query)
 }
 
 /// Adds diagnostics from the cluster to a failure. Returns it unchanged if the query fails or times out.
-pub async fn hear(failure: Failure, config: Config) -> Failure {
+pub async fn add_diagnostics(failure: Failure, config: Config) -> Failure {
     let message = failure.message.clone().unwrap_or_default();
     if message.contains("remote error: tls: ")
         && let Some((path, certificate)) = own_certificate(&config)
     {
-        return failure.with_evidence(Evidence::new(format!("{path}: {certificate}")));
+        return failure.with_diagnostics(Diagnostics::new(format!("{path}: {certificate}")));
     }
-    let (Some(question), true) = (question(&message), failure.evidence.text.is_empty()) else {
+    let (Some(query), true) = (query(&message), failure.diagnostics.text.is_empty()) else {
         return failure;
     };
     let config = Config {
-        request_timeout: Some(PATIENCE),
-        refused_limit: Some(PATIENCE / 10),
+        request_timeout: Some(TIMEOUT),
+        refused_limit: Some(TIMEOUT / 10),
         ..config
     };
-    let asked = tokio::time::timeout(PATIENCE * 3, ask(question, &config)).await;
+    let asked = tokio::time::timeout(TIMEOUT * 3, ask(query, &config)).await;
     match asked {
-        Ok(Ok(evidence)) => Failure {
-            evidence,
+        Ok(Ok(diagnostics)) => Failure {
+            diagnostics,
             ..failure
         },
         _ => failure,
     }
 }
 
-async fn ask(question: Question, config: &Config) -> client::Result<Evidence> {
+async fn ask(query: Query, config: &Config) -> client::Result<Diagnostics> {
     let client = Client::connect(config.clone());
-    Ok(match question {
-        Question::Members => Evidence::new(members(&Cluster::call(config).await)),
-        Question::Load => load(&Cluster::call(config).await),
-        Question::Space => space(&Cluster::call(config).await),
-        Question::Hashes => hashes(&Cluster::call(config).await, config).await,
-        Question::Leases => leases(&client.await?).await?,
-        Question::Revisions => revisions(config).await,
-        Question::Rights => rights(&client.await?, config).await?,
-        Question::Users => users(&client.await?).await?,
+    Ok(match query {
+        Query::Members => Diagnostics::new(members(&Cluster::fetch_status(config).await)),
+        Query::Load => load(&Cluster::fetch_status(config).await),
+        Query::Space => space(&Cluster::fetch_status(config).await),
+        Query::Hashes => hashes(&Cluster::fetch_status(config).await, config).await,
+        Query::Leases => leases(&client.await?).await?,
+        Query::Revisions => revisions(config).await,
+        Query::Permissions => permissions(&client.await?, config).await?,
+        Query::Users => users(&client.await?).await?,
     })
 }
 
 /// Reports each member's apply backlog.
-fn load(cluster: &Cluster) -> Evidence {
+fn load(cluster: &Cluster) -> Diagnostics {
     let waiting = |status: &StatusResponse| {
         let waiting = status.raft_index.saturating_sub(status.raft_applied_index);
         format!("has {waiting} log entries to apply")
     };
-    Evidence::new(each(cluster, waiting))
+    Diagnostics::new(each(cluster, waiting))
 }
 
 /// Reports each member's database size, and whether there is enough space again.
-fn space(cluster: &Cluster) -> Evidence {
+fn space(cluster: &Cluster) -> Diagnostics {
     let size = |bytes: i64| human_size(bytes.max(0) as u64);
     let used = |status: &StatusResponse| {
         let (used, all) = (size(status.db_size_in_use), size(status.db_size));
@@ -137,25 +137,27 @@ fn space(cluster: &Cluster) -> Evidence {
         )
     };
     let mut text = each(cluster, used);
-    let has_room = |(_, status): (_, &StatusResponse)| {
+    let has_space = |(_, status): (_, &StatusResponse)| {
         status.db_size_quota > 0 && status.db_size < status.db_size_quota / 10 * 9
     };
     if cluster.alive().any(|(_, status)| has_full_disk(status)) {
         text.push_str("\nA disk is nearly full. To find it:  kv doctor");
-    } else if cluster.alive().all(has_room) {
+    } else if cluster.alive().all(has_space) {
         text.push_str("\nThere is enough space again. To allow writes:  kv ctl alarm disarm");
     }
-    Evidence::new(text).with("REVISION", cluster.revision())
+    Diagnostics::new(text).with("REVISION", cluster.revision())
 }
 
-async fn leases(client: &Client) -> client::Result<Evidence> {
+async fn leases(client: &Client) -> client::Result<Diagnostics> {
     let leases = client.lease().list().await?.leases;
-    let named = leases.iter().take(MOST_NAMED);
+    let named = leases.iter().take(MAX_LISTED_LEASES);
     let named: Vec<String> = named.map(|lease| format!("{:x}", lease.id)).collect();
-    Ok(Evidence::new(match leases.len() {
+    Ok(Diagnostics::new(match leases.len() {
         0 => "The cluster has no leases".into(),
         1 => format!("The cluster has one lease: {}", named[0]),
-        count if count <= MOST_NAMED => format!("The cluster has the leases {}", named.join(", ")),
+        count if count <= MAX_LISTED_LEASES => {
+            format!("The cluster has the leases {}", named.join(", "))
+        }
         count => format!(
             "The cluster has {count} leases, including {}",
             named.join(", ")
@@ -164,33 +166,33 @@ async fn leases(client: &Client) -> client::Result<Evidence> {
 }
 
 /// Reports the range of revisions that can be read.
-async fn revisions(config: &Config) -> Evidence {
-    let newest = Cluster::call(config).await.revision();
+async fn revisions(config: &Config) -> Diagnostics {
+    let newest = Cluster::fetch_status(config).await.revision();
     let endpoint = config.endpoint(&config.endpoints[0]);
-    let page = endpoint.http_get("/metrics", PATIENCE).await.ok();
+    let page = endpoint.http_get("/metrics", TIMEOUT).await.ok();
     let metrics = page
         .map(|page| Metrics::parse(&page.text()))
         .unwrap_or_default();
     let oldest = metrics.get("etcd_debugging_mvcc_compact_revision");
-    Evidence::new(match oldest.filter(|oldest| *oldest > 0.0) {
+    Diagnostics::new(match oldest.filter(|oldest| *oldest > 0.0) {
         Some(oldest) => format!("Available revisions: {oldest} to {newest}"),
         None => format!("The latest revision is {newest}"),
     })
 }
 
-async fn users(client: &Client) -> client::Result<Evidence> {
+async fn users(client: &Client) -> client::Result<Diagnostics> {
     let users = client.auth().user_list(AuthUserListRequest {}).await?.users;
-    Ok(Evidence::new(match users.is_empty() {
+    Ok(Diagnostics::new(match users.is_empty() {
         true => "There are no users".into(),
         false => format!("Existing users: {}", users.join(", ")),
     }))
 }
 
 /// Formats one line per member that responds.
-fn each(cluster: &Cluster, tell: impl Fn(&StatusResponse) -> String) -> String {
+fn each(cluster: &Cluster, describe: impl Fn(&StatusResponse) -> String) -> String {
     let lines = cluster.alive().map(|(node, status)| {
         let name = cluster.name_of(node);
-        format!("{name} {}", tell(status))
+        format!("{name} {}", describe(status))
     });
     Vec::from_iter(lines).join("\n")
 }
@@ -207,8 +209,8 @@ fn members(cluster: &Cluster) -> String {
         };
         format!("{} ({id:x}) {role}", cluster.name_of(node))
     });
-    let told = cluster.members.iter();
-    let absent = told
+    let listed = cluster.members.iter();
+    let absent = listed
         .filter(|member| !cluster.answers(member))
         .map(|member| {
             let name = cluster.name(member.id);
@@ -227,7 +229,7 @@ fn members(cluster: &Cluster) -> String {
     Vec::from_iter(alive.chain(absent).chain(silent)).join("\n")
 }
 
-async fn hashes(cluster: &Cluster, config: &Config) -> Evidence {
+async fn hashes(cluster: &Cluster, config: &Config) -> Diagnostics {
     let hashes = cluster.hashes(config).await;
     let lines = hashes.iter().map(|(id, hash)| {
         let name = cluster.name(*id);
@@ -239,37 +241,40 @@ async fn hashes(cluster: &Cluster, config: &Config) -> Evidence {
             Err(error) => format!("{name} did not return a hash: {error}"),
         }
     });
-    Evidence::new(Vec::from_iter(lines).join("\n"))
+    Diagnostics::new(Vec::from_iter(lines).join("\n"))
 }
 
 /// Reports the roles and permissions of the current user.
-async fn rights(client: &Client, config: &Config) -> client::Result<Evidence> {
+async fn permissions(client: &Client, config: &Config) -> client::Result<Diagnostics> {
     let Some(name) = config.user.clone() else {
-        return Ok(Evidence::default());
+        return Ok(Diagnostics::default());
     };
     let request = AuthUserGetRequest { name: name.clone() };
     let roles = client.auth().user_get(request).await?.roles;
     let mut lines = Vec::new();
     for role in &roles {
         let request = AuthRoleGetRequest { role: role.clone() };
-        let rights = client.auth().role_get(request).await?.perm;
-        let rights = rights.iter().map(|right| {
-            let kind = right.perm_type().as_str_name().to_lowercase();
-            let (key, end) = (right.key.escape_ascii(), right.range_end.escape_ascii());
-            match right.range_end.is_empty() {
+        let permissions = client.auth().role_get(request).await?.perm;
+        let permissions = permissions.iter().map(|permission| {
+            let kind = permission.perm_type().as_str_name().to_lowercase();
+            let (key, end) = (
+                permission.key.escape_ascii(),
+                permission.range_end.escape_ascii(),
+            );
+            match permission.range_end.is_empty() {
                 true => format!("{kind} {key}"),
                 false => format!("{kind} {key} up to {end}"),
             }
         });
-        let rights = Vec::from_iter(rights).join(", ");
-        lines.push(format!("User {name} has the role {role}: {rights}"));
+        let permissions = Vec::from_iter(permissions).join(", ");
+        lines.push(format!("User {name} has the role {role}: {permissions}"));
     }
     if roles.is_empty() {
         lines.push(format!("User {name} has no role"));
     }
-    let evidence = Evidence::new(lines.join("\n")).with("NAME", &name);
+    let diagnostics = Diagnostics::new(lines.join("\n")).with("NAME", &name);
     Ok(match &roles[..] {
-        [role] => evidence.with("ROLE", role),
-        _ => evidence,
+        [role] => diagnostics.with("ROLE", role),
+        _ => diagnostics,
     })
 }

@@ -8,7 +8,7 @@ use super::Level;
 use super::each;
 use super::finding;
 use super::list;
-use super::rough;
+use super::rounded_duration;
 use crate::ctl::doctor::cluster::Cluster;
 use crate::ctl::doctor::cluster::age;
 use crate::util::text::format_duration;
@@ -153,7 +153,10 @@ pub fn elections(cluster: &Cluster) -> Vec<Finding> {
             finding(
                 Level::Risk,
                 "The leader changes often, and writes wait each time",
-                format!("{changes} changes in {}, counted by {name}", rough(up)),
+                format!(
+                    "{changes} changes in {}, counted by {name}",
+                    rounded_duration(up)
+                ),
                 "Look for a slow disk, a slow network or an overloaded processor.",
             )
         })

@@ -9,21 +9,21 @@ use crate::util::text::human_size;
 
 /// Diagnostics about the cause of a failure.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Evidence {
+pub struct Diagnostics {
     pub text: String,
     /// Values for the upper-case placeholders in advice, such as 57 for `REVISION`.
     pub names: Vec<(&'static str, String)>,
 }
 
-impl Evidence {
-    pub fn new(text: impl Into<String>) -> Evidence {
-        Evidence {
+impl Diagnostics {
+    pub fn new(text: impl Into<String>) -> Diagnostics {
+        Diagnostics {
             text: text.into(),
             names: Vec::new(),
         }
     }
 
-    pub fn with(mut self, name: &'static str, value: impl ToString) -> Evidence {
+    pub fn with(mut self, name: &'static str, value: impl ToString) -> Diagnostics {
         self.names.push((name, value.to_string()));
         self
     }
@@ -36,21 +36,21 @@ impl Evidence {
 }
 
 /// Inspects this machine for the cause of the error in `message`.
-pub fn of(message: &str) -> Option<Evidence> {
+pub fn of(message: &str) -> Option<Diagnostics> {
     if message.contains("address already in use") {
         let port = message.split_whitespace().find_map(port)?;
         let sockets = listeners(port);
         let holder = holder(|target| sockets.iter().any(|socket| socket == target))?;
-        return Some(Evidence::new(format!("Port {port} is used by {holder}")));
+        return Some(Diagnostics::new(format!("Port {port} is used by {holder}")));
     }
     let path = message.split_whitespace().find_map(path)?;
     if message.contains("is in use by another process") {
         let path = path.canonicalize().ok()?;
         let holder = holder(|target| Path::new(target).starts_with(&path))?;
-        return Some(Evidence::new(format!("It is used by {holder}")));
+        return Some(Diagnostics::new(format!("It is used by {holder}")));
     }
     if message.contains("no space left on device") {
-        return room(&path).map(Evidence::new);
+        return free_space(&path).map(Diagnostics::new);
     }
     if message.contains("permission denied") {
         let (file, user) = (path.metadata().ok()?, rustix::process::geteuid().as_raw());
@@ -59,7 +59,7 @@ pub fn of(message: &str) -> Option<Evidence> {
         let text = format!(
             "{path} belongs to user {owner} (mode {mode:o}), but this program runs as user {user}"
         );
-        return Some(Evidence::new(text));
+        return Some(Diagnostics::new(text));
     }
     None
 }
@@ -82,7 +82,7 @@ fn path(word: &str) -> Option<PathBuf> {
 }
 
 /// Describes the free space of the file system that contains `path`.
-fn room(path: &Path) -> Option<String> {
+fn free_space(path: &Path) -> Option<String> {
     let disk = rustix::fs::statvfs(path).ok()?;
     let free = human_size(disk.f_bavail * disk.f_frsize);
     let all = human_size(disk.f_blocks * disk.f_frsize);
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_name_ports_and_paths() {
+    fn ports_and_paths_are_extracted_from_messages() {
         let message = "listen tcp 127.0.0.1:2379: bind: address already in use";
         assert_eq!(message.split_whitespace().find_map(port), Some(2379));
         let message = "open /proc/none/file: no space left on device";
@@ -142,15 +142,18 @@ mod tests {
     }
 
     #[test]
-    fn who_listens_is_found() {
+    fn a_listening_socket_is_found_by_its_port() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         assert_eq!(listeners(port).len(), 1);
     }
 
     #[test]
-    fn an_advice_has_the_words_that_are_known() {
-        let evidence = Evidence::new("").with("REVISION", 57);
-        assert_eq!(evidence.fill("kv compaction REVISION"), "kv compaction 57");
+    fn known_placeholders_in_advice_are_replaced() {
+        let diagnostics = Diagnostics::new("").with("REVISION", 57);
+        assert_eq!(
+            diagnostics.fill("kv compaction REVISION"),
+            "kv compaction 57"
+        );
     }
 }

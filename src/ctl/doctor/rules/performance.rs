@@ -4,44 +4,44 @@ use super::Finding;
 use super::Level;
 use super::each;
 use super::finding;
-use super::rough;
+use super::rounded_duration;
 use crate::ctl::doctor::cluster::Cluster;
 use crate::ctl::doctor::cluster::age;
 
 /// With fewer samples, one outlier, such as the first operation after startup, can dominate the 99th percentile.
-const MANY_SAMPLES: f64 = 1000.0;
+const MIN_SAMPLES_FOR_P99: f64 = 1000.0;
 
 /// With fewer samples, the median is unreliable too.
-const FEWEST_SAMPLES: f64 = 20.0;
+const MIN_SAMPLES_FOR_MEDIAN: f64 = 20.0;
 
 /// Finds members where the histogram `figure` exceeds `limit` seconds. Uses the samples of the last second, or all
 /// samples since startup if the last second had too few.
-fn slow(cluster: &Cluster, figure: &str, limit: f64, what: &str, fix: &str) -> Vec<Finding> {
+fn slow(cluster: &Cluster, metric: &str, limit: f64, what: &str, fix: &str) -> Vec<Finding> {
     each(cluster, |node, _, name| {
-        let count = node.metrics.get(&format!("{figure}_count"));
+        let count = node.metrics.get(&format!("{metric}_count"));
         let count = count.unwrap_or_default();
-        let recent = |share| node.metrics.quantile(figure, share, &node.before);
-        let ever = |share| node.metrics.quantile(figure, share, &Default::default());
+        let recent = |share| node.metrics.quantile(metric, share, &node.before);
+        let ever = |share| node.metrics.quantile(metric, share, &Default::default());
         // Very slow operations produce few samples. If there are too few for the 99th percentile, use the median.
         let (value, share, is_now) = match (recent(0.99), recent(0.5)) {
             (Some(value), _) => (value, "p99", true),
             (None, Some(value)) => (value, "median", true),
-            _ if count >= MANY_SAMPLES => (ever(0.99)?, "p99", false),
-            _ if count >= FEWEST_SAMPLES => (ever(0.5)?, "median", false),
+            _ if count >= MIN_SAMPLES_FOR_P99 => (ever(0.99)?, "p99", false),
+            _ if count >= MIN_SAMPLES_FOR_MEDIAN => (ever(0.5)?, "median", false),
             _ => return None,
         };
         let when = match is_now {
             true => "in the last second".to_string(),
             false => {
                 let start = node.metrics.get("process_start_time_seconds")?;
-                format!("since its start {} ago", rough(age(start)))
+                format!("since its start {} ago", rounded_duration(age(start)))
             }
         };
         (value > limit).then(|| {
             finding(
                 Level::Risk,
                 format!("{name}: {what}"),
-                format!("{share} {} ms or more {when} ({figure})", value * 1000.0),
+                format!("{share} {} ms or more {when} ({metric})", value * 1000.0),
                 fix,
             )
         })

@@ -8,17 +8,17 @@ use crate::util::telemetry::Level;
 
 /// One line of a member's log.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Line {
+pub enum LogLine {
     /// The member became leader in this term.
-    Leads(u64),
-    Said(Level, String),
+    BecameLeader(u64),
+    Message(Level, String),
 }
 
-impl Line {
+impl LogLine {
     /// Parses a log line. Output that is not JSON, such as a panic, counts as an error.
-    pub fn read(raw: &str) -> Line {
+    pub fn read(raw: &str) -> LogLine {
         let Ok(mut fields) = serde_json::from_str::<Map<String, Value>>(raw) else {
-            return Line::Said(Level::Error, raw.to_string());
+            return LogLine::Message(Level::Error, raw.to_string());
         };
         let mut take = |name: &str| match fields.remove(name) {
             Some(Value::String(text)) => text,
@@ -31,16 +31,16 @@ impl Line {
         }
         if text == "became leader at term" {
             let term = fields.get("term").and_then(Value::as_u64);
-            return Line::Leads(term.unwrap_or_default());
+            return LogLine::BecameLeader(term.unwrap_or_default());
         }
         text.push_str(&telemetry::pairs(&fields));
-        Line::Said(level, text)
+        LogLine::Message(level, text)
     }
 
     /// Returns the text of the line if it is a warning or an error.
     pub fn complaint(raw: &str) -> Option<String> {
-        match Line::read(raw) {
-            Line::Said(level, text) if level >= Level::Warn => Some(text),
+        match LogLine::read(raw) {
+            LogLine::Message(level, text) if level >= Level::Warn => Some(text),
             _ => None,
         }
     }
@@ -51,8 +51,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_lose_their_frame() {
-        let said = |level, text: &str| Line::Said(level, text.into());
+    fn log_lines_are_reduced_to_message_and_fields() {
+        let said = |level, text: &str| LogLine::Message(level, text.into());
         let cases = [
             (
                 r#"{"level":"warn","ts":"2026-01-02T15:04:05Z","caller":"a.rs:1","msg":"slow disk","took":"1s","path":"a b"}"#,
@@ -60,12 +60,12 @@ mod tests {
             ),
             (
                 r#"{"level":"info","ts":"","logger":"raft","caller":"","msg":"became leader at term","term":4}"#,
-                Line::Leads(4),
+                LogLine::BecameLeader(4),
             ),
             ("panic: no", said(Level::Error, "panic: no")),
         ];
         for (raw, line) in cases {
-            assert_eq!(Line::read(raw), line);
+            assert_eq!(LogLine::read(raw), line);
         }
     }
 }
