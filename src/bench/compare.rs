@@ -1,4 +1,4 @@
-//! `kv bench compare`: two runs beside each other, and whether the second is worse than it may be.
+//! `kv bench compare`: prints two runs side by side, and fails if the second one meets a `--fail-if` condition.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,8 +14,8 @@ use crate::cli::failure::Failure;
 use crate::cli::voice;
 use crate::util::table::Grid;
 
-/// Figures by the names that conditions have for them.
-const FIGURES: [&str; 13] = [
+/// The metric names that conditions can use.
+const METRICS: [&str; 13] = [
     "rate", "mean", "p50", "p90", "p95", "p99", "p99.9", "p99.99", "max", "errors", "cpu",
     "memory", "sync",
 ];
@@ -33,23 +33,23 @@ pub struct Compare {
     fail_if: Vec<String>,
 }
 
-/// The figures of each kind of request.
+/// The metrics of each request type.
 type Run = BTreeMap<String, BTreeMap<&'static str, f64>>;
 
-/// What must not be.
+/// A `--fail-if` condition.
 #[derive(Debug, PartialEq)]
 struct Condition {
-    figure: &'static str,
+    metric: &'static str,
     above: bool,
     limit: Limit,
 }
 
 #[derive(Debug, PartialEq)]
 enum Limit {
-    /// A change, in hundredths of what it was.
+    /// A change, in percent of the first run's value.
     Percent(f64),
     Change(f64),
-    Figure(f64),
+    Absolute(f64),
 }
 
 impl Condition {
@@ -57,12 +57,12 @@ impl Condition {
         let wrong = || {
             Failure::error(format!(
                 "invalid --fail-if {text:?}: expected one of {} with a limit, such as p99>+10%",
-                FIGURES.join(", ")
+                METRICS.join(", ")
             ))
         };
         let at = text.find(['<', '>']).ok_or_else(wrong)?;
         let (name, limit) = (text[..at].trim(), text[at + 1..].trim());
-        let figure = FIGURES.into_iter().find(|figure| *figure == name);
+        let metric = METRICS.into_iter().find(|metric| *metric == name);
         let is_change = limit.starts_with(['+', '-']);
         let (number, is_percent) = match limit.strip_suffix('%') {
             Some(number) => (number, true),
@@ -70,12 +70,12 @@ impl Condition {
         };
         let number: f64 = number.trim().parse().map_err(|_| wrong())?;
         Ok(Condition {
-            figure: figure.ok_or_else(wrong)?,
+            metric: metric.ok_or_else(wrong)?,
             above: text.as_bytes()[at] == b'>',
             limit: match (is_percent, is_change) {
                 (true, _) => Limit::Percent(number),
                 (false, true) => Limit::Change(number),
-                (false, false) => Limit::Figure(number),
+                (false, false) => Limit::Absolute(number),
             },
         })
     }
@@ -84,7 +84,7 @@ impl Condition {
         let (value, limit) = match self.limit {
             Limit::Percent(limit) => (percent(before, after), limit),
             Limit::Change(limit) => (after - before, limit),
-            Limit::Figure(limit) => (after, limit),
+            Limit::Absolute(limit) => (after, limit),
         };
         match self.above {
             true => value > limit,
@@ -125,44 +125,44 @@ fn parse(text: &[u8]) -> Result<Run, String> {
         let line = line.map_err(|error| error.to_string())?;
         let name = line["name"].as_str();
         let name = name.ok_or("not a report of `kv bench -w json`")?;
-        let figures = all.entry(name.to_string()).or_default();
-        for figure in FIGURES {
-            figures
-                .entry(figure)
+        let metrics = all.entry(name.to_string()).or_default();
+        for metric in METRICS {
+            metrics
+                .entry(metric)
                 .or_default()
-                .extend(find(&line, figure));
+                .extend(find(&line, metric));
         }
     }
-    let middle = |mut values: Vec<f64>| {
+    let median = |mut values: Vec<f64>| {
         values.sort_by(f64::total_cmp);
         values.get(values.len() / 2).copied()
     };
-    let middles = |figures: BTreeMap<&'static str, Vec<f64>>| {
-        let found = figures.into_iter();
+    let medians = |metrics: BTreeMap<&'static str, Vec<f64>>| {
+        let found = metrics.into_iter();
         found
-            .filter_map(|(name, values)| Some((name, middle(values)?)))
+            .filter_map(|(name, values)| Some((name, median(values)?)))
             .collect()
     };
     Ok(all
         .into_iter()
-        .map(|(name, figures)| (name, middles(figures)))
+        .map(|(name, metrics)| (name, medians(metrics)))
         .collect())
 }
 
-/// A figure of one line.
-fn find(line: &Value, figure: &str) -> Option<f64> {
+/// Extracts a metric from one line of a JSON report.
+fn find(line: &Value, metric: &str) -> Option<f64> {
     let members = || line["members"].as_array().into_iter().flatten();
     let sum = |name: &str| {
         let values = members().filter_map(|member| member[name].as_f64());
         values.reduce(|a, b| a + b)
     };
-    match figure {
+    match metric {
         "rate" => line["rate"].as_f64(),
         "errors" => {
             let counts = line["errors"].as_object()?.values();
             Some(counts.filter_map(Value::as_f64).sum())
         }
-        // Processors that were busy, at all members together.
+        // The average number of busy cores, summed over all members.
         "cpu" => Some(sum("cpu_seconds")? / line["seconds"].as_f64()?),
         "memory" => sum("memory_bytes"),
         "sync" => {
@@ -173,20 +173,20 @@ fn find(line: &Value, figure: &str) -> Option<f64> {
     }
 }
 
-/// What a comparison has found so far.
+/// The results of a comparison so far.
 struct Comparison<'a> {
     conditions: &'a [Condition],
-    /// The conditions as they were given.
+    /// The conditions as the user wrote them.
     words: &'a [String],
     rows: Vec<Vec<String>>,
     broken: Vec<String>,
-    /// Whose figure the runs have.
-    judged: Vec<bool>,
+    /// For each condition, whether the runs contain its metric.
+    checked: Vec<bool>,
 }
 
 impl Comparison<'_> {
-    /// Takes in a figure of one kind of request.
-    fn add(&mut self, name: &str, figure: &str, before: Option<f64>, after: Option<f64>) {
+    /// Adds the row for one metric of one request type, and checks its conditions.
+    fn add(&mut self, name: &str, metric: &str, before: Option<f64>, after: Option<f64>) {
         let Some(before) = before else {
             return;
         };
@@ -196,12 +196,12 @@ impl Comparison<'_> {
                 _ => String::new(),
             };
             let (before, after) = (number(before), number(after));
-            let row = vec![name.to_string(), figure.into(), before, after, change];
+            let row = vec![name.to_string(), metric.into(), before, after, change];
             self.rows.push(row);
         }
         let conditions = self.conditions.iter().zip(self.words).enumerate();
-        for (at, (condition, words)) in conditions.filter(|(_, (it, _))| it.figure == figure) {
-            self.judged[at] = true;
+        for (at, (condition, words)) in conditions.filter(|(_, (it, _))| it.metric == metric) {
+            self.checked[at] = true;
             match after {
                 Some(after) if condition.holds(before, after) => {
                     let (before, after) = (number(before), number(after));
@@ -209,7 +209,7 @@ impl Comparison<'_> {
                     self.broken.push(fault);
                 }
                 Some(_) => {}
-                // Where no request went well, there is no latency.
+                // For example, a run without successful requests has no latency.
                 None => {
                     let fault = format!("{words}: {name} has no such value in the second run");
                     self.broken.push(fault);
@@ -230,21 +230,21 @@ fn compare(
         words,
         rows: Vec::new(),
         broken: Vec::new(),
-        judged: vec![false; conditions.len()],
+        checked: vec![false; conditions.len()],
     };
     for (name, before) in first {
         let Some(after) = second.get(name) else {
             continue;
         };
-        for figure in FIGURES {
-            let (before, after) = (before.get(figure), after.get(figure));
-            found.add(name, figure, before.copied(), after.copied());
+        for metric in METRICS {
+            let (before, after) = (before.get(metric), after.get(metric));
+            found.add(name, metric, before.copied(), after.copied());
         }
     }
     let Comparison {
         rows,
         broken,
-        judged,
+        checked,
         ..
     } = found;
     if rows.is_empty() {
@@ -252,7 +252,7 @@ fn compare(
             "the two files have no type of request in common",
         ));
     }
-    if let Some(at) = judged.iter().position(|judged| !judged) {
+    if let Some(at) = checked.iter().position(|checked| !checked) {
         return Err(Failure::error(format!(
             "{}: the runs do not have this value",
             words[at]
@@ -270,7 +270,7 @@ fn compare(
     })
 }
 
-/// Four digits, but whole numbers as they are.
+/// Formats a value with about four significant digits. Values from 1000 on have no decimals.
 fn number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".into(),
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_about_changes_or_figures() {
+    fn conditions_test_changes_or_absolute_values() {
         let cases = [
             (2.1, "p99>+10%", false),
             (2.3, "p99>+10%", true),
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_runs_the_middle_counts() {
+    fn several_runs_are_compared_by_their_median() {
         let runs = run(&[
             ("put", 1.0, 9.0),
             ("get", 7.0, 1.0),
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_compared_is_an_error() {
+    fn incomparable_runs_are_an_error() {
         let (put, get) = (run(&[("put", 1.0, 1.0)]), run(&[("get", 1.0, 1.0)]));
         assert!(compare(&put, &get, &[], &[]).is_err());
         let words = ["memory>1".to_string()];

@@ -1,7 +1,7 @@
-//! What a load costs the members: processor time, memory, and what goes to their disks.
+//! Measures the members' resource usage during a load: CPU time, memory and disk writes.
 //!
-//! The figures are those under `/metrics`, of etcd and of ours alike. A thread of its own reads them each second: their
-//! text is long, and requests would wait behind it.
+//! The values come from `/metrics`, which works for both etcd and kv. A separate thread scrapes them every second,
+//! because parsing the long text would delay the measured requests.
 
 use std::thread;
 use std::time::Duration;
@@ -15,21 +15,19 @@ use crate::client::Config;
 use crate::client::Endpoint;
 use crate::client::Metrics;
 
-/// How long a member may take to tell its figures.
-const PATIENCE: Duration = Duration::from_secs(1);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time between two looks.
-const PAUSE: Duration = Duration::from_secs(1);
+const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A member, and its figures second by second.
+/// A member and its samples, one per second.
 pub struct Member {
     pub endpoint: String,
-    looks: Vec<Look>,
+    samples: Vec<Sample>,
 }
 
-/// What a member had used at one moment, since it was started.
+/// A member's metrics at one moment. Counters are cumulative since the member started.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Look {
+pub struct Sample {
     /// Seconds since the load began.
     pub at: f64,
     pub cpu: f64,
@@ -40,11 +38,11 @@ pub struct Look {
     syncing: f64,
 }
 
-impl Look {
-    fn of(at: f64, page: &str) -> Option<Look> {
+impl Sample {
+    fn of(at: f64, page: &str) -> Option<Sample> {
         let metrics = Metrics::parse(page);
         let get = |name| metrics.get(name).unwrap_or_default();
-        Some(Look {
+        Some(Sample {
             at,
             cpu: metrics.get("process_cpu_seconds_total")?,
             memory: get("process_resident_memory_bytes"),
@@ -55,19 +53,19 @@ impl Look {
         })
     }
 
-    /// How long the disk took to keep a piece of the log, in seconds.
+    /// The average duration of a WAL fsync, in seconds.
     pub fn sync(&self) -> Option<f64> {
         (self.syncs > 0.0).then(|| self.syncing / self.syncs)
     }
 }
 
 impl Member {
-    /// What was used between the first look and the last; memory and size are those of the last.
-    pub fn used(&self) -> Option<Look> {
-        let [first, .., last] = &self.looks[..] else {
+    /// The usage between the first and the last sample. Memory and database size are those of the last sample.
+    pub fn used(&self) -> Option<Sample> {
+        let [first, .., last] = &self.samples[..] else {
             return None;
         };
-        Some(Look {
+        Some(Sample {
             at: last.at - first.at,
             cpu: last.cpu - first.cpu,
             logged: last.logged - first.logged,
@@ -77,9 +75,9 @@ impl Member {
         })
     }
 
-    /// The processors that were busy, by the seconds since the load began.
+    /// Returns pairs of seconds since the load began and the average number of busy cores since the previous sample.
     pub fn busy(&self) -> Vec<(f64, f64)> {
-        let pairs = self.looks.windows(2);
+        let pairs = self.samples.windows(2);
         let busy = pairs.map(|pair| {
             (
                 pair[1].at,
@@ -90,14 +88,14 @@ impl Member {
     }
 }
 
-/// Looks at the members until it is told to end.
+/// Samples the members until it is stopped.
 pub struct Meter {
     stop: oneshot::Sender<()>,
     members: oneshot::Receiver<Vec<Member>>,
 }
 
 impl Meter {
-    /// Returns when each member has been looked at once.
+    /// Starts sampling, and returns after the first sample of every member.
     pub async fn start(config: &Config) -> Meter {
         let endpoints = config.endpoints.iter().map(|text| config.endpoint(text));
         let endpoints: Vec<Endpoint> = endpoints.collect();
@@ -105,7 +103,7 @@ impl Meter {
         let (ready, is_ready) = oneshot::channel();
         let (result, members) = oneshot::channel();
         thread::spawn(move || {
-            // Without a runtime there are no figures, and the load is measured all the same.
+            // If the runtime cannot be built, the load still runs, only without member metrics.
             if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
                 let _ = result.send(runtime.block_on(watch(endpoints, ready, stopped)));
             }
@@ -128,23 +126,25 @@ async fn watch(
     let start = Instant::now();
     let member = |endpoint: &Endpoint| Member {
         endpoint: endpoint.text.clone(),
-        looks: Vec::new(),
+        samples: Vec::new(),
     };
     let mut members: Vec<Member> = endpoints.iter().map(member).collect();
-    let mut look = async || {
+    let mut sample = async || {
         let pages = endpoints.iter().map(async |endpoint| {
-            let page = endpoint.http_get("/metrics", PATIENCE).await.ok()?;
-            Look::of(start.elapsed().as_secs_f64(), &page.text())
+            let page = endpoint.http_get("/metrics", SCRAPE_TIMEOUT).await.ok()?;
+            Sample::of(start.elapsed().as_secs_f64(), &page.text())
         });
-        for (member, look) in members.iter_mut().zip(join_all(pages).await) {
-            member.looks.extend(look);
+        for (member, sample) in members.iter_mut().zip(join_all(pages).await) {
+            member.samples.extend(sample);
         }
     };
-    look().await;
+    sample().await;
     let _ = ready.send(());
     loop {
-        let ended = tokio::time::timeout(PAUSE, &mut stopped).await.is_ok();
-        look().await;
+        let ended = tokio::time::timeout(SCRAPE_INTERVAL, &mut stopped)
+            .await
+            .is_ok();
+        sample().await;
         if ended {
             return members;
         }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_used_lies_between_the_first_look_and_the_last() {
+    fn usage_is_the_difference_between_first_and_last_sample() {
         let page = |cpu, logged, syncs| {
             format!(
                 "process_cpu_seconds_total {cpu}\netcd_disk_wal_write_bytes_total {logged}\n\
@@ -164,19 +164,19 @@ mod tests {
                  etcd_disk_wal_fsync_duration_seconds_count {syncs}\n"
             )
         };
-        let look = |at, page: String| Look::of(at, &page).expect("figures");
+        let sample = |at, page: String| Sample::of(at, &page).expect("figures");
         let member = Member {
             endpoint: "a".into(),
-            looks: vec![
-                look(0.0, page(10.0, 500, 0)),
-                look(1.0, page(10.5, 600, 1)),
-                look(3.0, page(12.5, 900, 4)),
+            samples: vec![
+                sample(0.0, page(10.0, 500, 0)),
+                sample(1.0, page(10.5, 600, 1)),
+                sample(3.0, page(12.5, 900, 4)),
             ],
         };
         let used = member.used().expect("three looks");
         assert_eq!((used.at, used.cpu, used.logged), (3.0, 2.5, 400.0));
         assert_eq!(used.sync(), Some(1.0));
         assert_eq!(member.busy(), [(1.0, 0.5), (3.0, 1.0)]);
-        assert_eq!(Look::of(0.0, "not found"), None);
+        assert_eq!(Sample::of(0.0, "not found"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! What every load is told: where the cluster is, how many clients there are, and what to make of it.
+//! The flags that all loads share: endpoints, credentials, number of clients, and report format.
 
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ use crate::net::tls;
 use crate::util::go;
 use crate::util::task;
 
-/// How long a server that has just been started may take until it listens.
-const START_PATIENCE: Duration = Duration::from_secs(2);
+/// How long to wait for a server that has just been started to listen.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the cluster may take to say who its members are.
-const SYNC_PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for fetching the member list.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Flags of every load.
 #[derive(Args, Clone)]
@@ -68,7 +68,7 @@ pub struct Global {
 
     /// identify HTTPS client using this SSL key file
     #[arg(
-        // Commands have keys of their own.
+        // A distinct ID, because some commands have an argument named `key`.
         id = "certificate-key",
         long = "key",
         global = true,
@@ -120,7 +120,7 @@ pub enum Form {
 }
 
 impl Global {
-    /// Asks for what is missing.
+    /// Prompts for the password if `--user` has none.
     pub fn complete(&mut self) -> Result<(), Failure> {
         if !self.user.is_empty() && !self.user.contains(':') {
             let password = password::ask("Password: ")?;
@@ -129,7 +129,7 @@ impl Global {
         Ok(())
     }
 
-    /// The same for one client of the first endpoint.
+    /// Returns a copy with only the first endpoint, one connection and one client.
     pub fn first(&self) -> Global {
         Global {
             endpoints: self.endpoints.iter().take(1).cloned().collect(),
@@ -139,7 +139,8 @@ impl Global {
         }
     }
 
-    /// How many requests are made, and how fast; etcd's tool waits for a free client. Numbers below zero count as zero.
+    /// Builds the plan for a number of requests and a rate. Negative numbers count as zero. As `benchmark`, the loop is
+    /// always closed, because etcd's tool waits for a free client.
     pub fn plan(&self, total: i64, rate: i64) -> Plan {
         let positive = |number| u64::try_from(number).unwrap_or_default();
         Plan {
@@ -153,13 +154,13 @@ impl Global {
         }
     }
 
-    /// Returns true if each second gets a line as soon as it is over.
+    /// Returns true if `--sample` prints each second's line while the load runs.
     pub fn samples_live(&self) -> bool {
         let is_read = self.voice == Voice::Own && Terminal::output().is_some();
         self.sample && is_read && self.write_out == Form::Simple
     }
 
-    /// How the cluster is reached, by endpoints of which the `first` one begins.
+    /// Builds the client configuration, with the endpoints rotated to start at index `first`.
     pub fn config(&self, first: usize) -> Result<Config, Failure> {
         let options = tls::Options {
             cert: self.cert.clone(),
@@ -185,7 +186,7 @@ impl Global {
     /// Opens the connections; client `i` uses connection `i % conns`.
     pub async fn connect(&self) -> Result<Vec<Client>, Failure> {
         let mut connections = Vec::new();
-        // Each connection begins with another endpoint, so that all of them get their share.
+        // Each connection starts with a different endpoint, to spread the load.
         for n in 0..self.conns.max(1) as usize {
             let client = Client::connect(self.config(n)?).await?;
             if !self.auto_sync_interval.is_zero() {
@@ -202,9 +203,9 @@ impl Global {
             .collect())
     }
 
-    /// A load without a server would wait for ever and measure nothing.
+    /// Fails if no server is reachable. Otherwise the load would wait forever and measure nothing.
     async fn reach(&self, client: &Client) -> Result<(), Failure> {
-        let reach = client.wait_for_server(START_PATIENCE);
+        let reach = client.wait_for_server(START_TIMEOUT);
         if self.dial_timeout.is_zero() {
             return Ok(reach.await?);
         }
@@ -219,9 +220,9 @@ impl Global {
     }
 }
 
-/// Follows the members of the cluster. When they cannot be asked, those that are known stay.
+/// Periodically updates the endpoints from the member list. Keeps the current ones if that fails.
 async fn keep_in_sync(client: Client, interval: Duration) {
-    let asking = client.with_timeout(Some(SYNC_PATIENCE));
+    let asking = client.with_timeout(Some(SYNC_TIMEOUT));
     loop {
         tokio::time::sleep(interval).await;
         let _ = asking.sync().await;

@@ -1,9 +1,9 @@
-//! `kv bench k8s`: what a Kubernetes control plane asks of its store, at the rate that a cluster of a given size makes.
+//! `kv bench k8s`: simulates the requests of a Kubernetes control plane for a given cluster size.
 //!
-//! Every write is a transaction that compares the revision of the object, and reads it if that is another, as the API
-//! server does. Nodes renew their leases every 10 seconds and tell their status every five minutes; pods come and go.
-//! Each resource has a watch, which is how controllers hear of changes. All keys are below a prefix of their own, and are
-//! gone when it ends.
+//! As in the API server, every write is a transaction that compares the object's revision and reads the object on a
+//! mismatch. Nodes renew their leases every 10 seconds and report their status every five minutes. Pods are created and
+//! deleted. Each resource has a watch, as it has for controllers. All keys have a random prefix, and are deleted at the
+//! end.
 
 use std::cell::Cell;
 use std::cell::RefCell;
@@ -16,9 +16,9 @@ use tonic::Code;
 use super::flags::Global;
 use super::keys::random_bytes;
 use super::load;
+use super::load::Job;
 use super::load::Run;
 use super::load::Shares;
-use super::load::Turn;
 use super::pacer::Plan;
 use super::range::pages;
 use super::recorder::Recorder;
@@ -46,35 +46,35 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::mvccpb::Event;
 
-/// How long it runs if nobody says.
+/// The duration without `--duration`.
 const DURATION: Duration = Duration::from_secs(60);
 
 /// Seconds between two renewals of a node's lease, and between two reports of its status.
 const RENEWAL_SECONDS: f64 = 10.0;
 const STATUS_SECONDS: f64 = 300.0;
 
-/// Changes of a pod between its creation and its end: it is bound to a node, starts, runs and stops.
+/// Updates during a pod's life: it is bound to a node, starts, runs and stops.
 const CHANGES_PER_POD: f64 = 4.0;
 
-/// Events that tell of one pod, and how many seconds they are kept.
+/// The number of Kubernetes events per pod, and their TTL in seconds.
 const EVENTS_PER_POD: f64 = 5.0;
 const EVENT_TTL: i64 = 3600;
 
-/// How long the API server binds events to the same lease.
+/// How long the API server attaches new events to the same lease.
 const SAME_LEASE_FOR: Duration = Duration::from_secs(60);
 
-/// Nodes that make one read a second which no cache answers.
+/// This many nodes cause one read per second that bypasses the API server's cache.
 const NODES_PER_READ: f64 = 100.0;
 
-/// Objects of a page: as controllers ask for them, and as the API server does when it starts.
+/// Page sizes in objects: for the lists of controllers, and for the API server's initial list.
 const PAGE: i64 = 500;
 const FIRST_PAGE: i64 = 10_000;
 
-/// How often the API server asks for the size of the store, and how many times until it compacts.
+/// The interval of the API server's status requests, and their number between two compactions.
 const SIZE_INTERVAL: Duration = Duration::from_secs(30);
 const SIZES_PER_COMPACTION: u32 = 10;
 
-/// What every stored object begins with. Here the moment comes next at which it was due to be written.
+/// The prefix of every stored object. Here it is followed by the time at which the write was due.
 const MAGIC: &[u8] = b"k8s\0";
 
 /// Send the requests of a Kubernetes control plane
@@ -92,7 +92,7 @@ pub struct K8s {
     churn: f64,
 }
 
-/// What is asked and measured once the cluster is there. A pod that is replaced is deleted and created.
+/// The operations that are measured after the setup. Replacing a pod counts as a deletion and a creation.
 #[derive(Clone, Copy)]
 enum Kind {
     RenewLease,
@@ -104,7 +104,7 @@ enum Kind {
     List,
     Count,
     DeletePod,
-    Hear,
+    PutToWatch,
 }
 
 const NAMES: [&str; 10] = [
@@ -120,7 +120,7 @@ const NAMES: [&str; 10] = [
     "put-to-watch",
 ];
 
-/// The kinds that are picked.
+/// The operations that are chosen at random. The others result from these.
 const PICKED: [Kind; 8] = [
     Kind::RenewLease,
     Kind::UpdateNode,
@@ -132,8 +132,8 @@ const PICKED: [Kind; 8] = [
     Kind::Count,
 ];
 
-/// A cluster as its control plane knows it.
-struct Plane {
+/// The simulated control plane's view of the cluster.
+struct ControlPlane {
     leases: Resource,
     nodes: Resource,
     pods: Resource,
@@ -154,7 +154,7 @@ impl K8s {
             .iter()
             .map(|client| client.with_namespace(prefix.as_bytes()));
         let inside: Vec<Client> = inside.collect();
-        let plane = Plane {
+        let plane = ControlPlane {
             leases: Resource::new("/registry/leases/kube-node-lease/node-", 400, self.nodes),
             nodes: Resource::new("/registry/minions/node-", 8000, self.nodes),
             pods: Resource::new("/registry/pods/default/pod-", 4000, self.pods),
@@ -170,7 +170,7 @@ impl K8s {
         };
         let tidied = inside[0].kv().delete(all).await;
         for id in plane.events.leases.take() {
-            // After an hour it has ended by itself.
+            // If this fails, the lease expires after an hour.
             let _ = inside[0].lease().revoke(LeaseRevokeRequest { id }).await;
         }
         let measured = measured?;
@@ -182,7 +182,7 @@ impl K8s {
         &self,
         global: &Global,
         clients: &[Client],
-        plane: &Plane,
+        plane: &ControlPlane,
     ) -> Result<Outcome, Failure> {
         let (run, [made]) = Run::begin(global, ["make cluster"]).await?;
         for resource in [&plane.leases, &plane.nodes, &plane.pods] {
@@ -192,12 +192,12 @@ impl K8s {
                 is_open: false,
                 duration: Duration::ZERO,
             };
-            load::drive(plan, clients.len(), |turn| {
-                let (client, made) = (&clients[turn.seat % clients.len()], &made);
+            load::drive(plan, clients.len(), |job| {
+                let (client, made) = (&clients[job.worker % clients.len()], &made);
                 async move {
                     made.ended(
-                        turn.due,
-                        &resource.create(client, turn.n, plane.age(turn.due)).await,
+                        job.due,
+                        &resource.create(client, job.n, plane.age(job.due)).await,
                     )
                 }
             })
@@ -216,10 +216,10 @@ impl K8s {
         let listed = run.end().await;
 
         let (run, recorders) = Run::begin(global, NAMES).await?;
-        let heard = &recorders[Kind::Hear as usize];
+        let received = &recorders[Kind::PutToWatch as usize];
         let listening = watchers
             .iter_mut()
-            .map(|watcher| plane.listen(watcher, heard));
+            .map(|watcher| plane.listen(watcher, received));
         let (shares, rate) = self.shares();
         let plan = Plan {
             total: u64::MAX,
@@ -230,20 +230,20 @@ impl K8s {
                 false => global.duration,
             },
         };
-        let working = load::drive(plan, clients.len(), |turn| {
-            let client = &clients[turn.seat % clients.len()];
-            plane.ask(client, PICKED[shares.pick()], turn, &recorders)
+        let working = load::drive(plan, clients.len(), |job| {
+            let client = &clients[job.worker % clients.len()];
+            plane.send(client, PICKED[shares.pick()], job, &recorders)
         });
         tokio::select! {
             lost = try_join_all(listening) => drop(lost?),
-            lost = keep_house(&clients[0]) => lost?,
+            lost = run_maintenance(&clients[0]) => lost?,
             lost = plane.events.keep_bound(&clients[0]) => lost?,
             () = working => {}
         }
         Ok(made.then(listed).then(run.end().await).ours())
     }
 
-    /// How often each kind is asked for, and how often that is in all, a second.
+    /// Returns the rate of each operation and the total rate, per second.
     fn shares(&self) -> (Shares<{ PICKED.len() }>, u64) {
         let nodes = self.nodes as f64;
         let rates = PICKED.map(|kind| match kind {
@@ -254,14 +254,14 @@ impl K8s {
             Kind::CreateEvent => self.churn * EVENTS_PER_POD,
             Kind::Get => (nodes / NODES_PER_READ).max(1.0),
             Kind::List | Kind::Count => 1.0,
-            Kind::DeletePod | Kind::Hear => 0.0,
+            Kind::DeletePod | Kind::PutToWatch => 0.0,
         });
         (Shares(rates), rates.iter().sum::<f64>().ceil() as u64)
     }
 }
 
-/// Asks for the size of the store, and compacts what is older than the compaction before.
-async fn keep_house(client: &Client) -> client::Result<()> {
+/// Periodically requests the status, and compacts up to the revision that was current one compaction interval ago.
+async fn run_maintenance(client: &Client) -> client::Result<()> {
     let mut old = 0;
     for round in 1.. {
         tokio::time::sleep(SIZE_INTERVAL).await;
@@ -282,20 +282,20 @@ async fn keep_house(client: &Client) -> client::Result<()> {
     Ok(())
 }
 
-impl Plane {
-    /// Nanoseconds since the beginning.
+impl ControlPlane {
+    /// Nanoseconds from the start of the load until `due`.
     fn age(&self, due: Instant) -> u64 {
         (due - self.start).as_nanos() as u64
     }
 
-    async fn ask(
+    async fn send(
         &self,
         client: &Client,
         kind: Kind,
-        turn: Turn,
+        job: Job,
         recorders: &[Recorder; NAMES.len()],
     ) {
-        let (due, age) = (turn.due, self.age(turn.due));
+        let (due, age) = (job.due, self.age(job.due));
         let recorder = &recorders[kind as usize];
         match kind {
             Kind::RenewLease => {
@@ -308,7 +308,7 @@ impl Plane {
                 recorder.ended(due, &self.pods.update(client, age).await);
             }
             Kind::CreatePod | Kind::DeletePod => {
-                let Some(pod) = self.pods.any() else {
+                let Some(pod) = self.pods.next_existing() else {
                     return;
                 };
                 let deleted = self.pods.delete(client, pod).await;
@@ -318,9 +318,9 @@ impl Plane {
                 recorder.ended(due, &created);
             }
             Kind::CreateEvent => {
-                recorder.ended(due, &self.events.create(client, turn.n, age).await);
+                recorder.ended(due, &self.events.create(client, job.n, age).await);
             }
-            Kind::Get | Kind::Hear => {
+            Kind::Get | Kind::PutToWatch => {
                 let pod = fastrand::u64(..self.pods.objects.len() as u64);
                 let request = RangeRequest {
                     key: self.pods.key(pod),
@@ -342,8 +342,8 @@ impl Plane {
         }
     }
 
-    /// Hears of changes, and how long each took to arrive.
-    async fn listen(&self, watcher: &mut Watcher, heard: &Recorder) -> client::Result<()> {
+    /// Receives events, and records the time from each write's due time to its arrival.
+    async fn listen(&self, watcher: &mut Watcher, received: &Recorder) -> client::Result<()> {
         loop {
             let response = watcher.next().await.ok_or(client::Error::Canceled)??;
             let now = Instant::now();
@@ -355,7 +355,7 @@ impl Plane {
                 let age = u64::from_be_bytes(*value.first_chunk()?);
                 Some(self.start + Duration::from_nanos(age))
             };
-            heard.latencies(
+            received.latencies(
                 now,
                 response.events.iter().filter_map(due).map(|due| now - due),
             );
@@ -363,16 +363,16 @@ impl Plane {
     }
 }
 
-/// Objects of one kind, which are stored side by side.
+/// The objects of one Kubernetes resource, stored under a common prefix.
 struct Resource {
     path: &'static str,
-    /// What follows the moment in each object.
+    /// The bytes that follow the timestamp in each object.
     filler: Vec<u8>,
-    /// What new objects are bound to is the last.
+    /// The granted leases. New objects are attached to the last one.
     leases: RefCell<Vec<i64>>,
-    /// The revision at which each was changed last; 0 if it is not there. Events are not counted.
+    /// The mod revision of each object; 0 if it does not exist. Empty for Kubernetes events.
     objects: Vec<Cell<i64>>,
-    /// The object that was updated last.
+    /// The index of the object that was picked last.
     last: Cell<usize>,
 }
 
@@ -387,7 +387,7 @@ impl Resource {
         }
     }
 
-    /// Binds new objects to a new lease.
+    /// Grants a new lease for new objects.
     async fn bind(&self, client: &Client) -> client::Result<()> {
         let grant = LeaseGrantRequest {
             ttl: EVENT_TTL,
@@ -398,7 +398,7 @@ impl Resource {
         Ok(())
     }
 
-    /// Gives new objects another lease before theirs is old.
+    /// Periodically switches new objects to a new lease.
     async fn keep_bound(&self, client: &Client) -> client::Result<()> {
         loop {
             tokio::time::sleep(SAME_LEASE_FOR).await;
@@ -428,8 +428,8 @@ impl Resource {
         }
     }
 
-    /// The next object that is there.
-    fn any(&self) -> Option<u64> {
+    /// Picks the next existing object, round-robin.
+    fn next_existing(&self) -> Option<u64> {
         let (count, last) = (self.objects.len(), self.last.get());
         let mut next = (1..=count).map(|step| (last + step) % count);
         let found = next.find(|at| self.objects[*at].get() > 0)?;
@@ -437,7 +437,7 @@ impl Resource {
         Some(found as u64)
     }
 
-    /// Does something to an object if it has not changed since, and else learns how it is now. Returns true if it was done.
+    /// Sends a conditional write, and records the object's current revision. Returns true if the write was applied.
     async fn change(
         &self,
         client: &Client,
@@ -488,9 +488,9 @@ impl Resource {
         }
     }
 
-    /// Changes the next object, again if somebody else was faster.
+    /// Updates the next object, and retries on a conflict.
     async fn update(&self, client: &Client, age: u64) -> client::Result<()> {
-        let Some(object) = self.any() else {
+        let Some(object) = self.next_existing() else {
             return Ok(());
         };
         let known = &self.objects[object as usize];
@@ -503,7 +503,7 @@ impl Resource {
         }
     }
 
-    /// Reads all objects at one revision, as a stream where there is such a call. Returns the revision.
+    /// Reads all objects at one revision, with RangeStream if the server supports it. Returns the revision.
     async fn list_all(&self, client: &Client) -> client::Result<i64> {
         match client.kv().range_stream(self.all(0)).await {
             Ok(answer) => Ok(answer.header.unwrap_or_default().revision),
@@ -532,7 +532,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_larger_cluster_asks_more() {
+    fn request_rate_grows_with_the_cluster() {
         let rate = |nodes, churn| {
             let cluster = K8s {
                 nodes,
@@ -547,13 +547,17 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_taken_in_turn_and_only_if_they_are_there() {
+    fn existing_objects_are_picked_round_robin() {
         let pods = Resource::new("/pods/", 1, 3);
-        assert_eq!(pods.any(), None);
+        assert_eq!(pods.next_existing(), None);
         pods.objects[0].set(5);
         pods.objects[2].set(7);
         assert_eq!(
-            [pods.any(), pods.any(), pods.any()],
+            [
+                pods.next_existing(),
+                pods.next_existing(),
+                pods.next_existing()
+            ],
             [Some(2), Some(0), Some(2)]
         );
     }

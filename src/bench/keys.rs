@@ -1,11 +1,11 @@
-//! Which key a request is about: one after the other, at random, or a few of them most of the time.
+//! Chooses the key of each request: sequentially, uniformly at random, or with a Zipf distribution.
 
 use crate::cli::failure::Failure;
 
-/// A prime larger than any key space, which scatters the keys that are wanted most.
+/// A prime larger than any key space. Multiplying by it spreads the popular keys over the key space.
 const SCATTER: u128 = (1 << 61) - 1;
 
-/// The numbers of the keys of a load, and how they are chosen.
+/// The number of keys in a load, and their distribution.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySpace {
     size: u64,
@@ -20,7 +20,7 @@ enum Order {
 }
 
 impl KeySpace {
-    /// `zipf` says how uneven the choice is, as the exponent of Zipf's law; 0 is not at all.
+    /// `zipf` is the exponent of the Zipf distribution; 0 means uniform.
     pub fn new(size: i64, sequential: bool, zipf: f64) -> Result<KeySpace, Failure> {
         let positive = u64::try_from(size).ok().filter(|size| *size > 0);
         let size = positive.ok_or_else(|| {
@@ -56,15 +56,15 @@ impl KeySpace {
     }
 }
 
-/// Ranks `1..=size` with a chance that falls with the power `exponent` of the rank.
+/// Draws ranks `1..=size` with a probability proportional to `rank^-exponent`.
 ///
-/// A rank is found by turning a random area below the curve `x^-exponent` into the place where it ends, and is thrown
-/// away if that place is not below the step of the rank. So it takes no table, and one try most of the time.
+/// This is rejection-inversion sampling. It maps a random area under the curve `x^-exponent` to the `x` where that area
+/// ends, and rejects the draw if it falls outside the rank's own bar. It needs no table, and usually only one draw.
 #[derive(Clone, Copy, Debug)]
 struct Zipf {
     size: f64,
     exponent: f64,
-    /// The areas that belong to the first rank and to the last one.
+    /// The bounds of the random area: at the first rank and at the last rank.
     first: f64,
     last: f64,
 }
@@ -91,7 +91,7 @@ impl Zipf {
         }
     }
 
-    /// Where an area ends.
+    /// The inverse of `area`.
     fn end(&self, area: f64) -> f64 {
         let power = 1.0 - self.exponent;
         match power.abs() < 1e-9 {
@@ -111,7 +111,7 @@ impl Zipf {
     }
 }
 
-/// The key of number `n`, `size` bytes long: a varint, then zero bytes, as etcd's tool makes them.
+/// Builds key number `n` like etcd's tool: a varint, padded with zero bytes to `size`.
 pub fn key(n: u64, size: i64) -> Vec<u8> {
     let size = usize::try_from(size).unwrap_or_default();
     let mut key = Vec::with_capacity(size.max(10));
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn scattered_keys_are_all_there() {
+    fn scattering_maps_ranks_to_distinct_keys() {
         let seen: std::collections::BTreeSet<u128> =
             (0..1000u128).map(|rank| rank * SCATTER % 1000).collect();
         assert_eq!(seen.len(), 1000);

@@ -1,4 +1,4 @@
-//! `bench lease-keepalive`: renewals, each client of a lease of its own.
+//! `bench lease-keepalive`: each client repeatedly renews its own lease.
 
 use super::flags::Global;
 use super::load;
@@ -34,10 +34,10 @@ impl LeaseKeepalive {
         }
         let (run, [recorder]) = Run::begin(global, ["lease-keepalive"]).await?;
         let plan = global.plan(self.total, self.rate);
-        load::drive(plan, leases.len(), |turn| {
-            let (client, lease) = &leases[turn.seat % leases.len()];
+        load::drive(plan, leases.len(), |job| {
+            let (client, lease) = &leases[job.worker % leases.len()];
             let recorder = &recorder;
-            async move { recorder.ended(turn.due, &client.keep_alive_once(*lease).await) }
+            async move { recorder.ended(job.due, &client.keep_alive_once(*lease).await) }
         })
         .await;
         Ok(run.end().await)

@@ -1,4 +1,4 @@
-//! One run: requests when they are due, what they measure, and what somebody who waits is shown.
+//! Runs a load: sends requests on schedule, records their latencies, and shows the progress.
 
 use std::io::Write;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::pacer::Plan;
 use super::recorder::Recorder;
 use super::report::Outcome;
 use super::report::Part;
-use super::report::people;
+use super::report::terminal;
 use crate::cli::failure::Failure;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
@@ -22,43 +22,44 @@ use crate::client::Client;
 use crate::client::Error;
 use crate::util::task;
 
-/// Requests that an open loop has under way at most. Later ones wait, and their latency counts from when they were due.
-const MOST_OPEN: usize = 1024;
+/// Maximum number of requests in flight in an open loop. Later ones wait, and the wait counts as latency.
+const MAX_IN_FLIGHT: usize = 1024;
 
 /// A request that is due.
 #[derive(Clone, Copy)]
-pub struct Turn {
+pub struct Job {
     /// The number of the request.
     pub n: u64,
-    /// When its latency begins.
+    /// The time from which its latency is measured.
     pub due: Instant,
-    /// Which of those that are under way at the same time it is.
-    pub seat: usize,
+    /// The index of the worker that sends the request.
+    pub worker: usize,
 }
 
-/// Does `work` for each request of a plan when it is due, and returns when all is done.
+/// Calls `work` for each request of the plan when it is due, and returns when all have finished.
 ///
-/// Each client has one request under way, unless the plan is for an open loop: then there are as many as it takes.
+/// In a closed loop, each client has one request in flight. An open loop can have up to [`MAX_IN_FLIGHT`] in total, or
+/// one per client if that is more.
 pub async fn drive<F, Fut>(plan: Plan, clients: usize, work: F)
 where
-    F: Fn(Turn) -> Fut,
+    F: Fn(Job) -> Fut,
     Fut: Future<Output = ()>,
 {
-    let seats = match plan.is_open {
-        true => clients.max(MOST_OPEN),
+    let worker_count = match plan.is_open {
+        true => clients.max(MAX_IN_FLIGHT),
         false => clients,
     };
     let pacer = Pacer::new(plan);
-    let workers = (0..seats).map(async |seat| {
+    let workers = (0..worker_count).map(async |worker| {
         while let Some((n, due)) = pacer.next().await {
             let due = if plan.is_open { due } else { Instant::now() };
-            work(Turn { n, due, seat }).await;
+            work(Job { n, due, worker }).await;
         }
     });
     join_all(workers).await;
 }
 
-/// How often each of several kinds of requests is made.
+/// The relative frequencies of several request types.
 pub struct Shares<const KINDS: usize>(pub [f64; KINDS]);
 
 impl<const KINDS: usize> Shares<KINDS> {
@@ -70,7 +71,7 @@ impl<const KINDS: usize> Shares<KINDS> {
             }
             rest -= share;
         }
-        // What is left of a sum that was rounded.
+        // Reached only through rounding errors.
         self.0
             .iter()
             .rposition(|share| *share > 0.0)
@@ -78,7 +79,7 @@ impl<const KINDS: usize> Shares<KINDS> {
     }
 }
 
-/// Makes requests of one kind, on all clients in turn.
+/// Runs and measures a load with one request type on all clients.
 pub async fn run<F, Fut>(
     global: &Global,
     name: &str,
@@ -92,24 +93,24 @@ where
 {
     let (run, [recorder]) = Run::begin(global, [name]).await?;
     let recorder = &recorder;
-    drive(plan, clients.len(), |turn| {
-        let answer = request(clients[turn.seat % clients.len()].clone(), turn.n);
-        async move { recorder.ended(turn.due, &answer.await) }
+    drive(plan, clients.len(), |job| {
+        let answer = request(clients[job.worker % clients.len()].clone(), job.n);
+        async move { recorder.ended(job.due, &answer.await) }
     })
     .await;
     Ok(run.end().await)
 }
 
-/// A run while it is measured.
+/// A measurement in progress.
 pub struct Run {
     pub start: Instant,
     recorders: Vec<(String, Recorder)>,
     meter: Option<Meter>,
-    line: Option<AbortHandle>,
+    progress: Option<AbortHandle>,
 }
 
 impl Run {
-    /// Begins to measure requests of each kind in `names`.
+    /// Starts measuring, with one recorder for each request type in `names`.
     pub async fn begin<const KINDS: usize>(
         global: &Global,
         names: [&str; KINDS],
@@ -124,8 +125,8 @@ impl Run {
         let named: Vec<(String, Recorder)> = names.zip(recorders.iter().cloned()).collect();
         let run = Run {
             start,
-            line: Line::of(global)
-                .map(|line| task::spawn(line.write(start, named.clone())).abort_handle()),
+            progress: Progress::of(global)
+                .map(|progress| task::spawn(progress.write(start, named.clone())).abort_handle()),
             recorders: named,
             meter,
         };
@@ -134,9 +135,9 @@ impl Run {
 
     pub async fn end(self) -> Outcome {
         let elapsed = self.start.elapsed();
-        if let Some(line) = self.line {
-            line.abort();
-            Line::clear();
+        if let Some(progress) = self.progress {
+            progress.abort();
+            Progress::clear();
         }
         let parts = self.recorders.iter();
         let parts = parts.map(|(name, recorder)| Part::new(name, recorder.report(elapsed)));
@@ -153,20 +154,20 @@ impl Run {
     }
 }
 
-/// A line each second that says how the last one was.
-enum Line {
-    /// Written over the one before, for whoever waits.
-    Fleeting,
-    /// For whoever wants to see them all.
-    Lasting,
+/// Prints one line of statistics per second.
+enum Progress {
+    /// Each line overwrites the previous one, on stderr.
+    Overwriting,
+    /// All lines stay visible, on stdout.
+    Appending,
 }
 
-impl Line {
-    fn of(global: &Global) -> Option<Line> {
+impl Progress {
+    fn of(global: &Global) -> Option<Progress> {
         if global.samples_live() {
-            return Some(Line::Lasting);
+            return Some(Progress::Appending);
         }
-        Terminal::errors().map(|_| Line::Fleeting)
+        Terminal::errors().map(|_| Progress::Overwriting)
     }
 
     async fn write(self, start: Instant, recorders: Vec<(String, Recorder)>) {
@@ -175,11 +176,11 @@ impl Line {
             let now = Instant::now();
             let kinds = recorders.iter();
             let kinds = kinds.map(|(name, recorder)| (&name[..], recorder.last_second(now)));
-            let text = people::second(second, &kinds.collect::<Vec<_>>());
-            // Nobody is left to tell when the terminal is gone.
+            let text = terminal::second(second, &kinds.collect::<Vec<_>>());
+            // Ignore write errors: the terminal may be gone.
             let _ = match self {
-                Line::Lasting => writeln!(std::io::stdout(), "{text}"),
-                Line::Fleeting => {
+                Progress::Appending => writeln!(std::io::stdout(), "{text}"),
+                Progress::Overwriting => {
                     let width = Terminal::errors().map_or(0, |terminal| terminal.width - 1);
                     let text: String = text.chars().take(width).collect();
                     write!(std::io::stderr(), "\r{text}\x1b[K")

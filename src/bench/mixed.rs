@@ -1,19 +1,19 @@
-//! `kv bench --mix …`: requests of several kinds at the same time, and whether all answers are right.
+//! `kv bench --mix …`: sends several request types concurrently, and optionally checks all responses.
 //!
-//! The keys are its own, below a prefix that nobody else has, and are gone when it ends. A watcher hears of every put from
-//! beginning to end: it tells how long changes take to arrive, and with `--check` it is what the answers are judged by.
+//! The keys have a random prefix, and are deleted at the end. One watcher receives every put. It measures the time from
+//! put to event, and with `--check` its events are the reference for checking the responses.
 
 use std::cell::Cell;
 use std::cell::RefCell;
 use std::time::Duration;
 use std::time::Instant;
 
+use super::checker::Checker;
+use super::checker::Read;
+use super::checker::Ticket;
+use super::checker::Verdict;
+use super::checker::Version;
 use super::flags::Global;
-use super::judge::Judge;
-use super::judge::Read;
-use super::judge::Ticket;
-use super::judge::Verdict;
-use super::judge::Version;
 use super::keys::KeySpace;
 use super::keys::random_bytes;
 use super::load;
@@ -36,20 +36,20 @@ use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::mvccpb::KeyValue;
 
-/// Keys that a range is about.
+/// The number of keys in one range request.
 const KEYS_PER_RANGE: u64 = 100;
 
-/// Puts in one transaction while the keys are made.
+/// Maximum number of puts per transaction while the keys are created.
 const PUTS_PER_TXN: usize = 100;
-/// And the bytes of their values.
+/// Maximum total size of the values in such a transaction.
 const BYTES_PER_TXN: usize = 1 << 20;
 
-/// Each value begins with the number of its write and the moment it was due.
+/// Each value starts with the number of its write and the time at which the write was due.
 const STAMP_BYTES: usize = 16;
 
-/// How long a watcher may be silent about what has been written, while the cluster answers others. A client needs 16 s to
-/// leave a member that has fallen silent.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// How long a watcher may go without an expected event while the cluster serves other requests. It must exceed the 16 s
+/// that a client needs to detect an unresponsive member.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args)]
 #[command(next_help_heading = voice::OWN)]
@@ -79,7 +79,7 @@ pub struct Mixed {
 
 const KINDS: [&str; 4] = ["put", "get", "range", "watch"];
 
-/// How often each kind is asked for.
+/// Parses `--mix`.
 fn shares(text: &str) -> Result<Shares<{ KINDS.len() }>, Failure> {
     let mut shares = [0.0; KINDS.len()];
     for part in text.split(',') {
@@ -100,19 +100,19 @@ fn shares(text: &str) -> Result<Shares<{ KINDS.len() }>, Failure> {
     }
 }
 
-/// What all requests of a mixture share.
-struct Ground {
+/// The state that all requests of the mix share.
+struct Workload {
     prefix: String,
     keys: KeySpace,
-    /// What follows the stamp in each value.
+    /// The bytes that follow the stamp in each value.
     filler: Vec<u8>,
     start: Instant,
     /// The number of the next write.
     writes: Cell<u64>,
-    /// Of each key the newest write that was answered, and its revision.
+    /// For each key, the number and revision of the newest acknowledged write.
     newest: RefCell<Vec<(u64, i64)>>,
-    judge: Option<RefCell<Judge>>,
-    /// All has been written that there will be.
+    checker: Option<RefCell<Checker>>,
+    /// True once all writes have been sent.
     is_written: Cell<bool>,
 }
 
@@ -121,87 +121,90 @@ impl Mixed {
         let mix = shares(&self.mix)?;
         let keys = KeySpace::new(self.key_space_size, false, self.zipf)?;
         let clients = global.connect().await?;
-        let apart = clients[0].apart()?;
+        let control_client = clients[0].with_new_connections()?;
         let watches: Vec<client::Watch> = clients.iter().map(Client::watch).collect();
         let prefix = format!("bench/{:08x}/", fastrand::u32(..));
         let everything = WatchCreateRequest {
             key: prefix.clone().into(),
             range_end: prefix_end(prefix.as_bytes()),
-            start_revision: revision(&apart, &prefix).await? + 1,
+            start_revision: revision(&control_client, &prefix).await? + 1,
             ..Default::default()
         };
-        let judge = Judge::new(keys.size(), everything.start_revision - 1);
-        let ground = Ground {
+        let checker = Checker::new(keys.size(), everything.start_revision - 1);
+        let workload = Workload {
             keys,
             filler: random_bytes(self.val_size - STAMP_BYTES as i64),
             start: Instant::now(),
             writes: Cell::new(0),
             newest: RefCell::new(vec![(0, 0); keys.size() as usize]),
-            judge: self.check.then(|| RefCell::new(judge)),
+            checker: self.check.then(|| RefCell::new(checker)),
             is_written: Cell::new(false),
             prefix,
         };
-        let mut watcher = apart.watch().create(everything.clone()).await?;
-        let silent = Recorder::new(ground.start);
+        let mut watcher = control_client.watch().create(everything.clone()).await?;
+        let silent = Recorder::new(workload.start);
         tokio::try_join!(
-            ground.make(&apart),
-            ground.listen(&apart, &mut watcher, &silent)
+            workload.create_keys(&control_client),
+            workload.listen(&control_client, &mut watcher, &silent)
         )?;
 
         let names = ["put", "get", "range", "watch", "put-to-watch"];
         let (run, recorders) = Run::begin(global, names).await?;
         let requests = async {
             let plan = global.plan(self.total, self.rate);
-            load::drive(plan, clients.len(), |turn| {
-                let client = turn.seat % clients.len();
+            load::drive(plan, clients.len(), |job| {
+                let client = job.worker % clients.len();
                 let (client, watch) = (&clients[client], &watches[client]);
-                let (kind, key) = (mix.pick(), ground.keys.pick(turn.n));
-                let (ground, recorder) = (&ground, &recorders[kind]);
+                let (kind, key) = (mix.pick(), workload.keys.pick(job.n));
+                let (workload, recorder) = (&workload, &recorders[kind]);
                 async move {
                     let done = match KINDS[kind] {
-                        "put" => ground.put(client, key, turn.due).await,
-                        "get" => ground.read(client, key, 1).await,
-                        "range" => ground.read(client, key, KEYS_PER_RANGE).await,
-                        _ => ground.watch(client, watch, key).await,
+                        "put" => workload.put(client, key, job.due).await,
+                        "get" => workload.read(client, key, 1).await,
+                        "range" => workload.read(client, key, KEYS_PER_RANGE).await,
+                        _ => workload.watch(client, watch, key).await,
                     };
-                    recorder.ended(turn.due, &done);
+                    recorder.ended(job.due, &done);
                 }
             })
             .await;
-            let ended = ground.end(&apart).await;
-            ground.is_written.set(true);
+            let ended = workload.end(&control_client).await;
+            workload.is_written.set(true);
             ended
         };
-        let ended = tokio::try_join!(requests, ground.listen(&apart, &mut watcher, &recorders[4]));
+        let ended = tokio::try_join!(
+            requests,
+            workload.listen(&control_client, &mut watcher, &recorders[4])
+        );
         let mut outcome = run.end().await.ours();
         let all = DeleteRangeRequest {
             key: everything.key,
             range_end: everything.range_end,
             prev_kv: false,
         };
-        apart.kv().delete(all).await?;
+        control_client.kv().delete(all).await?;
         ended?;
-        if let Some(judge) = ground.judge {
-            tell(&judge.into_inner().verdict(), &mut outcome);
+        if let Some(checker) = workload.checker {
+            report_verdict(&checker.into_inner().verdict(), &mut outcome);
         }
         Ok(outcome)
     }
 }
 
-/// Puts what the judge has found into the outcome.
-fn tell(verdict: &Verdict, outcome: &mut Outcome) {
-    let (judged, faults) = (verdict.judged, verdict.faults);
+/// Adds the result of `--check` to the outcome.
+fn report_verdict(verdict: &Verdict, outcome: &mut Outcome) {
+    let (checked, faults) = (verdict.checked, verdict.faults);
     if faults == 0 {
-        outcome.remarks = format!("\nAll {judged} responses and events are correct.\n");
+        outcome.remarks = format!("\nAll {checked} responses and events are correct.\n");
         return;
     }
-    outcome.remarks = format!("\nIncorrect:\n  {}\n", verdict.words.join("\n  "));
+    outcome.remarks = format!("\nIncorrect:\n  {}\n", verdict.descriptions.join("\n  "));
     outcome.fault = Some(format!(
-        "{faults} of {judged} responses and events are incorrect"
+        "{faults} of {checked} responses and events are incorrect"
     ));
 }
 
-/// Where the cluster is now.
+/// Returns the cluster's current revision.
 async fn revision(client: &Client, key: &str) -> client::Result<i64> {
     let request = RangeRequest {
         key: key.into(),
@@ -212,12 +215,12 @@ async fn revision(client: &Client, key: &str) -> client::Result<i64> {
     Ok(answer.header.unwrap_or_default().revision)
 }
 
-impl Ground {
+impl Workload {
     fn key(&self, number: u64) -> Vec<u8> {
         format!("{}{number:010}", self.prefix).into()
     }
 
-    /// A key that comes behind all others; when the watcher hears of it, there is nothing more to come.
+    /// The end marker. It is written after all other keys, so its event is the last one.
     fn last_key(&self) -> Vec<u8> {
         format!("{}end", self.prefix).into()
     }
@@ -231,7 +234,7 @@ impl Ground {
         self.writes.replace(self.writes.get() + 1)
     }
 
-    /// The number of a key and whose write it shows, if it is as it was written.
+    /// Parses the key number and version of a key-value pair. Returns `None` if this load cannot have written it.
     fn version(&self, kv: &KeyValue) -> Option<(u64, Version)> {
         let key = kv.key.strip_prefix(self.prefix.as_bytes())?;
         let key = str::from_utf8(key).ok()?.parse().ok()?;
@@ -245,25 +248,27 @@ impl Ground {
         (filler == self.filler).then_some((key, version))
     }
 
-    fn judge<T>(&self, judge: impl FnOnce(&mut Judge) -> T) -> Option<T> {
-        self.judge.as_ref().map(|it| judge(&mut it.borrow_mut()))
+    fn checker<T>(&self, checker: impl FnOnce(&mut Checker) -> T) -> Option<T> {
+        self.checker
+            .as_ref()
+            .map(|it| checker(&mut it.borrow_mut()))
     }
 
-    /// Lets the judge know what became of a request.
-    fn settle(&self, ticket: Option<Ticket>, how: impl FnOnce(&mut Judge, Ticket)) {
+    /// Passes the outcome of a request to the checker, if checking is on.
+    fn record_outcome(&self, ticket: Option<Ticket>, how: impl FnOnce(&mut Checker, Ticket)) {
         if let Some(ticket) = ticket {
-            self.judge(|judge| how(judge, ticket));
+            self.checker(|checker| how(checker, ticket));
         }
     }
 
-    /// The versions that an answer shows. Keys and values that nobody has written like this are a fault.
+    /// Parses the versions in a response. A key or value that this load never wrote is a violation.
     fn versions<'a>(&self, kvs: impl IntoIterator<Item = &'a KeyValue>) -> Vec<(u64, Version)> {
         let version = |kv: &KeyValue| {
             let version = self.version(kv);
             if version.is_none() {
                 let key = kv.key.escape_ascii();
-                self.judge(|judge| {
-                    judge.fault(format!("{key} has a value that was never written"))
+                self.checker(|checker| {
+                    checker.fault(format!("{key} has a value that was never written"))
                 });
             }
             version
@@ -272,16 +277,17 @@ impl Ground {
     }
 
     /// Writes every key once.
-    async fn make(&self, client: &Client) -> client::Result<()> {
+    async fn create_keys(&self, client: &Client) -> client::Result<()> {
         let keys: Vec<u64> = (0..self.keys.size()).collect();
-        // A request has its limit.
+        // Stay below the request size limit.
         let fitting = BYTES_PER_TXN / (self.filler.len() + STAMP_BYTES);
         for keys in keys.chunks(fitting.clamp(1, PUTS_PER_TXN)) {
             let now = Instant::now();
             let writes = keys.iter().map(|key| (*key, self.next_write()));
             let writes: Vec<(u64, u64)> = writes.collect();
-            let begin =
-                |(key, write): &(u64, u64)| self.judge(|judge| judge.begin_write(*write, *key));
+            let begin = |(key, write): &(u64, u64)| {
+                self.checker(|checker| checker.begin_write(*write, *key))
+            };
             let tickets: Vec<_> = writes.iter().map(begin).collect();
             let puts = writes
                 .iter()
@@ -290,15 +296,15 @@ impl Ground {
             let revision = answer.header.unwrap_or_default().revision;
             for ((key, write), ticket) in writes.iter().zip(tickets) {
                 self.newest.borrow_mut()[*key as usize] = (*write, revision);
-                self.settle(ticket, |judge, ticket| {
-                    judge.wrote(ticket, *write, revision)
+                self.record_outcome(ticket, |checker, ticket| {
+                    checker.wrote(ticket, *write, revision)
                 });
             }
         }
         self.end(client).await
     }
 
-    /// Lets the watcher know that there is nothing more to come.
+    /// Writes the end marker, which stops `listen`.
     async fn end(&self, client: &Client) -> client::Result<()> {
         let last = PutRequest {
             key: self.last_key(),
@@ -314,10 +320,10 @@ impl Ground {
             value: self.value(write, due),
             ..Default::default()
         };
-        let ticket = self.judge(|judge| judge.begin_write(write, key));
+        let ticket = self.checker(|checker| checker.begin_write(write, key));
         let answer = client.kv().put(request).await;
         let Ok(answer) = answer else {
-            self.settle(ticket, Judge::lost);
+            self.record_outcome(ticket, Checker::lost);
             return answer.map(drop);
         };
         let revision = answer.header.unwrap_or_default().revision;
@@ -325,7 +331,9 @@ impl Ground {
         if revision > newest.1 {
             *newest = (write, revision);
         }
-        self.settle(ticket, |judge, ticket| judge.wrote(ticket, write, revision));
+        self.record_outcome(ticket, |checker, ticket| {
+            checker.wrote(ticket, write, revision)
+        });
         Ok(())
     }
 
@@ -336,10 +344,10 @@ impl Ground {
             range_end: if span == 1 { Vec::new() } else { self.key(end) },
             ..Default::default()
         };
-        let ticket = self.judge(Judge::begin);
+        let ticket = self.checker(Checker::begin);
         let answer = client.kv().range(request).await;
         let (Ok(answer), Some(ticket)) = (&answer, ticket) else {
-            self.settle(ticket, Judge::lost);
+            self.record_outcome(ticket, Checker::lost);
             return answer.map(drop);
         };
         let read = Read {
@@ -347,31 +355,32 @@ impl Ground {
             found: self.versions(&answer.kvs),
         };
         let revision = answer.header.unwrap_or_default().revision;
-        self.judge(|judge| judge.read(ticket, revision, read));
+        self.checker(|checker| checker.read(ticket, revision, read));
         Ok(())
     }
 
-    /// Waits for what a watcher hears next; nothing if it is silent while the cluster answers others.
+    /// Waits for the watcher's next response. Returns `None` if none arrives although the cluster serves other
+    /// requests.
     async fn next(
         &self,
         client: &Client,
         watcher: &mut Watcher,
     ) -> client::Result<Option<WatchResponse>> {
-        if let Ok(response) = tokio::time::timeout(PATIENCE, watcher.next()).await {
+        if let Ok(response) = tokio::time::timeout(EVENT_TIMEOUT, watcher.next()).await {
             return response.ok_or(client::Error::Canceled)?.map(Some);
         }
-        // A cluster that stands still owes nobody anything.
-        let answered = tokio::time::timeout(PATIENCE, revision(client, &self.prefix)).await;
+        // If the whole cluster is stalled, a missing event is not a violation.
+        let answered = tokio::time::timeout(EVENT_TIMEOUT, revision(client, &self.prefix)).await;
         if !matches!(answered, Ok(Ok(_))) {
             return Err(client::Error::DeadlineExceeded);
         }
-        match tokio::time::timeout(PATIENCE, watcher.next()).await {
+        match tokio::time::timeout(EVENT_TIMEOUT, watcher.next()).await {
             Ok(response) => response.ok_or(client::Error::Canceled)?.map(Some),
             Err(_) => Ok(None),
         }
     }
 
-    /// Starts a watcher at a change that is known, and waits until it hears of that.
+    /// Starts a watcher at the revision of a known write, and checks that this write is its first event.
     async fn watch(&self, client: &Client, watch: &client::Watch, key: u64) -> client::Result<()> {
         let (write, revision) = self.newest.borrow()[key as usize];
         let request = WatchCreateRequest {
@@ -382,8 +391,8 @@ impl Ground {
         let mut watcher = watch.start(request)?;
         let first = loop {
             let Some(response) = self.next(client, &mut watcher).await? else {
-                self.judge(|judge| {
-                    judge.fault(format!(
+                self.checker(|checker| {
+                    checker.fault(format!(
                         "a watch of key {key} from revision {revision} received no event"
                     ))
                 });
@@ -403,32 +412,32 @@ impl Ground {
             .version(&first)
             .map(|(key, version)| (key, version.write, version.modified));
         if found != Some((key, write, revision)) {
-            let told = first.mod_revision;
-            self.judge(|judge| {
-                judge.fault(format!(
-                    "a watch of key {key} from revision {revision} started with an event of revision {told}"
+            let event_revision = first.mod_revision;
+            self.checker(|checker| {
+                checker.fault(format!(
+                    "a watch of key {key} from revision {revision} started with an event of revision {event_revision}"
                 ))
             });
         }
         Ok(())
     }
 
-    /// Hears of every change until the last, and how long each took to arrive.
+    /// Receives all events up to the end marker, and records their latencies.
     async fn listen(
         &self,
         client: &Client,
         watcher: &mut Watcher,
-        heard: &Recorder,
+        received: &Recorder,
     ) -> client::Result<()> {
         let last_key = self.last_key();
         loop {
             let is_written = self.is_written.get();
             let response = match self.next(client, watcher).await {
                 Ok(Some(response)) => response,
-                // There was nothing to hear, or there may have been.
+                // While the load is running, a timeout does not prove that an event is missing.
                 Ok(None) | Err(client::Error::DeadlineExceeded) if !is_written => continue,
-                // A judge knows what is missing.
-                Ok(None) if self.judge.is_some() => return Ok(()),
+                // The checker reports the missing events.
+                Ok(None) if self.checker.is_some() => return Ok(()),
                 Ok(None) => return Err(client::Error::DeadlineExceeded),
                 Err(error) => return Err(error),
             };
@@ -450,10 +459,10 @@ impl Ground {
                 let due = kv.value.get(8..)?.first_chunk()?;
                 Some(self.start + Duration::from_nanos(u64::from_be_bytes(*due)))
             };
-            heard.latencies(now, changes.iter().filter_map(due).map(|due| now - due));
-            if self.judge.is_some() {
+            received.latencies(now, changes.iter().filter_map(due).map(|due| now - due));
+            if self.checker.is_some() {
                 let versions = self.versions(changes);
-                self.judge(|judge| judge.hear(upto, versions));
+                self.checker(|checker| checker.check_events(upto, versions));
             }
             if is_last {
                 return Ok(());
@@ -467,7 +476,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mixture_is_told_by_shares() {
+    fn mix_flag_is_parsed_into_shares() {
         let mix = shares("get=3, put").unwrap_or_else(|it| panic!("{it:?}"));
         assert_eq!(mix.0, [1.0, 3.0, 0.0, 0.0]);
         for wrong in ["", "put=x", "delete=1", "put=0", "put=-1"] {

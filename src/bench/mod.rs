@@ -1,21 +1,23 @@
-//! `kv bench`: a load generator that tells the truth.
+//! `kv bench`: a load generator.
 //!
-//! Called `benchmark`, it has the flags and the report of etcd's tool. Called `kv bench`, a rate makes an open loop: each
-//! latency counts from the moment the request was due, so that a stalled server cannot hide behind requests that were
-//! never sent. It also says what the load costs the members.
+//! Invoked as `benchmark`, it has the flags and the report of etcd's tool. Invoked as `kv bench`, a rate limit creates
+//! an open loop: each latency counts from the time at which the request was due. This avoids coordinated omission,
+//! where a stalled server delays the requests that would show the stall. `kv bench` also reports the members' resource
+//! usage.
 //!
 //! | | |
 //! |---|---|
-//! | [`flags`] | what every load is told |
-//! | [`load`] [`pacer`] [`keys`] | requests when they are due, and which keys they are about |
-//! | [`recorder`] [`cost`] | what is measured, here and at the members |
-//! | [`report`] | how it is printed and drawn |
-//! | the others | a load each |
+//! | [`flags`] | the flags that all loads share |
+//! | [`load`] [`pacer`] [`keys`] | schedule the requests and choose their keys |
+//! | [`recorder`] [`cost`] | measure latencies, and the members' resource usage |
+//! | [`checker`] | checks responses for `--check` |
+//! | [`report`] [`compare`] | print and compare the results |
+//! | the others | one load each |
 
+mod checker;
 mod compare;
 mod cost;
 mod flags;
-mod judge;
 mod k8s;
 mod keys;
 mod lease;
@@ -94,12 +96,12 @@ enum Command {
     },
 }
 
-/// The definitions, for help, completions and the manual page.
+/// The command definition, for help, completions and the manual page.
 pub fn command() -> clap::Command {
     program(Voice::Own)
 }
 
-/// The definitions under the name that the user knows. The client's variables are ours to read.
+/// The command definition under the name it was invoked with. Only `kv bench` reads `ETCDCTL_*` variables.
 pub fn program(voice: Voice) -> clap::Command {
     let program = voice.name(Bench::command(), "kv bench");
     if voice == Voice::Etcd {
@@ -122,28 +124,28 @@ pub fn program(voice: Voice) -> clap::Command {
     variables.into_iter().fold(program, with)
 }
 
-/// Runs the load that the command line asks for; the program's name comes first.
+/// Runs the load that the command line selects. The first argument is the program's name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     let voice = Voice::of(&args);
     let root = program(voice);
     let line = match parse::parse(&root, &args) {
         Ok(line) => line,
-        Err(mistake) => return misused(voice, &mistake),
+        Err(failure) => return misused(voice, &failure),
     };
     end(voice, run(voice, &root, &line))
 }
 
-/// etcd's tool tells a mistake twice, and ends with a code of its own.
-fn misused(voice: Voice, mistake: &Failure) -> ExitCode {
-    cli::complain(voice, mistake);
+/// Reports a usage error. etcd's tool prints it twice and exits with 255.
+fn misused(voice: Voice, failure: &Failure) -> ExitCode {
+    cli::complain(voice, failure);
     if voice == Voice::Own {
-        return ExitCode::from(mistake.exit.code());
+        return ExitCode::from(failure.exit.code());
     }
-    eprintln!("{}", mistake.message.as_deref().unwrap_or_default());
+    eprintln!("{}", failure.message.as_deref().unwrap_or_default());
     ExitCode::from(255)
 }
 
-/// What goes wrong after that, it tells in bare words.
+/// Reports an error that occurred after parsing. etcd's tool prints only the message, without a prefix.
 fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     match outcome {
         Err(failure) if voice == Voice::Etcd => {
@@ -156,7 +158,7 @@ fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
 }
 
 fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failure> {
-    // Flags alone are for the mixed load.
+    // Flags without a command select the mixed load.
     let is_mixed = voice == Voice::Own && line.path.len() == 1 && !line.flags.is_empty();
     if line.wants_help() || (line.command().has_subcommands() && !is_mixed) {
         return cli::write(describe(line).as_bytes());
@@ -166,14 +168,14 @@ fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failur
         && voice == Voice::Own
         && line.command().get_positionals().next().is_none()
     {
-        // It is most likely an address, and the load would go to another one.
+        // The argument is probably an endpoint. Ignoring it would send the load to the wrong server.
         let word = word.to_string_lossy();
         return Err(parse::misused(
             line,
             format!("unexpected argument {word:?}"),
         ));
     }
-    // What clap refuses here is a rule that `parse` does not know yet.
+    // If clap rejects the line here, `parse` is missing one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let bench = matches.and_then(|matches| Bench::from_arg_matches(&matches));
     let bench = bench.map_err(|error| Failure::error(error.to_string().trim_end()))?;
@@ -194,7 +196,7 @@ fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failur
     let runtime = command.runtime().enable_all().build();
     let runtime = runtime.map_err(Failure::error)?;
     let outcome = task::run(&runtime, command.run(&global));
-    // Wrong words are answered with the right ones.
+    // Add the usage text to errors about arguments.
     let outcome = outcome.map_err(|failure| match failure.exit {
         Exit::BadArgs if voice == Voice::Etcd => Failure {
             message: None,
@@ -207,7 +209,7 @@ fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failur
     outcome?.print(&global)
 }
 
-/// What a command is for, and how it is used.
+/// Returns a command's description and help text.
 fn describe(line: &Line<'_>) -> String {
     let about = line.command().get_about();
     let about = about.map(ToString::to_string).unwrap_or_default();
@@ -215,8 +217,8 @@ fn describe(line: &Line<'_>) -> String {
 }
 
 impl Command {
-    /// One thread for requests, which leaves the rest to the server. Events are more work for whoever reads
-    /// them than for the server: one thread would measure itself.
+    /// Uses one thread, to leave the other cores to the server. Watch loads get two: receiving events costs more than
+    /// sending them, so a single thread would be the bottleneck.
     fn runtime(&self) -> Builder {
         match self {
             Command::Watch(_) | Command::WatchLatency(_) | Command::WatchGet(_) => {
@@ -243,7 +245,7 @@ impl Command {
             Command::Mixed(load) => load.run(global).await,
             Command::Compare(runs) => runs.run(),
             Command::K8s(load) => load.run(global).await,
-            // They have been answered above.
+            // Already handled by the caller.
             Command::Completion { .. } | Command::Help { .. } => Ok(Outcome::default()),
         }
     }
@@ -254,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_to_read_is_not_that_of_a_certificate() {
+    fn key_argument_is_distinct_from_the_key_flag() {
         let root = program(Voice::Own);
         let typed = ["kv", "range", "a", "--cert=b", "--key=c"].map(OsString::from);
         let line = parse::parse(&root, &typed).expect("good words");
@@ -270,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_voice_of_etcd_has_no_flags_of_ours() {
+    fn etcd_benchmark_rejects_kv_only_flags() {
         let typed = ["benchmark", "put", "--zipf=1"].map(OsString::from);
         let root = program(Voice::Etcd);
         let refusal = parse::parse(&root, &typed).expect_err("a refusal");

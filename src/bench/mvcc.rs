@@ -1,4 +1,4 @@
-//! `bench mvcc put`: the store alone, in this process, without a server.
+//! `bench mvcc put`: benchmarks the MVCC store in this process, without a server.
 
 use std::fs;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! When requests are due: at once, or at a fixed rate kept by a thread of its own.
+//! Schedules requests: either as fast as possible, or at a fixed rate.
 //!
-//! The runtime's timer counts whole milliseconds, which is coarser than most answers take. The pacing
-//! thread sleeps in the kernel and hands out the moments as they come.
+//! The runtime's timer has a resolution of one millisecond, which is longer than most requests take. So a separate
+//! thread sleeps in the kernel and sends each due time when it arrives.
 
 use std::num::NonZeroU64;
 use std::thread;
@@ -13,20 +13,21 @@ use tokio::sync::mpsc;
 
 use crate::cli::failure::Failure;
 
-/// How many requests, and how fast.
+/// The number and rate of the requests in a load.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     pub total: u64,
-    /// Requests a second; zero is as fast as the clients go.
+    /// Requests per second; 0 means no limit.
     pub rate: u64,
-    /// Requests are sent when they are due, not when a client is free, and their latency counts from then on.
+    /// An open loop: requests are sent when they are due, not when a client is free, and latency counts from the due
+    /// time.
     pub is_open: bool,
-    /// When it ends before `total`; never if zero.
+    /// The load ends after this time, even before `total`. Zero means no limit.
     pub duration: Duration,
 }
 
 impl Plan {
-    /// The same with a total that is known from the beginning, for who waits for what each request brings.
+    /// Converts a duration into a fixed total, for loads that must know how many events to wait for.
     pub fn counted(self) -> Result<Plan, Failure> {
         if self.duration.is_zero() {
             return Ok(self);
@@ -44,18 +45,18 @@ impl Plan {
     }
 }
 
-/// Hands out the numbers `0..total`, each with the moment from which its latency counts.
+/// Yields the request numbers `0..total`, each with its due time.
 pub struct Pacer {
     plan: Plan,
     start: Instant,
-    /// The next number and its moment: whoever takes one has both.
+    /// Under one lock, so that a worker gets a number together with its due time.
     due: Mutex<Due>,
 }
 
 enum Due {
-    /// A closed loop: the next request is due when a client is free.
+    /// No rate limit: the next request is due when a client is free.
     Free { next: u64 },
-    /// An open loop: the moments come at their rate, whether or not a client is free.
+    /// With a rate limit: due times arrive at that rate, whether or not a client is free.
     Paced {
         next: u64,
         moments: mpsc::UnboundedReceiver<Instant>,
@@ -92,11 +93,11 @@ impl Pacer {
 }
 
 fn keep_rate(plan: Plan) -> mpsc::UnboundedReceiver<Instant> {
-    // Without a bound: it holds the moments that the clients are behind, and one left out would hide a latency.
+    // Unbounded: it holds the due times that the clients are behind on, and dropping one would hide a latency.
     let (sender, moments) = mpsc::unbounded_channel();
     let start = Instant::now();
     thread::spawn(move || {
-        // Else the kernel lets a sleeper wait 50 us more. A refusal costs only that.
+        // By default the kernel may extend each sleep by 50 us. If this call fails, only that precision is lost.
         let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
         for n in 0..plan.total {
             let after = Duration::from_secs_f64(n as f64 / plan.rate as f64);

@@ -1,4 +1,4 @@
-//! `bench put`: one key a request.
+//! `bench put`: writes one key per request.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -78,7 +78,7 @@ impl Put {
             };
             async move { client.kv().put(request).await.map(drop) }
         });
-        let mut outcome = measured.await?.apart();
+        let mut outcome = measured.await?.with_blank_lines();
         if let Some(compactor) = compactor {
             compactor.abort();
         }
@@ -106,13 +106,13 @@ async fn compact(client: Client, interval: Duration, delta: i64) {
                 revision,
                 physical: false,
             };
-            // One that is already compacted is as good.
+            // Ignore errors: the revision may already be compacted.
             let _ = client.kv().compact(request).await;
         }
     }
 }
 
-/// What the first endpoint has, and how long it takes to say so.
+/// Reports the KV hash and database size of the first endpoint, and how long the requests took.
 async fn hash(global: &Global) -> Result<String, Failure> {
     let one = global.first();
     let maintenance = one.connect().await?[0].maintenance();

@@ -51,7 +51,7 @@ pub struct Range {
     prefix: bool,
 }
 
-/// Says, as etcd's tool does, which kind of read is being measured. Returns true if it asks the leader.
+/// Prints the consistency level, as etcd's tool does. Returns true for linearizable reads.
 pub(super) fn announce(consistency: &str, global: &Global) -> Result<bool, Failure> {
     let kind = match consistency {
         "l" => "linearizable",
@@ -68,7 +68,7 @@ pub(super) fn announce(consistency: &str, global: &Global) -> Result<bool, Failu
     Ok(consistency == "l")
 }
 
-/// From a key on, to another one or to the end of all that begin with it. No request may name the empty key.
+/// Computes `key` and `range_end` from the arguments. A range cannot start at the empty key, so that becomes `\0`.
 pub(super) fn bounds(key: Vec<u8>, end: Option<Vec<u8>>, prefix: bool) -> (Vec<u8>, Vec<u8>) {
     let end = match end {
         Some(end) => end,
@@ -132,7 +132,7 @@ impl Range {
     }
 }
 
-/// Reads a whole range page by page at the revision of the first, which is returned.
+/// Reads a whole range page by page at the revision of the first page, and returns that revision.
 pub(super) async fn pages(client: Client, mut request: RangeRequest) -> Result<i64, Error> {
     loop {
         let reply = client.kv().range(request.clone()).await?;
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_follow_the_words() {
+    fn range_bounds_follow_the_arguments() {
         type Case<'a> = (&'a str, Option<&'a str>, bool, &'a [u8], &'a [u8]);
         let cases: [Case<'_>; 6] = [
             ("a", None, false, b"a", b""),

@@ -1,4 +1,4 @@
-//! Latencies as they are measured, all together and second by second.
+//! Records latencies and errors, for the whole run and for each second.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,24 +10,24 @@ use std::time::UNIX_EPOCH;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 
-/// Errors that are told apart; servers put numbers and addresses into their words.
-const MOST_ERRORS: usize = 100;
+/// Maximum number of distinct error messages. Messages can contain numbers and addresses, so they may all differ.
+const MAX_DISTINCT_ERRORS: usize = 100;
 
-/// What the clients of a run measure, all in one: a histogram takes a hundred kilobytes or more, and a
-/// thousand of them slow down the client that measures.
+/// The measurements of all clients of a run. The clients share one histogram, because each takes 100 KB or more, and a
+/// thousand of them would slow down the benchmark itself.
 #[derive(Clone)]
-pub struct Recorder(Arc<Mutex<Book>>);
+pub struct Recorder(Arc<Mutex<Measurements>>);
 
-struct Book {
+struct Measurements {
     start: Instant,
     latencies: Histogram<u64>,
     errors: BTreeMap<String, u64>,
-    /// The second that has not ended yet.
+    /// The latencies of the current second.
     now: Histogram<u64>,
     seconds: Vec<Second>,
 }
 
-/// The requests that ended well within one second of a run; latencies in nanoseconds.
+/// Statistics of the successful requests in one second. Latencies are in nanoseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Second {
     pub requests: u64,
@@ -57,7 +57,7 @@ impl Second {
 impl Recorder {
     pub fn new(start: Instant) -> Recorder {
         let digits = |digits| Histogram::new(digits).expect("so many digits are allowed");
-        Recorder(Arc::new(Mutex::new(Book {
+        Recorder(Arc::new(Mutex::new(Measurements {
             start,
             latencies: digits(3),
             errors: BTreeMap::new(),
@@ -66,7 +66,7 @@ impl Recorder {
         })))
     }
 
-    /// Counts a request that has just ended and was due at `due`.
+    /// Records a request that has just finished and was due at `due`.
     pub fn ended<T, E: ToString>(&self, due: Instant, outcome: &Result<T, E>) {
         match outcome {
             Ok(_) => self.success(due),
@@ -74,25 +74,25 @@ impl Recorder {
         }
     }
 
-    /// Counts one that has just ended well.
+    /// Records a request that has just succeeded.
     pub fn success(&self, due: Instant) {
         let now = Instant::now();
         self.latency(now, now - due);
     }
 
-    /// Counts one that took `latency` and ended well at `now`.
+    /// Records a request that succeeded at `now` after `latency`.
     pub fn latency(&self, now: Instant, latency: Duration) {
         self.latencies(now, [latency]);
     }
 
-    /// Counts several that ended at the same time.
+    /// Records several requests that succeeded at `now`.
     pub fn latencies(&self, now: Instant, latencies: impl IntoIterator<Item = Duration>) {
-        let mut book = self.0.lock();
-        book.turn(now);
-        let book = &mut *book;
+        let mut measurements = self.0.lock();
+        measurements.advance_to(now);
+        let measurements = &mut *measurements;
         for latency in latencies {
             let nanos = (latency.as_nanos() as u64).max(1);
-            for histogram in [&mut book.latencies, &mut book.now] {
+            for histogram in [&mut measurements.latencies, &mut measurements.now] {
                 histogram
                     .record(nanos)
                     .expect("the histogram grows as it has to");
@@ -102,41 +102,41 @@ impl Recorder {
 
     pub fn failure(&self, message: &str) {
         let errors = &mut self.0.lock().errors;
-        let name = match errors.len() < MOST_ERRORS || errors.contains_key(message) {
+        let name = match errors.len() < MAX_DISTINCT_ERRORS || errors.contains_key(message) {
             true => message,
             false => "other errors",
         };
         *errors.entry(name.to_string()).or_default() += 1;
     }
 
-    /// How the last whole second was, and how many requests have ended well so far.
+    /// Returns the statistics of the last complete second, and the number of successful requests so far.
     pub fn last_second(&self, now: Instant) -> (Second, u64) {
-        let mut book = self.0.lock();
-        book.turn(now);
-        let last = book.seconds.last().copied().unwrap_or_default();
-        (last, book.latencies.len())
+        let mut measurements = self.0.lock();
+        measurements.advance_to(now);
+        let last = measurements.seconds.last().copied().unwrap_or_default();
+        (last, measurements.latencies.len())
     }
 
-    /// What was measured in a run that took `elapsed`.
+    /// Builds the report of a run that took `elapsed`.
     pub fn report(&self, elapsed: Duration) -> Report {
-        let mut book = self.0.lock();
-        let rest = Second::of(&book.now);
-        let seconds = book.seconds.iter().copied();
+        let mut measurements = self.0.lock();
+        let rest = Second::of(&measurements.now);
+        let seconds = measurements.seconds.iter().copied();
         let seconds = seconds.chain((rest.requests > 0).then_some(rest)).collect();
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         Report {
             began: now.unwrap_or_default().saturating_sub(elapsed).as_secs(),
             elapsed,
-            latencies: book.latencies.clone(),
-            errors: std::mem::take(&mut book.errors),
+            latencies: measurements.latencies.clone(),
+            errors: std::mem::take(&mut measurements.errors),
             seconds,
         }
     }
 }
 
-impl Book {
-    /// Closes the seconds that have ended.
-    fn turn(&mut self, now: Instant) {
+impl Measurements {
+    /// Stores the statistics of all seconds that have ended before `now`.
+    fn advance_to(&mut self, now: Instant) {
         let second = (now - self.start).as_secs() as usize;
         if self.seconds.len() < second {
             self.seconds.push(Second::of(&self.now));
@@ -146,9 +146,9 @@ impl Book {
     }
 }
 
-/// What the clients of a run measured.
+/// The results of a run for one request type.
 pub struct Report {
-    /// The second since 1970 in which it began.
+    /// The start of the run, in seconds since the Unix epoch.
     pub began: u64,
     pub elapsed: Duration,
     /// Nanoseconds.
@@ -166,12 +166,12 @@ impl Report {
         self.errors.values().sum()
     }
 
-    /// Requests a second.
+    /// Successful requests per second.
     pub fn rate(&self) -> f64 {
         self.latencies.len() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// The latency at or below which `percent` of the requests ended, if there are enough of them to say.
+    /// Returns the latency at this percentile, or `None` if there are too few requests for it.
     pub fn percentile(&self, percent: f64) -> Option<u64> {
         let count = self.latencies.len();
         let index = (percent * count as f64 / 100.0).ceil() as u64;
@@ -184,7 +184,7 @@ impl Report {
 pub mod tests {
     use super::*;
 
-    /// What a run of two seconds brings in which requests took these milliseconds.
+    /// Builds the report of a two-second run with these latencies, in milliseconds.
     pub fn report(millis: impl IntoIterator<Item = u64>, errors: &[&str]) -> Report {
         let recorder = Recorder::new(Instant::now());
         for latency in millis {
@@ -243,14 +243,14 @@ pub mod tests {
     }
 
     #[test]
-    fn errors_that_are_all_different_take_no_more_room() {
+    fn number_of_distinct_errors_is_bounded() {
         let recorder = Recorder::new(Instant::now());
         (0..1000).for_each(|n| recorder.failure(&format!("no {n}")));
         recorder.failure("no 7");
         let report = recorder.report(Duration::from_secs(1));
         assert_eq!(
             (report.errors.len(), report.errors["no 7"]),
-            (MOST_ERRORS + 1, 2)
+            (MAX_DISTINCT_ERRORS + 1, 2)
         );
         assert_eq!(report.failures(), 1001);
     }

@@ -1,4 +1,4 @@
-//! `bench stm`: read some keys, change a part of them, and try again if somebody else was faster.
+//! `bench stm`: software transactional memory. Reads some keys, writes a part of them, and retries on a conflict.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,14 +56,14 @@ pub struct Stm {
     rate: i64,
 }
 
-/// What must not have changed when the changes are made.
+/// What a transaction checks when it commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Isolation {
-    /// Nothing.
+    /// No checks.
     Committed,
-    /// What was read.
+    /// The keys that were read must be unchanged.
     Repeatable,
-    /// What was read, all of it at the same revision.
+    /// Like `Repeatable`, and all keys are read at the same revision.
     Serializable,
 }
 
@@ -72,20 +72,20 @@ impl Isolation {
         Some(match name {
             "c" => Isolation::Committed,
             "r" => Isolation::Repeatable,
-            // A snapshot also guards what is written, which has been read here.
+            // Snapshot isolation also checks the written keys, but here every written key has been read.
             "s" | "ss" => Isolation::Serializable,
             _ => return None,
         })
     }
 }
 
-/// What each client takes before a transaction.
+/// The lock that a client acquires before each transaction.
 enum Lock {
     Nothing,
-    /// A place in a line of keys.
-    Own(Session),
-    /// The same, by a member.
-    Asked(Session),
+    /// A lock that the client implements with keys and watches.
+    Client(Session),
+    /// A lock from the server's Lock service.
+    Rpc(Session),
 }
 
 impl Stm {
@@ -114,13 +114,13 @@ impl Stm {
 
     async fn lock(&self, client: &Client) -> client::Result<Lock> {
         Ok(match &*self.stm_locker {
-            "lock-client" => Lock::Own(Session::open(client, TTL).await?),
-            "lock-rpc" => Lock::Asked(Session::open(client, TTL).await?),
+            "lock-client" => Lock::Client(Session::open(client, TTL).await?),
+            "lock-rpc" => Lock::Rpc(Session::open(client, TTL).await?),
             _ => Lock::Nothing,
         })
     }
 
-    /// The keys of one transaction.
+    /// Picks the distinct keys for one transaction.
     fn choose(&self) -> Vec<Vec<u8>> {
         let mut chosen = BTreeMap::new();
         while (chosen.len() as i64) < self.keys_per_txn {
@@ -138,28 +138,28 @@ impl Stm {
             clients.push((client, lock));
         }
         let mut plan = global.plan(self.total, self.rate);
-        // A lock belongs to one transaction at a time.
+        // A client's lock serves one transaction at a time, so locking needs a closed loop.
         plan.is_open &= self.stm_locker == "stm";
         let (run, [recorder]) = Run::begin(global, ["stm"]).await?;
-        load::drive(plan, clients.len(), |turn| {
-            let (client, lock) = &clients[turn.seat % clients.len()];
+        load::drive(plan, clients.len(), |job| {
+            let (client, lock) = &clients[job.worker % clients.len()];
             let (recorder, stm) = (&recorder, &self);
             async move {
                 let done = lock.around(client, || stm.apply(client, isolation)).await;
-                recorder.ended(turn.due, &done);
+                recorder.ended(job.due, &done);
             }
         })
         .await;
         let outcome = run.end().await;
         for (_, lock) in clients {
-            if let Lock::Own(session) | Lock::Asked(session) = lock {
+            if let Lock::Client(session) | Lock::Rpc(session) = lock {
                 session.close().await;
             }
         }
         Ok(outcome)
     }
 
-    /// Reads and writes until nobody else has come between.
+    /// Runs one transaction, and retries it until it commits without a conflict.
     async fn apply(&self, client: &Client, isolation: Isolation) -> client::Result<()> {
         let keys = self.choose();
         let written = keys.len() as i64 * self.txn_wr_percent / 100;
@@ -198,21 +198,21 @@ impl Stm {
 }
 
 impl Lock {
-    /// Does something while the lock is held.
+    /// Runs `work` while holding the lock.
     async fn around<Fut>(&self, client: &Client, work: impl FnOnce() -> Fut) -> client::Result<()>
     where
         Fut: Future<Output = client::Result<()>>,
     {
         match self {
             Lock::Nothing => work().await,
-            Lock::Own(session) => {
+            Lock::Client(session) => {
                 let mut turn = Turn::queue(session, LOCK, b"").await?;
                 turn.come().await?;
                 let done = work().await;
                 turn.leave().await?;
                 done
             }
-            Lock::Asked(session) => {
+            Lock::Rpc(session) => {
                 let request = LockRequest {
                     name: LOCK.to_vec(),
                     lease: session.lease(),
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_in_the_words_of_etcd() {
+    fn invalid_flags_are_rejected_with_the_messages_of_etcd() {
         let cases = [
             ("--keys=0", "expected positive --keys, got (0)"),
             (

@@ -1,4 +1,4 @@
-//! `bench txn-put` and `bench txn-mixed`: transactions that write, and reads beside them.
+//! `bench txn-put` and `bench txn-mixed`: write transactions, alone or mixed with read transactions.
 
 use std::ffi::OsString;
 use std::sync::atomic::AtomicU64;
@@ -22,7 +22,7 @@ use crate::proto::etcdserverpb::RequestOp;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 
-/// A transaction that does all of these, whatever is there.
+/// Builds a transaction without comparisons.
 pub(super) fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
     let op = |request| RequestOp {
         request: Some(request),
@@ -84,7 +84,7 @@ impl TxnPut {
             let request = txn(puts);
             async move { client.kv().txn(request).await.map(drop) }
         });
-        Ok(measured.await?.apart())
+        Ok(measured.await?.with_blank_lines())
     }
 }
 
@@ -151,16 +151,16 @@ impl TxnMixed {
         let names = ["txn-mixed-read", "txn-mixed-write"];
         let (run, recorders) = Run::begin(global, names).await?;
         let plan = global.plan(self.total, self.rate);
-        load::drive(plan, clients.len(), |turn| {
+        load::drive(plan, clients.len(), |job| {
             let writes = fastrand::f64() >= self.rw_ratio / (1.0 + self.rw_ratio);
             let request = match writes {
-                true => txn([put(key(keys.pick(turn.n), self.key_size), value.clone())]),
+                true => txn([put(key(keys.pick(job.n), self.key_size), value.clone())]),
                 false => read.clone(),
             };
             counts[usize::from(writes)].fetch_add(1, Ordering::Relaxed);
             let recorder = &recorders[usize::from(writes)];
-            let kv = clients[turn.seat % clients.len()].kv();
-            async move { recorder.ended(turn.due, &kv.txn(request).await) }
+            let kv = clients[job.worker % clients.len()].kv();
+            async move { recorder.ended(job.due, &kv.txn(request).await) }
         })
         .await;
         let [reads, writes] = counts.map(AtomicU64::into_inner);
@@ -168,6 +168,6 @@ impl TxnMixed {
             format!("Total Read Ops: {reads}\nDetails:"),
             format!("Total Write Ops: {writes}\nDetails:"),
         ];
-        Ok(run.end().await.under(headings).apart())
+        Ok(run.end().await.with_headings(headings).with_blank_lines())
     }
 }

@@ -1,6 +1,6 @@
-//! `bench watch`, `watch-latency` and `watch-get`: how fast events reach those who wait for them.
+//! `bench watch`, `watch-latency` and `watch-get`: measure how fast events reach watchers.
 //!
-//! A value begins with the moment its put was due, so that each watcher can tell how old an event is.
+//! Each value starts with the time at which its put was due, so that a watcher can compute the latency of an event.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -21,15 +21,15 @@ use super::report::Outcome;
 use crate::cli::failure::Failure;
 use crate::client;
 use crate::client::Client;
-use crate::client::UNREAD_BYTES;
-use crate::client::UNREAD_RESPONSES;
+use crate::client::MAX_UNREAD_BYTES;
+use crate::client::MAX_UNREAD_RESPONSES;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::mvccpb::Event;
 
-/// How long watchers are waited for when no event comes any more.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// If a stream receives nothing for this long, its remaining events count as missing.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 const STAMP_BYTES: usize = 8;
 
 /// Benchmark watch
@@ -104,11 +104,11 @@ pub struct WatchGet {
     events: i64,
 }
 
-/// One measured fan-out: who watches what, and the puts that they hear of.
+/// A fan-out load: the watchers, their keys, and the puts to these keys.
 struct FanOut {
     streams: i64,
     watchers_per_stream: i64,
-    /// Watchers and puts take these in turn. One may be there more than once.
+    /// Watchers and puts use these keys round-robin. The list can contain duplicates.
     keys: Vec<Vec<u8>>,
     prev_kv: bool,
     val_size: i64,
@@ -131,11 +131,11 @@ impl Watch {
         let (run, [created]) = Run::begin(global, ["watch-make"]).await?;
         let streams = fan_out.create(&clients, &created).await?;
         let creation = run.end().await;
-        let (run, [heard]) = Run::begin(global, ["watch-put"]).await?;
+        let (run, [received]) = Run::begin(global, ["watch-put"]).await?;
         fan_out
-            .put(&clients, streams, run.start, None, &heard)
+            .put(&clients, streams, run.start, None, &received)
             .await?;
-        Ok(creation.then(run.end().await).under([
+        Ok(creation.then(run.end().await).with_headings([
             "Watch creation summary:\n".into(),
             "Watch events received summary:\n".into(),
         ]))
@@ -157,12 +157,12 @@ impl WatchLatency {
             .create(&clients, &Recorder::new(Instant::now()))
             .await?;
         let names = ["watch-latency-put", "watch-latency-watch"];
-        let (run, [put, heard]) = Run::begin(global, names).await?;
+        let (run, [put, received]) = Run::begin(global, names).await?;
         let first = &clients[..1];
         fan_out
-            .put(first, streams, run.start, Some(&put), &heard)
+            .put(first, streams, run.start, Some(&put), &received)
             .await?;
-        Ok(run.end().await.under([
+        Ok(run.end().await.with_headings([
             "\nPut summary:\n".into(),
             "\nWatch events summary:\n".into(),
         ]))
@@ -194,8 +194,8 @@ impl WatchGet {
             serializable: true,
             ..Default::default()
         };
-        let reader = clients[0].apart()?;
-        // The first one also waits for the connection.
+        let reader = clients[0].with_new_connections()?;
+        // Warm up, because the first request also waits for the connection.
         reader.kv().range(request.clone()).await?;
         let streams =
             (0..self.streams.max(1) as usize).map(|n| Stream::open(&clients[n % clients.len()]));
@@ -210,15 +210,15 @@ impl WatchGet {
             };
             streams[stream].add(request, self.events.max(1) as u64)?;
         }
-        let heard = Recorder::new(run.start);
+        let received = Recorder::new(run.start);
         let is_over = Cell::new(false);
         let listening = async {
-            let heard = listen(streams, run.start, &heard).await;
+            let received = listen(streams, run.start, &received).await;
             is_over.set(true);
-            heard
+            received
         };
         let reading = async {
-            // Few watchers are done before the first answer, which is measured all the same.
+            // Read at least once, because a few watchers can finish before the first response.
             loop {
                 let due = Instant::now();
                 reads.ended(due, &reader.kv().range(request.clone()).await);
@@ -227,15 +227,15 @@ impl WatchGet {
                 }
             }
         };
-        let (heard, ()) = tokio::join!(listening, reading);
-        heard?;
+        let (received, ()) = tokio::join!(listening, reading);
+        received?;
         let headings = ["Get during watch summary:\n".into()];
-        Ok(run.end().await.under(headings))
+        Ok(run.end().await.with_headings(headings))
     }
 }
 
 impl FanOut {
-    /// Creates the watchers, one after the other on each stream.
+    /// Creates the watchers one at a time, and records how long each creation takes.
     async fn create(&self, clients: &[Client], created: &Recorder) -> Result<Vec<Stream>, Failure> {
         let mut puts: HashMap<&[u8], u64> = HashMap::new();
         let keys = self.keys.len() as u64;
@@ -264,43 +264,43 @@ impl FanOut {
         Ok(streams)
     }
 
-    /// Puts the keys in turn, each value stamped with the moment it was due, until all watchers have heard of all.
+    /// Sends the puts, each stamped with its due time, and waits until all watchers have received their events.
     async fn put(
         &self,
         clients: &[Client],
         streams: Vec<Stream>,
         start: Instant,
         puts: Option<&Recorder>,
-        heard: &Recorder,
+        received: &Recorder,
     ) -> Result<(), Failure> {
         let filler = random_bytes(self.val_size - STAMP_BYTES as i64);
-        let putting = load::drive(self.puts, clients.len(), |turn| {
-            let stamp = (turn.due - start).as_nanos() as u64;
+        let putting = load::drive(self.puts, clients.len(), |job| {
+            let stamp = (job.due - start).as_nanos() as u64;
             let request = PutRequest {
-                key: self.keys[turn.n as usize % self.keys.len()].clone(),
+                key: self.keys[job.n as usize % self.keys.len()].clone(),
                 value: [&stamp.to_be_bytes()[..], &filler].concat(),
                 ..Default::default()
             };
-            let kv = clients[turn.seat % clients.len()].kv();
+            let kv = clients[job.worker % clients.len()].kv();
             async move {
                 let answer = kv.put(request).await;
                 match (puts, answer) {
-                    (Some(puts), answer) => puts.ended(turn.due, &answer),
-                    (None, Err(error)) => heard.failure(&error.to_string()),
+                    (Some(puts), answer) => puts.ended(job.due, &answer),
+                    (None, Err(error)) => received.failure(&error.to_string()),
                     (None, Ok(_)) => {}
                 }
             }
         });
-        let ((), listened) = tokio::join!(putting, listen(streams, start, heard));
+        let ((), listened) = tokio::join!(putting, listen(streams, start, received));
         listened
     }
 }
 
-/// Reads all streams until each has had its events.
-async fn listen(streams: Vec<Stream>, start: Instant, heard: &Recorder) -> Result<(), Failure> {
+/// Reads all streams until each has received its expected events.
+async fn listen(streams: Vec<Stream>, start: Instant, received: &Recorder) -> Result<(), Failure> {
     let mut readers = JoinSet::new();
     for stream in streams {
-        readers.spawn(stream.read(start, heard.clone()));
+        readers.spawn(stream.read(start, received.clone()));
     }
     while let Some(reader) = readers.join_next().await {
         reader.map_err(Failure::error)?;
@@ -308,8 +308,8 @@ async fn listen(streams: Vec<Stream>, start: Instant, heard: &Recorder) -> Resul
     Ok(())
 }
 
-/// A watch stream whose watchers are read together: a queue and a task for each of them would cost the
-/// measuring side more than the events do.
+/// A watch stream whose watchers share one queue. A queue and a task per watcher would cost the benchmark more than
+/// the events do.
 struct Stream {
     watch: client::Watch,
     output: client::Output,
@@ -319,7 +319,7 @@ struct Stream {
 
 impl Stream {
     fn open(client: &Client) -> Stream {
-        let (output, responses) = client::Output::new(UNREAD_RESPONSES, UNREAD_BYTES);
+        let (output, responses) = client::Output::new(MAX_UNREAD_RESPONSES, MAX_UNREAD_BYTES);
         Stream {
             watch: client.watch(),
             output,
@@ -328,14 +328,14 @@ impl Stream {
         }
     }
 
-    /// Starts a watcher that is to hear of `events`.
+    /// Starts a watcher that expects `events` events.
     fn add(&mut self, request: WatchCreateRequest, events: u64) -> Result<(), Failure> {
         self.watch.feed(request, self.output.clone())?;
         self.expected = self.expected.saturating_add(events);
         Ok(())
     }
 
-    /// Waits until the server has the watcher that was started last.
+    /// Waits until the server has created the watcher that was added last.
     async fn created(&mut self) -> Result<(), Failure> {
         let response = self.responses.recv().await.expect("a sender is here");
         match response? {
@@ -344,20 +344,20 @@ impl Stream {
         }
     }
 
-    /// Reads the expected events and records how long after their put was due each arrived.
-    async fn read(mut self, start: Instant, heard: Recorder) {
+    /// Reads the expected events, and records the time from each put's due time to its arrival.
+    async fn read(mut self, start: Instant, received: Recorder) {
         let (mut seen, mut arrived, mut ages) = (0, Vec::new(), Vec::new());
         while seen < self.expected {
             let more = async {
                 arrived.extend(self.responses.recv().await);
-                while arrived.len() < UNREAD_RESPONSES
+                while arrived.len() < MAX_UNREAD_RESPONSES
                     && let Some(next) = self.responses.try_recv()
                 {
                     arrived.push(next);
                 }
             };
-            if tokio::time::timeout(PATIENCE, more).await.is_err() {
-                return heard.failure("events are missing");
+            if tokio::time::timeout(EVENT_TIMEOUT, more).await.is_err() {
+                return received.failure("events are missing");
             }
             let now = Instant::now();
             let age = |event: &Event| {
@@ -376,9 +376,9 @@ impl Stream {
                     }
                 }
             }
-            heard.latencies(now, ages.drain(..));
+            received.latencies(now, ages.drain(..));
             if let Some(fault) = fault {
-                return heard.failure(&fault);
+                return received.failure(&fault);
             }
         }
     }

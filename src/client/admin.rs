@@ -1,4 +1,4 @@
-//! Members, maintenance, users and locks: each call one message there, one back.
+//! Clients for the Cluster, Maintenance, Auth and Lock services. All calls except `snapshot` are unary.
 
 use crate::client::Client;
 use crate::client::Responses;
@@ -31,7 +31,7 @@ macro_rules! calls {
 }
 
 calls! {
-    /// Who the members are.
+    /// Lists and changes the cluster's members.
     Cluster:
     add = MemberAdd (MemberAddRequest) -> MemberAddResponse;
     remove = MemberRemove (MemberRemoveRequest) -> MemberRemoveResponse;
@@ -41,7 +41,7 @@ calls! {
 }
 
 calls! {
-    /// How a member is, and what keeps it well. Most of these concern the member that is asked.
+    /// Status and maintenance calls. Most apply only to the member that receives them.
     Maintenance:
     alarm = Alarm (AlarmRequest) -> AlarmResponse;
     status = Status (StatusRequest) -> StatusResponse;
@@ -59,13 +59,13 @@ impl Maintenance {
         let client = &self.0;
         client
             .channel
-            .answers(&METHOD, SnapshotRequest {}, client.terms())
+            .server_stream(&METHOD, SnapshotRequest {}, client.call_options())
             .await
     }
 }
 
 calls! {
-    /// Users, roles, and whether they matter.
+    /// Manages users and roles, and enables or disables authentication.
     Auth:
     enable = AuthEnable (AuthEnableRequest) -> AuthEnableResponse;
     disable = AuthDisable (AuthDisableRequest) -> AuthDisableResponse;
@@ -87,7 +87,7 @@ calls! {
 }
 
 calls! {
-    /// Locks that a member takes for its clients.
+    /// Locks that a member acquires on behalf of the client.
     Locks:
     lock = Lock (LockRequest) -> LockResponse;
     unlock = Unlock (UnlockRequest) -> UnlockResponse;

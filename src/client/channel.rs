@@ -1,10 +1,10 @@
-//! Whichever server is reachable: connections kept open, and the best of them for each call.
+//! Keeps a connection to every endpoint and picks one for each call.
 //!
-//! Every endpoint has a [`Node`] that keeps it connected. A call takes the next ready connection in turn
-//! and waits for one if there is none. How it is made and tried again is in `channel/calls.rs`.
+//! Every endpoint has a [`Node`] that keeps it connected. Calls use the best-ranked connections round-robin, and wait
+//! if no connection is ready. `channel/calls.rs` sends and retries the calls.
 
 mod calls;
-mod comparing;
+mod probe;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,21 +26,21 @@ use crate::client::endpoint::Connection;
 use crate::client::endpoint::Endpoint;
 use crate::client::error::Error;
 use crate::client::node::Node;
-use crate::client::standing::Asker;
-use crate::client::standing::Standing;
-use crate::client::standing::Wanted;
+use crate::client::ranking::Preference;
+use crate::client::ranking::ProbeToken;
+use crate::client::ranking::Ranking;
 use crate::error::Unlisted;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::util::task;
 
+pub(super) use self::calls::CallOptions;
 pub(super) use self::calls::Method;
-pub(super) use self::calls::PAUSE;
-pub(super) use self::calls::Terms;
+pub(super) use self::calls::RETRY_PAUSE;
 
-/// How often it is looked whether all endpoints refuse.
-const REFUSED_PAUSE: Duration = Duration::from_millis(20);
+/// Interval for checking whether all endpoints refuse connections.
+const REFUSAL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The connections to a set of endpoints and what is needed to use them.
+/// The connections to a set of endpoints, with the credentials and size limits for calls.
 pub(super) struct Channel {
     nodes: ArcSwap<Vec<Arc<Node>>>,
     config: Config,
@@ -49,14 +49,14 @@ pub(super) struct Channel {
     max_send: usize,
     max_receive: usize,
     credentials: Option<AuthenticateRequest>,
-    /// Sent with every call; a login brings a new one.
+    /// Sent with every call. Each login replaces it.
     token: RwLock<Option<MetadataValue<Ascii>>>,
     refused_limit: Option<Duration>,
-    pub(super) asker: Asker,
+    pub(super) probe_token: ProbeToken,
 }
 
 impl Channel {
-    /// Starts to connect to every endpoint; waits for none.
+    /// Starts connecting to every endpoint in the background.
     pub(super) fn open(config: &Config) -> Result<Channel, Error> {
         if config.endpoints.is_empty() {
             return Err(Error::Setup("etcdclient: no available endpoints".into()));
@@ -74,7 +74,7 @@ impl Channel {
             None => None,
         };
         let changed = Arc::new(watch::Sender::new(()));
-        // In any order: the first connection takes the first call, and many clients make only one.
+        // Shuffle to spread the load: the first endpoint gets the first call, and many clients send only one.
         let mut endpoints = config.endpoints.clone();
         fastrand::shuffle(&mut endpoints);
         let nodes = endpoints
@@ -90,22 +90,22 @@ impl Channel {
             credentials: config.credentials(),
             token: RwLock::new(token),
             refused_limit: config.refused_limit,
-            asker: Asker::default(),
+            probe_token: ProbeToken::default(),
         })
     }
 
-    /// For many to use. If that is wanted, its servers are compared from now on.
+    /// Wraps the channel in an `Arc`, and starts probing its endpoints if the configuration enables ranking.
     pub(super) fn share(self) -> Arc<Channel> {
         let channel = Arc::new(self);
-        if channel.config.compares {
-            // Ends with the channel.
-            task::spawn(comparing::keep(Arc::downgrade(&channel)));
+        if channel.config.ranks_endpoints {
+            // The task ends when the channel is dropped.
+            task::spawn(probe::run(Arc::downgrade(&channel)));
         }
         channel
     }
 
-    /// Other connections to the same servers.
-    pub(super) fn again(&self) -> Result<Channel, Error> {
+    /// Opens a second channel to the current endpoints, with separate connections.
+    pub(super) fn reopen(&self) -> Result<Channel, Error> {
         let nodes = self.nodes.load();
         Channel::open(&Config {
             endpoints: nodes
@@ -116,18 +116,20 @@ impl Channel {
         })
     }
 
-    /// How many servers there are to ask.
+    /// The number of endpoints.
     pub(super) fn size(&self) -> usize {
         self.nodes.load().len()
     }
 
-    /// Changes the servers to ask. Connections to those that stay are kept, however their addresses are written.
+    /// Replaces the endpoints. An endpoint that stays keeps its connection, even if its address is spelled differently.
     pub(super) fn set_endpoints(&self, endpoints: &[String]) {
         debug_assert!(!endpoints.is_empty(), "calls would wait for ever");
         let old = self.nodes.load_full();
         let nodes = endpoints.iter().map(|text| {
             let endpoint = self.config.endpoint(text);
-            let known = old.iter().find(|node| node.endpoint.leads_to(&endpoint));
+            let known = old
+                .iter()
+                .find(|node| node.endpoint.has_same_target(&endpoint));
             known.map_or_else(
                 || Node::start(endpoint, &self.config, &self.changed),
                 Arc::clone,
@@ -143,44 +145,44 @@ impl Channel {
         let gone: Vec<&Arc<Node>> = gone.collect();
         self.nodes.store(Arc::new(nodes));
         for node in gone {
-            node.standing().leave();
+            node.ranking().mark_removed();
         }
     }
 
-    /// The servers for who speaks to them in another way, the best for reads first.
-    pub(super) fn by_rank(&self) -> Vec<(Endpoint, Arc<Standing>)> {
+    /// Returns the endpoints for plain HTTP requests: connected ones first, then by their rank for reads.
+    pub(super) fn by_rank(&self) -> Vec<(Endpoint, Arc<Ranking>)> {
         let mut nodes = Vec::clone(&self.nodes.load());
         fastrand::shuffle(&mut nodes);
         nodes.sort_by_key(|node| {
-            let rank = node.standing().rank(Wanted::Nearest);
+            let rank = node.ranking().rank(Preference::Nearest);
             (node.usable().is_none(), rank)
         });
         let servers = nodes.iter();
         servers
-            .map(|node| (node.endpoint.clone(), node.standing().clone()))
+            .map(|node| (node.endpoint.clone(), node.ranking().clone()))
             .collect()
     }
 
     /// Waits until a server is connected. Fails when all reject this client, or nothing has listened for `limit`.
     pub(super) async fn reach(&self, limit: Duration) -> Result<(), Error> {
         tokio::select! {
-            _ = self.pick(Wanted::Nearest) => Ok(()),
+            _ = self.pick(Preference::Nearest) => Ok(()),
             error = self.refused(Some(limit)) => Err(error),
         }
     }
 
-    /// Returns when every endpoint rejects this client, or when nothing has listened there for `limit`. Without a limit it
-    /// never returns.
+    /// Returns when every endpoint rejects this client, or when nothing has listened there for `limit`. Without a limit
+    /// it never returns.
     async fn refused(&self, limit: Option<Duration>) -> Error {
         let Some(limit) = limit else {
             return std::future::pending().await;
         };
         while !self.nodes.load().iter().all(|node| node.is_refusing(limit)) {
-            tokio::time::sleep(REFUSED_PAUSE).await;
+            tokio::time::sleep(REFUSAL_CHECK_INTERVAL).await;
         }
         let mut nodes = Vec::clone(&self.nodes.load());
         nodes.sort_by(|a, b| a.endpoint.text.cmp(&b.endpoint.text));
-        // Most often all servers give the same reason.
+        // Group the endpoints by reason, because most often all report the same one.
         let mut rejected: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for node in nodes.iter().filter(|node| node.is_rejecting()) {
             let names = rejected.entry(cause(&node.problem())).or_default();
@@ -197,10 +199,10 @@ impl Channel {
     }
 
     /// Waits until some server is connected.
-    pub(super) async fn pick(&self, wanted: Wanted) -> Connection {
+    pub(super) async fn pick(&self, preference: Preference) -> Connection {
         let mut changed = self.changed();
         loop {
-            if let Some(connection) = self.ready(wanted) {
+            if let Some(connection) = self.ready(preference) {
                 return connection;
             }
             // The sender lives as long as `self`, so this cannot fail.
@@ -208,19 +210,19 @@ impl Channel {
         }
     }
 
-    /// Tells when a server is connected.
+    /// Returns a receiver that is notified of every new connection.
     pub(super) fn changed(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
-    /// The best connection for a call. Those that are alike have their turns.
-    pub(super) fn ready(&self, wanted: Wanted) -> Option<Connection> {
+    /// Returns the best-ranked open connection. Connections of equal rank are used round-robin.
+    pub(super) fn ready(&self, preference: Preference) -> Option<Connection> {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         let nodes = self.nodes.load();
         let mut best: Option<(u8, Connection)> = None;
         for step in 0..nodes.len() {
             let node = &nodes[(first + step) % nodes.len()];
-            let rank = node.standing().rank(wanted);
+            let rank = node.ranking().rank(preference);
             if best.as_ref().is_some_and(|(best, _)| *best <= rank) {
                 continue;
             }
@@ -231,26 +233,27 @@ impl Channel {
         best.map(|(_, connection)| connection)
     }
 
-    /// Every server, and the connection to it if there is one.
-    pub(super) fn servers(&self) -> Vec<(Arc<Standing>, Option<Connection>)> {
+    /// Returns the ranking of every endpoint, and its connection if it has one.
+    pub(super) fn servers(&self) -> Vec<(Arc<Ranking>, Option<Connection>)> {
         let nodes = self.nodes.load();
         let servers = nodes.iter();
         servers
-            .map(|node| (node.standing().clone(), node.usable()))
+            .map(|node| (node.ranking().clone(), node.usable()))
             .collect()
     }
 
-    /// Ends when who can ask twice had better ask another server than this one.
-    pub(super) fn leaving(
+    /// Resolves when a repeatable call should move from this server to another one. Never resolves for other calls, or
+    /// if ranking is disabled.
+    pub(super) fn failover(
         &self,
-        standing: &Arc<Standing>,
+        ranking: &Arc<Ranking>,
         repeatable: bool,
     ) -> impl Future<Output = Status> + Send + use<> {
-        let can_leave = repeatable && self.config.compares;
-        let standing = can_leave.then(|| standing.clone());
+        let can_fail_over = repeatable && self.config.ranks_endpoints;
+        let ranking = can_fail_over.then(|| ranking.clone());
         async move {
-            match standing {
-                Some(standing) => standing.left().await,
+            match ranking {
+                Some(ranking) => ranking.wait_for_failover().await,
                 None => std::future::pending().await,
             }
             Status::from(Unlisted::ServerSilent)
@@ -263,13 +266,13 @@ impl Channel {
         Some(format!("connection error: desc = \"{problem}\""))
     }
 
-    /// The same without the words that only say in which step it failed.
+    /// Like [`Channel::problem`], without gRPC's prefixes such as `transport: `.
     pub(super) fn cause(&self) -> Option<String> {
         self.last_problem().map(|problem| cause(&problem))
     }
 
     fn last_problem(&self) -> Option<String> {
-        if self.ready(Wanted::Nearest).is_some() {
+        if self.ready(Preference::Nearest).is_some() {
             return None;
         }
         let nodes = self.nodes.load();
@@ -288,9 +291,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn servers_stay_however_they_are_written_and_the_others_are_left() {
+    async fn set_endpoints_keeps_equivalent_addresses_and_fails_over_from_removed_ones() {
         let config = Config {
-            compares: true,
+            ranks_endpoints: true,
             ..Config::new(["127.0.0.1:1", "127.0.0.1:2"])
         };
         let channel = Channel::open(&config).expect("a channel");
@@ -301,10 +304,10 @@ mod tests {
             found.cloned().expect("a node")
         };
         let (gone, stays) = (node(":1"), node(":2"));
-        let leaving = channel.leaving(gone.standing(), true);
+        let failover = channel.failover(gone.ranking(), true);
         channel.set_endpoints(&["http://127.0.0.1:3".into(), "http://127.0.0.1:2".into()]);
         assert!(Arc::ptr_eq(&stays, &node(":2")));
-        let leaving = tokio::time::timeout(Duration::from_secs(10), leaving);
-        leaving.await.expect("calls leave a server that is gone");
+        let failover = tokio::time::timeout(Duration::from_secs(10), failover);
+        failover.await.expect("calls leave a server that is gone");
     }
 }

@@ -1,4 +1,4 @@
-//! Messages on their way: requests go out as the bytes they already are, answers come in up to a limit.
+//! The client's gRPC codec. Requests are already encoded. Responses are checked against a size limit and decoded.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -20,11 +20,11 @@ use tonic::codec::Encoder;
 
 use crate::client::error::Error;
 
-/// The answers of an open stream.
+/// The responses of an open stream.
 pub struct Responses<R> {
     stream: Streaming<R>,
-    /// Ends when another server had better go on.
-    leaving: Pin<Box<dyn Future<Output = Status> + Send>>,
+    /// Resolves when the stream should move to another server.
+    failover: Pin<Box<dyn Future<Output = Status> + Send>>,
 }
 
 impl<R> Stream for Responses<R> {
@@ -33,7 +33,7 @@ impl<R> Stream for Responses<R> {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         match Pin::new(&mut self.stream).poll_next(cx) {
             Poll::Pending => self
-                .leaving
+                .failover
                 .as_mut()
                 .poll(cx)
                 .map(|it| Some(Err(it.into()))),
@@ -45,18 +45,18 @@ impl<R> Stream for Responses<R> {
 impl<R> Responses<R> {
     pub(super) fn new(
         stream: Streaming<R>,
-        leaving: Pin<Box<dyn Future<Output = Status> + Send>>,
+        failover: Pin<Box<dyn Future<Output = Status> + Send>>,
     ) -> Responses<R> {
-        Responses { stream, leaving }
+        Responses { stream, failover }
     }
 
-    /// Waits for the next answer; nothing once the server has ended the stream.
+    /// Waits for the next response. Returns `None` once the server has ended the stream.
     pub async fn next(&mut self) -> Result<Option<R>, Error> {
         StreamExt::next(self).await.transpose()
     }
 }
 
-/// Bytes out, messages in, with a limit on what comes in.
+/// A codec that sends encoded bytes and decodes responses of at most `max_receive` bytes.
 pub struct Messages<R> {
     max_receive: usize,
     message: PhantomData<fn() -> R>,

@@ -1,4 +1,4 @@
-//! Spans for an OpenTelemetry collector: as much of its protocol as it takes to hand them over.
+//! The subset of the OpenTelemetry protocol (OTLP) that is needed to export spans to a collector.
 
 use crate::client::Client;
 use crate::client::Result;
@@ -7,7 +7,7 @@ use crate::client::channel::Method;
 const EXPORT: Method<Export, Exported> =
     Method::foreign("/opentelemetry.proto.collector.trace.v1.TraceService/Export");
 
-/// The answer, of which nothing matters here.
+/// The collector's response. Its fields are ignored.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Exported {}
 
@@ -47,7 +47,7 @@ pub struct Scope {
     pub version: String,
 }
 
-/// One piece of work.
+/// One traced operation.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Span {
     #[prost(bytes = "vec", tag = "1")]
@@ -74,7 +74,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// The kind of one that answers a call.
+    /// `SPAN_KIND_SERVER`: the span covers the handling of a request.
     pub const SERVER: i32 = 2;
 }
 
@@ -130,7 +130,7 @@ impl Attribute {
 }
 
 impl Client {
-    /// Hands spans to the collector that this client is connected to.
+    /// Sends spans to the collector that this client is connected to.
     pub async fn export(&self, request: &Export) -> Result<()> {
         self.unary(&EXPORT, request).await.map(drop)
     }

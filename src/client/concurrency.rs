@@ -1,8 +1,8 @@
-//! Locks and elections made of leases, keys and watches.
+//! Locks and elections, built from leases, keys and watches like etcd's `concurrency` package.
 //!
-//! Whoever wants a turn writes a key under a common prefix, bound to a lease that is kept alive. The
-//! keys take turns in the order of their creation: the oldest one left has it. A client does this with
-//! [`Calls`] over the wire, and a member with calls to itself, for those who ask its Lock service.
+//! Each waiter writes a key under a common prefix and attaches it to a lease that it keeps alive. The keys form a queue
+//! ordered by create revision: the oldest key holds the lock, or is the leader. The code is generic over [`Calls`]. A
+//! client sends the calls over the network. A member executes them locally for its Lock and Election services.
 
 use std::future::Future;
 use std::time::Duration;
@@ -36,7 +36,7 @@ use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::mvccpb::event::EventType;
 
-/// A lease that is kept alive, for what must not outlive its owner.
+/// A lease that is kept alive, so that its keys are deleted when their owner dies.
 pub struct Session {
     client: Client,
     lease: i64,
@@ -67,14 +67,14 @@ impl Session {
         while self.renewals.next().await.is_some() {}
     }
 
-    /// Gives the lease back, and with it every key bound to it. If that fails, it has ended, or ends by itself.
+    /// Revokes the lease, which deletes its keys. Errors are ignored: the lease is already gone, or will expire.
     pub async fn close(self) {
         let request = LeaseRevokeRequest { id: self.lease };
         let _ = self.client.lease().revoke(request).await;
     }
 }
 
-/// The calls that lines are made of, in somebody's name.
+/// The calls that locks and elections need, sent with one user's credentials.
 pub trait Calls: Send + Sync {
     type Error;
     type Events: Events<Error = Self::Error>;
@@ -95,11 +95,11 @@ pub trait Calls: Send + Sync {
     ) -> impl Future<Output = std::result::Result<Self::Events, Self::Error>> + Send;
 }
 
-/// What a watch hears.
+/// The responses of one watch.
 pub trait Events: Send {
     type Error;
 
-    /// Waits for the next response. That a watch is over is an error, unless what it was to hear is compacted.
+    /// Waits for the next response. A cancelled watch is an error, unless compaction was the reason.
     fn next(
         &mut self,
     ) -> impl Future<Output = std::result::Result<WatchResponse, Self::Error>> + Send;
@@ -134,26 +134,26 @@ impl Events for Watcher {
     }
 }
 
-/// A place in the line of those who want the same thing.
+/// One waiter's key in the queue of a lock or election.
 pub struct Turn<C = Client> {
     calls: C,
     prefix: Vec<u8>,
     key: Vec<u8>,
-    /// When the place was taken. Older places come first.
+    /// The create revision of the key. Lower revisions come first.
     revision: i64,
 }
 
-/// What was found when a place was taken.
-pub struct Line {
+/// The state of the queue at the moment a waiter joined it.
+pub struct QueueState {
     pub header: Option<ResponseHeader>,
-    /// The key of the place, if it was there before.
+    /// The waiter's key, if it already existed.
     pub own: Option<KeyValue>,
-    /// The key whose turn it is.
+    /// The oldest key, which holds the lock or is the leader.
     pub first: Option<KeyValue>,
 }
 
 impl Turn {
-    /// Takes a place in the line `name`, with a value for others to see.
+    /// Joins the queue `name`. Other clients can read `value`.
     pub async fn queue(session: &Session, name: &[u8], value: &[u8]) -> Result<Turn> {
         let taken = Turn::take(session.client.clone(), session.lease, name, value);
         taken.await.map(|(turn, _)| turn)
@@ -161,13 +161,13 @@ impl Turn {
 }
 
 impl<C: Calls> Turn<C> {
-    /// Takes the place that belongs to a lease in the line `name`, or comes back to it.
+    /// Creates the key of `lease` in the queue `name`, or reuses the key if it already exists.
     pub async fn take(
         calls: C,
         lease: i64,
         name: &[u8],
         value: &[u8],
-    ) -> std::result::Result<(Turn<C>, Line), C::Error> {
+    ) -> std::result::Result<(Turn<C>, QueueState), C::Error> {
         let prefix = prefix(name);
         let key = key(name, lease);
         let put = PutRequest {
@@ -191,41 +191,41 @@ impl<C: Calls> Turn<C> {
             Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => None,
         });
-        let line = Line {
+        let state = QueueState {
             header: response.header,
             own: found.next().flatten(),
             first: found.next().flatten(),
         };
-        let now = line.header.unwrap_or_default().revision;
+        let now = state.header.unwrap_or_default().revision;
         let turn = Turn {
             calls,
             prefix,
             key,
-            revision: line.own.as_ref().map_or(now, |kv| kv.create_revision),
+            revision: state.own.as_ref().map_or(now, |kv| kv.create_revision),
         };
-        Ok((turn, line))
+        Ok((turn, state))
     }
 
     pub fn key(&self) -> &[u8] {
         &self.key
     }
 
-    /// The revision that shows that this place is still held.
+    /// The create revision of the key. Comparing it with the stored key proves that the waiter is still in the queue.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Waits until every older place is given up. Returns the own key as it is then; none if it is gone.
+    /// Waits until all older keys are deleted. Returns the waiter's own key, or an empty range if that was deleted too.
     pub async fn come(&mut self) -> std::result::Result<RangeResponse, C::Error> {
         loop {
-            self.outlast().await?;
+            self.wait_for_older_keys().await?;
             let own = RangeRequest {
                 key: self.key.clone(),
                 ..Default::default()
             };
             let own = self.calls.range(own).await?;
             match own.kvs.first() {
-                // Given up and taken again by another call for the same lease: that place is further behind.
+                // Another call with the same lease deleted and recreated the key, so it is now later in the queue.
                 Some(kv) if kv.create_revision != self.revision => {
                     self.revision = kv.create_revision;
                 }
@@ -234,9 +234,9 @@ impl<C: Calls> Turn<C> {
         }
     }
 
-    /// Waits until there is no older place.
-    async fn outlast(&self) -> std::result::Result<(), C::Error> {
-        // Without an older revision there is no older place, and no filter that could say so.
+    /// Waits until no older key is left.
+    async fn wait_for_older_keys(&self) -> std::result::Result<(), C::Error> {
+        // No key can be older, and `max_create_revision: 0` would disable the filter.
         if self.revision <= 1 {
             return Ok(());
         }
@@ -253,13 +253,13 @@ impl<C: Calls> Turn<C> {
             let response = self.calls.range(older).await?;
             let seen = response.header.unwrap_or_default().revision;
             match response.kvs.into_iter().next() {
-                Some(kv) => self.wait_for_end(kv, seen + 1).await?,
+                Some(kv) => self.wait_for_deletion(kv, seen + 1).await?,
                 None => return Ok(()),
             }
         }
     }
 
-    async fn wait_for_end(
+    async fn wait_for_deletion(
         &self,
         kv: KeyValue,
         start_revision: i64,
@@ -277,7 +277,7 @@ impl<C: Calls> Turn<C> {
         }
     }
 
-    /// Gives the place up, unless it has been taken anew since.
+    /// Deletes the key, unless it has been recreated in the meantime.
     pub async fn leave(self) -> std::result::Result<(), C::Error> {
         let target = TargetUnion::CreateRevision(self.revision);
         let request = delete_if(&self.key, target);
@@ -285,11 +285,11 @@ impl<C: Calls> Turn<C> {
     }
 }
 
-/// Follows who has the turn in a line.
+/// Follows the leader of an election.
 pub struct Observer<C: Calls = Client> {
     calls: C,
     prefix: Vec<u8>,
-    /// Changes of the present leader's key.
+    /// The watch on the current leader's key.
     leader: Option<C::Events>,
 }
 
@@ -308,19 +308,19 @@ impl<C: Calls> Observer<C> {
         }
     }
 
-    /// Waits for the next leader, or the next value of the present one.
+    /// Waits for the next leader, or for a new value of the current leader.
     pub async fn next(&mut self) -> std::result::Result<RangeResponse, C::Error> {
         loop {
             let Some(events) = &mut self.leader else {
                 return self.first().await;
             };
             let response = events.next().await?;
-            // The key may have come back since, in a place further behind.
+            // Even if the key was recreated since, it is now at the end of the queue.
             if is_end(&response) {
                 self.leader = None;
                 continue;
             }
-            // Only what came last counts.
+            // Report only the newest value.
             if let Some(event) = response.events.into_iter().next_back() {
                 return Ok(RangeResponse {
                     header: response.header,
@@ -331,7 +331,7 @@ impl<C: Calls> Observer<C> {
         }
     }
 
-    /// Waits until the line has a first place and follows it.
+    /// Waits until the queue has a key, and starts watching the oldest one.
     async fn first(&mut self) -> std::result::Result<RangeResponse, C::Error> {
         loop {
             let response = self.calls.range(oldest(&self.prefix)).await?;
@@ -368,25 +368,25 @@ impl<C: Calls> Observer<C> {
     }
 }
 
-/// Returns true if the key that is watched was deleted, or may have been.
+/// Returns true if the watched key was deleted, or may have been because the watch was cancelled.
 fn is_end(response: &WatchResponse) -> bool {
     let gone = |event: &Event| event.r#type() == EventType::Delete;
     response.canceled || response.events.iter().any(gone)
 }
 
-/// What the keys of a line begin with.
+/// The common prefix of the keys in the queue `name`.
 fn prefix(name: &[u8]) -> Vec<u8> {
     [name, b"/"].concat()
 }
 
-/// The key of the place that belongs to a lease.
+/// The key of `lease` in the queue `name`.
 pub fn key(name: &[u8], lease: i64) -> Vec<u8> {
     let sign = if lease < 0 { "-" } else { "" };
     let id = format!("{sign}{:x}", lease.unsigned_abs());
     [name, b"/", id.as_bytes()].concat()
 }
 
-/// Asks whose turn it is.
+/// Builds the request for the oldest key in the queue `name`.
 pub fn first(name: &[u8]) -> RangeRequest {
     oldest(&prefix(name))
 }
@@ -402,7 +402,7 @@ fn oldest(prefix: &[u8]) -> RangeRequest {
     }
 }
 
-/// Puts a key if it is as `target` says.
+/// Builds a transaction that puts a key if the key matches `target`.
 pub fn put_if(put: PutRequest, target: TargetUnion) -> TxnRequest {
     TxnRequest {
         compare: vec![compare(&put.key, target)],
@@ -411,7 +411,7 @@ pub fn put_if(put: PutRequest, target: TargetUnion) -> TxnRequest {
     }
 }
 
-/// Deletes a key if it is as `target` says.
+/// Builds a transaction that deletes a key if the key matches `target`.
 pub fn delete_if(key: &[u8], target: TargetUnion) -> TxnRequest {
     let delete = DeleteRangeRequest {
         key: key.to_vec(),
@@ -424,7 +424,7 @@ pub fn delete_if(key: &[u8], target: TargetUnion) -> TxnRequest {
     }
 }
 
-/// What holds if a key is as `target` says.
+/// Builds a comparison that is true if the key matches `target`.
 pub fn compare(key: &[u8], target: TargetUnion) -> Compare {
     let kind = match target {
         TargetUnion::Version(_) => CompareTarget::Version,
@@ -453,7 +453,7 @@ mod tests {
 
     use super::*;
 
-    /// Those who lead, the first one last. Whoever is watched resigns, and is in the line again when that is told.
+    /// Successive leaders, in reverse order. A watched leader resigns and campaigns again within one watch response.
     struct Leaders(Mutex<Vec<&'static str>>);
 
     impl Calls for Leaders {
@@ -499,12 +499,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_leader_that_has_resigned_and_come_back_is_not_taken_for_one() {
+    async fn observer_skips_a_leader_that_resigned_and_campaigned_again() {
         let leaders = Leaders(Mutex::new(vec!["a/2", "a/1"]));
         let mut observer = Observer::of(leaders, b"a");
         for leader in ["a/1", "a/2"] {
-            let told = observer.next().await.expect("a leader");
-            assert_eq!(told.kvs[0].key, leader);
+            let observed = observer.next().await.expect("a leader");
+            assert_eq!(observed.kvs[0].key, leader);
         }
     }
 

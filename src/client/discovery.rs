@@ -1,9 +1,9 @@
-//! Servers by the `SRV` records of a domain.
+//! Finds the endpoints of a cluster in the DNS `SRV` records of a domain.
 
 use crate::net;
 
-/// The endpoints of a cluster, those for TLS first, and apart from them what is left out: without `plain`, those that are
-/// not encrypted. `name` tells clusters of one domain apart.
+/// Returns the usable endpoints, TLS endpoints first, and the ignored endpoints. Endpoints without TLS are ignored
+/// unless `plain` is set. `name` selects one of several clusters in the domain.
 pub async fn discover(
     domain: &str,
     name: &str,

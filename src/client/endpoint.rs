@@ -1,4 +1,4 @@
-//! One server: how it is dialled, and what an open connection to it does.
+//! Dials one server, and sends requests on the resulting HTTP/2 connection.
 
 use std::error::Error;
 use std::io;
@@ -23,7 +23,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::client::outgoing::Outgoing;
-use crate::client::standing::Standing;
+use crate::client::ranking::Ranking;
 use crate::error::Unlisted;
 use crate::net::Address;
 use crate::net::Dialer;
@@ -31,23 +31,23 @@ use crate::net::Page;
 use crate::net::Stream;
 use crate::net::Target;
 
-/// Bytes a server may send ahead on one connection: enough for calls whose answers are not read to hold up no others.
+/// HTTP/2 connection window, in bytes. It is the maximum, so that unread responses do not block other calls.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 
-/// What is read at once. HTTP/2 itself asks for eight kilobytes, which makes fifteen reads of what comes in two.
+/// Size of the read buffer. The HTTP/2 library reads only 8 KiB at a time, so it needs 15 reads where this needs two.
 const READ_BYTES: usize = 64 << 10;
 
-/// One server, as the user wrote it and as it is reached.
+/// The address of one server, and the dialer that connects to it.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// The text it was given as.
+    /// The address as the user wrote it.
     pub text: String,
     pub(super) target: Target,
     dialer: Dialer,
 }
 
 impl Endpoint {
-    /// A bad address shows when it is dialled.
+    /// Does not validate the address. An invalid address fails when it is dialled.
     pub fn new(text: &str, is_secure: bool, dialer: Dialer) -> Endpoint {
         let (_, address) = Address::read(text);
         Endpoint {
@@ -57,12 +57,12 @@ impl Endpoint {
         }
     }
 
-    /// Whether both are the same server in the same way, as `a:1` and `http://a:1` are.
-    pub(super) fn leads_to(&self, other: &Endpoint) -> bool {
+    /// Returns true if both have the same address and TLS setting, as `a:1` and `http://a:1` do.
+    pub(super) fn has_same_target(&self, other: &Endpoint) -> bool {
         self.target == other.target
     }
 
-    /// The name requests are addressed to.
+    /// The scheme and authority of requests to this server.
     fn origin(&self) -> Uri {
         let authority = self.target.address.authority();
         let scheme = if self.target.is_secure {
@@ -75,12 +75,12 @@ impl Endpoint {
             .unwrap_or_else(|_| Uri::from_static("http://localhost/"))
     }
 
-    /// Fetches one of the pages a server has besides its API.
-    pub async fn http_get(&self, path: &str, patience: Duration) -> io::Result<Page> {
-        self.dialer.get(&self.target, path, patience).await
+    /// Fetches a plain HTTP page, such as `/metrics`.
+    pub async fn http_get(&self, path: &str, timeout: Duration) -> io::Result<Page> {
+        self.dialer.get(&self.target, path, timeout).await
     }
 
-    /// Passes on a request that is no gRPC call.
+    /// Forwards a plain HTTP request.
     pub async fn forward<B>(
         &self,
         mut request: http::Request<B>,
@@ -94,17 +94,17 @@ impl Endpoint {
         self.dialer.send(&self.target, request).await
     }
 
-    /// Opens a connection; the future in the pair ends when the connection does, and says why.
+    /// Opens a connection. The returned future resolves with the reason when the connection ends.
     ///
     /// With TLS 1.3 a server rejects a client certificate only after the client has completed the handshake. So a
     /// connection counts as open when the server has sent its first bytes.
     ///
-    /// The error is of the kind `InvalidData` if the server rejected the connection, or this client the server: because of
-    /// a certificate, or because only one of them uses TLS. Another attempt would fail as well.
+    /// The error kind is `InvalidData` if either side rejected the other: because of a certificate, or because only one
+    /// side uses TLS. A retry would fail too.
     pub(super) async fn dial(
         &self,
         keepalive: Keepalive,
-        ahead: u32,
+        stream_window_bytes: u32,
     ) -> io::Result<(Connection, impl Future<Output = io::Error> + use<>)> {
         let stream = self.dialer.connect(&self.target, true).await;
         let stream = stream.map_err(|error| self.unreached(&error))?;
@@ -113,12 +113,12 @@ impl Endpoint {
         let (stream, greeting) = Outgoing::new(stream);
         let (send, driver) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
-            .initial_stream_window_size(ahead)
+            .initial_stream_window_size(stream_window_bytes)
             .initial_connection_window_size(CONNECTION_WINDOW)
-            .keep_alive_interval(Some(keepalive.interval.max(Keepalive::SHORTEST)))
+            .keep_alive_interval(Some(keepalive.interval.max(Keepalive::MIN_INTERVAL)))
             .keep_alive_timeout(keepalive.timeout)
             .keep_alive_while_idle(keepalive.while_idle)
-            // What still comes for calls that were given up counts as errors, and enough of them would end all others.
+            // Late frames for cancelled calls count as errors. Reaching the default limit would close the connection.
             .max_local_error_reset_streams(None::<usize>)
             .handshake(TokioIo::new(stream))
             .await
@@ -127,7 +127,7 @@ impl Endpoint {
             send,
             origin: self.origin(),
             peer: peer.into(),
-            standing: Arc::default(),
+            ranking: Arc::default(),
         };
         let mut ended = Box::pin(async move {
             match driver.await {
@@ -145,7 +145,7 @@ impl Endpoint {
         }
     }
 
-    /// A connection as gRPC's library for Go shows it.
+    /// Describes the connection in the format of gRPC for Go.
     fn peer(&self, stream: &Stream) -> String {
         let (remote, local) = match stream.ends() {
             Some((remote, local)) => (remote.to_string(), local.to_string()),
@@ -158,7 +158,7 @@ impl Endpoint {
         format!("Peer{{Addr: '{remote}', LocalAddr: '{local}', AuthInfo: '{auth}'}}")
     }
 
-    /// The same error as gRPC's library for Go tells it.
+    /// Rewrites a dial error in the wording of gRPC for Go.
     fn unreached(&self, error: &io::Error) -> io::Error {
         let text = self.target.address.unreached(error);
         let doing = match text.starts_with("dial ") {
@@ -169,18 +169,18 @@ impl Endpoint {
     }
 }
 
-/// When a connection with open calls is pinged, and how long the answer may take.
+/// Ping interval and ping timeout for a connection with open calls.
 #[derive(Clone, Copy, Debug)]
 pub struct Keepalive {
     pub interval: Duration,
     pub timeout: Duration,
-    /// Also without open calls.
+    /// Also ping if no call is open.
     pub while_idle: bool,
 }
 
 impl Keepalive {
-    /// Servers cut connections that ping much more often.
-    const SHORTEST: Duration = Duration::from_secs(10);
+    /// Lower bound of the interval. Servers close connections that ping much more often.
+    const MIN_INTERVAL: Duration = Duration::from_secs(10);
 }
 
 impl Default for Keepalive {
@@ -198,9 +198,9 @@ impl Default for Keepalive {
 pub(super) struct Connection {
     send: http2::SendRequest<Body>,
     origin: Uri,
-    /// What logs call it.
+    /// Identifies the connection in logs.
     pub(super) peer: Arc<str>,
-    pub(super) standing: Arc<Standing>,
+    pub(super) ranking: Arc<Ranking>,
 }
 
 impl Connection {
@@ -213,7 +213,7 @@ impl Connection {
     }
 }
 
-/// What a server answers, as it comes.
+/// The streamed body of a server's response.
 pub type ResponseBody = MapErr<Incoming, fn(hyper::Error) -> Status>;
 
 impl tower_service::Service<http::Request<Body>> for Connection {
@@ -248,7 +248,7 @@ fn reason(error: &hyper::Error) -> io::Error {
     io::Error::new(kind, text)
 }
 
-/// What became of a call whose connection broke: unknown, so only idempotent ones are repeated.
+/// Converts the error of a broken connection. The outcome of the call is unknown, so only idempotent calls are retried.
 fn lost(error: hyper::Error) -> Status {
     let reason = reason(&error);
     let status = Status::from_error(Box::new(error));
@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_addressed_to_hosts_and_files() {
+    fn request_authority_is_the_host_or_the_socket_file_name() {
         let cases = [
             ("127.0.0.1:2379", "127.0.0.1:2379"),
             ("http://a:1", "a:1"),

@@ -1,4 +1,4 @@
-//! Why a call did not succeed, in the words etcd's own client uses.
+//! The client's error type. Its texts match those of etcd's client.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,26 +10,25 @@ use tonic::Status;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 
-/// How far the timers of a client and a server are apart that wait for the same time.
+/// Tolerance between the client's timer and the server's timer for the same deadline.
 const TIMER_MARGIN: Duration = Duration::from_millis(10);
 
-/// The outcome of a call that brought no answer.
+/// The reason why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The server, or the way to it, said no.
+    /// A gRPC status from the server or the transport.
     Status { code: Code, message: String },
-    /// The caller's time was up.
+    /// The caller's deadline passed.
     DeadlineExceeded,
-    /// The caller went away.
+    /// The call or watch was cancelled.
     Canceled,
-    /// No server lets anybody in; nothing was sent.
+    /// All endpoints refuse the connection. Nothing was sent.
     Refused(String),
-    /// The configuration cannot work; nothing was sent.
+    /// The configuration is invalid. Nothing was sent.
     Setup(String),
 }
 
 impl Error {
-    /// The gRPC code of the failure.
     pub fn code(&self) -> Code {
         match self {
             Error::Status { code, .. } => *code,
@@ -40,8 +39,8 @@ impl Error {
         }
     }
 
-    /// This error, as it is at `now`. The server knows the deadline too, and its status may arrive before the client's own
-    /// timer ends: then this is the client's error as well.
+    /// Converts the server's deadline error into the client's own if `now` is at the deadline. The server knows the
+    /// deadline too, and its status may arrive just before the client's timer fires.
     pub(super) fn at(self, deadline: Instant, now: Instant) -> Error {
         match self.code() {
             Code::DeadlineExceeded if now + TIMER_MARGIN >= deadline => Error::DeadlineExceeded,
@@ -60,7 +59,7 @@ impl Error {
         }
     }
 
-    /// The refusal this is, if it is one of etcd's.
+    /// Returns the matching etcd API error, if there is one.
     pub fn refusal(&self) -> Option<ApiError> {
         let Error::Status { code, message } = self else {
             return None;
@@ -68,17 +67,16 @@ impl Error {
         ApiError::from_status(&Status::new(*code, message))
     }
 
-    /// Returns true if this is `refusal`.
     pub fn is(&self, refusal: ApiError) -> bool {
         self.refusal() == Some(refusal)
     }
 
-    /// Returns true if nothing has left this process, so that anything may be repeated.
+    /// Returns true if the request never left this process, so that even a write can be retried.
     pub fn is_unsent(&self) -> bool {
         Unlisted::from_text(self.message()) == Some(Unlisted::NotSent)
     }
 
-    /// The failure as Go prints a raw gRPC status.
+    /// Formats the error as Go prints a raw gRPC status.
     pub fn status_text(&self) -> String {
         let code = code_name(self.code());
         format!("rpc error: code = {code} desc = {}", self.message())
@@ -86,7 +84,7 @@ impl Error {
 }
 
 impl fmt::Display for Error {
-    /// Known refusals by their text alone, other statuses with their code.
+    /// Prints only the message for etcd API errors, and adds the code for other statuses.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::Status { .. } if self.refusal().is_none() => f.write_str(&self.status_text()),
@@ -118,7 +116,7 @@ impl From<Unlisted> for Error {
     }
 }
 
-/// The name Go gives a code.
+/// The name of a gRPC code in Go.
 fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
@@ -146,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn status_at_the_deadline_is_the_end_of_the_clients_own_time() {
+    fn server_deadline_error_at_the_deadline_becomes_the_client_error() {
         let (now, late) = (Instant::now(), Error::from(Unlisted::ContextDeadline));
         let at = |error: &Error, left| error.clone().at(now + Duration::from_millis(left), now);
         assert_eq!(at(&late, 0), Error::DeadlineExceeded);
@@ -157,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn known_refusals_print_without_their_code() {
+    fn api_errors_print_without_their_code() {
         let cases = [
             (
                 Error::from(ApiError::PermissionDenied),

@@ -1,4 +1,4 @@
-//! Requests that are no gRPC calls, as a proxy passes them on: pages, and calls in JSON.
+//! Forwards plain HTTP requests for the proxy: health pages and JSON gateway calls.
 
 use std::io;
 use std::pin::Pin;
@@ -27,58 +27,58 @@ use crate::rpc::Repeats;
 use crate::rpc::paths;
 
 impl Client {
-    /// The servers for who asks them for pages, the best first.
+    /// Returns the endpoints for plain HTTP requests, best first.
     pub fn servers(&self) -> Vec<Endpoint> {
         let servers = self.channel.by_rank().into_iter();
         servers.map(|(endpoint, _)| endpoint).collect()
     }
 
-    /// Passes a request on to the best server that takes it. Its answer may begin before the request has ended.
+    /// Forwards a request to the best server that accepts it. The response may begin before the request body has ended.
     pub async fn forward(&self, request: Request<Incoming>) -> io::Result<Response<Forwarded>> {
         let (head, body) = request.into_parts();
         let route = paths::find(head.uri.path());
         let is_read = route.is_none_or(|route| route.method.repeats() == Repeats::Read);
-        // Without a body, all of it is sent at once.
+        // A write without a body is never polled for one, so treat it as sent from the start.
         let is_short = !is_read && http_body::Body::is_end_stream(&body);
-        let body = Passed {
+        let body = SharedBody {
             body: Arc::new(Mutex::new(body)),
-            is_begun: Arc::new(AtomicBool::new(is_short)),
+            is_started: Arc::new(AtomicBool::new(is_short)),
         };
         let path = head.uri.path_and_query().cloned();
         let mut headers = head.headers;
         headers.remove(header::CONTENT_LENGTH);
         headers.remove(header::TRANSFER_ENCODING);
         let mut failed = io::Error::other("the cluster has no members");
-        for (endpoint, standing) in self.channel.by_rank() {
+        for (endpoint, ranking) in self.channel.by_rank() {
             let mut request = Request::new(body.clone());
             *request.method_mut() = head.method.clone();
-            // Whose path it is, the server knows.
+            // Send only the path. The endpoint sets the Host header.
             *request.uri_mut() = path.clone().map_or_else(Uri::default, Uri::from);
             *request.headers_mut() = headers.clone();
-            let is_begun = body.is_begun.clone();
-            let left = self.channel.leaving(&standing, true);
-            let leaving = async move {
+            let is_started = body.is_started.clone();
+            let left = self.channel.failover(&ranking, true);
+            let failover = async move {
                 let status = left.await;
-                // What became of a change that was sent, nobody else can tell.
-                match is_read || !is_begun.load(Ordering::Relaxed) {
+                // Do not fail over a write that was already sent: only this server knows its outcome.
+                match is_read || !is_started.load(Ordering::Relaxed) {
                     true => status,
                     false => std::future::pending().await,
                 }
             };
-            let mut leaving = leaving.fuse().boxed();
+            let mut failover = failover.fuse().boxed();
             let answered = tokio::select! {
                 biased;
                 answer = endpoint.forward(request) => answer,
-                status = &mut leaving => Err(io::Error::other(status.message())),
+                status = &mut failover => Err(io::Error::other(status.message())),
             };
             match answered {
-                Ok(answer) => return Ok(relayed(answer, leaving)),
+                Ok(answer) => return Ok(relayed(answer, failover)),
                 Err(error) => {
                     let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
-                    if body.is_begun.load(Ordering::Relaxed) && !is_refused {
+                    if body.is_started.load(Ordering::Relaxed) && !is_refused {
                         return Err(error);
                     }
-                    // Nothing of it was sent, so another server may get it.
+                    // Nothing was sent, so the next server can be tried.
                     failed = error;
                 }
             }
@@ -87,25 +87,28 @@ impl Client {
     }
 }
 
-/// An answer that goes out on another connection than it came in on.
-fn relayed(answer: Response<Incoming>, leaving: BoxFuture<'static, Status>) -> Response<Forwarded> {
-    let mut answer = answer.map(|body| Forwarded { body, leaving });
+/// Prepares a response for the client's connection by removing the hop-by-hop headers.
+fn relayed(
+    answer: Response<Incoming>,
+    failover: BoxFuture<'static, Status>,
+) -> Response<Forwarded> {
+    let mut answer = answer.map(|body| Forwarded { body, failover });
     for name in [header::CONNECTION, header::TRANSFER_ENCODING] {
         answer.headers_mut().remove(name);
     }
     answer
 }
 
-/// The body of a request, for whichever server takes it.
+/// A request body that can be offered to several servers in sequence.
 #[derive(Clone)]
-struct Passed {
-    /// Each server that is tried gets a clone, and the one that takes the request reads this.
+struct SharedBody {
+    /// Shared by all attempts. Only the attempt that reaches a server reads it.
     body: Arc<Mutex<Incoming>>,
-    /// Some server may have a part of it.
-    is_begun: Arc<AtomicBool>,
+    /// True if a server may have received part of the request.
+    is_started: Arc<AtomicBool>,
 }
 
-impl http_body::Body for Passed {
+impl http_body::Body for SharedBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -113,7 +116,7 @@ impl http_body::Body for Passed {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        self.is_begun.store(true, Ordering::Relaxed);
+        self.is_started.store(true, Ordering::Relaxed);
         Pin::new(&mut *self.body.lock()).poll_frame(cx)
     }
 
@@ -126,11 +129,11 @@ impl http_body::Body for Passed {
     }
 }
 
-/// What a server answers, as it comes.
+/// The streamed body of a forwarded response.
 pub struct Forwarded {
     body: Incoming,
-    /// Ends when the server falls silent.
-    leaving: BoxFuture<'static, Status>,
+    /// Resolves when the server becomes unhealthy and another server should be used.
+    failover: BoxFuture<'static, Status>,
 }
 
 impl http_body::Body for Forwarded {
@@ -142,7 +145,7 @@ impl http_body::Body for Forwarded {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match Pin::new(&mut self.body).poll_frame(cx) {
-            Poll::Pending => self.leaving.as_mut().poll(cx).map(|it| Some(Err(it))),
+            Poll::Pending => self.failover.as_mut().poll(cx).map(|it| Some(Err(it))),
             ready => ready.map_err(|error| Status::from_error(error.into())),
         }
     }

@@ -1,4 +1,4 @@
-//! Reading and writing keys.
+//! The client for the KV service. It applies the client's namespace to all keys.
 
 use crate::client::Client;
 use crate::client::Result;
@@ -25,7 +25,7 @@ const DELETE: Method<DeleteRangeRequest, DeleteRangeResponse> =
 const TXN: Method<TxnRequest, TxnResponse> = Method::of(rpc::Method::Txn);
 const COMPACT: Method<CompactionRequest, CompactionResponse> = Method::of(rpc::Method::Compact);
 
-/// The keys and values of a cluster.
+/// Reads, writes and compacts keys.
 #[derive(Clone)]
 pub struct Kv(Client);
 
@@ -36,18 +36,18 @@ impl Kv {
 
     pub async fn range(&self, mut request: RangeRequest) -> Result<RangeResponse> {
         let namespace = &self.0.namespace;
-        namespace.enter(&mut request.key, &mut request.range_end);
+        namespace.prefix_range(&mut request.key, &mut request.range_end);
         let mut response = self.0.unary(&RANGE, &request).await?;
-        namespace.leave_all(&mut response.kvs);
+        namespace.strip_all(&mut response.kvs);
         Ok(response)
     }
 
-    /// Like [`Kv::range`], sent by the server in pieces and put together here.
+    /// Like [`Kv::range`], but the server streams the result in chunks, which are merged here.
     pub async fn range_stream(&self, mut request: RangeRequest) -> Result<RangeResponse> {
         let namespace = &self.0.namespace;
-        namespace.enter(&mut request.key, &mut request.range_end);
+        namespace.prefix_range(&mut request.key, &mut request.range_end);
         let mut pieces = (self.0.channel)
-            .answers(&RANGE_STREAM, request, self.0.terms())
+            .server_stream(&RANGE_STREAM, request, self.0.call_options())
             .await?;
         let mut whole = RangeResponse::default();
         while let Some(piece) = pieces.next().await? {
@@ -57,31 +57,31 @@ impl Kv {
             whole.more |= piece.more;
             whole.count = whole.count.max(piece.count);
         }
-        namespace.leave_all(&mut whole.kvs);
+        namespace.strip_all(&mut whole.kvs);
         Ok(whole)
     }
 
     pub async fn put(&self, mut request: PutRequest) -> Result<PutResponse> {
         let namespace = &self.0.namespace;
-        namespace.enter_key(&mut request.key);
+        namespace.prefix_key(&mut request.key);
         let mut response = self.0.unary(&PUT, &request).await?;
-        namespace.leave_all(&mut response.prev_kv);
+        namespace.strip_all(&mut response.prev_kv);
         Ok(response)
     }
 
     pub async fn delete(&self, mut request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
         let namespace = &self.0.namespace;
-        namespace.enter(&mut request.key, &mut request.range_end);
+        namespace.prefix_range(&mut request.key, &mut request.range_end);
         let mut response = self.0.unary(&DELETE, &request).await?;
-        namespace.leave_all(&mut response.prev_kvs);
+        namespace.strip_all(&mut response.prev_kvs);
         Ok(response)
     }
 
     pub async fn txn(&self, mut request: TxnRequest) -> Result<TxnResponse> {
         let namespace = &self.0.namespace;
-        namespace.enter_txn(&mut request);
+        namespace.prefix_txn(&mut request);
         let mut response = self.0.unary(&TXN, &request).await?;
-        namespace.leave_txn(&mut response);
+        namespace.strip_txn(&mut response);
         Ok(response)
     }
 

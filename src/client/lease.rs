@@ -1,4 +1,4 @@
-//! Leases, and keeping them alive in the background while a handle lives.
+//! The client for the Lease service, and a background task that keeps a lease alive.
 
 use std::time::Duration;
 
@@ -44,10 +44,10 @@ const KEEP_ALIVE: Method<LeaseKeepAliveRequest, LeaseKeepAliveResponse> =
 /// The pause before a broken keep-alive stream is opened again.
 const REOPEN_AFTER: Duration = Duration::from_millis(500);
 
-/// Answers kept for a caller that does not read them; later ones are dropped.
-const UNREAD_ANSWERS: usize = 16;
+/// Maximum number of unread keep-alive responses. Further responses are dropped.
+const MAX_UNREAD_RESPONSES: usize = 16;
 
-/// Grants, revocations and renewals.
+/// Grants, revokes and renews leases.
 #[derive(Clone)]
 pub struct Lease(Client);
 
@@ -69,7 +69,7 @@ impl Lease {
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse> {
         let mut response = self.0.unary(&TIME_TO_LIVE, &request).await?;
-        self.0.namespace.leave_own(&mut response.keys);
+        self.0.namespace.strip_lease_keys(&mut response.keys);
         Ok(response)
     }
 
@@ -77,7 +77,7 @@ impl Lease {
         self.0.unary(&LEASES, &LeaseLeasesRequest {}).await
     }
 
-    /// Renews a lease once. A lease that is gone is [`ApiError::LeaseNotFound`].
+    /// Renews a lease once. Fails with [`ApiError::LeaseNotFound`] if the lease no longer exists.
     pub async fn keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let attempts = async {
             loop {
@@ -85,7 +85,7 @@ impl Lease {
                     Ok(response) if response.ttl > 0 => return Ok(response),
                     Ok(_) => return Err(ApiError::LeaseNotFound.into()),
                     Err(error) if self.0.channel.stale_token(&error) => {
-                        self.0.channel.login(self.0.stream_terms()).await?;
+                        self.0.channel.login(self.0.stream_options()).await?;
                     }
                     Err(error) if is_final(&error) => return Err(error),
                     Err(_) => tokio::time::sleep(REOPEN_AFTER / 10).await,
@@ -100,35 +100,35 @@ impl Lease {
         }
     }
 
-    /// Renews whatever leases are asked for, over one stream. The answers come in the order of the requests.
+    /// Renews any number of leases over one stream. The responses arrive in the order of the requests.
     pub fn renewals(
         &self,
         requests: impl Stream<Item = LeaseKeepAliveRequest> + Send + 'static,
     ) -> BoxStream<'static, Result<LeaseKeepAliveResponse>> {
-        let (channel, terms) = (self.0.channel.clone(), self.0.stream_terms());
-        // The answers may begin only after the first request, so nobody waits for their beginning.
-        let opening = async move { channel.stream(&KEEP_ALIVE, requests, terms).await };
+        let (channel, options) = (self.0.channel.clone(), self.0.stream_options());
+        // Return without waiting for the stream to open: the server may respond only after the first request.
+        let opening = async move { channel.stream(&KEEP_ALIVE, requests, options).await };
         Box::pin(opening.try_flatten_stream())
     }
 
     async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let request = LeaseKeepAliveRequest { id };
         let mut answers = (self.0.channel)
-            .answers(&KEEP_ALIVE, request, self.0.stream_terms())
+            .server_stream(&KEEP_ALIVE, request, self.0.stream_options())
             .await?;
         answers.next().await?.ok_or_else(closed)
     }
 
-    /// Renews a lease every third of its time until the handle is dropped or the lease is gone.
+    /// Renews a lease every third of its TTL, until the handle is dropped or the lease is gone.
     pub fn keep_alive(&self, id: i64) -> KeepAlive {
-        let (sender, answers) = mpsc::channel(UNREAD_ANSWERS);
-        let keeper = Keeper {
+        let (sender, answers) = mpsc::channel(MAX_UNREAD_RESPONSES);
+        let renewer = Renewer {
             client: self.0.clone(),
             id,
             expires: Instant::now() + self.0.dial_timeout + Duration::from_secs(1),
             answers: sender,
         };
-        let task = task::spawn(keeper.run()).abort_handle();
+        let task = task::spawn(renewer.run()).abort_handle();
         KeepAlive { answers, task }
     }
 }
@@ -140,9 +140,9 @@ pub struct KeepAlive {
 }
 
 impl KeepAlive {
-    /// Waits for the next renewal; nothing once the lease is gone or could not be renewed in time.
+    /// Waits for the next renewal. Returns `None` once the lease is gone or could not be renewed in time.
     ///
-    /// Nobody has to read the renewals for them to take place.
+    /// The renewals continue even if this method is never called.
     pub async fn next(&mut self) -> Option<LeaseKeepAliveResponse> {
         self.answers.recv().await
     }
@@ -155,20 +155,20 @@ impl Drop for KeepAlive {
 }
 
 /// The task behind a [`KeepAlive`].
-struct Keeper {
+struct Renewer {
     client: Client,
     id: i64,
-    /// When the lease is lost if no renewal gets through.
+    /// The time at which the lease expires unless a renewal succeeds.
     expires: Instant,
     answers: mpsc::Sender<LeaseKeepAliveResponse>,
 }
 
-impl Keeper {
+impl Renewer {
     async fn run(mut self) {
         loop {
             let deadline = self.expires;
             match tokio::time::timeout_at(deadline, self.renew_while_open()).await {
-                // Renewed meanwhile: the deadline that passed is an old one.
+                // A renewal has extended the deadline in the meantime.
                 Err(_) if self.expires > deadline => {}
                 Err(_) => return,
                 Ok(Ok(())) => return,
@@ -176,7 +176,7 @@ impl Keeper {
                     if self
                         .client
                         .channel
-                        .login(self.client.stream_terms())
+                        .login(self.client.stream_options())
                         .await
                         .is_err()
                     {
@@ -189,13 +189,13 @@ impl Keeper {
         }
     }
 
-    /// Renews over one stream until the lease is gone, which is success, or the stream is.
+    /// Renews the lease over one stream. Returns `Ok` when the lease is gone, and an error when the stream fails.
     async fn renew_while_open(&mut self) -> Result<()> {
         let (requests, queue) = mpsc::channel(1);
         let mut stream: Option<Responses<LeaseKeepAliveResponse>> = None;
         let mut queue = Some(queue);
         loop {
-            // The server takes requests in order, one at a time, so the queue has room.
+            // Does not block: the previous request has been answered, so the queue is empty.
             let request = LeaseKeepAliveRequest { id: self.id };
             requests.send(request).await.map_err(|_| closed())?;
             let answers = match (&mut stream, queue.take()) {
@@ -205,7 +205,7 @@ impl Keeper {
                         .stream(
                             &KEEP_ALIVE,
                             ReceiverStream::new(queue),
-                            self.client.stream_terms(),
+                            self.client.stream_options(),
                         )
                         .await?,
                 ),
@@ -217,7 +217,7 @@ impl Keeper {
             }
             let ttl = Duration::from_secs(answer.ttl as u64);
             self.expires = Instant::now() + ttl;
-            // A caller that does not read does not stop the renewals.
+            // Drop the response if the caller does not read, so that the renewals continue.
             let _ = self.answers.try_send(answer);
             tokio::time::sleep(ttl / 3).await;
         }

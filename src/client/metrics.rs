@@ -1,6 +1,6 @@
-//! The figures a server has under `/metrics`, of etcd and of ours alike.
+//! Parses the Prometheus text that etcd and kv serve under `/metrics`.
 
-/// One look at them.
+/// The samples of one scrape.
 #[derive(Clone, Debug, Default)]
 pub struct Metrics(Vec<Sample>);
 
@@ -12,13 +12,13 @@ struct Sample {
 }
 
 impl Metrics {
-    /// Reads the text form; what is no sample is skipped.
+    /// Parses the text format. Lines that are not samples are skipped.
     pub fn parse(text: &str) -> Metrics {
         let samples = text.lines().filter(|line| !line.starts_with('#'));
         Metrics(samples.filter_map(Sample::parse).collect())
     }
 
-    /// The sum over all labels; nothing if the server does not have the figure.
+    /// Returns the sum over all labels, or `None` if the server does not have the metric.
     pub fn get(&self, name: &str) -> Option<f64> {
         let mut values = self.0.iter().filter(|sample| sample.name == name);
         let first = values.next()?.value;
@@ -32,13 +32,13 @@ impl Metrics {
         labelled.collect()
     }
 
-    /// The least of all labels.
+    /// Returns the minimum over all labels.
     pub fn least(&self, name: &str) -> Option<f64> {
         let values = self.0.iter().filter(|sample| sample.name == name);
         values.map(|sample| sample.value).min_by(f64::total_cmp)
     }
 
-    /// What came to each bucket of a histogram, by its upper bound.
+    /// Returns the upper bound and cumulative count of each histogram bucket, summed over the other labels.
     fn buckets(&self, name: &str) -> Vec<(f64, f64)> {
         let name = format!("{name}_bucket");
         let buckets = self.0.iter().filter(|sample| sample.name == name);
@@ -62,9 +62,10 @@ impl Metrics {
         sums
     }
 
-    /// The bound below which `share` of what was measured since `before` lies, if there is enough of it to say.
+    /// Returns the upper bound of the bucket that holds the `share` quantile of the observations since `before`.
+    /// Returns `None` if there are too few observations.
     pub fn quantile(&self, name: &str, share: f64, before: &Metrics) -> Option<f64> {
-        // For the slowest hundredth 20, for a half 3.
+        // The 99th percentile needs 20 observations, and the median needs 3.
         let enough = (0.2 / (1.0 - share)).round().max(3.0);
         let old = before.buckets(name);
         let new = self.buckets(name).into_iter();
@@ -108,7 +109,7 @@ mod tests {
         h_bucket{le=\"0.1\"} 90\nh_bucket{le=\"1\"} 99\nh_bucket{le=\"+Inf\"} 100\nh_count 100\n";
 
     #[test]
-    fn figures_are_summed_over_their_labels() {
+    fn metrics_are_summed_over_their_labels() {
         let metrics = Metrics::parse(TEXT);
         assert_eq!(metrics.get("a"), Some(5.0));
         assert_eq!(metrics.get("b"), Some(1.5e9));
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_those_since_the_last_look() {
+    fn quantiles_cover_only_observations_since_the_previous_scrape() {
         let (now, none) = (Metrics::parse(TEXT), Metrics::default());
         assert_eq!(now.quantile("h", 0.5, &none), Some(0.1));
         assert_eq!(now.quantile("h", 0.99, &none), Some(1.0));

@@ -1,9 +1,8 @@
-//! Calls to an etcd cluster, typed by the generated messages.
+//! An etcd client that uses the generated protobuf messages.
 //!
-//! A [`Client`] is cheap to clone. It never blocks on a dead server when made: every call waits for
-//! some server to be reachable, until the call's own time is up. Calls are grouped as in the API:
-//! [`Client::kv`], [`Client::watch`], [`Client::lease`], [`Client::cluster`],
-//! [`Client::maintenance`], [`Client::auth`].
+//! A [`Client`] is cheap to clone. Creating one does not wait for a connection, unless it has to log in. Instead, every
+//! call waits for a reachable server until the call's timeout. Calls are grouped by service: [`Client::kv`],
+//! [`Client::watch`], [`Client::lease`], [`Client::cluster`], [`Client::maintenance`], [`Client::auth`].
 
 mod admin;
 mod channel;
@@ -20,8 +19,8 @@ mod metrics;
 mod namespace;
 mod node;
 mod outgoing;
+mod ranking;
 mod relay;
-mod standing;
 mod watch;
 
 use std::sync::Arc;
@@ -53,9 +52,9 @@ pub use namespace::Namespace;
 pub use namespace::prefix_end;
 pub use relay::Relayed;
 pub use watch::Inbox;
+pub use watch::MAX_UNREAD_BYTES;
+pub use watch::MAX_UNREAD_RESPONSES;
 pub use watch::Output;
-pub use watch::UNREAD_BYTES;
-pub use watch::UNREAD_RESPONSES;
 pub use watch::Watch;
 pub use watch::Watcher;
 
@@ -64,48 +63,48 @@ use crate::net::Dialer;
 use crate::net::Scheme;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::MemberListRequest;
+use channel::CallOptions;
 use channel::Channel;
 use channel::Method;
-use channel::Terms;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Bytes of an answer that are sent before they are read: enough for a long range not to be paced by round trips.
-const AHEAD_BYTES: u32 = 4 << 20;
+/// Default HTTP/2 stream window. It is large enough that round trips do not slow down a large range response.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
-/// How to reach a cluster and as whom.
+/// Endpoints, credentials, timeouts and limits of a client.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `host:port`, `http://…`, `unix:…`; calls go to them in turn.
+    /// `host:port`, `http://…` or `unix:…`. Calls are distributed round-robin.
     pub endpoints: Vec<String>,
-    /// Limits the login and the wait for a first keep-alive.
+    /// Timeout for the login and for the first keep-alive response.
     pub dial_timeout: Duration,
-    /// Limits each call; nothing means that a call waits as long as it takes.
+    /// Timeout for each call. `None` means no timeout.
     pub request_timeout: Option<Duration>,
-    /// A call fails if from the start nothing listens at any endpoint for this long, or at once if all endpoints reject this
-    /// client. `None` means that it keeps trying until the call's own timeout.
+    /// A call fails if from the start nothing listens at any endpoint for this long, or at once if all endpoints reject
+    /// this client. `None` means that it keeps trying until the call's own timeout.
     pub refused_limit: Option<Duration>,
     pub keepalive: Keepalive,
-    /// Bytes that a server may send of one answer before they are read.
-    pub ahead: u32,
-    /// Makes the connections, with the certificates it was given.
+    /// HTTP/2 stream window: the bytes of one response that a server may send before the caller reads them.
+    pub stream_window_bytes: u32,
+    /// Opens the connections, and holds the TLS certificates.
     pub dialer: Dialer,
-    /// Whether TLS is used if the first endpoint does not say.
+    /// Whether to use TLS if the scheme of the first endpoint does not decide it.
     pub tls: bool,
-    /// Largest request; 2 MiB if not given.
+    /// Maximum request size. The default is 2 MiB.
     pub max_send_bytes: Option<usize>,
-    /// Largest answer; 2 GiB if not given.
+    /// Maximum response size. The default is 2 GiB.
     pub max_receive_bytes: Option<usize>,
     pub user: Option<String>,
     pub password: Option<String>,
-    /// A token made elsewhere; then no login takes place.
+    /// An existing auth token. If it is set, the client does not log in.
     pub token: Option<String>,
-    /// Servers are compared now and then, so that changes go to the one that leads and reads to the nearest.
-    pub compares: bool,
+    /// Probe the servers periodically, so that writes go to the leader and reads go to the nearest server.
+    pub ranks_endpoints: bool,
 }
 
 impl Config {
-    /// The defaults, for these endpoints.
+    /// Returns the default configuration for these endpoints.
     pub fn new<S: Into<String>>(endpoints: impl IntoIterator<Item = S>) -> Config {
         Config {
             endpoints: endpoints.into_iter().map(S::into).collect(),
@@ -113,7 +112,7 @@ impl Config {
             request_timeout: None,
             refused_limit: None,
             keepalive: Keepalive::default(),
-            ahead: AHEAD_BYTES,
+            stream_window_bytes: STREAM_WINDOW_BYTES,
             dialer: Dialer::default(),
             tls: false,
             max_send_bytes: None,
@@ -121,18 +120,18 @@ impl Config {
             user: None,
             password: None,
             token: None,
-            compares: false,
+            ranks_endpoints: false,
         }
     }
 
-    /// A server of the cluster. As in etcd, the first endpoint says whether TLS is used for all.
+    /// Builds the endpoint for `text`. As in etcd, the first configured endpoint decides whether all use TLS.
     pub fn endpoint(&self, text: &str) -> Endpoint {
         let first = self.endpoints.first().map(|first| Address::read(first).0);
         let said = first.flatten().and_then(Scheme::says_tls);
         Endpoint::new(text, said.unwrap_or(self.tls), self.dialer.clone())
     }
 
-    /// What to log in with. As in etcd, a name with an empty password does not log in.
+    /// Returns the login request, if one is needed. As in etcd, a user with an empty password does not log in.
     fn credentials(&self) -> Option<AuthenticateRequest> {
         let given = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
         if self.token.is_some() {
@@ -160,11 +159,11 @@ impl Client {
     /// Starts to connect, and logs in if the configuration names a user.
     pub async fn connect(config: Config) -> Result<Client> {
         let channel = Channel::open(&config)?;
-        let terms = Terms {
+        let options = CallOptions {
             deadline: Some(Instant::now() + config.dial_timeout),
-            ..Terms::default()
+            ..CallOptions::default()
         };
-        channel.login(terms).await?;
+        channel.login(options).await?;
         Ok(Client {
             channel: channel.share(),
             dial_timeout: config.dial_timeout,
@@ -180,23 +179,23 @@ impl Client {
         self.channel.reach(limit).await
     }
 
-    /// Why no server is connected, if none is: the words of the last failure.
+    /// Returns the last connection error if no server is connected.
     pub fn problem(&self) -> Option<String> {
         self.channel.cause()
     }
 
-    /// The same cluster, over connections of its own.
-    pub fn apart(&self) -> Result<Client> {
+    /// Returns a client for the same cluster with separate connections.
+    pub fn with_new_connections(&self) -> Result<Client> {
         Ok(Client {
-            channel: self.channel.again()?.share(),
+            channel: self.channel.reopen()?.share(),
             ..self.clone()
         })
     }
 
-    /// Asks the cluster where its members are, and goes on with those.
+    /// Replaces the endpoints with the client URLs from the cluster's member list.
     pub async fn sync(&self) -> Result<()> {
         let members = self.cluster().list(MemberListRequest::default()).await?;
-        // One without a name has not started, and a learner serves few calls.
+        // Skip members without a name, which have not started yet, and learners, which reject most calls.
         let serving = members.members.into_iter();
         let serving = serving.filter(|member| !member.name.is_empty() && !member.is_learner);
         let endpoints: Vec<String> = serving.flat_map(|member| member.client_ur_ls).collect();
@@ -206,7 +205,7 @@ impl Client {
         Ok(())
     }
 
-    /// The same cluster, with another limit on each call.
+    /// Returns a clone with a different timeout for each call.
     pub fn with_timeout(&self, timeout: Option<Duration>) -> Client {
         Client {
             timeout,
@@ -214,7 +213,7 @@ impl Client {
         }
     }
 
-    /// The same cluster; calls fail at once on a server that knows no leader.
+    /// Returns a clone whose calls fail immediately if the server has no leader.
     pub fn with_required_leader(&self) -> Client {
         Client {
             require_leader: true,
@@ -222,7 +221,7 @@ impl Client {
         }
     }
 
-    /// The same cluster, asked in the name of whoever has this token.
+    /// Returns a clone that sends this auth token instead of its own.
     pub fn with_token(&self, token: Option<MetadataValue<Ascii>>) -> Client {
         Client {
             token,
@@ -230,7 +229,7 @@ impl Client {
         }
     }
 
-    /// The same cluster seen through a prefix: keys are sent with it and come back without it.
+    /// Returns a clone that adds `prefix` to the keys in requests and removes it from the keys in responses.
     pub fn with_namespace(&self, prefix: impl Into<Vec<u8>>) -> Client {
         Client {
             namespace: self.namespace.inside(&prefix.into()),
@@ -242,7 +241,7 @@ impl Client {
         Kv::new(self.clone())
     }
 
-    /// A watch stream; watchers made from the same value share it.
+    /// Opens a watch stream. All watchers created from the returned value share the stream.
     pub fn watch(&self) -> Watch {
         Watch::open(self)
     }
@@ -272,19 +271,21 @@ impl Client {
         Q: prost::Message,
         R: prost::Message + Default + 'static,
     {
-        self.channel.unary(method, request, self.terms()).await
+        self.channel
+            .unary(method, request, self.call_options())
+            .await
     }
 
-    fn terms(&self) -> Terms {
-        Terms {
+    fn call_options(&self) -> CallOptions {
+        CallOptions {
             deadline: self.timeout.map(|timeout| Instant::now() + timeout),
-            ..self.stream_terms()
+            ..self.stream_options()
         }
     }
 
-    /// The terms of a stream, which lives as long as its owner.
-    fn stream_terms(&self) -> Terms {
-        Terms {
+    /// Options for a stream. It has no deadline, because it lives as long as its owner.
+    fn stream_options(&self) -> CallOptions {
+        CallOptions {
             deadline: None,
             require_leader: self.require_leader,
             token: self.token.clone(),

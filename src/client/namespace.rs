@@ -1,4 +1,4 @@
-//! A prefix that callers do not see: put in front of keys on the way out, taken off on the way back.
+//! Key namespaces: adds a prefix to the keys in requests, and removes it from the keys in responses.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::mvccpb::KeyValue;
 
-/// The prefix of a client; empty for most.
+/// The key prefix of a client. It is usually empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Namespace(Arc<[u8]>);
 
@@ -19,15 +19,15 @@ impl Namespace {
         Namespace([&self.0, prefix].concat().into())
     }
 
-    pub(super) fn enter_key(&self, key: &mut Vec<u8>) {
-        // An empty key stays one: it is the server's to refuse.
+    pub(super) fn prefix_key(&self, key: &mut Vec<u8>) {
+        // Keep an empty key empty, so that the server rejects it.
         if !self.0.is_empty() && !key.is_empty() {
             key.splice(0..0, self.0.iter().copied());
         }
     }
 
-    /// Moves a range under the prefix; one that was open above ends with the prefix.
-    pub(super) fn enter(&self, key: &mut Vec<u8>, end: &mut Vec<u8>) {
+    /// Adds the prefix to a range. A range without an upper bound then ends at the end of the prefix.
+    pub(super) fn prefix_range(&self, key: &mut Vec<u8>, end: &mut Vec<u8>) {
         if self.0.is_empty() || (key.is_empty() && end.is_empty()) {
             return;
         }
@@ -39,63 +39,65 @@ impl Namespace {
         }
     }
 
-    fn leave_key(&self, key: &mut Bytes) {
+    fn strip_key(&self, key: &mut Bytes) {
         if key.starts_with(&self.0) {
             *key = key.slice(self.0.len()..);
         }
     }
 
-    /// Of the keys of a lease, those outside are not for the caller to see.
-    pub(super) fn leave_own(&self, keys: &mut Vec<Vec<u8>>) {
+    /// Removes the prefix from the keys of a lease, and drops the keys outside the namespace.
+    pub(super) fn strip_lease_keys(&self, keys: &mut Vec<Vec<u8>>) {
         keys.retain(|key| key.starts_with(&self.0));
         for key in keys {
             key.drain(..self.0.len());
         }
     }
 
-    pub(super) fn leave_all<'a>(&self, kvs: impl IntoIterator<Item = &'a mut KeyValue>) {
+    pub(super) fn strip_all<'a>(&self, kvs: impl IntoIterator<Item = &'a mut KeyValue>) {
         if self.0.is_empty() {
             return;
         }
         for kv in kvs {
-            self.leave_key(&mut kv.key);
+            self.strip_key(&mut kv.key);
         }
     }
 
-    pub(super) fn enter_txn(&self, request: &mut TxnRequest) {
+    pub(super) fn prefix_txn(&self, request: &mut TxnRequest) {
         if self.0.is_empty() {
             return;
         }
         for compare in &mut request.compare {
-            self.enter(&mut compare.key, &mut compare.range_end);
+            self.prefix_range(&mut compare.key, &mut compare.range_end);
         }
         let ops = request.success.iter_mut().chain(&mut request.failure);
         for op in ops.filter_map(|op| op.request.as_mut()) {
             match op {
-                Request::RequestRange(range) => self.enter(&mut range.key, &mut range.range_end),
-                Request::RequestPut(put) => self.enter_key(&mut put.key),
-                Request::RequestDeleteRange(delete) => {
-                    self.enter(&mut delete.key, &mut delete.range_end);
+                Request::RequestRange(range) => {
+                    self.prefix_range(&mut range.key, &mut range.range_end)
                 }
-                Request::RequestTxn(txn) => self.enter_txn(txn),
+                Request::RequestPut(put) => self.prefix_key(&mut put.key),
+                Request::RequestDeleteRange(delete) => {
+                    self.prefix_range(&mut delete.key, &mut delete.range_end);
+                }
+                Request::RequestTxn(txn) => self.prefix_txn(txn),
             }
         }
     }
 
-    pub(super) fn leave_txn(&self, response: &mut TxnResponse) {
+    pub(super) fn strip_txn(&self, response: &mut TxnResponse) {
         let ops = response.responses.iter_mut();
         for op in ops.filter_map(|op| op.response.as_mut()) {
             match op {
-                Response::ResponseRange(range) => self.leave_all(&mut range.kvs),
-                Response::ResponsePut(put) => self.leave_all(&mut put.prev_kv),
-                Response::ResponseDeleteRange(delete) => self.leave_all(&mut delete.prev_kvs),
-                Response::ResponseTxn(txn) => self.leave_txn(txn),
+                Response::ResponseRange(range) => self.strip_all(&mut range.kvs),
+                Response::ResponsePut(put) => self.strip_all(&mut put.prev_kv),
+                Response::ResponseDeleteRange(delete) => self.strip_all(&mut delete.prev_kvs),
+                Response::ResponseTxn(txn) => self.strip_txn(txn),
             }
         }
     }
 }
 
-/// The first key after every key with this prefix; `\0`, which means no end, if there is none.
+/// Returns the first key after all keys with this prefix. If there is none, returns `\0`, which means no upper bound.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -124,7 +126,7 @@ mod tests {
         let namespace = Namespace::default().inside(b"p/");
         for [key, end, wanted_key, wanted_end] in cases {
             let (mut key, mut end) = (key.to_vec(), end.to_vec());
-            namespace.enter(&mut key, &mut end);
+            namespace.prefix_range(&mut key, &mut end);
             assert_eq!((&key[..], &end[..]), (*wanted_key, *wanted_end));
         }
     }

@@ -1,4 +1,4 @@
-//! One server that is kept connected: a task dials it, waits for the connection to end, and dials again.
+//! Keeps one server connected: a task dials it, waits for the connection to end, and dials again with backoff.
 
 use std::io;
 use std::sync::Arc;
@@ -14,22 +14,22 @@ use crate::client::Config;
 use crate::client::endpoint::Connection;
 use crate::client::endpoint::Endpoint;
 use crate::client::endpoint::Keepalive;
-use crate::client::standing::Standing;
+use crate::client::ranking::Ranking;
 use crate::util::task;
 
-/// How long a dial may take before the next is started.
-const DIAL_LIMIT: Duration = Duration::from_secs(20);
+/// Timeout for one dial.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The first pause between dials. Short, because most servers that go come back at once.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
+/// The first pause between dials. It is short, because a server is usually back almost immediately.
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The longest pause between dials.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// A connection that lived this long was a good one: its loss is no reason to wait.
-const SETTLED_AFTER: Duration = Duration::from_secs(1);
+/// A connection that lasted this long resets the backoff, so the next dial starts immediately.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// Between these factors, so that clients do not all come back at the same moment.
+/// Range of the random factor for each pause, so that clients do not all reconnect at the same moment.
 const JITTER: (f64, f64) = (0.8, 1.2);
 
 /// One endpoint and the task that keeps it connected.
@@ -40,7 +40,7 @@ pub(super) struct Node {
 }
 
 impl Node {
-    /// Starts to connect. Whoever listens to `changed` hears of each connection.
+    /// Starts connecting in the background. Notifies `changed` of every new connection.
     pub(super) fn start(
         endpoint: Endpoint,
         config: &Config,
@@ -49,7 +49,7 @@ impl Node {
         let slot = Arc::<Slot>::default();
         let task = keep_connected(
             endpoint.clone(),
-            (config.keepalive, config.ahead),
+            (config.keepalive, config.stream_window_bytes),
             slot.clone(),
             changed.clone(),
         );
@@ -60,18 +60,18 @@ impl Node {
         })
     }
 
-    pub(super) fn standing(&self) -> &Arc<Standing> {
-        &self.slot.standing
+    pub(super) fn ranking(&self) -> &Arc<Ranking> {
+        &self.slot.ranking
     }
 
-    /// The connection, if there is one that takes calls.
+    /// Returns the connection if it is open.
     pub(super) fn usable(&self) -> Option<Connection> {
         let connection = self.slot.connection.lock();
         connection.as_ref().filter(|c| c.is_usable()).cloned()
     }
 
-    /// Returns true if waiting is unlikely to help: the endpoint rejects this client, or nothing has listened there for as
-    /// long as `limit`.
+    /// Returns true if waiting is unlikely to help: the endpoint rejects this client, or nothing has listened there for
+    /// as long as `limit`.
     pub(super) fn is_refusing(&self, limit: Duration) -> bool {
         match *self.slot.refusal.lock() {
             Some(Refusal::Silent(since)) => since.elapsed() >= limit,
@@ -100,24 +100,24 @@ impl Drop for Node {
 /// Why an endpoint that was never connected has no connection.
 #[derive(Clone, Copy)]
 enum Refusal {
-    /// Since this moment, nothing listens there. A server may be starting.
+    /// Nothing has listened on the address since this time. The server may still be starting.
     Silent(Instant),
     Rejected,
 }
 
-/// What the task knows of its connection.
+/// The connection state that the task shares with its [`Node`].
 #[derive(Default)]
 struct Slot {
-    /// Nothing from the moment it breaks until the next one stands.
+    /// `None` while disconnected.
     connection: Mutex<Option<Connection>>,
-    standing: Arc<Standing>,
-    /// Why the last connection broke or was not made.
+    ranking: Arc<Ranking>,
+    /// Why the last connection broke or could not be opened.
     problem: Mutex<String>,
     refusal: Mutex<Option<Refusal>>,
 }
 
 impl Slot {
-    /// Remembers why a connection could not be opened, by the kind of the error.
+    /// Records why a connection could not be opened, based on the error kind.
     fn note_refusal(&self, kind: Option<io::ErrorKind>) {
         use io::ErrorKind::*;
         let mut refusal = self.refusal.lock();
@@ -135,17 +135,18 @@ impl Slot {
 /// Keeps one endpoint connected until aborted.
 async fn keep_connected(
     endpoint: Endpoint,
-    (keepalive, ahead): (Keepalive, u32),
+    (keepalive, stream_window_bytes): (Keepalive, u32),
     slot: Arc<Slot>,
     changed: Arc<watch::Sender<()>>,
 ) {
     let mut failures = 0;
     let mut was_connected = false;
     loop {
-        let dialled = tokio::time::timeout(DIAL_LIMIT, endpoint.dial(keepalive, ahead)).await;
+        let dialled =
+            tokio::time::timeout(DIAL_TIMEOUT, endpoint.dial(keepalive, stream_window_bytes)).await;
         let (problem, kind) = match dialled {
             Ok(Ok((mut connection, ended))) => {
-                connection.standing = slot.standing.clone();
+                connection.ranking = slot.ranking.clone();
                 *slot.connection.lock() = Some(connection);
                 *slot.refusal.lock() = None;
                 was_connected = true;
@@ -153,7 +154,7 @@ async fn keep_connected(
                 let since = Instant::now();
                 let reason = ended.await;
                 *slot.connection.lock() = None;
-                failures = if since.elapsed() > SETTLED_AFTER {
+                failures = if since.elapsed() > STABLE_AFTER {
                     0
                 } else {
                     failures + 1
@@ -174,7 +175,7 @@ async fn keep_connected(
         };
         debug!(endpoint = endpoint.text, problem, "no connection");
         *slot.problem.lock() = problem;
-        // A server that was connected is expected to return.
+        // A server that was connected before is expected to return, so its errors do not count as a refusal.
         slot.note_refusal(kind.filter(|_| !was_connected));
         if failures > 0 {
             tokio::time::sleep(backoff(failures)).await;
@@ -183,10 +184,10 @@ async fn keep_connected(
 }
 
 fn backoff(failures: i32) -> Duration {
-    let plain = FIRST_PAUSE.mul_f64(1.6_f64.powi((failures - 1).clamp(0, 20)));
+    let plain = MIN_BACKOFF.mul_f64(1.6_f64.powi((failures - 1).clamp(0, 20)));
     let (low, high) = JITTER;
     plain
-        .min(LONGEST_PAUSE)
+        .min(MAX_BACKOFF)
         .mul_f64(low + (high - low) * fastrand::f64())
 }
 
@@ -195,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_between_dials_grow_to_a_limit() {
+    fn dial_backoff_grows_to_a_limit() {
         for (failures, low, high) in [(1, 0.04, 0.06), (3, 0.1, 0.16), (100, 4.0, 6.0)] {
             let seconds = backoff(failures).as_secs_f64();
             assert!((low..=high).contains(&seconds), "{failures}: {seconds}");

@@ -1,8 +1,8 @@
-//! What calls have to say goes out together.
+//! Combines the small writes of an HTTP/2 connection into one packet.
 //!
-//! HTTP/2 writes the headers of a call, its message and its end one after the other, in a poll each, and every
-//! write is a packet that wakes the server. So what a connection writes is gathered for one round of the
-//! scheduler: by then the message has followed its headers, and what other calls say goes along.
+//! The HTTP/2 library writes the headers, the message and the end of a call in separate polls. Each write would be a
+//! packet that wakes the server. So writes are buffered for one round of the scheduler. By then the message has
+//! followed its headers, and the writes of other calls share the packet.
 
 use std::io;
 use std::pin::Pin;
@@ -17,18 +17,18 @@ use tokio::sync::oneshot;
 
 use crate::util::packet::Packet;
 
-/// The stream below an HTTP/2 connection, which reads before it writes each time it is polled.
+/// Wraps the socket of an HTTP/2 connection. It relies on the connection reading before it writes in every poll.
 pub struct Outgoing<IO> {
     io: IO,
     packet: Packet,
-    /// The connection was polled again since the packet was begun.
+    /// True if the connection was polled again after the packet was started. The next poll sends the packet.
     is_due: bool,
-    /// Who waits for the server's first bytes.
+    /// Notified when the server's first bytes arrive.
     greeted: Option<oneshot::Sender<()>>,
 }
 
 impl<IO> Outgoing<IO> {
-    /// The receiver hears when the server says something for the first time.
+    /// The returned receiver resolves when the server's first bytes arrive.
     pub fn new(io: IO) -> (Outgoing<IO>, oneshot::Receiver<()>) {
         let (greeted, greeting) = oneshot::channel();
         let outgoing = Outgoing {
@@ -64,7 +64,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Outgoing<IO> {
         Poll::Ready(Ok(self.packet.push(bytes)))
     }
 
-    /// There is more to come.
+    /// Does nothing, because more writes may follow. `poll_read` sends the packet.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -109,14 +109,14 @@ mod tests {
     use tokio::io::AsyncWriteExt;
     use tokio::io::DuplexStream;
 
-    /// A connection that writes one of `parts` each time it is polled, and is polled once more after that.
-    async fn speak(stream: &mut Outgoing<DuplexStream>, parts: &[&[u8]]) {
+    /// Polls the stream three times like an HTTP/2 connection: each poll reads, then writes the next of `parts`.
+    async fn write_parts(stream: &mut Outgoing<DuplexStream>, parts: &[&[u8]]) {
         let mut parts = parts.iter();
         let mut polls = 0;
         poll_fn(|cx| {
             let mut unread = [0; 8];
             let read = Pin::new(&mut *stream).poll_read(cx, &mut ReadBuf::new(&mut unread));
-            assert!(read.is_pending(), "nobody has said anything");
+            assert!(read.is_pending(), "the server has sent nothing");
             if let Some(part) = parts.next() {
                 let written = Pin::new(&mut *stream).poll_write(cx, part);
                 assert!(matches!(written, Poll::Ready(Ok(all)) if all == part.len()));
@@ -131,35 +131,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_follows_in_the_next_poll_goes_along() {
+    async fn writes_of_consecutive_polls_share_a_packet() {
         let (near, mut far) = tokio::io::duplex(4 * FULL_BYTES);
         let (mut stream, _) = Outgoing::new(near);
-        speak(&mut stream, &[b"headers", b"message"]).await;
+        write_parts(&mut stream, &[b"headers", b"message"]).await;
         let mut sent = [0; 64];
         let read = far.read(&mut sent).await.expect("an open stream");
         assert_eq!(&sent[..read], b"headersmessage");
     }
 
     #[tokio::test]
-    async fn much_arrives_whole_through_a_narrow_pipe() {
+    async fn large_write_arrives_intact_through_a_small_buffer() {
         let (near, mut far) = tokio::io::duplex(1000);
         let (mut stream, _) = Outgoing::new(near);
         let sent: Vec<u8> = (0..5 * FULL_BYTES + 7).map(|at| (at % 251) as u8).collect();
-        let speaking = async {
+        let writing = async {
             stream.write_all(&sent).await.expect("an open stream");
             stream.shutdown().await.expect("an open stream");
         };
         let mut all = Vec::new();
-        let ((), read) = tokio::join!(speaking, far.read_to_end(&mut all));
+        let ((), read) = tokio::join!(writing, far.read_to_end(&mut all));
         read.expect("all of it");
         assert!(all == sent, "{} bytes of {}", all.len(), sent.len());
     }
 
     #[tokio::test]
-    async fn a_server_that_left_is_noticed_by_the_next_read() {
+    async fn closed_connection_fails_the_next_read() {
         let (near, far) = tokio::io::duplex(1000);
         let (mut stream, _) = Outgoing::new(near);
-        stream.write_all(b"nobody hears this").await.expect("room");
+        stream.write_all(b"never read").await.expect("buffered");
         drop(far);
         let mut unread = [0; 8];
         let mut read = async || stream.read(&mut unread).await;

@@ -1,4 +1,4 @@
-//! Calls whose messages nobody here reads: what a proxy passes on.
+//! Relays gRPC calls for the proxy, without decoding their messages.
 
 use std::time::Duration;
 
@@ -17,27 +17,26 @@ use tonic::body::Body;
 use tower_service::Service;
 
 use crate::client::Client;
-use crate::client::channel::PAUSE;
+use crate::client::channel::RETRY_PAUSE;
 use crate::client::endpoint::Connection;
 use crate::client::endpoint::ResponseBody;
-use crate::client::standing::Wanted;
+use crate::client::ranking::Preference;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::rpc::Method;
 use crate::rpc::Repeats;
 
-/// The answer of a server, which may still be on its way.
+/// A server's response, whose body may still be arriving.
 pub type Relayed = Response<ResponseBody>;
 
-/// How long a call waits for any server to be reachable, and how long a read is repeated: as long as a member itself
-/// would try.
-const PATIENCE: Duration = Duration::from_secs(7);
+/// How long a call waits for a reachable server, and how long it is retried. It matches a member's request timeout.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(7);
 
 impl Client {
-    /// Sends one message, as a frame, under the headers it came with. Returns when the answer begins.
+    /// Sends one framed message with its original headers. Returns when the response headers arrive.
     ///
-    /// Another server is asked when one could not be reached or can do nothing, and for reads also when it was lost on the
-    /// way. Otherwise what a server says is the answer, whatever it says.
+    /// Tries another server if the request was not sent, or if the server is a learner or has no leader. A read is also
+    /// retried if the server became unavailable during the call. Any other response is returned, including errors.
     pub async fn relay(
         &self,
         method: Method,
@@ -45,28 +44,30 @@ impl Client {
         frame: Bytes,
     ) -> Result<Relayed, Status> {
         if let Some(token) = headers.get("token") {
-            self.channel.asker.meet(token);
+            self.channel.probe_token.remember(token);
         }
         let is_read = method.repeats() == Repeats::Read;
-        let wanted = Wanted::of(method.repeats());
+        let preference = Preference::of(method.repeats());
         let mut attempt = 0;
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + RELAY_TIMEOUT;
         loop {
-            let mut connection = self.reach(wanted).await?;
+            let mut connection = self.reach(preference).await?;
             let request = request(&connection, method, headers.clone(), frame.clone())?;
-            let leaving = self.channel.leaving(&connection.standing, is_read);
+            let failover = self.channel.failover(&connection.ranking, is_read);
             let answered = tokio::select! {
                 biased;
                 answer = connection.call(request) => answer,
-                status = leaving => Err(status),
+                status = failover => Err(status),
             };
             let status = match answered {
-                Ok(answer) => match self.excuse(&answer, is_read) {
-                    Some(Excuse::Unable) if attempt < self.channel.size() => {
-                        connection.standing.demote();
+                Ok(answer) => match self.retry_reason(&answer, is_read) {
+                    Some(RetryReason::NotExecuted) if attempt < self.channel.size() => {
+                        connection.ranking.demote();
                         Status::from(Unlisted::NotSent)
                     }
-                    Some(Excuse::Lost) if Instant::now() < until => Status::from(Unlisted::NotSent),
+                    Some(RetryReason::ReadUnavailable) if Instant::now() < until => {
+                        Status::from(Unlisted::NotSent)
+                    }
                     _ => return Ok(answer),
                 },
                 Err(status) => status,
@@ -78,17 +79,17 @@ impl Client {
                 return Err(status);
             }
             if attempt.is_multiple_of(self.channel.size()) {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
     }
 
-    /// A connection to whichever server is best of those that are reachable.
-    async fn reach(&self, wanted: Wanted) -> Result<Connection, Status> {
-        if let Some(connection) = self.channel.ready(wanted) {
+    /// Returns a connection to the best reachable server, and waits for one if necessary.
+    async fn reach(&self, preference: Preference) -> Result<Connection, Status> {
+        if let Some(connection) = self.channel.ready(preference) {
             return Ok(connection);
         }
-        let picked = tokio::time::timeout(PATIENCE, self.channel.pick(wanted)).await;
+        let picked = tokio::time::timeout(RELAY_TIMEOUT, self.channel.pick(preference)).await;
         picked.map_err(|_| {
             let problem = self.channel.problem().unwrap_or_default();
             Status::unavailable(format!(
@@ -97,27 +98,31 @@ impl Client {
         })
     }
 
-    /// Why another server may know better than this one, if there is another.
-    fn excuse(&self, answer: &Relayed, is_read: bool) -> Option<Excuse> {
-        // What was refused has its status at the beginning.
+    /// Returns the reason to retry this response on another server, if there is a reason and another server.
+    fn retry_reason(&self, answer: &Relayed, is_read: bool) -> Option<RetryReason> {
+        // A rejected call has its status in the headers instead of the trailers.
         let status = Status::from_header_map(answer.headers())?;
         if self.channel.size() == 1 {
             return None;
         }
         match ApiError::from_status(&status) {
-            Some(ApiError::NotSupportedForLearner | ApiError::NoLeader) => Some(Excuse::Unable),
-            _ if is_read && status.code() == Code::Unavailable => Some(Excuse::Lost),
+            Some(ApiError::NotSupportedForLearner | ApiError::NoLeader) => {
+                Some(RetryReason::NotExecuted)
+            }
+            _ if is_read && status.code() == Code::Unavailable => {
+                Some(RetryReason::ReadUnavailable)
+            }
             _ => None,
         }
     }
 }
 
-/// Why a server has no answer that counts.
-enum Excuse {
-    /// It has not even tried: it is a learner, or knows no leader.
-    Unable,
-    /// It has tried, and something was lost.
-    Lost,
+/// Why a call should be retried on another server.
+enum RetryReason {
+    /// The server did not execute the call: it is a learner, or has no leader.
+    NotExecuted,
+    /// The server accepted a read, but failed with `Unavailable`.
+    ReadUnavailable,
 }
 
 fn request(

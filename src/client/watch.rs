@@ -1,6 +1,6 @@
-//! Watching keys: events in order, each once, whatever happens to the connection.
+//! Watches that deliver every event once and in order, even across reconnects.
 //!
-//! Here is what owners of watchers have of them; what keeps the promise is in `watch/session.rs`.
+//! This file has the handles for callers. `watch/session.rs` has the task that runs the stream.
 
 mod inbox;
 mod session;
@@ -22,13 +22,13 @@ use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::util::task;
 
-/// Responses a watcher may leave unread before the stream it shares waits for it, and their bytes.
-pub const UNREAD_RESPONSES: usize = 1024;
-pub const UNREAD_BYTES: u32 = 16 << 20;
+/// Maximum number and total size of a watcher's unread responses. At either limit, the shared stream waits for it.
+pub const MAX_UNREAD_RESPONSES: usize = 1024;
+pub const MAX_UNREAD_BYTES: u32 = 16 << 20;
 
 /// One watch stream. It lives as long as this value or a watcher on it.
 ///
-/// Watchers on one stream share its flow: one that is not read holds up the others in the end.
+/// Watchers on one stream share its flow control: a watcher that is not read eventually blocks the others.
 #[derive(Clone)]
 pub struct Watch {
     control: mpsc::UnboundedSender<Control>,
@@ -37,9 +37,9 @@ pub struct Watch {
 
 impl Watch {
     pub(super) fn open(client: &Client) -> Watch {
-        // Without a bound: it holds what the owners of watchers ask for, and one that is dropped cannot wait.
+        // Unbounded, because a watcher sends its removal from `drop`, which cannot wait.
         let (control, requests) = mpsc::unbounded_channel();
-        // Ends when nobody holds the `Watch` or a watcher on it, or with a failure that another server would repeat.
+        // The task ends when the `Watch` and all its watchers are dropped, or on an error that a retry cannot fix.
         task::spawn(Session::new(client.clone()).run(requests));
         Watch {
             control,
@@ -47,9 +47,9 @@ impl Watch {
         }
     }
 
-    /// Starts a watcher and waits until the server has it: later events will be seen.
+    /// Starts a watcher and waits until the server has created it, so that no later event is missed.
     ///
-    /// A refusal is not an error here: it is the watcher's first and last response.
+    /// If the server rejects the watch, this still returns `Ok`. The rejection is the watcher's only response.
     pub async fn create(&self, request: WatchCreateRequest) -> Result<Watcher> {
         let mut watcher = self.start(request)?;
         watcher.created().await?;
@@ -58,7 +58,7 @@ impl Watch {
 
     /// Starts a watcher without waiting for the server.
     pub fn start(&self, request: WatchCreateRequest) -> Result<Watcher> {
-        let (output, responses) = Output::new(UNREAD_RESPONSES, UNREAD_BYTES);
+        let (output, responses) = Output::new(MAX_UNREAD_RESPONSES, MAX_UNREAD_BYTES);
         let name = self.add(request, output)?;
         Ok(Watcher {
             name,
@@ -68,13 +68,13 @@ impl Watch {
         })
     }
 
-    /// Starts a watcher whose responses go to a queue that others may share, and returns its number. It watches as
-    /// long as the stream lives, or until it is removed.
+    /// Starts a watcher that sends its responses to `output`, which other watchers may share. Returns the watcher's ID.
+    /// The watcher runs until it is removed or the stream ends.
     pub fn feed(&self, request: WatchCreateRequest, output: Output) -> Result<i64> {
         self.add(request, output)
     }
 
-    /// Ends a watcher that [`Watch::feed`] has started. What it has been sent before that may still come.
+    /// Cancels a watcher that [`Watch::feed`] started. Responses that are already queued may still arrive.
     pub fn remove(&self, watcher: i64) {
         let _ = self.control.send(Control::Remove(watcher));
     }
@@ -90,18 +90,18 @@ impl Watch {
         Ok(name)
     }
 
-    /// Asks for a response without events, to every watcher, once all are up to date.
+    /// Requests a progress notification. Every watcher receives it once all watchers are synced.
     pub fn request_progress(&self) {
-        // A stream that has ended has told its watchers.
+        // If the stream has ended, its watchers have already received the error.
         let _ = self.control.send(Control::Progress);
     }
 }
 
-/// One range being watched; dropping it ends the watch.
+/// A watcher of one key range. Dropping it cancels the watch.
 pub struct Watcher {
     name: i64,
     responses: Inbox,
-    /// Taken from the queue while waiting for the creation.
+    /// A response that was taken from the queue while waiting for the creation. `next` returns it first.
     held: Option<Result<WatchResponse>>,
     control: mpsc::UnboundedSender<Control>,
 }
@@ -109,7 +109,7 @@ pub struct Watcher {
 impl Watcher {
     /// Waits for the next response with events, progress or the end of the watch.
     ///
-    /// A response that is `canceled` is the last, as is an error.
+    /// A `canceled` response or an error is the last item.
     pub async fn next(&mut self) -> Option<Result<WatchResponse>> {
         loop {
             let response = match self.held.take() {
@@ -123,7 +123,7 @@ impl Watcher {
         }
     }
 
-    /// Waits until the server has the watch.
+    /// Waits until the server has created or rejected the watch.
     async fn created(&mut self) -> Result<()> {
         match self.responses.recv().await {
             Some(Ok(response)) if response.created && !response.canceled => Ok(()),

@@ -1,4 +1,4 @@
-//! What the proxy answers: bodies from the cluster as they come, messages of its own, and pages.
+//! Response bodies of the proxy: relayed responses, the proxy's own messages, and HTTP pages.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -35,10 +35,10 @@ use crate::rpc::message::PREFIX;
 use crate::rpc::pending::Share;
 use crate::util::task;
 
-/// Bytes that the cluster may send of one answer before a client has read them.
-pub const AHEAD_BYTES: u32 = 256 << 10;
+/// HTTP/2 stream window towards the cluster: the bytes of one response that can arrive before the client reads them.
+pub const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
-/// Bytes of a stream, of which the second part may be shared with others.
+/// A chunk of a response stream. Its second part can be shared with other streams.
 pub type Piece = Chain<Bytes, Bytes>;
 
 pub fn piece(bytes: Bytes) -> Piece {
@@ -48,15 +48,15 @@ pub fn piece(bytes: Bytes) -> Piece {
 pub enum Body {
     /// A page, or a single message.
     Bytes(Option<Bytes>),
-    /// The messages of one call, as frames.
+    /// The buffered frames and trailers of one call.
     Messages(std::vec::IntoIter<Bytes>, Option<HeaderMap>),
-    /// A long answer of the cluster, which is given up if the client stops reading it. The limit for its message is
-    /// checked with the first frame, unless it was before, and then `None`.
-    Long(Arc<Long>, Option<usize>),
-    /// What a member answers to a call that is not gRPC.
+    /// A large or streaming response from the cluster. It is dropped if the client stops reading. The second field is
+    /// the size limit to check on the first frame, or `None` if it was already checked.
+    Streamed(Arc<Streamed>, Option<usize>),
+    /// A member's response to a plain HTTP request.
     Page {
         body: Forwarded,
-        _place: OwnedSemaphorePermit,
+        _permit: OwnedSemaphorePermit,
     },
     Stream {
         pieces: mpsc::Receiver<Result<Piece, Status>>,
@@ -65,59 +65,61 @@ pub enum Body {
     Done,
 }
 
-/// Answers with more bytes are long. What is shorter, a member sends whole, read or not, and it is taken over at once.
-const LONG_BYTES: usize = AHEAD_BYTES as usize;
+/// Larger responses are streamed. Smaller ones fit into the stream window, so the member sends them in full anyway and
+/// the proxy buffers them.
+const MAX_BUFFERED_BYTES: usize = STREAM_WINDOW_BYTES as usize;
 
-/// How long a client may take nothing of a long answer. The members count what is unread, and let others wait for it.
-const UNTOUCHED_PATIENCE: Duration = Duration::from_secs(10);
+/// A streamed response is dropped if the client reads none of it for this long. Members limit the unread bytes per
+/// connection, so it would delay other clients.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a client has not taken yet.
-struct Rest {
-    come: std::vec::IntoIter<Bytes>,
+/// The part of a response that the client has not read yet.
+struct Remainder {
+    received: std::vec::IntoIter<Bytes>,
     body: ResponseBody,
-    /// Counts it as unread.
-    _owed: Bytes,
-    /// Holds the place of what may never end.
+    /// Charges the response to the client's budget for unread bytes.
+    _charge: Bytes,
+    /// Holds the stream slot of a long-lived call.
     _ticket: Option<Arc<()>>,
 }
 
-/// A long answer on its way.
-pub struct Long {
-    /// Absent once it was given up.
-    rest: Mutex<Option<Rest>>,
-    /// Counts what the client has taken.
-    taken: AtomicUsize,
-    /// The client waits for more.
-    is_wanted: AtomicBool,
+/// A response that is streamed from the cluster to the client.
+pub struct Streamed {
+    /// `None` once the response was dropped.
+    rest: Mutex<Option<Remainder>>,
+    /// The number of polls by the client, used to detect a stalled client.
+    polls: AtomicUsize,
+    /// True while the client waits for data from the cluster.
+    is_waiting: AtomicBool,
 }
 
-impl Long {
-    /// Takes over the rest of an answer, and gives it up if nobody wants it.
-    fn watched(rest: Rest) -> Arc<Long> {
-        let long = Arc::new(Long {
+impl Streamed {
+    /// Takes over the rest of a response, and starts a task that drops it if the client stalls.
+    fn watched(rest: Remainder) -> Arc<Streamed> {
+        let streamed = Arc::new(Streamed {
             rest: Mutex::new(Some(rest)),
-            taken: AtomicUsize::new(0),
-            is_wanted: AtomicBool::new(false),
+            polls: AtomicUsize::new(0),
+            is_waiting: AtomicBool::new(false),
         });
-        let watched = Arc::downgrade(&long);
-        // Ends when the answer is gone, or when nobody wants it.
+        let watched = Arc::downgrade(&streamed);
+        // The task ends when the response is finished or dropped.
         task::spawn(async move {
             let mut seen = usize::MAX;
-            while let Some(long) = watched.upgrade() {
-                let taken = long.taken.load(Ordering::Relaxed);
-                if taken == seen && !long.is_wanted.load(Ordering::Relaxed) {
-                    long.rest.lock().take();
+            while let Some(streamed) = watched.upgrade() {
+                let polls = streamed.polls.load(Ordering::Relaxed);
+                if polls == seen && !streamed.is_waiting.load(Ordering::Relaxed) {
+                    streamed.rest.lock().take();
                     return;
                 }
-                seen = taken;
-                drop(long);
-                tokio::time::sleep(UNTOUCHED_PATIENCE).await;
+                seen = polls;
+                drop(streamed);
+                tokio::time::sleep(STALL_TIMEOUT).await;
             }
         });
-        long
+        streamed
     }
 
-    /// What comes next; an error if it was given up.
+    /// Polls the next frame. Fails if the response was dropped.
     fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let mut rest = self.rest.lock();
         let Some(rest) = &mut *rest else {
@@ -125,23 +127,24 @@ impl Long {
                 "the proxy dropped this response: the client did not read it for 10 s; try again";
             return Poll::Ready(Some(Err(Status::resource_exhausted(text))));
         };
-        let polled = match rest.come.next() {
+        let polled = match rest.received.next() {
             Some(data) => Poll::Ready(Some(Ok(Frame::data(data)))),
             None => http_body::Body::poll_frame(Pin::new(&mut rest.body), cx),
         };
-        self.is_wanted.store(polled.is_pending(), Ordering::Relaxed);
-        self.taken.fetch_add(1, Ordering::Relaxed);
+        self.is_waiting
+            .store(polled.is_pending(), Ordering::Relaxed);
+        self.polls.fetch_add(1, Ordering::Relaxed);
         polled
     }
 }
 
-/// Passes on an answer of the cluster.
+/// Relays a response from the cluster.
 ///
-/// All clients share the connections to the members, and what is unread in one is in the way of everybody. So a short
-/// answer is taken over whole before its client gets any of it, and counts as unread here.
+/// All clients share the connections to the members, so unread data on them delays every client. A small response is
+/// therefore buffered completely before it is sent, and charged to the client's budget for unread bytes.
 pub async fn relay(
     answer: Relayed,
-    longest: usize,
+    max_bytes: usize,
     remote: &Arc<Remote>,
 ) -> Result<Response<Body>, Status> {
     if http_body::Body::is_end_stream(answer.body()) {
@@ -149,18 +152,18 @@ pub async fn relay(
     }
     let (head, mut body) = answer.into_parts();
     let (mut frames, mut trailers) = (Vec::new(), None);
-    let (mut come, mut size) = (0, 0);
-    let mut owed = Bytes::new();
+    let (mut received, mut size) = (0, 0);
+    let mut charge = Bytes::new();
     while let Some(frame) = body.frame().await {
         let frame = frame?;
-        // The first one tells how long its message is.
-        let told = match frames.is_empty() {
-            true => PREFIX + check_length(&frame, longest)?,
+        // The first frame contains the length of the message.
+        let announced = match frames.is_empty() {
+            true => PREFIX + check_length(&frame, max_bytes)?,
             false => 0,
         };
         match frame.into_data() {
             Ok(data) => {
-                come += data.len();
+                received += data.len();
                 frames.push(data);
             }
             Err(frame) => {
@@ -168,31 +171,35 @@ pub async fn relay(
                 break;
             }
         }
-        let known = told.max(come);
+        let known = announced.max(received);
         if known <= size {
             continue;
         }
         size = known;
-        let is_long = size > LONG_BYTES;
-        let kept = if is_long { come + LONG_BYTES } else { size };
-        owed = owe_ahead(remote, kept)?;
-        if is_long {
-            let long = Long::watched(Rest {
-                come: frames.into_iter(),
+        let is_large = size > MAX_BUFFERED_BYTES;
+        let kept = if is_large {
+            received + MAX_BUFFERED_BYTES
+        } else {
+            size
+        };
+        charge = owe_ahead(remote, kept)?;
+        if is_large {
+            let streamed = Streamed::watched(Remainder {
+                received: frames.into_iter(),
                 body,
-                _owed: owed,
+                _charge: charge,
                 _ticket: None,
             });
-            return Ok(Response::from_parts(head, Body::Long(long, None)));
+            return Ok(Response::from_parts(head, Body::Streamed(streamed, None)));
         }
     }
     let frames = remote.owe_parts(frames);
-    drop(owed);
+    drop(charge);
     let body = Body::Messages(frames.into_iter(), trailers);
     Ok(Response::from_parts(head, body))
 }
 
-/// Counts an answer while it comes, or gives it up.
+/// Charges an incoming response to the client's budget for unread bytes. Fails if the budget is exhausted.
 fn owe_ahead(remote: &Arc<Remote>, size: usize) -> Result<Bytes, Status> {
     remote.owe_ahead(size).ok_or_else(|| {
         let text = "the proxy dropped this response: the client has too many unread responses; read them and try again";
@@ -200,36 +207,37 @@ fn owe_ahead(remote: &Arc<Remote>, size: usize) -> Result<Bytes, Status> {
     })
 }
 
-/// Passes on messages of the cluster as they come, as there may never be a last one.
-pub fn follow(answer: Relayed, longest: usize, ticket: Arc<()>) -> Response<Body> {
+/// Relays the messages of a stream as they arrive, because the stream may never end.
+pub fn follow(answer: Relayed, max_bytes: usize, ticket: Arc<()>) -> Response<Body> {
     answer.map(|body| match http_body::Body::is_end_stream(&body) {
         true => Body::Done,
         false => {
-            let long = Long::watched(Rest {
-                come: Vec::new().into_iter(),
+            let streamed = Streamed::watched(Remainder {
+                received: Vec::new().into_iter(),
                 body,
-                // Whoever follows many things may still call others.
-                _owed: Bytes::new(),
+                // Not charged, so that a client with many open streams can still send other calls.
+                _charge: Bytes::new(),
                 _ticket: Some(ticket),
             });
-            Body::Long(long, Some(longest))
+            Body::Streamed(streamed, Some(max_bytes))
         }
     })
 }
 
-/// Checks the length that a message begins with, and returns it.
-fn check_length(frame: &Frame<Bytes>, longest: usize) -> Result<usize, Status> {
+/// Checks the length prefix of a message against the limit, and returns the length.
+fn check_length(frame: &Frame<Bytes>, max_bytes: usize) -> Result<usize, Status> {
     let prefix = frame.data_ref().and_then(|data| data.get(1..PREFIX));
     let length = prefix.map_or(0, |mut length| length.get_u32() as usize);
-    match length > longest {
+    match length > max_bytes {
         true => Err(Status::resource_exhausted(format!(
-            "grpc: received message larger than max ({length} vs. {longest})"
+            "grpc: received message larger than max ({length} vs. {max_bytes})"
         ))),
         false => Ok(length),
     }
 }
 
-/// An answer of our own, of one message. Many may have been asked for before the first was there to be read.
+/// Builds a response with one message from the proxy itself. It is charged to the client's budget, because a client can
+/// send many requests before it reads a response.
 pub fn reply(
     frame: Bytes,
     encoding: Encoding,
@@ -237,11 +245,11 @@ pub fn reply(
 ) -> Result<Response<Body>, Status> {
     let _ahead = owe_ahead(remote, frame.len())?;
     let frames = remote.owe_parts(vec![frame]);
-    let trailers = ending(&Status::ok(""));
+    let trailers = trailers_for(&Status::ok(""));
     Ok(head::reply(encoding).map(|()| Body::Messages(frames.into_iter(), Some(trailers))))
 }
 
-/// An answer of our own whose messages follow, and at last a status if it did not end well.
+/// Builds a streaming response from the proxy itself. An error in `pieces` ends the stream with that status.
 pub fn stream(pieces: mpsc::Receiver<Result<Piece, Status>>, open: Share) -> Response<Body> {
     let body = Body::Stream {
         pieces,
@@ -254,8 +262,8 @@ pub fn refuse(status: &Status) -> Response<Body> {
     head::refuse(status).map(|()| Body::Done)
 }
 
-/// How a call has ended.
-fn ending(status: &Status) -> HeaderMap {
+/// Builds the trailers for the final status of a call.
+fn trailers_for(status: &Status) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
     match status.code() {
         Code::Ok => drop(trailers.insert("grpc-status", HeaderValue::from_static("0"))),
@@ -267,7 +275,7 @@ fn ending(status: &Status) -> HeaderMap {
 impl Body {
     fn end(&mut self, status: Status) -> Poll<Option<Result<Frame<Piece>, Status>>> {
         *self = Body::Done;
-        Poll::Ready(Some(Ok(Frame::trailers(ending(&status)))))
+        Poll::Ready(Some(Ok(Frame::trailers(trailers_for(&status)))))
     }
 }
 
@@ -289,12 +297,12 @@ impl http_body::Body for Body {
                 Some(frame) => data(piece(frame)),
                 None => Poll::Ready(trailers.take().map(|it| Ok(Frame::trailers(it)))),
             },
-            Body::Long(long, longest) => match ready!(long.poll(cx)) {
-                Some(Ok(frame)) => match longest.take().map(|it| check_length(&frame, it)) {
+            Body::Streamed(streamed, max_bytes) => match ready!(streamed.poll(cx)) {
+                Some(Ok(frame)) => match max_bytes.take().map(|it| check_length(&frame, it)) {
                     Some(Err(status)) => self.end(status),
                     _ => Poll::Ready(Some(Ok(frame.map_data(piece)))),
                 },
-                // The server was lost in the middle of its answer: who asked hears that, and not of a broken stream.
+                // The response failed midway. End it with a gRPC status instead of resetting the stream.
                 Some(Err(status)) => self.end(status),
                 None => Poll::Ready(None),
             },
@@ -331,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_an_end_to_answers_that_nobody_reads() {
+    fn unread_responses_are_limited_per_client() {
         let remote = Remote::new("127.0.0.1:1".into());
         let frame = Bytes::from(vec![7; 1 << 20]);
         let answer = || reply(frame.clone(), Encoding::Identity, &remote).ok();

@@ -1,4 +1,4 @@
-//! In whose name a call is made. Only equal callers may share an answer.
+//! The identity of a call: its auth token and whether it requires a leader. Only equal callers may share a stream.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Reads the metadata of a call. Of several values the first counts, as in etcd.
+    /// Reads the metadata of a call. As in etcd, the first value of a repeated header is used.
     pub fn of(headers: &HeaderMap) -> Caller {
         let token = headers.get("token").or(headers.get("authorization"));
         Caller {
@@ -33,7 +33,7 @@ impl Caller {
         }
     }
 
-    /// Returns true if somebody has said who he is. What he may do can change at any time.
+    /// Returns true if the caller sent an auth token. Its permissions can change at any time.
     pub fn has_token(&self) -> bool {
         self.token.is_some()
     }
@@ -42,7 +42,7 @@ impl Caller {
         self.needs_leader
     }
 
-    /// The client that asks in this name.
+    /// Returns a clone of `client` that sends this caller's metadata.
     pub fn client(&self, client: &Client) -> Client {
         let token = self.token.as_ref();
         let token = token.and_then(|token| MetadataValue::<Ascii>::try_from(token.as_bytes()).ok());
@@ -54,19 +54,19 @@ impl Caller {
     }
 }
 
-/// The longest message that is taken from a client, as in etcd's proxy.
-pub const LONGEST_BYTES: usize = 4 << 20;
+/// Maximum size of a message from a client, as in etcd's proxy.
+pub const MAX_REQUEST_BYTES: usize = 4 << 20;
 
-/// What a client sends on a stream.
+/// The requests that a client sends on a stream.
 pub type Requests = Inbound<Incoming>;
 
-/// The messages that a client sends on a stream, in whose name, and what counts the stream.
+/// Splits a streaming call into its caller, its requests, and the guard that counts it as an open stream.
 pub fn messages(
     request: Request<Incoming>,
     remote: &Arc<Remote>,
 ) -> Result<(Caller, Requests, Share), Status> {
     let (head, body) = request.into_parts();
     let encoding = Encoding::of(&head.headers)?;
-    let requests = Inbound::new(body, encoding, LONGEST_BYTES, remote);
+    let requests = Inbound::new(body, encoding, MAX_REQUEST_BYTES, remote);
     Ok((Caller::of(&head.headers), requests, message::open(remote)?))
 }

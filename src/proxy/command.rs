@@ -1,4 +1,4 @@
-//! The command lines: `kv proxy`, and `etcd grpc-proxy start` and `etcd gateway start` with the same flags.
+//! Command lines of `kv proxy`, `etcd grpc-proxy start` and `etcd gateway start`, which share their flags.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -274,16 +274,16 @@ pub struct Start {
     pub max_concurrent_streams: u64,
 }
 
-/// What to run.
+/// The program that the command line selects.
 #[derive(Debug)]
 pub enum Program {
     Proxy(Box<Start>),
     Gateway(Gateway),
-    /// What was asked for has been printed.
+    /// Help was printed, and there is nothing to run.
     Nothing,
 }
 
-/// Reads `kv proxy …`.
+/// Parses `kv proxy …`.
 pub fn read_kv(args: &[OsString]) -> Result<Program, Failure> {
     let choose = |Kv { start, program }| match program {
         Some(Other::Gateway(gateway)) => Program::Gateway(gateway),
@@ -292,7 +292,7 @@ pub fn read_kv(args: &[OsString]) -> Result<Program, Failure> {
     read(&Kv::command(), args, false, choose)
 }
 
-/// Reads `etcd gateway …` and `etcd grpc-proxy …`.
+/// Parses `etcd gateway …` and `etcd grpc-proxy …`.
 pub fn read_etcd(args: &[OsString]) -> Result<Program, Failure> {
     let choose = |Etcd { program }| match program {
         EtcdProgram::Gateway(StartGateway::Start(gateway)) => Program::Gateway(gateway),
@@ -301,7 +301,7 @@ pub fn read_etcd(args: &[OsString]) -> Result<Program, Failure> {
     read(&Etcd::command(), args, true, choose)
 }
 
-/// Reads a line by cobra's rules. Nothing is to run if it asks for help, or leaves out a command that is `needed`.
+/// Parses a command line by cobra's rules. Prints help if the line asks for it, or omits a subcommand that is `needed`.
 fn read<T: FromArgMatches>(
     root: &Command,
     args: &[OsString],
@@ -313,13 +313,13 @@ fn read<T: FromArgMatches>(
         write(help::help(&line.path).as_bytes())?;
         return Ok(Program::Nothing);
     }
-    // What clap refuses here is a rule that `parse` does not know yet.
+    // If clap rejects the line here, `parse` is missing one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let read = matches.and_then(|matches| T::from_arg_matches(&matches));
     let read = read.map_err(|error| Failure::error(error.to_string().trim_end()))?;
     let mut program = choose(read);
     if line.flags.get("endpoints").is_some_and(Vec::is_empty) {
-        // An empty list is a list, not the default.
+        // An explicitly empty list must not fall back to the default.
         match &mut program {
             Program::Proxy(start) => start.endpoints.clear(),
             Program::Gateway(gateway) => gateway.endpoints.clear(),
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_as_cobra_does() {
+    fn flag_errors_use_the_wording_of_cobra() {
         let failure =
             read_etcd(&line("etcd grpc-proxy start -listen-addr x")).expect_err("refused");
         let wanted = "unknown shorthand flag: 'l' in -listen-addr";

@@ -1,4 +1,4 @@
-//! Endpoints by DNS: the SRV records that etcd's clients look for.
+//! Finds the cluster's endpoints in the same DNS SRV records that etcd's clients use.
 
 use tracing::warn;
 
@@ -7,13 +7,13 @@ use crate::error::os_text;
 use crate::net::dns;
 use crate::net::dns::Place;
 
-/// The services of members, and how they are reached. Those with TLS come first.
+/// SRV service names and their URL schemes. TLS comes first.
 const SERVICES: [(&str, &str); 2] = [("etcd-client-ssl", "https"), ("etcd-client", "http")];
 
-/// An endpoint, and what its record says of it.
+/// An endpoint URL and its SRV record.
 pub type Found = (String, Place);
 
-/// The endpoints that a domain names, best first.
+/// Looks up the endpoints of a domain, ordered by TLS, priority and weight.
 pub async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, String> {
     let Discovery {
         discovery_srv: domain,
@@ -27,13 +27,13 @@ pub async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, String> {
             suffix => format!("_{service}-{suffix}._tcp.{domain}"),
         };
         match dns::places_of(&name).await {
-            Ok(places) if scheme == "http" && !insecure_discovery && !places.is_empty() => {
+            Ok(records) if scheme == "http" && !insecure_discovery && !records.is_empty() => {
                 warn!(
                     service = name,
                     "ignoring the SRV records of members without TLS; to use them, set --insecure-discovery"
                 );
             }
-            Ok(places) => found.extend(in_order(places, scheme)),
+            Ok(records) => found.extend(in_order(records, scheme)),
             Err(error) => failed = format!(": {}", os_text(&error)),
         }
     }
@@ -43,15 +43,15 @@ pub async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, String> {
     }
 }
 
-fn in_order(mut places: Vec<Place>, scheme: &str) -> Vec<Found> {
-    places.sort_by_key(|place| (place.priority, u16::MAX - place.weight));
-    let named = |place: Place| (format!("{scheme}://{}", address(&place)), place);
-    places.into_iter().map(named).collect()
+fn in_order(mut records: Vec<Place>, scheme: &str) -> Vec<Found> {
+    records.sort_by_key(|record| (record.priority, u16::MAX - record.weight));
+    let named = |record: Place| (format!("{scheme}://{}", address(&record)), record);
+    records.into_iter().map(named).collect()
 }
 
 /// `host:port` of a record.
-pub fn address(place: &Place) -> String {
-    format!("{}:{}", place.target.trim_end_matches('.'), place.port)
+pub fn address(record: &Place) -> String {
+    format!("{}:{}", record.target.trim_end_matches('.'), record.port)
 }
 
 #[cfg(test)]
@@ -59,16 +59,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_come_by_their_priority() {
-        let place = |priority, weight, host: &str| Place {
+    fn srv_records_are_ordered_by_priority_and_weight() {
+        let record = |priority, weight, host: &str| Place {
             priority,
             weight,
             port: 2379,
             target: host.into(),
         };
-        let places = vec![place(2, 9, "c."), place(1, 1, "b."), place(1, 5, "a.")];
+        let records = vec![record(2, 9, "c."), record(1, 1, "b."), record(1, 5, "a.")];
         let wanted = ["https://a:2379", "https://b:2379", "https://c:2379"];
-        let found = in_order(places, "https");
+        let found = in_order(records, "https");
         let found: Vec<&str> = found.iter().map(|(url, _)| &url[..]).collect();
         assert_eq!(found, wanted);
     }

@@ -16,7 +16,7 @@ use super::body;
 use super::body::Body;
 use super::caller;
 use super::caller::Caller;
-use super::caller::LONGEST_BYTES;
+use super::caller::MAX_REQUEST_BYTES;
 use super::namespaced;
 use super::pages::Pages;
 use super::registry::Registry;
@@ -34,23 +34,23 @@ use crate::rpc::Method;
 use crate::rpc::head;
 use crate::rpc::message;
 
-/// What every connection of the proxy is served by.
+/// The service that handles all client connections of the proxy.
 pub struct Front {
-    /// The cluster, and the cluster seen through `--namespace`, if there is one.
+    /// The client for the cluster, without the `--namespace` prefix.
     pub client: Client,
-    /// The same cluster over separate connections, for answers that may be long: a client that leaves one unread then does
-    /// not block the others.
-    pub apart: Client,
-    pub inside: Option<Client>,
+    /// A client with separate connections for responses that may be large. A large unread response then does not block
+    /// small calls.
+    pub bulk_client: Client,
+    pub namespaced_client: Option<Client>,
     pub hub: Arc<Hub>,
     pub renewals: Arc<Renewals>,
     pub registry: Arc<Registry>,
     pub pages: Pages,
-    /// Serializable reads are answered like others, so that nobody ever sees older data than before.
+    /// Turns serializable reads into linearizable reads, so that a client never sees older data than before.
     pub is_ordered: bool,
-    /// Every call is logged.
+    /// Logs every call.
     pub logs: bool,
-    /// The longest message that is passed on.
+    /// Maximum size of a forwarded request, in bytes.
     pub max_send: usize,
     pub max_receive: usize,
     pub stop: CancellationToken,
@@ -65,17 +65,17 @@ impl Service for Front {
         let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         match is_grpc && request.version() == http::Version::HTTP_2 {
             true => self.answer(request, &remote).await,
-            // Boxed, so that a call does not carry the room for it.
+            // Boxed, to keep the future of gRPC calls small.
             false => Box::pin(self.pages.answer(request)).await,
         }
     }
 }
 
-/// Serves `--metrics-addr`: pages, and no calls, because this address may be open to clients without the certificate
-/// that the proxy requires.
-pub struct Shown(pub Arc<Front>);
+/// Serves only health and metrics on `--metrics-addr`. It forwards no calls, because this address may be open to
+/// clients without the certificate that the proxy requires.
+pub struct MetricsService(pub Arc<Front>);
 
-impl Service for Shown {
+impl Service for MetricsService {
     type Body = Body;
 
     async fn call(&self, request: Request<Incoming>, _: Arc<Remote>) -> Response<Body> {
@@ -105,14 +105,14 @@ impl Front {
                     self.renewals.call(caller, requests, open, stop)
                 })
             }
-            // Boxed, so that a stream does not carry the room for it as long as it lives.
-            _ => within(timeout, Box::pin(self.one(method, request, remote))).await,
+            // Boxed, so that long-lived streams do not pay for the size of this future.
+            _ => within(timeout, Box::pin(self.call_single(method, request, remote))).await,
         };
         answered.unwrap_or_else(|status| body::refuse(&status))
     }
 
-    /// Answers a call of one message.
-    async fn one(
+    /// Handles a call that has a single request message.
+    async fn call_single(
         &self,
         method: Method,
         request: Request<Incoming>,
@@ -120,7 +120,7 @@ impl Front {
     ) -> Result<Response<Body>, Status> {
         let (head, mut body) = request.into_parts();
         remote.has_read().await;
-        let frame = message::receive_frame(&mut body, LONGEST_BYTES, remote).await?;
+        let frame = message::receive_frame(&mut body, MAX_REQUEST_BYTES, remote).await?;
         let length = frame.len() - message::PREFIX;
         if length > self.max_send {
             return Err(Status::resource_exhausted(format!(
@@ -133,19 +133,19 @@ impl Front {
             let encoding = Encoding::of(&head.headers)?;
             return body::reply(message::encode(&members, encoding)?, encoding, remote);
         }
-        if let Some(inside) = self
-            .inside
+        if let Some(namespaced_client) = self
+            .namespaced_client
             .as_ref()
             .filter(|_| namespaced::concerns(method))
         {
             return self
-                .inside(inside, method, &head.headers, frame, remote)
+                .call_namespaced(namespaced_client, method, &head.headers, frame, remote)
                 .await;
         }
         match method {
             Method::Range => self.range(head.headers, frame, remote).await,
             Method::RangeStream | Method::Snapshot => {
-                let answer = self.apart.relay(method, head.headers, frame);
+                let answer = self.bulk_client.relay(method, head.headers, frame);
                 body::relay(answer.await?, self.max_receive, remote).await
             }
             Method::Observe | Method::HealthWatch => {
@@ -173,16 +173,16 @@ impl Front {
             true => linearizable(frame, &headers)?,
             false => frame,
         };
-        let client = match is_about_one_key(&frame) {
+        let client = match is_single_key_range(&frame) {
             true => &self.client,
-            false => &self.apart,
+            false => &self.bulk_client,
         };
         let answer = client.relay(Method::Range, headers, frame);
         body::relay(answer.await?, self.max_receive, remote).await
     }
 
-    /// Answers a call with the prefix of `--namespace` in front of its keys.
-    async fn inside(
+    /// Handles a call whose keys need the `--namespace` prefix.
+    async fn call_namespaced(
         &self,
         client: &Client,
         method: Method,
@@ -191,7 +191,7 @@ impl Front {
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
         let encoding = Encoding::of(headers)?;
-        let message = message::unpack(frame, encoding, LONGEST_BYTES)?;
+        let message = message::unpack(frame, encoding, MAX_REQUEST_BYTES)?;
         let client = Caller::of(headers).client(client);
         let frame = namespaced::answer(&client, method, &message, encoding).await?;
         body::reply(frame, encoding, remote)
@@ -200,14 +200,14 @@ impl Front {
 
 fn linearizable(frame: Bytes, headers: &HeaderMap) -> Result<Bytes, Status> {
     let encoding = Encoding::of(headers)?;
-    let message = message::unpack(frame, encoding, LONGEST_BYTES)?;
+    let message = message::unpack(frame, encoding, MAX_REQUEST_BYTES)?;
     let mut request: RangeRequest = message::decode(&message)?;
     request.serializable = false;
     message::encode(&request, encoding)
 }
 
-/// Returns true if a range, as a frame, has a key and no end; false if that is not certain.
-fn is_about_one_key(frame: &[u8]) -> bool {
+/// Returns true if the framed range request has a key and no range end. Returns false if in doubt.
+fn is_single_key_range(frame: &[u8]) -> bool {
     const KEY: u8 = 1 << 3 | 2;
     const RANGE_END: u8 = 2 << 3 | 2;
     // Keys of 128 bytes and more have a longer length field, which is not parsed here.
@@ -218,7 +218,7 @@ fn is_about_one_key(frame: &[u8]) -> bool {
         .is_some_and(|rest| rest.first() != Some(&RANGE_END))
 }
 
-/// Waits as long as the client does.
+/// Applies the client's timeout, if it sent one.
 async fn within<T>(
     timeout: Option<Duration>,
     answer: impl Future<Output = Result<T, Status>>,
@@ -251,7 +251,7 @@ mod tests {
                 ..RangeRequest::default()
             };
             let frame = message::encode(&request, Encoding::Identity).expect("a frame");
-            assert_eq!(is_about_one_key(&frame), one, "{key} {end}");
+            assert_eq!(is_single_key_range(&frame), one, "{key} {end}");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! `kv proxy gateway`: passes on connections, byte for byte.
+//! `kv proxy gateway`: forwards TCP connections byte for byte.
 //!
-//! A new connection goes to the next endpoint that works, or to the one that its DNS record prefers. One that cannot be
-//! reached is left out, and tried again after a while; the client does not notice. When no endpoint works, the client's
-//! connection is closed.
+//! New connections go to the active endpoints round-robin, or by the priority and weight of their SRV records. An
+//! unreachable endpoint is skipped and retried later, without the client noticing. If no endpoint is reachable, the
+//! client's connection is closed.
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,32 +28,30 @@ use crate::util::systemd::notify_init;
 use crate::util::task;
 use crate::util::telemetry::raw;
 
-/// The retry delay that a flag of zero stands for.
+/// The retry delay if `--retry-delay` is zero.
 const DEFAULT_RETRY: Duration = Duration::from_secs(300);
 
-/// How long a connection to an endpoint may take.
-const DIAL_PATIENCE: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The pause after a connection could not be accepted: most often files have run out, and trying at once would only
-/// burn the processor.
+/// Pause after a failed `accept`. The usual cause is the open file limit, so an immediate retry would only waste CPU.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 struct Endpoint {
-    /// `host:port` as it was given: the address may be another one tomorrow.
+    /// The unresolved `host:port`, because the host's IP address can change.
     address: String,
     is_active: AtomicBool,
 }
 
 struct Endpoints {
     all: Vec<Endpoint>,
-    /// The records that have named them, if any have.
-    places: Vec<Place>,
+    /// The SRV records of the endpoints. Empty without DNS discovery.
+    records: Vec<Place>,
     next: AtomicUsize,
     retry: Duration,
 }
 
-/// Runs until the process ends. What is returned is why it cannot begin.
-pub async fn run(gateway: Gateway, places: Vec<Place>) -> Result<(), String> {
+/// Runs until the process ends. Returns only if the gateway cannot start.
+pub async fn run(gateway: Gateway, records: Vec<Place>) -> Result<(), String> {
     let endpoints = check(&gateway)?;
     let listen = &gateway.listen_addr;
     let listener = TcpListener::bind(listen).await;
@@ -61,9 +59,9 @@ pub async fn run(gateway: Gateway, places: Vec<Place>) -> Result<(), String> {
         listener.map_err(|error| format!("listen tcp {listen}: bind: {}", os_text(&error)))?;
     info!(endpoints = ?raw(endpoints.clone()), "ready to proxy client requests");
     notify_init();
-    let endpoints = Arc::new(Endpoints::new(endpoints, places, gateway.retry_delay));
+    let endpoints = Arc::new(Endpoints::new(endpoints, records, gateway.retry_delay));
     // Ends with the process.
-    task::spawn(endpoints.clone().keep_trying());
+    task::spawn(endpoints.clone().retry_inactive());
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
@@ -79,7 +77,7 @@ pub async fn run(gateway: Gateway, places: Vec<Place>) -> Result<(), String> {
     }
 }
 
-/// The endpoints without their schemes, if each has an address and none is this gateway's own.
+/// Returns the endpoints without their schemes. Fails if one does not resolve, or resolves to the gateway itself.
 fn check(gateway: &Gateway) -> Result<Vec<String>, String> {
     let listen = &gateway.listen_addr;
     if !listen.contains(':') {
@@ -115,14 +113,14 @@ fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 impl Endpoints {
-    fn new(addresses: Vec<String>, places: Vec<Place>, retry: Duration) -> Endpoints {
+    fn new(addresses: Vec<String>, records: Vec<Place>, retry: Duration) -> Endpoints {
         let endpoint = |address| Endpoint {
             address,
             is_active: AtomicBool::new(true),
         };
         Endpoints {
             all: addresses.into_iter().map(endpoint).collect(),
-            places,
+            records,
             next: AtomicUsize::new(0),
             retry: if retry.is_zero() {
                 DEFAULT_RETRY
@@ -137,25 +135,25 @@ impl Endpoints {
             return warn!("no endpoint can be reached; closing the client's connection");
         };
         let _ = (client.set_nodelay(true), server.set_nodelay(true));
-        // However it ends, both sides are closed, and each knows its part.
+        // Errors need no handling: both connections are closed, and both peers notice that.
         let _ = copy_bidirectional(&mut client, &mut server).await;
     }
 
-    /// The endpoints as they are to be tried for the next client.
+    /// Returns the endpoints in the order to try for the next client.
     fn order(&self) -> Vec<&Endpoint> {
-        if self.places.is_empty() {
+        if self.records.is_empty() {
             let first = self.next.fetch_add(1, Ordering::Relaxed) % self.all.len();
             let (before, after) = self.all.split_at(first);
             return after.iter().chain(before).collect();
         }
-        let mut places = self.places.clone();
-        dns::arrange(&mut places);
-        let addresses = places.iter().map(discovery::address);
+        let mut records = self.records.clone();
+        dns::arrange(&mut records);
+        let addresses = records.iter().map(discovery::address);
         let named = |address: String| self.all.iter().find(|it| it.address == address);
         addresses.filter_map(named).collect()
     }
 
-    /// Connects to the first of them that works.
+    /// Connects to the first reachable endpoint, and deactivates those that fail.
     async fn dial(&self) -> Option<TcpStream> {
         for endpoint in self.order() {
             if !endpoint.is_active.load(Ordering::Relaxed) {
@@ -173,8 +171,8 @@ impl Endpoints {
         None
     }
 
-    /// Tries those that have failed again and again.
-    async fn keep_trying(self: Arc<Endpoints>) {
+    /// Periodically dials the inactive endpoints, and reactivates those that are reachable.
+    async fn retry_inactive(self: Arc<Endpoints>) {
         loop {
             tokio::time::sleep(self.retry).await;
             let is_idle = |endpoint: &&Endpoint| !endpoint.is_active.load(Ordering::Relaxed);
@@ -198,7 +196,7 @@ impl Endpoints {
 }
 
 async fn connect(address: &str) -> io::Result<TcpStream> {
-    let connected = tokio::time::timeout(DIAL_PATIENCE, TcpStream::connect(address)).await;
+    let connected = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await;
     connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
@@ -220,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_work_is_refused_in_the_words_of_etcd() {
+    fn invalid_flags_are_rejected_with_the_messages_of_etcd() {
         let cases = [
             ("--listen-addr=x", "failed to validate listen address: x"),
             ("--endpoints=", "no endpoints found"),
@@ -236,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_reaches_an_endpoint_that_works() {
+    async fn unreachable_endpoint_is_skipped_and_deactivated() {
         let (gone, dead) = listener().await;
         drop(gone);
         let (server, alive) = listener().await;
@@ -249,17 +247,17 @@ mod tests {
             let (mut server, _) = server.accept().await.expect("the gateway");
             client.write_all(b"question").await.expect("open");
             client.shutdown().await.expect("open");
-            let mut heard = Vec::new();
-            server.read_to_end(&mut heard).await.expect("open");
+            let mut received = Vec::new();
+            server.read_to_end(&mut received).await.expect("open");
             server.write_all(b"answer").await.expect("open");
             drop(server);
             let mut answer = Vec::new();
             client.read_to_end(&mut answer).await.expect("open");
-            (heard, answer)
+            (received, answer)
         };
-        let ((), (heard, answer)) = tokio::join!(passing, talking);
+        let ((), (received, answer)) = tokio::join!(passing, talking);
         assert_eq!(
-            (&heard[..], &answer[..]),
+            (&received[..], &answer[..]),
             (&b"question"[..], &b"answer"[..])
         );
         assert!(!endpoints.all[0].is_active.load(Ordering::Relaxed));

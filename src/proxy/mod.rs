@@ -1,21 +1,21 @@
 //! `kv proxy`: serves many clients with few requests to the cluster.
 //!
 //! A proxy has no state to lose, so any number can run side by side. It forwards calls unchanged, with the caller's
-//! token. It combines watches of the same range into one watch, and lease renewals into one stream. Only clients with the
-//! same token share a watch, because the cluster checks permissions by token.
+//! token. It combines watches of the same range into one watch, and lease renewals into one stream. Only clients with
+//! the same token share a watch, because the cluster checks permissions by token.
 //!
 //! | | |
 //! |---|---|
-//! | [`command`] | flags, under the names of both programs |
-//! | [`start`] | from flags to a proxy that runs, and its end |
-//! | [`front`] | which part answers a call |
-//! | [`watch`] | many watchers on few watches |
-//! | [`renewals`] | many leases on one stream |
-//! | [`namespaced`] | keys below a prefix |
-//! | [`registry`] | proxies that know each other |
+//! | [`command`] | flags of `kv proxy`, `etcd grpc-proxy` and `etcd gateway` |
+//! | [`start`] | startup and shutdown |
+//! | [`front`] | routes each call |
+//! | [`watch`] | combines watches of the same range |
+//! | [`renewals`] | combines lease renewals into one stream |
+//! | [`namespaced`] | adds the `--namespace` prefix to keys |
+//! | [`registry`] | registers the proxy and lists all proxies |
 //! | [`pages`] | health and metrics |
-//! | [`discovery`] | the cluster's addresses by DNS |
-//! | [`gateway`] | connections instead of calls |
+//! | [`discovery`] | finds the cluster's endpoints in DNS |
+//! | [`gateway`] | forwards TCP connections instead of calls |
 
 mod body;
 mod caller;
@@ -41,17 +41,17 @@ use crate::cli::failure::Failure;
 use crate::cli::voice::Voice;
 use crate::util::telemetry;
 
-/// The definitions, for help, completions and the manual page.
+/// The command definition of `kv proxy`, for help, completions and the manual page.
 pub fn command() -> clap::Command {
     command::Kv::command()
 }
 
-/// The same for `etcd`, of which it is a part.
+/// The command definition of `etcd gateway` and `etcd grpc-proxy`.
 pub fn command_of_etcd() -> clap::Command {
     command::Etcd::command()
 }
 
-/// The words behind `etcd` that mean this program.
+/// The subcommands of `etcd` that run this program.
 pub const ETCD_NAMES: [&str; 2] = ["gateway", "grpc-proxy"];
 
 /// Runs `kv proxy`; the first argument is the program's name.

@@ -1,6 +1,6 @@
-//! Calls whose keys have a prefix at the cluster that the proxy's clients do not see.
+//! Handles calls under `--namespace`: keys have a prefix in the cluster that the proxy's clients do not see.
 //!
-//! Locks, elections and users are not among them, as in etcd.
+//! As in etcd, the prefix does not apply to locks, elections and auth calls.
 
 use bytes::Bytes;
 use tonic::Status;
@@ -13,7 +13,7 @@ use crate::rpc::Method;
 use crate::rpc::message::decode;
 use crate::rpc::message::encode;
 
-/// Returns true if there are keys in what is asked or answered.
+/// Returns true if the prefix applies to keys in this method's request or response.
 pub fn concerns(method: Method) -> bool {
     use Method::*;
     matches!(
@@ -22,7 +22,7 @@ pub fn concerns(method: Method) -> bool {
     )
 }
 
-/// Asks the cluster by a client that has the prefix, and returns the answer as a frame.
+/// Sends the call through a namespaced client, and returns the response as a frame.
 pub async fn answer(
     client: &Client,
     method: Method,

@@ -23,28 +23,28 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::util::metrics;
 
-/// How long the cluster may take to answer a read.
-const READ_PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for the read in a health check.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a watch may take to begin.
-const WATCH_PATIENCE: Duration = Duration::from_secs(3);
+/// Timeout for creating the watch in the proxy's own health check.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a member may take to show its metrics.
-const SCRAPE_PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for fetching a member's metrics.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pages on which a member says how it is. Any may answer for the cluster.
-const OF_MEMBERS: [&str; 3] = ["/version", "/livez", "/readyz"];
+/// Status pages that are forwarded to any one member.
+const MEMBER_PAGES: [&str; 3] = ["/version", "/livez", "/readyz"];
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const EXPOSITION: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4");
 
 pub struct Pages {
     pub client: Client,
-    /// For requests that members answer.
-    pub places: Arc<Semaphore>,
-    /// Whether the members' answers in JSON are passed on: they know nothing of a namespace.
+    /// Limits the number of concurrently forwarded requests.
+    pub permits: Arc<Semaphore>,
+    /// Whether JSON gateway calls are forwarded. False with `--namespace`, because they would bypass the prefix.
     pub has_gateway: bool,
-    /// Reaches the cluster as the proxy's clients do.
+    /// Configuration for connecting to this proxy like a client, used by `/proxy/health`.
     pub itself: Option<Config>,
 }
 
@@ -52,14 +52,14 @@ impl Pages {
     pub async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
         let path = request.uri().path();
         let is_call = self.has_gateway && path.starts_with("/v3/");
-        let mut pages = OF_MEMBERS.into_iter();
+        let mut pages = MEMBER_PAGES.into_iter();
         if is_call || pages.any(|page| is_below(path, page)) {
             return self.forward(request).await;
         }
         self.show(&request.into_parts().0).await
     }
 
-    /// Answers with health and metrics, and forwards nothing to the cluster.
+    /// Serves only the health and metrics pages, and never forwards the request itself.
     pub async fn show(&self, head: &Parts) -> Response<Body> {
         if head.method != http::Method::GET {
             return page(StatusCode::METHOD_NOT_ALLOWED, TEXT, "Method Not Allowed\n");
@@ -73,9 +73,9 @@ impl Pages {
         }
     }
 
-    /// Lets a member answer. Each answer is a connection of its own.
+    /// Forwards the request to a member. Each request uses its own connection.
     async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
-        let Ok(place) = self.places.clone().try_acquire_owned() else {
+        let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return page(
                 status,
@@ -86,16 +86,16 @@ impl Pages {
         match self.client.forward(request).await {
             Ok(answer) => answer.map(|body| Body::Page {
                 body,
-                _place: place,
+                _permit: permit,
             }),
             Err(error) => page(StatusCode::BAD_GATEWAY, TEXT, format!("{error}\n")),
         }
     }
 
-    /// The metrics of whichever member shows them.
+    /// Returns the metrics of the first member that responds.
     async fn metrics(&self) -> Response<Body> {
         for member in self.client.servers() {
-            if let Ok(found) = member.http_get("/metrics", SCRAPE_PATIENCE).await {
+            if let Ok(found) = member.http_get("/metrics", SCRAPE_TIMEOUT).await {
                 return page(StatusCode::OK, EXPOSITION, found.text() + "\n");
             }
         }
@@ -105,15 +105,15 @@ impl Pages {
 
     async fn check_itself(&self) -> Result<(), String> {
         let config = self.itself.clone().ok_or("no connection to proxy")?;
-        let client = Client::connect(config).await.map_err(told)?;
+        let client = Client::connect(config).await.map_err(health_error)?;
         check(&client).await?;
         let watch = client.watch();
         let created = watch.create(WatchCreateRequest {
             key: b"a".to_vec(),
             ..WatchCreateRequest::default()
         });
-        match tokio::time::timeout(WATCH_PATIENCE, created).await {
-            Ok(created) => created.map(drop).map_err(told),
+        match tokio::time::timeout(WATCH_TIMEOUT, created).await {
+            Ok(created) => created.map(drop).map_err(health_error),
             Err(_) => Err("WATCH TIMEOUT".into()),
         }
     }
@@ -130,9 +130,9 @@ async fn check(client: &Client) -> Result<(), String> {
         key: b"a".to_vec(),
         ..RangeRequest::default()
     };
-    let client = client.with_timeout(Some(READ_PATIENCE));
+    let client = client.with_timeout(Some(READ_TIMEOUT));
     match client.kv().range(request).await {
-        Err(error) if !is_not_allowed(&error) => Err(told(error)),
+        Err(error) if !is_not_allowed(&error) => Err(health_error(error)),
         _ => Ok(()),
     }
 }
@@ -142,7 +142,7 @@ fn is_not_allowed(error: &client::Error) -> bool {
     refusals.into_iter().any(|refusal| error.is(refusal))
 }
 
-fn told(error: client::Error) -> String {
+fn health_error(error: client::Error) -> String {
     format!("GET ERROR:{error}")
 }
 

@@ -1,7 +1,7 @@
-//! Proxies that know each other: each writes its address below a prefix, under a lease, and clients find all of them there.
+//! Registers the proxy in the cluster: each proxy writes its address under a common prefix, attached to a lease.
 //!
-//! The keys are those of etcd's own naming, so its resolvers read them. Clients that ask for the members of the cluster
-//! get the proxies, because with the real addresses they would bypass them.
+//! The entries have the format of etcd's `naming` package, so etcd's resolvers can read them. MemberList returns the
+//! proxies instead of the members, because clients would use the members' addresses to bypass the proxies.
 
 use std::time::Duration;
 
@@ -19,15 +19,15 @@ use crate::proto::etcdserverpb::MemberListResponse;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
 
-/// The pause before a lost registration is made again.
+/// Pause before registering again after the registration failed or expired.
 const REGISTER_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// How long the cluster may take to answer a call of the registry.
-const CALL_PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for the registry's calls to the cluster.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Registry {
     client: Client,
-    /// Without one, a proxy knows only itself.
+    /// If empty, the proxy does not register and lists only itself.
     prefix: String,
     ttl: i64,
     address: String,
@@ -38,7 +38,7 @@ impl Registry {
     pub fn new(client: &Client, prefix: &str, ttl: i64, address: &str) -> Registry {
         let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         Registry {
-            client: client.with_timeout(Some(CALL_PATIENCE)),
+            client: client.with_timeout(Some(CALL_TIMEOUT)),
             prefix: prefix.trim_end_matches('/').into(),
             ttl,
             address: address.into(),
@@ -46,12 +46,12 @@ impl Registry {
         }
     }
 
-    /// Returns true if clients are told of proxies, and not of members.
+    /// Returns true if MemberList returns proxies instead of members.
     pub fn answers(&self) -> bool {
         !self.address.is_empty()
     }
 
-    /// Keeps this proxy registered, if it is to be.
+    /// Keeps this proxy registered if a prefix is configured. Never returns.
     pub async fn run(&self) {
         if self.prefix.is_empty() {
             return std::future::pending().await;
@@ -91,7 +91,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Takes this proxy out of the list before it ends.
+    /// Deletes the registration during shutdown.
     pub async fn leave(&self) {
         if self.prefix.is_empty() {
             return;
@@ -100,11 +100,11 @@ impl Registry {
             key: format!("{}/{}", self.prefix, self.address).into(),
             ..Default::default()
         };
-        // If it fails, the lease ends soon.
+        // If this fails, the key is deleted when its lease expires.
         let _ = self.client.kv().delete(request).await;
     }
 
-    /// The proxies as clients see them: this one, if no others are known.
+    /// Returns the registered proxies as a member list, or only this proxy if none are found.
     pub async fn members(&self) -> MemberListResponse {
         let mut members = match self.prefix.is_empty() {
             true => Vec::new(),
@@ -140,7 +140,7 @@ fn member(name: &str, address: &str) -> Member {
     }
 }
 
-/// Reads an entry, which may be another program's.
+/// Parses a registration, which another program may have written.
 fn read(value: &[u8]) -> Option<Member> {
     let entry: Value = serde_json::from_slice(value).ok()?;
     let address = entry.get("Addr")?.as_str()?;

@@ -1,10 +1,10 @@
-//! Many leases are renewed on one stream of the cluster.
+//! Combines the lease renewals of many clients into one stream to the cluster per caller.
 //!
-//! The cluster answers renewals in their order, so whose an answer is needs no looking for. Renewing twice does no harm:
-//! when the stream breaks, what has no answer is asked for again on the next one.
+//! The cluster answers renewals in order, so each response belongs to the oldest pending renewal. Renewals are
+//! idempotent: when the stream breaks, the pending ones are sent again on a new stream.
 //!
-//! A member checks a token only when a stream begins. So the first renewal of a client with a token has a stream of its
-//! own: a token that has expired must not go on working on a stream that was opened before.
+//! A member checks the token only when a stream opens. So the first renewal of a client with a token uses a new stream.
+//! Otherwise an expired token would keep working on a shared stream that was opened earlier.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -39,31 +39,31 @@ use crate::rpc::message;
 use crate::rpc::pending::Share;
 use crate::util::task;
 
-/// Most renewals in flight on a stream to the cluster, and of one client.
-const MOST_RENEWING: usize = 1024;
-const MOST_FOR_ONE: usize = 64;
-const _: () = assert!(MOST_FOR_ONE <= MOST_RENEWING);
+/// Maximum number of renewals in flight per stream to the cluster, and per client.
+const MAX_IN_FLIGHT: usize = 1024;
+const MAX_IN_FLIGHT_PER_CLIENT: usize = 64;
+const _: () = assert!(MAX_IN_FLIGHT_PER_CLIENT <= MAX_IN_FLIGHT);
 
-/// Answers on their way to the connection.
-const MOST_SENDING: usize = 16;
+/// Maximum number of responses queued for a client's connection.
+const MAX_QUEUED_RESPONSES: usize = 16;
 
-/// How long a stream that nobody uses stays open.
-const IDLE_PATIENCE: Duration = Duration::from_secs(60);
+/// A stream to the cluster is closed after this long without renewals.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause before a broken stream is opened again.
 const REOPEN_AFTER: Duration = Duration::from_millis(50);
 
 type Answer = Result<LeaseKeepAliveResponse, Status>;
 
-struct Ask {
+struct Renewal {
     id: i64,
     answer: oneshot::Sender<Answer>,
 }
 
-impl Ask {
-    fn new(id: i64) -> (Ask, oneshot::Receiver<Answer>) {
+impl Renewal {
+    fn new(id: i64) -> (Renewal, oneshot::Receiver<Answer>) {
         let (answer, answered) = oneshot::channel();
-        (Ask { id, answer }, answered)
+        (Renewal { id, answer }, answered)
     }
 }
 
@@ -74,15 +74,15 @@ async fn wait(answer: oneshot::Receiver<Answer>) -> Answer {
 
 pub struct Renewals {
     hub: Arc<Hub>,
-    /// The way to the stream of each caller, for all clients that renew in his name.
-    lines: Mutex<HashMap<Caller, mpsc::Sender<Ask>>>,
+    /// The shared stream of each caller. All clients with the same token use it.
+    upstreams: Mutex<HashMap<Caller, mpsc::Sender<Renewal>>>,
 }
 
 impl Renewals {
     pub fn new(hub: Arc<Hub>) -> Arc<Renewals> {
         Arc::new(Renewals {
             hub,
-            lines: Mutex::default(),
+            upstreams: Mutex::default(),
         })
     }
 
@@ -94,7 +94,7 @@ impl Renewals {
         open: Share,
         stop: CancellationToken,
     ) -> Response<Body> {
-        let (sender, pieces) = mpsc::channel(MOST_SENDING);
+        let (sender, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let renewals = self.clone();
         // Ends with the client's stream, or with `stop`.
         task::spawn(async move {
@@ -109,7 +109,7 @@ impl Renewals {
         body::stream(pieces, open)
     }
 
-    /// Answers each request in its turn, until the client has no more.
+    /// Answers the requests in order, until the client closes its stream.
     async fn serve(
         &self,
         caller: &Caller,
@@ -120,8 +120,8 @@ impl Renewals {
             let Some(request) = requests.message::<LeaseKeepAliveRequest>().await? else {
                 return Ok(());
             };
-            let (ask, answer) = Ask::new(request.id);
-            let _ = self.open(caller).send(ask).await;
+            let (renewal, answer) = Renewal::new(request.id);
+            let _ = self.open(caller).send(renewal).await;
             let frame = message::encode(&wait(answer).await?, Encoding::Identity)?;
             let _ = answers.send(Ok(body::piece(frame))).await;
         }
@@ -130,7 +130,7 @@ impl Renewals {
             request.map(|request| Some((request?.id, requests)))
         });
         let renewed = ids.map(|id| async { self.renew(caller, id?).await });
-        let mut renewed = pin!(renewed.buffered(MOST_FOR_ONE));
+        let mut renewed = pin!(renewed.buffered(MAX_IN_FLIGHT_PER_CLIENT));
         while let Some(answer) = renewed.next().await {
             let frame = message::encode(&answer?, Encoding::Identity)?;
             if answers.send(Ok(body::piece(frame))).await.is_err() {
@@ -141,59 +141,62 @@ impl Renewals {
     }
 
     async fn renew(&self, caller: &Caller, id: i64) -> Answer {
-        let (mut ask, answer) = Ask::new(id);
-        // A stream that is just being closed takes nothing more; the next one does.
-        while let Err(refused) = self.line(caller).send(ask).await {
-            ask = refused.0;
+        let (mut renewal, answer) = Renewal::new(id);
+        // A stream that is closing rejects the renewal. The next iteration opens a new stream.
+        while let Err(refused) = self.upstream(caller).send(renewal).await {
+            renewal = refused.0;
         }
         wait(answer).await
     }
 
-    fn line(&self, caller: &Caller) -> mpsc::Sender<Ask> {
-        let mut lines = self.lines.lock();
-        if let Some(line) = lines.get(caller).filter(|line| !line.is_closed()) {
-            return line.clone();
+    fn upstream(&self, caller: &Caller) -> mpsc::Sender<Renewal> {
+        let mut upstreams = self.upstreams.lock();
+        if let Some(upstream) = upstreams
+            .get(caller)
+            .filter(|upstream| !upstream.is_closed())
+        {
+            return upstream.clone();
         }
-        lines.retain(|_, line| !line.is_closed());
-        let line = self.open(caller);
-        lines.insert(caller.clone(), line.clone());
-        line
+        upstreams.retain(|_, upstream| !upstream.is_closed());
+        let upstream = self.open(caller);
+        upstreams.insert(caller.clone(), upstream.clone());
+        upstream
     }
 
-    /// A stream to the cluster, which lives as long as somebody may ask.
-    fn open(&self, caller: &Caller) -> mpsc::Sender<Ask> {
-        let (sender, asks) = mpsc::channel(MOST_FOR_ONE);
+    /// Starts the task for a new stream to the cluster, and returns its queue.
+    fn open(&self, caller: &Caller) -> mpsc::Sender<Renewal> {
+        let (sender, incoming) = mpsc::channel(MAX_IN_FLIGHT_PER_CLIENT);
         let (client, ticket) = self.hub.lane();
-        let line = Line {
+        let upstream = Upstream {
             client: caller.client(&client),
-            asks,
+            incoming,
             waiting: VecDeque::new(),
             _ticket: ticket,
         };
-        // Ends when nobody has asked for a renewal within `IDLE_PATIENCE`, or when nobody can ask any more.
-        task::spawn(line.run());
+        // The task ends after `IDLE_TIMEOUT` without renewals, or when all senders are dropped.
+        task::spawn(upstream.run());
         sender
     }
 }
 
 /// The task behind the stream of one caller.
-struct Line {
+struct Upstream {
     client: Client,
-    asks: mpsc::Receiver<Ask>,
-    /// Renewals that were sent and have no answer yet, in order.
-    waiting: VecDeque<Ask>,
+    incoming: mpsc::Receiver<Renewal>,
+    /// Renewals that were sent but not answered yet, oldest first.
+    waiting: VecDeque<Renewal>,
     _ticket: Arc<()>,
 }
 
-impl Line {
+impl Upstream {
     async fn run(mut self) {
         loop {
             match self.serve().await {
                 Ok(()) => {
-                    // Who asked a moment ago is still served.
-                    self.asks.close();
-                    match self.asks.try_recv() {
-                        Ok(ask) => self.waiting.push_back(ask),
+                    // Serve the renewals that were queued just before the queue closed.
+                    self.incoming.close();
+                    match self.incoming.try_recv() {
+                        Ok(renewal) => self.waiting.push_back(renewal),
                         Err(_) => return,
                     }
                 }
@@ -203,66 +206,66 @@ impl Line {
     }
 
     async fn failed(&mut self, error: client::Error) {
-        let is_passing = error.refusal().is_none() && is_passing(&error);
-        // An error from the cluster itself is the answer to the oldest renewal, whether or not anybody waits for that.
-        if !is_passing && let Some(ask) = self.waiting.pop_front() {
+        let is_transient = error.refusal().is_none() && is_transient(&error);
+        // An error from the cluster belongs to the oldest renewal, even if that renewal's client has left.
+        if !is_transient && let Some(renewal) = self.waiting.pop_front() {
             let status = Status::new(error.code(), error.message());
-            let _ = ask.answer.send(Err(status));
+            let _ = renewal.answer.send(Err(status));
         }
-        self.waiting.retain(|ask| !ask.answer.is_closed());
-        if is_passing {
+        self.waiting.retain(|renewal| !renewal.answer.is_closed());
+        if is_transient {
             tokio::time::sleep(REOPEN_AFTER).await;
         }
     }
 
-    /// Renews over one stream until that breaks, which is an error, or nobody needs it.
+    /// Sends renewals over one stream. Returns an error if the stream breaks, and `Ok` if it is no longer needed.
     async fn serve(&mut self) -> client::Result<()> {
         if self.waiting.is_empty() && !self.wait().await {
             return Ok(());
         }
-        // All that waits fits into it, so there is always room.
-        let (requests, queue) = mpsc::channel(MOST_RENEWING);
-        let renew = |ask: &Ask| requests.try_send(LeaseKeepAliveRequest { id: ask.id });
+        // The queue can hold all pending renewals, so `try_send` never finds it full.
+        let (requests, queue) = mpsc::channel(MAX_IN_FLIGHT);
+        let renew = |renewal: &Renewal| requests.try_send(LeaseKeepAliveRequest { id: renewal.id });
         self.waiting
             .iter()
             .try_for_each(renew)
             .map_err(|_| lost())?;
         let mut answers = self.client.lease().renewals(ReceiverStream::new(queue));
-        let mut patience = IDLE_PATIENCE;
+        let mut idle_timeout = IDLE_TIMEOUT;
         loop {
             tokio::select! {
-                ask = self.asks.recv(), if patience > Duration::ZERO && self.waiting.len() < MOST_RENEWING => {
-                    match ask {
-                        Some(ask) => {
-                            let sent = renew(&ask);
-                            self.waiting.push_back(ask);
+                renewal = self.incoming.recv(), if idle_timeout > Duration::ZERO && self.waiting.len() < MAX_IN_FLIGHT => {
+                    match renewal {
+                        Some(renewal) => {
+                            let sent = renew(&renewal);
+                            self.waiting.push_back(renewal);
                             sent.map_err(|_| lost())?;
                         }
-                        // Nobody will ask any more.
-                        None => patience = Duration::ZERO,
+                        // All senders are dropped. Close as soon as the pending renewals are answered.
+                        None => idle_timeout = Duration::ZERO,
                     }
                 }
                 answer = answers.next() => {
                     let answer = answer.unwrap_or_else(|| Err(lost()))?;
-                    if let Some(ask) = self.waiting.pop_front() {
-                        let _ = ask.answer.send(Ok(answer));
+                    if let Some(renewal) = self.waiting.pop_front() {
+                        let _ = renewal.answer.send(Ok(answer));
                     }
                 }
-                () = tokio::time::sleep(patience), if self.waiting.is_empty() => return Ok(()),
+                () = tokio::time::sleep(idle_timeout), if self.waiting.is_empty() => return Ok(()),
             }
         }
     }
 
-    /// Waits for somebody to ask. False if nobody does.
+    /// Waits for the next renewal. Returns false after the idle timeout, or if all senders are dropped.
     async fn wait(&mut self) -> bool {
-        let asked = tokio::time::timeout(IDLE_PATIENCE, self.asks.recv()).await;
+        let asked = tokio::time::timeout(IDLE_TIMEOUT, self.incoming.recv()).await;
         self.waiting.extend(asked.ok().flatten());
         !self.waiting.is_empty()
     }
 }
 
-/// Whether the connection failed, and not the renewal.
-fn is_passing(error: &client::Error) -> bool {
+/// Returns true if the connection failed, not the renewal.
+fn is_transient(error: &client::Error) -> bool {
     use tonic::Code;
     matches!(
         error.code(),
@@ -280,19 +283,19 @@ mod tests {
     use crate::client::Config;
 
     #[tokio::test]
-    async fn who_has_gone_leaves_its_error_to_nobody() {
+    async fn error_of_an_abandoned_renewal_does_not_fail_the_next_one() {
         let client = Client::connect(Config::new(["127.0.0.1:1"])).await;
-        let (refused, gone) = Ask::new(1);
-        let (next, _answer) = Ask::new(2);
+        let (refused, gone) = Renewal::new(1);
+        let (next, _answer) = Renewal::new(2);
         drop(gone);
-        let mut line = Line {
+        let mut upstream = Upstream {
             client: client.expect("no login"),
-            asks: mpsc::channel(1).1,
+            incoming: mpsc::channel(1).1,
             waiting: VecDeque::from([refused, next]),
             _ticket: Arc::default(),
         };
-        line.failed(ApiError::PermissionDenied.into()).await;
-        let waiting: Vec<i64> = line.waiting.iter().map(|ask| ask.id).collect();
+        upstream.failed(ApiError::PermissionDenied.into()).await;
+        let waiting: Vec<i64> = upstream.waiting.iter().map(|renewal| renewal.id).collect();
         assert_eq!(waiting, [2]);
     }
 }

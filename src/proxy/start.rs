@@ -1,4 +1,4 @@
-//! From flags to a proxy that runs, and its end.
+//! Starts the proxy or the gateway from its flags, and shuts the proxy down on a signal.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::command::Gateway;
 use super::command::Start;
 use super::discovery;
 use super::front::Front;
-use super::front::Shown;
+use super::front::MetricsService;
 use super::gateway;
 use super::pages::Pages;
 use super::registry::Registry;
@@ -41,15 +41,15 @@ use crate::util::task;
 use crate::util::telemetry;
 use crate::util::telemetry::raw;
 
-/// How long the cluster may take to say who its members are.
-const SYNC_PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for fetching the member list during an endpoint sync.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One in this many connections may be used for forwarded requests: each takes another connection to a member, and
-/// calls must not run out of them.
+/// Forwarded HTTP requests may use at most 1/4 of the connection limit. Each needs another connection to a member, and
+/// gRPC calls must not run out of connections.
 const FORWARDED_SHARE: usize = 4;
 
-/// How long calls may take to end when the proxy does.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(5);
+/// How long shutdown waits for calls in progress.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub fn gateway(gateway: Gateway) -> ExitCode {
     net::raise_file_limit();
@@ -96,7 +96,7 @@ fn refuse(reason: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// One thread: a call costs the proxy little more than waking another thread would.
+/// Builds a single-threaded runtime: handling a call costs little more than waking another thread would.
 fn runtime() -> Result<tokio::runtime::Runtime, String> {
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| error.to_string())
@@ -124,7 +124,7 @@ fn check(start: &Start) -> Result<(), String> {
     Ok(())
 }
 
-/// Replaces the endpoints by those that a domain names, if there is one, and returns their records.
+/// If a discovery domain is set, replaces the endpoints with those from DNS and returns their SRV records.
 async fn discover(
     discovery: &Discovery,
     endpoints: &mut Vec<String>,
@@ -139,7 +139,7 @@ async fn discover(
     Ok(places)
 }
 
-/// Runs until a signal comes.
+/// Runs the proxy until it receives a signal.
 async fn run(mut start: Start) -> Result<Ending, String> {
     discover(&start.discovery, &mut start.endpoints).await?;
     let mut signals = Signals::new().map_err(|error| error.to_string())?;
@@ -173,8 +173,8 @@ async fn run(mut start: Start) -> Result<Ending, String> {
     if !start.metrics_addr.is_empty() {
         let bound = bind(&start.metrics_addr)?;
         info!(address = bound.address, "gRPC proxy listening for metrics");
-        let shown = Arc::new(Shown(front.clone()));
-        listeners.spawn(net::serve(bound, shown, settings, stop.clone()));
+        let service = Arc::new(MetricsService(front.clone()));
+        listeners.spawn(net::serve(bound, service, settings, stop.clone()));
     }
     info!("started gRPC proxy");
     notify_init();
@@ -188,13 +188,13 @@ async fn run(mut start: Start) -> Result<Ending, String> {
     front.registry.leave().await;
     stop.cancel();
     let drained = async { while listeners.join_next().await.is_some() {} };
-    if tokio::time::timeout(DRAIN_PATIENCE, drained).await.is_err() {
+    if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
         warn!("shutdown timeout: closing connections with requests in progress");
     }
     Ok(ending)
 }
 
-/// Has every client follow the members of the cluster.
+/// Periodically updates the endpoints of all the proxy's cluster clients from the member list.
 async fn keep_in_sync(front: &Front, interval: Duration) {
     if interval.is_zero() {
         return std::future::pending().await;
@@ -202,9 +202,9 @@ async fn keep_in_sync(front: &Front, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
         let mut clients = front.hub.clients();
-        clients.extend([front.client.clone(), front.apart.clone()]);
+        clients.extend([front.client.clone(), front.bulk_client.clone()]);
         for client in clients {
-            if let Err(error) = client.with_timeout(Some(SYNC_PATIENCE)).sync().await {
+            if let Err(error) = client.with_timeout(Some(SYNC_TIMEOUT)).sync().await {
                 warn!(error = %error, "cannot update the endpoints from the member list; keeping the current ones");
             }
         }
@@ -217,14 +217,16 @@ fn bind(url: &str) -> Result<Bound, String> {
 }
 
 fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front, String> {
-    let inside = match start.namespace.is_empty() {
+    let namespaced_client = match start.namespace.is_empty() {
         true => None,
         false => Some(client.with_namespace(start.namespace.as_bytes())),
     };
-    let keys = inside.as_ref().unwrap_or(&client);
+    let keys = namespaced_client.as_ref().unwrap_or(&client);
     let max_receive = usize::try_from(start.max_recv_bytes).unwrap_or(usize::MAX);
-    // Whoever leaves long answers unread holds up only what goes the same way.
-    let apart = client.apart().map_err(|error| error.to_string())?;
+    // Separate connections, so that large unread responses do not block small calls.
+    let bulk_client = client
+        .with_new_connections()
+        .map_err(|error| error.to_string())?;
     let hub = Hub::new(keys.clone());
     let itself = match start.advertise_client_url.is_empty() {
         true => None,
@@ -233,7 +235,7 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
     Ok(Front {
         hub: hub.clone(),
         renewals: Renewals::new(hub),
-        apart,
+        bulk_client,
         is_ordered: start.experimental_serializable_ordering,
         logs: start.experimental_enable_grpc_logging,
         registry: Arc::new(Registry::new(
@@ -244,19 +246,20 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
         )),
         pages: Pages {
             client: keys.clone(),
-            places: Arc::new(Semaphore::new(net::places() / FORWARDED_SHARE)),
-            has_gateway: inside.is_none(),
+            permits: Arc::new(Semaphore::new(net::places() / FORWARDED_SHARE)),
+            has_gateway: namespaced_client.is_none(),
             itself,
         },
-        max_send: longest(start.max_send_bytes).unwrap_or(usize::MAX),
+        max_send: size_limit(start.max_send_bytes).unwrap_or(usize::MAX),
         max_receive,
-        inside,
+        namespaced_client,
         client,
         stop,
     })
 }
 
-/// How the proxy is reached by its clients. As in etcd, it shows itself its own certificate.
+/// Builds the configuration for connecting to this proxy. As in etcd, the server certificate is also the client
+/// certificate.
 fn itself(start: &Start) -> Config {
     let mut config = Config::new([start.advertise_client_url.clone()]);
     config.tls = start.auto_tls || !start.cert_file.is_empty();
@@ -270,11 +273,11 @@ fn itself(start: &Start) -> Config {
     config
 }
 
-fn longest(bytes: Option<i64>) -> Option<usize> {
+fn size_limit(bytes: Option<i64>) -> Option<usize> {
     usize::try_from(bytes?).ok()
 }
 
-/// How the cluster is reached.
+/// Builds the configuration for connecting to the cluster.
 fn upstream(start: &Start) -> Result<Config, String> {
     let options = tls::Options {
         cert: start.cert.clone(),
@@ -286,8 +289,8 @@ fn upstream(start: &Start) -> Result<Config, String> {
     };
     let mut config = Config::new(start.endpoints.iter().map(String::as_str));
     (config.dialer, config.tls) = Dialer::of_user(options)?;
-    config.ahead = body::AHEAD_BYTES;
-    config.compares = true;
+    config.stream_window_bytes = body::STREAM_WINDOW_BYTES;
+    config.ranks_endpoints = true;
     if !start.dial_keepalive_time.is_zero() {
         config.keepalive = Keepalive {
             interval: start.dial_keepalive_time,
@@ -295,14 +298,14 @@ fn upstream(start: &Start) -> Result<Config, String> {
             while_idle: start.permit_without_stream,
         };
     }
-    config.max_send_bytes = longest(start.max_send_bytes);
+    config.max_send_bytes = size_limit(start.max_send_bytes);
     config.max_receive_bytes = usize::try_from(start.max_recv_bytes).ok();
     Ok(config)
 }
 
-/// Answers the TLS handshakes of clients, if TLS is on.
+/// Builds the TLS acceptor for client connections, or `None` if TLS is off.
 fn acceptor(start: &Start) -> Result<Option<Arc<tls::Acceptor>>, String> {
-    // Also without TLS: a mistake in these flags is to be seen before there is a certificate.
+    // Validate these flags even without TLS, so that an error shows before a certificate is configured.
     let settings = tls::Settings::new(
         &start.tls_min_version,
         &start.tls_max_version,

@@ -1,4 +1,4 @@
-//! The report of etcd's tool.
+//! The report in the format of etcd's `benchmark` tool.
 
 use std::env;
 use std::fmt::Write;
@@ -22,7 +22,7 @@ const BUCKETS: usize = 10;
 const BAR: usize = 40;
 const NANOS: f64 = 1e9;
 
-/// The whole report, with a line for each second if it is to have them.
+/// Formats the whole report. With `sample`, it has a line for each second.
 pub fn text(report: &Report, precise: bool, sample: bool) -> String {
     let mut out = String::new();
     if report.requests() > 0 {
@@ -111,7 +111,7 @@ fn number(value: f64, precise: bool) -> String {
     }
 }
 
-/// What perfdash reads, its fields in the order of etcd's tool.
+/// The perfdash file format, with the fields in the same order as in etcd's tool.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Page {
@@ -142,7 +142,7 @@ impl Page {
     }
 }
 
-/// Writes the file that `--report-perfdash` asks for, and returns the line that tells where it is.
+/// Writes the file for `--report-perfdash`, and returns the message with its path.
 pub fn save_for_perfdash(part: &Part) -> Result<String, Failure> {
     let page = serde_json::to_string_pretty(&Page::of(part)).map_err(Failure::error)?;
     let dir = env::var("ARTIFACTS").ok().filter(|dir| !dir.is_empty());

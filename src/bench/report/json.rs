@@ -1,4 +1,4 @@
-//! Figures for programs: one line for each kind of request. Latencies are in milliseconds.
+//! The JSON report: one line for each request type. Latencies are in milliseconds.
 
 use serde_json::Map;
 use serde_json::Value;

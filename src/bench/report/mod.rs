@@ -1,14 +1,14 @@
-//! What came of a run, in the form that was asked for.
+//! Prints the results of a run in the requested format.
 //!
 //! | | |
 //! |---|---|
-//! | [`etcd`] | the report of etcd's tool, to the byte |
-//! | [`people`] | tables, and steps that double, for who looks at a terminal |
-//! | [`json`] | a line for each kind of request, for programs and for `kv bench compare` |
+//! | [`etcd`] | the report of etcd's tool, byte for byte |
+//! | [`terminal`] | tables and a logarithmic histogram, for a terminal |
+//! | [`json`] | one line for each request type, for programs and for `kv bench compare` |
 
 pub mod etcd;
 pub mod json;
-pub mod people;
+pub mod terminal;
 
 use super::cost::Member;
 use super::flags::Form;
@@ -19,21 +19,21 @@ use crate::cli::failure::Failure;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
 
-/// What a load has measured.
+/// The results of a load.
 #[derive(Default)]
 pub struct Outcome {
     pub parts: Vec<Part>,
-    /// What it cost the members.
+    /// The members' resource usage.
     pub members: Vec<Member>,
-    /// What follows the figures.
+    /// Text to print after the report.
     pub remarks: String,
-    /// etcd's tool has no such load, so nobody expects its report.
+    /// True if etcd's tool has no such load, so that its report format does not apply.
     pub is_ours: bool,
-    /// What was wrong with the answers; then the program does not end well.
+    /// Describes a failed check. If it is set, the program exits with an error.
     pub fault: Option<String>,
 }
 
-/// Requests of one kind, and what etcd's tool prints around their report.
+/// The report of one request type, and the text that etcd's tool prints before and after it.
 pub struct Part {
     pub name: String,
     pub report: Report,
@@ -53,21 +53,21 @@ impl Part {
 }
 
 impl Outcome {
-    /// The outcome with what stands above each part in etcd's form.
-    pub fn under<const PARTS: usize>(mut self, headings: [String; PARTS]) -> Outcome {
+    /// Sets the heading of each part, for etcd's format.
+    pub fn with_headings<const PARTS: usize>(mut self, headings: [String; PARTS]) -> Outcome {
         for (part, heading) in self.parts.iter_mut().zip(headings) {
             part.before = heading;
         }
         self
     }
 
-    /// The outcome with an empty line behind each part in etcd's form.
-    pub fn apart(mut self) -> Outcome {
+    /// Adds an empty line after each part, for etcd's format.
+    pub fn with_blank_lines(mut self) -> Outcome {
         self.parts.iter_mut().for_each(|part| part.after = "\n");
         self
     }
 
-    /// The outcome of a load that etcd's tool does not have, without what was not asked for.
+    /// Marks the load as one that etcd's tool does not have, and drops the parts without requests.
     pub fn ours(mut self) -> Outcome {
         self.parts
             .retain(|part| part.report.requests() + part.report.failures() > 0);
@@ -75,7 +75,7 @@ impl Outcome {
         self
     }
 
-    /// What was measured first, then the rest.
+    /// Appends the results of a later phase. Keeps only that phase's resource usage.
     pub fn then(mut self, rest: Outcome) -> Outcome {
         self.parts.extend(rest.parts);
         self.members = rest.members;
@@ -96,7 +96,7 @@ impl Outcome {
                 .map(|part| json::line(part, &self.members));
             lines.for_each(cli::say);
         } else if self.is_ours || (global.voice == Voice::Own && Terminal::output().is_some()) {
-            cli::show(&format!("{}{}", people::text(self), self.remarks));
+            cli::show(&format!("{}{}", terminal::text(self), self.remarks));
         } else {
             for part in &self.parts {
                 let report = etcd::text(&part.report, global.precise, global.sample);

@@ -1,7 +1,7 @@
-//! Calls over a channel: what goes with them, and what is tried again.
+//! Sends calls over a channel: metadata, deadlines, login and retries.
 //!
-//! What may be sent again after a failure follows etcd's own client: reads whenever a server was unavailable, writes only
-//! when they never left this process.
+//! Retries follow etcd's client. A read is retried whenever a server was unavailable. A write is retried only if it
+//! never left this process.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::client::codec::Messages;
 use crate::client::codec::Responses;
 use crate::client::endpoint::Connection;
 use crate::client::error::Error;
-use crate::client::standing::Wanted;
+use crate::client::ranking::Preference;
 use crate::error::ApiError;
 use crate::net::Address;
 use crate::proto::etcdserverpb::AuthenticateRequest;
@@ -34,16 +34,16 @@ use crate::rpc;
 use crate::rpc::Repeats;
 use crate::util::release::CLUSTER_VERSION;
 
-/// How often one call is tried before its last failure is reported.
-const ATTEMPTS: usize = 100;
+/// Maximum number of attempts for one call. The last error is then returned.
+const MAX_ATTEMPTS: usize = 100;
 
-/// The pause after every endpoint of a quorum has been tried.
-pub(in crate::client) const PAUSE: Duration = Duration::from_millis(25);
+/// Pause between retries, taken after as many attempts as a quorum has members.
+pub(in crate::client) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
 const AUTHENTICATE: Method<AuthenticateRequest, AuthenticateResponse> =
     Method::of(rpc::Method::Authenticate);
 
-/// One RPC: its path, its messages, whether sending it twice does no harm, and where it is done best.
+/// Describes one RPC: its path, its message types, whether it can be retried, and which member should handle it.
 pub(in crate::client) struct Method<Q, R> {
     path: &'static str,
     repeats: Repeats,
@@ -51,7 +51,7 @@ pub(in crate::client) struct Method<Q, R> {
 }
 
 impl<Q, R> Method<Q, R> {
-    /// A method of the API, as the table of all methods has it.
+    /// Describes a method of the etcd API, using the table in [`rpc::Method`].
     pub(in crate::client) const fn of(method: rpc::Method) -> Method<Q, R> {
         Method {
             repeats: method.repeats(),
@@ -59,7 +59,7 @@ impl<Q, R> Method<Q, R> {
         }
     }
 
-    /// A method that only other servers have.
+    /// Describes a method outside the etcd API. It is treated as not idempotent.
     pub(in crate::client) const fn foreign(path: &'static str) -> Method<Q, R> {
         Method {
             path,
@@ -68,8 +68,8 @@ impl<Q, R> Method<Q, R> {
         }
     }
 
-    fn wanted(&self) -> Wanted {
-        Wanted::of(self.repeats)
+    fn preference(&self) -> Preference {
+        Preference::of(self.repeats)
     }
 
     fn is_repeatable(&self) -> bool {
@@ -77,34 +77,33 @@ impl<Q, R> Method<Q, R> {
     }
 }
 
-/// What a call carries besides its message.
+/// The deadline and metadata of a call.
 #[derive(Clone, Debug, Default)]
-pub(in crate::client) struct Terms {
-    /// When the caller stops waiting.
+pub(in crate::client) struct CallOptions {
     pub(in crate::client) deadline: Option<Instant>,
-    /// Fail rather than wait when the server knows no leader.
+    /// Fail instead of waiting if the server has no leader.
     pub(in crate::client) require_leader: bool,
-    /// Whose call it is, if not that of whom this client has logged in.
+    /// Overrides the token of the client's own login.
     pub(in crate::client) token: Option<MetadataValue<Ascii>>,
 }
 
 impl Channel {
-    /// One request, one answer, with retries until the deadline.
+    /// Sends a unary call, and retries it until the deadline.
     pub(in crate::client) async fn unary<Q, R>(
         &self,
         method: &Method<Q, R>,
         request: &Q,
-        terms: Terms,
+        options: CallOptions,
     ) -> Result<R, Error>
     where
         Q: prost::Message,
         R: prost::Message + Default + 'static,
     {
         let message = Bytes::from(request.encode_to_vec());
-        let deadline = terms.deadline;
+        let deadline = options.deadline;
         let attempts = async {
             tokio::select! {
-                answer = self.attempts(method, message, terms) => answer,
+                answer = self.attempts(method, message, options) => answer,
                 error = self.refused(self.refused_limit) => Err(error),
             }
         };
@@ -125,7 +124,7 @@ impl Channel {
         &self,
         method: &Method<Q, R>,
         message: Bytes,
-        terms: Terms,
+        options: CallOptions,
     ) -> Result<R, Error>
     where
         R: prost::Message + Default + 'static,
@@ -134,63 +133,63 @@ impl Channel {
         let mut attempt = 0;
         loop {
             let mut peer = None;
-            let answer = self.attempt(method, message.clone(), &terms, &mut peer);
+            let answer = self.attempt(method, message.clone(), &options, &mut peer);
             let error = match answer.await {
                 Ok(response) => return Ok(response),
                 Err(status) => Error::from(status),
             };
             self.report(method.path, peer.as_deref(), attempt, &error);
             attempt += 1;
-            if attempt >= ATTEMPTS {
+            if attempt >= MAX_ATTEMPTS {
                 return Err(error);
             }
             if self.stale_token(&error) {
-                Box::pin(self.login(terms.clone())).await?;
+                Box::pin(self.login(options.clone())).await?;
             } else if !self.may_repeat(method.is_repeatable(), &error) {
                 return Err(error);
             }
             if attempt.is_multiple_of(quorum) {
-                tokio::time::sleep(PAUSE.mul_f64(0.9 + 0.2 * fastrand::f64())).await;
+                tokio::time::sleep(RETRY_PAUSE.mul_f64(0.9 + 0.2 * fastrand::f64())).await;
             }
         }
     }
 
-    /// Notes which server is asked as soon as it is known.
+    /// Sends the call once. Sets `peer` as soon as a server is picked, so that a failure can be logged with it.
     async fn attempt<Q, R>(
         &self,
         method: &Method<Q, R>,
         message: Bytes,
-        terms: &Terms,
+        options: &CallOptions,
         peer: &mut Option<Arc<str>>,
     ) -> Result<R, Status>
     where
         R: prost::Message + Default + 'static,
     {
         self.check_size(&message)?;
-        let connection = self.pick(method.wanted()).await;
+        let connection = self.pick(method.preference()).await;
         *peer = Some(connection.peer.clone());
-        let leaving = self.leaving(&connection.standing, method.is_repeatable());
+        let failover = self.failover(&connection.ranking, method.is_repeatable());
         tokio::select! {
             biased;
-            answer = self.send(connection, method.path, message, terms) => answer,
-            status = leaving => Err(status),
+            answer = self.send(connection, method.path, message, options) => answer,
+            status = failover => Err(status),
         }
     }
 
-    /// Asks one server once.
-    pub(in crate::client) async fn ask<Q, R>(
+    /// Sends a unary call on the given connection, without retries.
+    pub(in crate::client) async fn send_once<Q, R>(
         &self,
         connection: Connection,
         method: &Method<Q, R>,
         request: &Q,
-        terms: &Terms,
+        options: &CallOptions,
     ) -> Result<R, Status>
     where
         Q: prost::Message,
         R: prost::Message + Default + 'static,
     {
         let message = Bytes::from(request.encode_to_vec());
-        self.send(connection, method.path, message, terms).await
+        self.send(connection, method.path, message, options).await
     }
 
     async fn send<R>(
@@ -198,12 +197,12 @@ impl Channel {
         connection: Connection,
         path: &'static str,
         message: Bytes,
-        terms: &Terms,
+        options: &CallOptions,
     ) -> Result<R, Status>
     where
         R: prost::Message + Default + 'static,
     {
-        let request = self.request(message, terms)?;
+        let request = self.request(message, options)?;
         let origin = connection.origin();
         let mut grpc = Grpc::with_origin(connection, origin).max_decoding_message_size(usize::MAX);
         let path = PathAndQuery::from_static(path);
@@ -211,75 +210,75 @@ impl Channel {
         Ok(response.into_inner())
     }
 
-    /// Opens a stream of answers to a stream of requests. Not retried: whoever owns the stream knows how.
+    /// Opens a bidirectional stream. Does not retry, because only the caller knows how to resume the stream.
     ///
-    /// Servers may answer nothing before they have seen a request, so `requests` must not wait for the
-    /// result.
+    /// A server may send its headers only after the first request. So `requests` must not wait for this function to
+    /// return.
     pub(in crate::client) async fn stream<Q, R>(
         &self,
         method: &Method<Q, R>,
         requests: impl Stream<Item = Q> + Send + 'static,
-        terms: Terms,
+        options: CallOptions,
     ) -> Result<Responses<R>, Error>
     where
         Q: prost::Message,
         R: prost::Message + Default + 'static,
     {
         if self.token.read().is_some() {
-            // A stream outlives tokens: it starts with a fresh one.
-            self.login(terms.clone()).await?;
+            // Log in again, so that the long-lived stream starts with a fresh token.
+            self.login(options.clone()).await?;
         }
         let connection = tokio::select! {
-            connection = self.pick(method.wanted()) => connection,
+            connection = self.pick(method.preference()) => connection,
             error = self.refused(self.refused_limit) => return Err(error),
         };
-        let leaving = self.leaving(&connection.standing, true);
+        let failover = self.failover(&connection.ranking, true);
         let origin = connection.origin();
         let mut grpc = Grpc::with_origin(connection, origin).max_decoding_message_size(usize::MAX);
         let requests =
             tokio_stream::StreamExt::map(requests, |message| Bytes::from(message.encode_to_vec()));
-        let request = self.request(requests, &terms)?;
+        let request = self.request(requests, &options)?;
         let path = PathAndQuery::from_static(method.path);
-        let mut leaving = Box::pin(leaving.fuse());
+        let mut failover = Box::pin(failover.fuse());
         let response = tokio::select! {
             biased;
             response = grpc.streaming(request, path, self.codec()) => response?,
-            status = &mut leaving => return Err(status.into()),
+            status = &mut failover => return Err(status.into()),
         };
-        Ok(Responses::new(response.into_inner(), leaving))
+        Ok(Responses::new(response.into_inner(), failover))
     }
 
-    /// Opens a stream of answers to one request, for the caller to read to its end.
-    pub(in crate::client) async fn answers<Q, R>(
+    /// Opens a server-streaming call. The client applies the deadline only to opening the stream.
+    pub(in crate::client) async fn server_stream<Q, R>(
         &self,
         method: &Method<Q, R>,
         request: Q,
-        terms: Terms,
+        options: CallOptions,
     ) -> Result<Responses<R>, Error>
     where
         Q: prost::Message + Clone + 'static,
         R: prost::Message + Default + 'static,
     {
-        let deadline = terms.deadline;
-        let open = self.stream(method, tokio_stream::once(request), terms);
+        let deadline = options.deadline;
+        let open = self.stream(method, tokio_stream::once(request), options);
         until(deadline, open).await
     }
 
-    fn request<T>(&self, message: T, terms: &Terms) -> Result<Request<T>, Status> {
+    fn request<T>(&self, message: T, options: &CallOptions) -> Result<Request<T>, Status> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
         metadata.insert(
             "client-api-version",
             MetadataValue::from_static(CLUSTER_VERSION),
         );
-        if terms.require_leader {
+        if options.require_leader {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
         }
-        let token = terms.token.clone().or_else(|| self.token.read().clone());
+        let token = options.token.clone().or_else(|| self.token.read().clone());
         if let Some(token) = token {
             metadata.insert("token", token);
         }
-        if let Some(deadline) = terms.deadline {
+        if let Some(deadline) = options.deadline {
             request.set_timeout(deadline.saturating_duration_since(Instant::now()));
         }
         Ok(request)
@@ -299,12 +298,12 @@ impl Channel {
         Messages::new(self.max_receive)
     }
 
-    /// Asks for a token with the configured name and password; without them there is nothing to do.
-    pub(in crate::client) async fn login(&self, terms: Terms) -> Result<(), Error> {
+    /// Authenticates with the configured name and password, and stores the token. Does nothing without credentials.
+    pub(in crate::client) async fn login(&self, options: CallOptions) -> Result<(), Error> {
         let Some(credentials) = &self.credentials else {
             return Ok(());
         };
-        match self.unary(&AUTHENTICATE, credentials, terms).await {
+        match self.unary(&AUTHENTICATE, credentials, options).await {
             Ok(AuthenticateResponse { token, .. }) => {
                 *self.token.write() = Some(header(&token)?);
                 Ok(())
@@ -314,7 +313,7 @@ impl Channel {
         }
     }
 
-    /// Returns true if a new token may turn this failure into an answer.
+    /// Returns true if logging in again may fix this error.
     pub(in crate::client) fn stale_token(&self, error: &Error) -> bool {
         self.credentials.is_some()
             && matches!(
@@ -328,15 +327,15 @@ impl Channel {
             return self.size() > 1;
         }
         match error.code() {
-            // A deadline of the server's own making, as the caller's is still to come. etcd's client repeats everything
-            // then, also a write that has been done.
+            // The server's own timeout expired, because the caller's deadline has not passed yet. etcd's client
+            // retries every call here, even a write that was already applied.
             Code::DeadlineExceeded | Code::Cancelled => repeatable,
             Code::Unavailable => repeatable || error.is_unsent(),
             _ => false,
         }
     }
 
-    /// Logs a failed attempt with the fields that etcd's client gives it.
+    /// Logs a failed attempt with the same fields as etcd's client.
     fn report(&self, method: &'static str, peer: Option<&str>, attempt: usize, error: &Error) {
         let (_, address) = Address::read(&self.config.endpoints[0]);
         let target = format!("etcd-endpoints://{:p}/{}", self, address.authority());

@@ -1,4 +1,4 @@
-//! Responses between a watch stream and a watcher's owner, bounded in number and in bytes.
+//! The queue of responses from a watch stream to a watcher's owner. It is bounded by count and by bytes.
 
 use std::sync::Arc;
 
@@ -10,49 +10,49 @@ use crate::client::Result;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::mvccpb::Event;
 
-/// Smaller responses count by their number alone.
+/// Responses below this size count only towards the count limit, not the byte limit.
 const LARGE_BYTES: usize = 4 << 10;
 
-/// Where a watcher's responses go. Each says by its `watch_id` which watcher of the stream it is for; -1 is all of them.
+/// The sending side of the queue. The `watch_id` of a response identifies its watcher; -1 means all watchers.
 #[derive(Clone)]
 pub struct Output {
     responses: mpsc::Sender<Unread>,
-    room: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
     bytes: u32,
 }
 
-/// The responses that an owner has not read yet.
+/// The receiving side of the queue.
 pub struct Inbox(mpsc::Receiver<Unread>);
 
 struct Unread {
     response: Result<WatchResponse>,
-    _room: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Output {
-    /// Makes room for so many responses and bytes. One response is taken whatever its size.
+    /// Creates a queue with these limits. A response larger than `bytes` is accepted, and uses the whole byte budget.
     pub fn new(responses: usize, bytes: u32) -> (Output, Inbox) {
         let (sender, receiver) = mpsc::channel(responses);
         let output = Output {
             responses: sender,
-            room: Arc::new(Semaphore::new(bytes as usize)),
+            budget: Arc::new(Semaphore::new(bytes as usize)),
             bytes,
         };
         (output, Inbox(receiver))
     }
 
-    /// Waits until there is room. An owner who has gone hears nothing.
+    /// Waits for capacity and queues the response. Discards it if the receiver was dropped.
     pub(super) async fn send(&self, response: Result<WatchResponse>) {
-        let room = match response.as_ref().map_or(0, size) {
+        let budget = match response.as_ref().map_or(0, size) {
             ..LARGE_BYTES => None,
             size => {
                 let size = u32::try_from(size).unwrap_or(u32::MAX).min(self.bytes);
-                self.room.clone().acquire_many_owned(size).await.ok()
+                self.budget.clone().acquire_many_owned(size).await.ok()
             }
         };
         let unread = Unread {
             response,
-            _room: room,
+            _permit: budget,
         };
         let _ = self.responses.send(unread).await;
     }
@@ -63,18 +63,18 @@ impl Output {
 }
 
 impl Inbox {
-    /// Waits for the next response. There is none once nobody can send any more.
+    /// Waits for the next response. Returns `None` once all senders are dropped.
     pub async fn recv(&mut self) -> Option<Result<WatchResponse>> {
         Some(self.0.recv().await?.response)
     }
 
-    /// The next response, if it is there.
+    /// Returns the next response without waiting.
     pub fn try_recv(&mut self) -> Option<Result<WatchResponse>> {
         Some(self.0.try_recv().ok()?.response)
     }
 }
 
-/// About what a response takes.
+/// Estimates the memory of a response, in bytes.
 fn size(response: &WatchResponse) -> usize {
     let size = |event: &Event| {
         let kvs = event.kv.iter().chain(&event.prev_kv);
@@ -92,7 +92,7 @@ mod tests {
     use crate::proto::mvccpb::KeyValue;
 
     #[test]
-    fn an_owner_who_does_not_read_holds_so_many_bytes() {
+    fn unread_responses_are_bounded_by_count_and_bytes() {
         let response = |size| {
             let kv = KeyValue {
                 value: vec![7; size].into(),
@@ -107,7 +107,7 @@ mod tests {
                 ..WatchResponse::default()
             })
         };
-        // How many find room, of those that are of this size.
+        // Counts how many responses of this size fit into the queue.
         let fill = |output: &Output, size| {
             let send = || output.send(response(size)).now_or_never();
             std::iter::from_fn(send).count()

@@ -1,7 +1,7 @@
-//! The task behind a [`Watch`](super::Watch): one stream, and the watchers on it.
+//! The task behind a [`Watch`](super::Watch): runs one stream and all watchers on it.
 //!
-//! For each watcher it knows the next revision that has not been delivered. When the stream breaks, it opens another, on any
-//! server, and starts every watcher again there; the watcher's owner sees nothing of it.
+//! The task tracks the next revision to deliver to each watcher. When the stream breaks, it opens a new stream on any
+//! server and recreates every watcher from that revision. The watcher's owner does not notice the reconnect.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -35,24 +35,24 @@ use crate::rpc;
 
 const WATCH: Method<WatchRequest, WatchResponse> = Method::of(rpc::Method::Watch);
 
-/// How often a stream that nobody asks for progress is asked for it.
-const ASK_PROGRESS_EVERY: Duration = Duration::from_secs(60);
+/// Interval of the task's own progress requests, which advance the revision of idle watchers.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often it is asked for while an owner waits to be told: a member that is not up to date leaves the question
-/// unanswered.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// Retry interval of a progress request that an owner waits for. A member ignores the request while a watcher is
+/// unsynced.
+const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The first pause before a lost stream is opened again.
-const BACKOFF: Duration = Duration::from_millis(1);
+const MIN_BACKOFF: Duration = Duration::from_millis(1);
 
-/// The longest such pause.
-const BACKOFF_LIMIT: Duration = Duration::from_millis(100);
+/// The longest pause before a lost stream is opened again.
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The most answers about progress that may be on their way while a watcher is created, and be heard after it: members
-/// keep fewer responses of a stream that they have not sent.
-const MOST_LATE_ANSWERS: usize = 256;
+/// Maximum number of progress responses that can be requested before a watcher is created and arrive after it. A member
+/// queues fewer unsent responses per stream than this.
+const MAX_LATE_PROGRESS_RESPONSES: usize = 256;
 
-/// What the owners of watchers want of the stream.
+/// A command from a `Watch` or `Watcher` to the task.
 pub enum Control {
     Create {
         name: i64,
@@ -63,48 +63,48 @@ pub enum Control {
     Remove(i64),
 }
 
-/// A watcher as the task knows it.
-struct Watching {
-    /// How to create it again; its start revision is the next one to be delivered.
+/// The task's state for one watcher.
+struct WatcherState {
+    /// The request that recreates the watcher. Its start revision is the next revision to deliver.
     request: WatchCreateRequest,
     output: Output,
-    /// The number the server knows it by on the present stream.
+    /// The server's watch ID on the current stream.
     id: Option<i64>,
-    /// The owner has heard that the watch exists.
+    /// True once the owner has been sent the `created` response.
     announced: bool,
-    /// The pieces so far of a response that comes in several.
-    pieces: Option<WatchResponse>,
-    /// Everything before the start revision was delivered, or did not concern the owner.
+    /// The fragments received so far of a fragmented response.
+    fragments: Option<WatchResponse>,
+    /// True if the start revision was advanced by the task, so that the owner needs no event before it.
     resumes: bool,
-    /// The revision that the present stream begins with though the owner has had it; 0 if there is none.
+    /// The already delivered revision at which the current stream starts, or 0. Its events are filtered out.
     repeated: i64,
-    /// The number of answers about progress that may be older than the watcher, as they were asked for before it; and
-    /// the revision up to which that is so.
-    early: usize,
-    made_at: i64,
+    /// The number of progress requests that were unanswered when the watcher was created. Their responses may not cover
+    /// this watcher, unless their revision is above `created_at`, the revision of the `created` response.
+    early_progress: usize,
+    created_at: i64,
 }
 
 type Answers = Pin<Box<dyn Stream<Item = Result<WatchResponse>> + Send>>;
 
-/// One stream, as long as somebody holds it or a watcher on it.
+/// One watch stream. It runs as long as its `Watch` or one of its watchers exists.
 pub struct Session {
     client: Client,
-    watchers: BTreeMap<i64, Watching>,
-    /// The server's numbers for watchers on the present stream.
+    watchers: BTreeMap<i64, WatcherState>,
+    /// Maps the server's watch IDs on the current stream to the keys of `watchers`.
     ids: BTreeMap<i64, i64>,
-    /// Watchers whose creation has been sent and not answered, in order.
+    /// Watchers whose create request is sent but not answered, oldest first.
     creating: VecDeque<i64>,
-    /// Where requests of the present stream go. Holds no more than owners have asked for.
+    /// Sends requests on the current stream. Unbounded, but it only grows with the owners' own requests.
     requests: Option<mpsc::UnboundedSender<WatchRequest>>,
     pause: Duration,
-    /// Requests for progress that no owner has made, nor any owner since, and that have no answer.
-    quiet: usize,
-    /// An owner has asked, and there was no answer since.
-    waits: bool,
-    /// Requests for progress on the present stream that have no answer. Servers leave some without.
+    /// Unanswered progress requests that the task has sent on its own since an owner's last request.
+    internal_progress: usize,
+    /// True if an owner has requested progress and no progress response has arrived since.
+    owner_waits: bool,
+    /// Unanswered progress requests on the current stream. Servers never answer some of them.
     unanswered: usize,
-    /// Owners who have asked, and were not told: the answer might not be about their newest watchers, or was lost.
-    owed: usize,
+    /// Progress notifications still due to owners, because a response was lost or may not cover the newest watchers.
+    progress_due: usize,
 }
 
 impl Session {
@@ -115,19 +115,22 @@ impl Session {
             ids: BTreeMap::new(),
             creating: VecDeque::new(),
             requests: None,
-            pause: BACKOFF,
-            quiet: 0,
-            waits: false,
+            pause: MIN_BACKOFF,
+            internal_progress: 0,
+            owner_waits: false,
             unanswered: 0,
-            owed: 0,
+            progress_due: 0,
         }
     }
 
     pub async fn run(mut self, mut control: mpsc::UnboundedReceiver<Control>) {
         let mut answers: Option<Answers> = None;
-        let mut quiet = interval_at(Instant::now() + ASK_PROGRESS_EVERY, ASK_PROGRESS_EVERY);
-        let mut again = interval_at(Instant::now() + ASK_AGAIN_AFTER, ASK_AGAIN_AFTER);
-        for interval in [&mut quiet, &mut again] {
+        let mut periodic = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
+        let mut again = interval_at(
+            Instant::now() + PROGRESS_RETRY_INTERVAL,
+            PROGRESS_RETRY_INTERVAL,
+        );
+        for interval in [&mut periodic, &mut again] {
             interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         }
         loop {
@@ -144,21 +147,21 @@ impl Session {
             };
             tokio::select! {
                 biased;
-                wanted = control.recv() => match wanted {
-                    Some(wanted) => self.control(wanted),
-                    // Nobody is left who could hear anything.
+                command = control.recv() => match command {
+                    Some(command) => self.control(command),
+                    // All handles are dropped.
                     None => return,
                 },
-                // Who hears of nothing comes no further, and would have to begin again below a compaction.
-                _ = quiet.tick(), if !self.ids.is_empty() => self.ask_quietly(),
-                _ = again.tick(), if self.owed > 0 && !self.ids.is_empty() => self.ask_quietly(),
+                // Without progress, an idle watcher would resume from an old revision, which may be compacted.
+                _ = periodic.tick(), if !self.ids.is_empty() => self.request_internal_progress(),
+                _ = again.tick(), if self.progress_due > 0 && !self.ids.is_empty() => self.request_internal_progress(),
                 answer = answer => match answer {
                     Ok(response) => self.deliver(response).await,
                     Err(error) if is_final(&error) => return self.fail(error).await,
                     Err(_) => {
                         answers = None;
                         tokio::time::sleep(self.pause).await;
-                        self.pause = self.pause.mul_f64(1.25).min(BACKOFF_LIMIT);
+                        self.pause = self.pause.mul_f64(1.25).min(MAX_BACKOFF);
                     }
                 },
             }
@@ -167,38 +170,39 @@ impl Session {
 
     /// Opens a stream and creates every watcher on it.
     fn connect(&mut self) -> Answers {
-        // Without a bound: a request for each watcher there is goes in before anybody reads.
+        // Unbounded, because the create requests of all watchers are queued before the stream reads any.
         let (requests, queue) = mpsc::unbounded_channel();
         self.requests = Some(requests);
         self.creating.clear();
         self.ids.clear();
-        (self.unanswered, self.quiet) = (0, 0);
-        if std::mem::take(&mut self.waits) {
-            self.owed = self.owed.max(1);
+        (self.unanswered, self.internal_progress) = (0, 0);
+        if std::mem::take(&mut self.owner_waits) {
+            self.progress_due = self.progress_due.max(1);
         }
         let names: Vec<i64> = self.watchers.keys().copied().collect();
         for name in names {
             self.create(name);
         }
-        let (channel, terms) = (self.client.channel.clone(), self.client.stream_terms());
+        let (channel, options) = (self.client.channel.clone(), self.client.stream_options());
         let queue = UnboundedReceiverStream::new(queue);
-        let opening = async move { channel.stream(&WATCH, queue, terms).await };
+        let opening = async move { channel.stream(&WATCH, queue, options).await };
         Box::pin(opening.try_flatten_stream())
     }
 
-    /// Sends the creation of a watcher, from the revision it has reached.
+    /// Sends the create request for a watcher, starting at the revision it has reached.
     fn create(&mut self, name: i64) {
         let Some(watcher) = self.watchers.get_mut(&name) else {
             return;
         };
         watcher.id = None;
-        watcher.pieces = None;
-        (watcher.early, watcher.made_at) = (self.unanswered.min(MOST_LATE_ANSWERS), i64::MAX);
+        watcher.fragments = None;
+        (watcher.early_progress, watcher.created_at) =
+            (self.unanswered.min(MAX_LATE_PROGRESS_RESPONSES), i64::MAX);
         let mut request = watcher.request.clone();
         watcher.repeated = 0;
         if watcher.resumes && request.start_revision > 1 {
-            // Servers answer no question about progress while a watcher is still to begin, and the next change may be
-            // far away. So it begins with what is there.
+            // Servers ignore progress requests while a watcher starts at a future revision, and the next write may be
+            // far off. So start one revision earlier, and filter out the repeated events.
             request.start_revision -= 1;
             watcher.repeated = request.start_revision;
         }
@@ -206,44 +210,44 @@ impl Session {
         self.send(RequestUnion::CreateRequest(request));
     }
 
-    fn ask_quietly(&mut self) {
-        self.quiet += 1;
-        self.ask_progress();
+    fn request_internal_progress(&mut self) {
+        self.internal_progress += 1;
+        self.send_progress_request();
     }
 
-    fn ask_progress(&mut self) {
+    fn send_progress_request(&mut self) {
         self.unanswered += 1;
         self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}));
     }
 
     fn send(&self, request: RequestUnion) {
         if let Some(requests) = &self.requests {
-            // A stream that has ended is noticed where its answers are read.
+            // If the stream has ended, the response side reports the error.
             let _ = requests.send(WatchRequest {
                 request_union: Some(request),
             });
         }
     }
 
-    fn control(&mut self, wanted: Control) {
-        match wanted {
+    fn control(&mut self, command: Control) {
+        match command {
             Control::Create {
                 name,
                 mut request,
                 output,
             } => {
                 let namespace = &self.client.namespace;
-                namespace.enter(&mut request.key, &mut request.range_end);
-                let watcher = Watching {
+                namespace.prefix_range(&mut request.key, &mut request.range_end);
+                let watcher = WatcherState {
                     request,
                     output,
                     id: None,
                     announced: false,
-                    pieces: None,
+                    fragments: None,
                     resumes: false,
                     repeated: 0,
-                    early: 0,
-                    made_at: 0,
+                    early_progress: 0,
+                    created_at: 0,
                 };
                 self.watchers.insert(name, watcher);
                 if self.requests.is_some() {
@@ -251,15 +255,15 @@ impl Session {
                 }
             }
             Control::Progress => {
-                // Without watchers there is nobody to be told.
-                (self.quiet, self.waits) = (0, !self.watchers.is_empty());
-                self.ask_progress();
+                // Without watchers, no owner could receive the notification.
+                (self.internal_progress, self.owner_waits) = (0, !self.watchers.is_empty());
+                self.send_progress_request();
             }
             Control::Remove(name) => self.remove(name),
         }
     }
 
-    /// Forgets a watcher here and on the server.
+    /// Removes a watcher and cancels it on the server.
     fn remove(&mut self, name: i64) {
         let id = self.watchers.remove(&name).and_then(|watcher| watcher.id);
         if let Some(watch_id) = id {
@@ -273,83 +277,85 @@ impl Session {
     }
 
     async fn deliver(&mut self, response: WatchResponse) {
-        self.pause = BACKOFF;
+        self.pause = MIN_BACKOFF;
         if response.created {
             self.created(response).await;
         } else if response.watch_id == -1 {
             self.progress(response).await;
         } else if let Some(&name) = self.ids.get(&response.watch_id) {
-            self.hand_over(name, response).await;
+            self.deliver_to(name, response).await;
         }
     }
 
-    /// Every watcher that the server knew has been sent everything up to a revision.
+    /// Handles a progress response: all watchers that the server knew have received every event up to its revision.
     async fn progress(&mut self, response: WatchResponse) {
-        debug_assert!(self.quiet <= self.unanswered);
-        let was_asked = std::mem::take(&mut self.waits) || self.quiet == 0;
-        self.quiet = self.quiet.saturating_sub(1);
+        debug_assert!(self.internal_progress <= self.unanswered);
+        let was_asked = std::mem::take(&mut self.owner_waits) || self.internal_progress == 0;
+        self.internal_progress = self.internal_progress.saturating_sub(1);
         self.unanswered = self.unanswered.saturating_sub(1);
-        // It may say nothing of the newest watchers, whose owner may have asked after starting them.
+        // The response may not cover the newest watchers, and their owner may have asked after starting them.
         let mut is_early = false;
         let now = response.header.map_or(0, |header| header.revision);
         for watcher in self.watchers.values_mut() {
-            if watcher.early > 0 && now <= watcher.made_at {
-                watcher.early -= 1;
+            if watcher.early_progress > 0 && now <= watcher.created_at {
+                watcher.early_progress -= 1;
                 is_early = true;
             } else if watcher.id.is_some() {
                 watcher.advance(&response);
             }
         }
-        self.owed += usize::from(was_asked);
-        if is_early && self.owed > 0 {
-            // The server is up to date by now, and there may have been many questions that it left unanswered. So this
-            // does not wait for the time to ask again.
-            self.ask_quietly();
+        self.progress_due += usize::from(was_asked);
+        if is_early && self.progress_due > 0 {
+            // Ask again immediately instead of waiting for the retry timer. The server is synced now, and each
+            // request that it ignored earlier can cost one more round trip.
+            self.request_internal_progress();
         }
         if !is_early && self.creating.is_empty() {
-            for _ in 0..std::mem::take(&mut self.owed) {
-                self.tell(&response).await;
+            for _ in 0..std::mem::take(&mut self.progress_due) {
+                self.notify_progress(&response).await;
             }
         }
     }
 
-    /// Tells all owners of progress. Watchers that share a queue hear it once.
-    async fn tell(&mut self, response: &WatchResponse) {
-        let mut told: Option<Output> = None;
+    /// Sends a progress notification to all owners. Consecutive watchers that share a queue receive it once.
+    async fn notify_progress(&mut self, response: &WatchResponse) {
+        let mut previous: Option<Output> = None;
         for name in self.ids.values() {
             let Some(watcher) = self.watchers.get(name) else {
                 continue;
             };
-            if told
+            if previous
                 .as_ref()
-                .is_some_and(|told| told.is_same(&watcher.output))
+                .is_some_and(|previous| previous.is_same(&watcher.output))
             {
                 continue;
             }
             let output = watcher.output.clone();
             output.send(Ok(response.clone())).await;
-            told = Some(output);
+            previous = Some(output);
         }
     }
 
-    /// The answer to the oldest unanswered creation.
+    /// Handles the response to the oldest pending create request.
     async fn created(&mut self, mut response: WatchResponse) {
         let Some(name) = self.creating.pop_front() else {
             return;
         };
         if response.canceled {
-            return self.hand_over(name, response).await;
+            return self.deliver_to(name, response).await;
         }
         let Some(watcher) = self.watchers.get_mut(&name) else {
-            // Dropped before the server knew it.
+            // The watcher was dropped before the server confirmed it.
             return self.cancel(response.watch_id);
         };
         debug_assert!(watcher.id.is_none(), "{name} was created twice");
         watcher.id = Some(response.watch_id);
-        watcher.made_at = response.header.map_or(i64::MAX, |header| header.revision);
-        if watcher.request.start_revision == 0 || watcher.request.start_revision > watcher.made_at {
-            // There is nothing yet that it could miss.
-            watcher.early = 0;
+        watcher.created_at = response.header.map_or(i64::MAX, |header| header.revision);
+        if watcher.request.start_revision == 0
+            || watcher.request.start_revision > watcher.created_at
+        {
+            // The watcher starts in the future, so earlier progress responses cannot skip any of its events.
+            watcher.early_progress = 0;
         }
         self.ids.insert(response.watch_id, name);
         if watcher.announced {
@@ -357,7 +363,7 @@ impl Session {
         }
         watcher.announced = true;
         if let (0, Some(header)) = (watcher.request.start_revision, &response.header) {
-            // "From now on" must mean the same now after a reconnect.
+            // Pin "from now on" to a revision, so that a reconnect misses no events.
             watcher.request.start_revision = header.revision + 1;
             watcher.resumes = true;
         }
@@ -365,15 +371,15 @@ impl Session {
         watcher.output.send(Ok(response)).await;
     }
 
-    /// Gives a response to its watcher and notes how far the watcher has come.
-    async fn hand_over(&mut self, name: i64, response: WatchResponse) {
+    /// Delivers a response to its watcher and advances the watcher's revision.
+    async fn deliver_to(&mut self, name: i64, response: WatchResponse) {
         let Some(watcher) = self.watchers.get_mut(&name) else {
             return;
         };
-        let Some(mut response) = watcher.whole(response) else {
+        let Some(mut response) = watcher.merge_fragments(response) else {
             return;
         };
-        if watcher.lacks_only_repeated(&response) {
+        if watcher.only_repeated_is_compacted(&response) {
             watcher.resumes = false;
             if let Some(id) = watcher.id.take() {
                 self.ids.remove(&id);
@@ -381,19 +387,19 @@ impl Session {
             }
             return self.create(name);
         }
-        if watcher.leave_repeated(&mut response) {
+        if watcher.remove_repeated(&mut response) {
             return;
         }
         watcher.advance(&response);
         response.watch_id = name;
         for event in &mut response.events {
             let kvs = event.kv.iter_mut().chain(&mut event.prev_kv);
-            self.client.namespace.leave_all(kvs);
+            self.client.namespace.strip_all(kvs);
         }
         let (ended, compacted) = (response.canceled, response.compact_revision != 0);
         watcher.output.send(Ok(response)).await;
         if ended && compacted {
-            // The server keeps the number of a compacted watch until it is told.
+            // The server keeps the ID of a compacted watch until the client cancels it.
             self.remove(name);
         } else if ended {
             let watcher = self.watchers.remove(&name);
@@ -403,7 +409,7 @@ impl Session {
         }
     }
 
-    /// Tells every watcher why there will be nothing more.
+    /// Sends the final error to every watcher.
     async fn fail(self, error: Error) {
         for watcher in self.watchers.into_values() {
             watcher.output.send(Err(error.clone())).await;
@@ -411,19 +417,19 @@ impl Session {
     }
 }
 
-impl Watching {
-    /// Puts the pieces of a response together; nothing while some are missing.
-    fn whole(&mut self, response: WatchResponse) -> Option<WatchResponse> {
+impl WatcherState {
+    /// Merges the fragments of a response. Returns `None` until the last fragment arrives.
+    fn merge_fragments(&mut self, response: WatchResponse) -> Option<WatchResponse> {
         let more = response.fragment;
-        let whole = match self.pieces.take() {
-            Some(mut pieces) => {
-                pieces.events.extend(response.events);
-                pieces
+        let whole = match self.fragments.take() {
+            Some(mut fragments) => {
+                fragments.events.extend(response.events);
+                fragments
             }
             None => response,
         };
         if more {
-            self.pieces = Some(whole);
+            self.fragments = Some(whole);
             return None;
         }
         Some(WatchResponse {
@@ -432,14 +438,14 @@ impl Watching {
         })
     }
 
-    /// True if the watch has ended because of what was compacted, and the owner has had all of that.
-    fn lacks_only_repeated(&self, response: &WatchResponse) -> bool {
+    /// Returns true if the watch was cancelled by a compaction that removed only events the owner already has.
+    fn only_repeated_is_compacted(&self, response: &WatchResponse) -> bool {
         let compacted = 1..=self.request.start_revision;
         response.canceled && self.repeated != 0 && compacted.contains(&response.compact_revision)
     }
 
-    /// Takes out of a response what the owner has had from an earlier stream. True if that was all there is.
-    fn leave_repeated(&self, response: &mut WatchResponse) -> bool {
+    /// Removes the events that were already delivered on an earlier stream. Returns true if that removed all events.
+    fn remove_repeated(&self, response: &mut WatchResponse) -> bool {
         let events = response.events.len();
         response.events.retain(|event| {
             let kv = event.kv.as_ref();
@@ -453,7 +459,7 @@ impl Watching {
         let last = response.events.last().and_then(|event| event.kv.as_ref());
         let next = match (last, &response.header) {
             (Some(kv), _) => kv.mod_revision + 1,
-            // Without events a response says that everything up to its revision has been sent.
+            // A response without events means that all events up to its revision have been sent.
             (None, Some(header)) if !response.canceled => header.revision + 1,
             _ => return,
         };
@@ -464,7 +470,7 @@ impl Watching {
     }
 }
 
-/// Failures that another server would repeat.
+/// Returns true for errors that reconnecting does not fix.
 fn is_final(error: &Error) -> bool {
     error.is(ApiError::NoLeader) || !matches!(error.code(), Code::Unavailable | Code::Internal)
 }
@@ -480,8 +486,8 @@ mod tests {
     use crate::proto::mvccpb::Event;
     use crate::proto::mvccpb::KeyValue;
 
-    fn watching(start_revision: i64) -> Watching {
-        Watching {
+    fn watching(start_revision: i64) -> WatcherState {
+        WatcherState {
             request: WatchCreateRequest {
                 start_revision,
                 ..Default::default()
@@ -489,11 +495,11 @@ mod tests {
             output: Output::new(1, 1).0,
             id: None,
             announced: true,
-            pieces: None,
+            fragments: None,
             resumes: false,
             repeated: 0,
-            early: 0,
-            made_at: 0,
+            early_progress: 0,
+            created_at: 0,
         }
     }
 
@@ -531,7 +537,7 @@ mod tests {
         }
     }
 
-    /// A session with a stream that the test answers, and what was sent on it.
+    /// Returns a session whose responses the test supplies, and a receiver for the requests it sends.
     async fn session() -> (Session, mpsc::UnboundedReceiver<WatchRequest>) {
         let client = Client::connect(crate::client::Config::new(["127.0.0.1:1"])).await;
         let mut session = Session::new(client.expect("a client"));
@@ -541,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_resumes_after_what_it_has_seen() {
+    fn watcher_resumes_after_the_last_delivered_revision() {
         let cases: &[(i64, i64, &[i64], i64)] = &[
             // start, header, events, resumes at
             (5, 9, &[5, 7], 8),
@@ -556,9 +562,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn progress_waits_for_watchers_that_the_server_does_not_have_yet() {
+    async fn progress_waits_for_pending_create_requests() {
         let (mut session, mut sent) = session().await;
-        let (output, mut heard) = Output::new(8, 1 << 20);
+        let (output, mut received) = Output::new(8, 1 << 20);
         for name in 0..2 {
             session.control(Control::Create {
                 name,
@@ -570,9 +576,9 @@ mod tests {
         for answer in [created(0), progress(5), created(1)] {
             session.deliver(answer).await;
         }
-        session.ask_quietly();
+        session.request_internal_progress();
         session.deliver(progress(6)).await;
-        // Asked before the next one is there, and answered after it.
+        // Progress is requested before the next watcher is created, and answered after that.
         session.control(Control::Progress);
         session.control(Control::Create {
             name: 2,
@@ -582,13 +588,13 @@ mod tests {
             },
             output: output.clone(),
         });
-        // The first answer leads to another question at once.
+        // The first progress response immediately triggers another request.
         for answer in [created(2), progress(4), progress(4)] {
             session.deliver(answer).await;
         }
-        let heard = std::iter::from_fn(|| heard.try_recv()?.ok());
-        let told = [created(0), created(1), progress(6), created(2), progress(4)];
-        assert_eq!(heard.collect::<Vec<_>>(), told);
+        let received = std::iter::from_fn(|| received.try_recv()?.ok());
+        let expected = [created(0), created(1), progress(6), created(2), progress(4)];
+        assert_eq!(received.collect::<Vec<_>>(), expected);
         assert_eq!(session.watchers[&2].request.start_revision, 5);
         let asked = std::iter::from_fn(|| sent.try_recv().ok()?.request_union);
         let asked = asked.filter(|it| matches!(it, RequestUnion::ProgressRequest(_)));
@@ -596,9 +602,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn progress_is_told_soon_after_many_questions_without_an_answer() {
+    async fn progress_arrives_promptly_after_many_ignored_requests() {
         let (mut session, mut sent) = session().await;
-        let (output, mut heard) = Output::new(8, 1 << 20);
+        let (output, mut received) = Output::new(8, 1 << 20);
         for name in 0..2 {
             session.control(Control::Create {
                 name,
@@ -609,28 +615,28 @@ mod tests {
                 output: output.clone(),
             });
             session.deliver(created(name)).await;
-            // The first watcher is behind for long.
-            for _ in 0..2 * MOST_LATE_ANSWERS {
+            // The first watcher stays unsynced for a long time, so these requests get no response.
+            for _ in 0..2 * MAX_LATE_PROGRESS_RESPONSES {
                 session.control(Control::Progress);
             }
         }
         while sent.try_recv().is_ok() {}
         // From now on the server answers.
-        session.ask_quietly();
+        session.request_internal_progress();
         while sent.try_recv().is_ok() {
             session.deliver(progress(4)).await;
         }
-        let heard = std::iter::from_fn(|| heard.try_recv()?.ok());
+        let received = std::iter::from_fn(|| received.try_recv()?.ok());
         assert_eq!(
-            heard.collect::<Vec<_>>(),
+            received.collect::<Vec<_>>(),
             [created(0), created(1), progress(4)]
         );
     }
 
     #[tokio::test]
-    async fn who_has_asked_for_progress_hears_of_it_from_the_next_stream() {
+    async fn progress_request_survives_a_reconnect() {
         let (mut session, _) = session().await;
-        let (output, mut heard) = Output::new(8, 1 << 20);
+        let (output, mut received) = Output::new(8, 1 << 20);
         session.control(Control::Create {
             name: 0,
             request: WatchCreateRequest::default(),
@@ -641,17 +647,17 @@ mod tests {
         session.control(Control::Progress);
         drop(session.connect());
         session.deliver(created(0)).await;
-        // As it is time to.
-        session.ask_quietly();
+        // Simulates the retry timer.
+        session.request_internal_progress();
         session.deliver(progress(4)).await;
-        let heard = std::iter::from_fn(|| heard.try_recv()?.ok());
-        assert_eq!(heard.collect::<Vec<_>>(), [created(0), progress(4)]);
+        let received = std::iter::from_fn(|| received.try_recv()?.ok());
+        assert_eq!(received.collect::<Vec<_>>(), [created(0), progress(4)]);
     }
 
     #[tokio::test]
-    async fn a_watcher_comes_back_with_what_it_heard_last_and_hears_it_once() {
+    async fn resumed_watcher_restarts_one_revision_early_without_duplicate_events() {
         let (mut session, mut sent) = session().await;
-        let (output, mut heard) = Output::new(8, 1 << 20);
+        let (output, mut received) = Output::new(8, 1 << 20);
         let compacted = |compact_revision| WatchResponse {
             canceled: true,
             compact_revision,
@@ -668,7 +674,7 @@ mod tests {
             session.deliver(answer).await;
         }
         session.create(0);
-        // Of what the owner has not had, nothing is gone the first time.
+        // The first compaction removes only events that the owner already has.
         let answers = [
             created(0),
             response(7, &[6], false),
@@ -679,9 +685,9 @@ mod tests {
         for answer in answers {
             session.deliver(answer).await;
         }
-        let heard = std::iter::from_fn(|| heard.try_recv()?.ok());
-        let told = [created(0), response(7, &[6], false), compacted(9)];
-        assert_eq!(heard.collect::<Vec<_>>(), told);
+        let received = std::iter::from_fn(|| received.try_recv()?.ok());
+        let expected = [created(0), response(7, &[6], false), compacted(9)];
+        assert_eq!(received.collect::<Vec<_>>(), expected);
         let asked = std::iter::from_fn(|| sent.try_recv().ok()?.request_union);
         let starts = asked.filter_map(|it| match it {
             RequestUnion::CreateRequest(create) => Some(create.start_revision),
@@ -691,11 +697,11 @@ mod tests {
     }
 
     #[test]
-    fn pieces_become_one_response() {
+    fn fragments_are_merged_into_one_response() {
         let mut watcher = watching(0);
-        assert_eq!(watcher.whole(response(4, &[2], true)), None);
-        assert_eq!(watcher.whole(response(4, &[3], true)), None);
-        let whole = watcher.whole(response(4, &[4], false));
+        assert_eq!(watcher.merge_fragments(response(4, &[2], true)), None);
+        assert_eq!(watcher.merge_fragments(response(4, &[3], true)), None);
+        let whole = watcher.merge_fragments(response(4, &[4], false));
         assert_eq!(whole, Some(response(4, &[2, 3, 4], false)));
     }
 }

@@ -1,7 +1,8 @@
-//! One watch of the cluster for many watchers here.
+//! A feed is one watch on the cluster that many of the proxy's watchers read.
 //!
-//! All feeds of one caller share a [`Line`], which is one stream to the cluster. A feed keeps what came lately, and its
-//! readers read that at their own pace. It never says why it ended: its readers then ask the cluster themselves.
+//! All feeds of one caller share an [`Upstream`], which is one stream to the cluster. A feed keeps the recent events,
+//! and each reader reads them at its own speed. A feed does not report why it ended. Its readers then create their own
+//! watches, and get the reason from the cluster.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -11,9 +12,9 @@ use std::sync::Weak;
 use parking_lot::Mutex;
 use slab::Slab;
 
-use super::bell::Bell;
 use super::history::Batch;
 use super::history::History;
+use super::notifier::Notifier;
 use crate::client;
 use crate::client::Client;
 use crate::proto::etcdserverpb::ResponseHeader;
@@ -22,44 +23,44 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::util::metrics;
 use crate::util::task;
 
-/// Responses that wait to be sorted into their feeds, and their bytes. Sorting never waits, so few are enough.
-const MOST_UNSORTED: usize = 64;
-const MOST_UNSORTED_BYTES: u32 = 4 << 20;
+/// Maximum number and size of responses that wait to be routed to their feeds. Routing never blocks, so few are enough.
+const MAX_UNROUTED: usize = 64;
+const MAX_UNROUTED_BYTES: u32 = 4 << 20;
 
-/// Requests for progress that wait for their answer. The cluster leaves some unanswered, so the oldest are forgotten.
-const MOST_PROGRESS_REQUESTS: usize = 256;
+/// Maximum number of pending progress requests. The cluster never answers some, so the oldest are dropped.
+const MAX_PROGRESS_REQUESTS: usize = 256;
 
 /// A stream to the cluster for the feeds of one caller.
-pub struct Line {
+pub struct Upstream {
     watch: client::Watch,
     output: client::Output,
-    /// By the watch's number: added by who begins one, looked up by the task that sorts responses.
+    /// The feeds by watcher ID. The routing task looks them up here.
     feeds: Mutex<HashMap<i64, Weak<Feed>>>,
-    /// The streams that wait for an answer about progress, in the order in which the answers come.
-    asking: Mutex<VecDeque<Weak<Bell>>>,
+    /// The client streams that wait for a progress response, in the order of their requests.
+    progress_waiters: Mutex<VecDeque<Weak<Notifier>>>,
     _ticket: Arc<()>,
 }
 
-impl Line {
-    pub fn open(client: &Client, ticket: Arc<()>) -> Arc<Line> {
-        let (output, responses) = client::Output::new(MOST_UNSORTED, MOST_UNSORTED_BYTES);
-        let line = Arc::new(Line {
+impl Upstream {
+    pub fn open(client: &Client, ticket: Arc<()>) -> Arc<Upstream> {
+        let (output, responses) = client::Output::new(MAX_UNROUTED, MAX_UNROUTED_BYTES);
+        let upstream = Arc::new(Upstream {
             watch: client.watch(),
             output,
             feeds: Mutex::default(),
-            asking: Mutex::default(),
+            progress_waiters: Mutex::default(),
             _ticket: ticket,
         });
-        // Ends with the line.
-        task::spawn(sort(Arc::downgrade(&line), responses));
-        line
+        // The task ends when the upstream is dropped.
+        task::spawn(route(Arc::downgrade(&upstream), responses));
+        upstream
     }
 
-    /// Begins to watch a range. Nothing is returned if the stream has failed.
-    pub fn watch(self: &Arc<Line>, mut request: WatchCreateRequest) -> Option<Arc<Feed>> {
+    /// Starts a feed for a range. Returns `None` if the stream has failed.
+    pub fn watch(self: &Arc<Upstream>, mut request: WatchCreateRequest) -> Option<Arc<Feed>> {
         let from = request.start_revision;
-        // A member reports no progress for a watch that begins after its newest revision, so this one begins a revision
-        // earlier. The history leaves out what comes too early.
+        // A member reports no progress for a watch that starts at a future revision, so start one revision earlier.
+        // The history drops the events before `from`.
         request.start_revision = (from - 1).max(1);
         let state = State {
             history: History::new(from),
@@ -67,11 +68,11 @@ impl Line {
             has_ended: false,
             readers: Slab::new(),
         };
-        // Locked until the feed is there: its first response may come at once.
+        // Hold the lock until the feed is registered, because its first response may arrive immediately.
         let mut feeds = self.feeds.lock();
         let number = self.watch.feed(request, self.output.clone()).ok()?;
         let feed = Arc::new(Feed {
-            line: self.clone(),
+            upstream: self.clone(),
             number,
             state: Mutex::new(state),
         });
@@ -79,17 +80,17 @@ impl Line {
         Some(feed)
     }
 
-    /// Asks how far all feeds are. The bell is told, unless one of them is behind.
-    pub fn ask_progress(&self, bell: &Arc<Bell>) {
-        let mut asking = self.asking.lock();
-        if asking.len() >= MOST_PROGRESS_REQUESTS {
-            asking.pop_front();
+    /// Requests progress for all feeds. The response goes to `notifier`. There is none while a feed is unsynced.
+    pub fn ask_progress(&self, notifier: &Arc<Notifier>) {
+        let mut progress_waiters = self.progress_waiters.lock();
+        if progress_waiters.len() >= MAX_PROGRESS_REQUESTS {
+            progress_waiters.pop_front();
         }
-        asking.push_back(Arc::downgrade(bell));
+        progress_waiters.push_back(Arc::downgrade(notifier));
         self.watch.request_progress();
     }
 
-    fn sort(&self, response: WatchResponse) {
+    fn route(&self, response: WatchResponse) {
         if response.watch_id != -1 {
             let feed = self
                 .feeds
@@ -101,17 +102,17 @@ impl Line {
             }
             return;
         }
-        let asker = self
-            .asking
+        let waiter = self
+            .progress_waiters
             .lock()
             .pop_front()
-            .and_then(|bell| bell.upgrade());
-        if let (Some(bell), Some(header)) = (asker, response.header) {
-            bell.tell(header);
+            .and_then(|notifier| notifier.upgrade());
+        if let (Some(notifier), Some(header)) = (waiter, response.header) {
+            notifier.push_progress(header);
         }
     }
 
-    /// The stream has failed, and everything on it.
+    /// Ends all feeds after the stream has failed.
     fn end(&self) {
         let feeds: Vec<_> = self.feeds.lock().drain().collect();
         for feed in feeds.iter().filter_map(|(_, feed)| feed.upgrade()) {
@@ -120,39 +121,39 @@ impl Line {
     }
 }
 
-async fn sort(line: Weak<Line>, mut responses: client::Inbox) {
+async fn route(upstream: Weak<Upstream>, mut responses: client::Inbox) {
     while let Some(response) = responses.recv().await {
-        let Some(line) = line.upgrade() else {
+        let Some(upstream) = upstream.upgrade() else {
             return;
         };
         match response {
-            Ok(response) => line.sort(response),
-            Err(_) => line.end(),
+            Ok(response) => upstream.route(response),
+            Err(_) => upstream.end(),
         }
     }
 }
 
 pub struct Feed {
-    line: Arc<Line>,
+    upstream: Arc<Upstream>,
     number: i64,
-    /// Filled by the task that sorts responses, read by the stream of each watcher.
+    /// Written by the routing task, and read by the stream of each watcher.
     state: Mutex<State>,
 }
 
 struct State {
     history: History,
-    /// How often the cluster has said that there is nothing new, and what it said last.
+    /// The number of periodic progress notifications from the cluster, and the header of the last one.
     notices: (u64, ResponseHeader),
     has_ended: bool,
-    readers: Slab<Waiting>,
+    readers: Slab<ReaderState>,
 }
 
-/// A reader, and whether it has found nothing and wants to hear of more.
-struct Waiting {
-    bell: Arc<Bell>,
+/// The state of one reader. `is_waiting` is true if its last read found nothing, so that it needs a notification.
+struct ReaderState {
+    notifier: Arc<Notifier>,
     watcher: i64,
     is_waiting: bool,
-    /// The notices it has had.
+    /// The number of the last progress notification that the reader has seen.
     noticed: u64,
 }
 
@@ -161,36 +162,42 @@ impl Feed {
         self.state.lock().has_ended
     }
 
-    pub fn line(&self) -> &Arc<Line> {
-        &self.line
+    pub fn upstream(&self) -> &Arc<Upstream> {
+        &self.upstream
     }
 
-    /// Lets a watcher read from `next` on, unless something is missing after that.
-    pub fn join(self: &Arc<Feed>, next: i64, bell: &Arc<Bell>, watcher: i64) -> Option<Reader> {
+    /// Adds a reader that starts at revision `next`. Returns `None` if the feed has ended or does not reach back that
+    /// far.
+    pub fn join(
+        self: &Arc<Feed>,
+        next: i64,
+        notifier: &Arc<Notifier>,
+        watcher: i64,
+    ) -> Option<Reader> {
         let mut state = self.state.lock();
         if state.has_ended || !state.history.covers(next) {
             return None;
         }
         let noticed = state.notices.0;
-        let place = state.readers.insert(Waiting {
-            bell: bell.clone(),
+        let slot = state.readers.insert(ReaderState {
+            notifier: notifier.clone(),
             watcher,
             is_waiting: false,
             noticed,
         });
         metrics::PROXY_WATCHERS.inc();
-        bell.ring(watcher);
+        notifier.wake(watcher);
         Some(Reader {
             feed: self.clone(),
-            place,
+            slot,
         })
     }
 
-    /// Takes what the cluster says of the range.
+    /// Handles a response from the cluster for this feed.
     pub(super) fn take(&self, response: WatchResponse) {
         if response.canceled {
             if response.compact_revision == 0 {
-                // Readers that are behind may have lost the permission. The cluster will tell them.
+                // The caller may have lost its permission, so readers that are behind must ask the cluster.
                 self.state.lock().history.clear();
             }
             return self.end();
@@ -206,21 +213,21 @@ impl Feed {
             metrics::PROXY_EVENTS.inc_by(readers.saturating_sub(1));
             state.history.push(response);
         }
-        state.ring();
+        state.wake();
     }
 
     fn end(&self) {
         let mut state = self.state.lock();
         state.has_ended = true;
-        state.ring();
+        state.wake();
     }
 }
 
 impl State {
-    fn ring(&mut self) {
+    fn wake(&mut self) {
         for (_, reader) in &mut self.readers {
             if std::mem::take(&mut reader.is_waiting) {
-                reader.bell.ring(reader.watcher);
+                reader.notifier.wake(reader.watcher);
             }
         }
     }
@@ -228,26 +235,26 @@ impl State {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        self.line.feeds.lock().remove(&self.number);
-        self.line.watch.remove(self.number);
+        self.upstream.feeds.lock().remove(&self.number);
+        self.upstream.watch.remove(self.number);
     }
 }
 
-/// What a reader finds.
-pub enum Found {
+/// The result of reading a feed.
+pub enum ReadResult {
     Batch(Arc<Batch>),
-    /// The cluster has nothing new, and says so from time to time.
+    /// A periodic progress notification from the cluster.
     Notice(ResponseHeader),
-    /// Nothing yet; the bell will ring.
+    /// Nothing yet. The reader will be notified.
     Nothing,
-    /// What would come next is no longer here.
+    /// The feed has ended, or no longer has the next events.
     Gone,
 }
 
-/// A watcher's place at a feed.
+/// One watcher's registration with a feed.
 pub struct Reader {
     feed: Arc<Feed>,
-    place: usize,
+    slot: usize,
 }
 
 impl Reader {
@@ -255,31 +262,31 @@ impl Reader {
         &self.feed
     }
 
-    /// What comes next for a watcher that has come to `next`.
-    pub fn read(&self, next: i64) -> Found {
+    /// Returns the next item for a watcher whose next revision is `next`.
+    pub fn read(&self, next: i64) -> ReadResult {
         let mut state = self.feed.state.lock();
         if !state.history.covers(next) {
-            return Found::Gone;
+            return ReadResult::Gone;
         }
         if let Some(batch) = state.history.read(next) {
-            return Found::Batch(batch);
+            return ReadResult::Batch(batch);
         }
         if state.has_ended {
-            return Found::Gone;
+            return ReadResult::Gone;
         }
         let (number, header) = state.notices;
-        let reader = &mut state.readers[self.place];
+        let reader = &mut state.readers[self.slot];
         if std::mem::replace(&mut reader.noticed, number) != number {
-            return Found::Notice(header);
+            return ReadResult::Notice(header);
         }
         reader.is_waiting = true;
-        Found::Nothing
+        ReadResult::Nothing
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        self.feed.state.lock().readers.remove(self.place);
+        self.feed.state.lock().readers.remove(self.slot);
         metrics::PROXY_WATCHERS.dec();
     }
 }

@@ -1,7 +1,7 @@
-//! What has happened in a range lately, for all who watch it.
+//! The recent events of one range, shared by all its watchers.
 //!
-//! A reader is a revision: everything before it has been read. From [`History::from`] on nothing is missing, so that a
-//! reader who has come that far finds everything after it, each change once and in order.
+//! A reader's position is the next revision that it needs. The history is complete from [`History::from`] on. A reader
+//! at or after that revision gets every later event once and in order.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::mvccpb::Event;
 
-/// Bytes of events that are kept for those who are behind. One response stays, however long it is.
+/// Bytes of events to keep for slow readers. The newest batch is always kept, even if it is larger.
 const KEPT_BYTES: usize = 1 << 20;
 
-/// Events that the cluster has told together: those of whole revisions.
+/// The events of one response from the cluster. A revision is never split across batches.
 pub struct Batch {
     pub header: ResponseHeader,
     pub events: Vec<Event>,
-    /// The revision of the last one.
+    /// The revision of the last event.
     pub last: i64,
-    /// The events as they stand in a response.
+    /// The events, encoded as the `events` field of a watch response.
     pub encoded: Bytes,
 }
 
@@ -40,21 +40,20 @@ impl Batch {
         }
     }
 
-    /// Returns true if nothing of it is older than `next`.
+    /// Returns true if no event is older than revision `next`.
     pub fn is_all_from(&self, next: i64) -> bool {
         self.events.iter().all(|event| revision(event) >= next)
     }
 }
 
-/// When an event happened.
 pub fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
 pub struct History {
-    /// Nothing is missing from this revision on.
+    /// The history is complete from this revision on.
     from: i64,
-    /// Everything before this revision is there.
+    /// All events before this revision have been received.
     next: i64,
     batches: VecDeque<Arc<Batch>>,
     bytes: usize,
@@ -70,12 +69,12 @@ impl History {
         }
     }
 
-    /// Returns true if a reader who has come to `next` will miss nothing here.
+    /// Returns true if a reader at revision `next` misses no event.
     pub fn covers(&self, next: i64) -> bool {
         next >= self.from
     }
 
-    /// Adds what the cluster says next. What it has said before is left out.
+    /// Appends the events of a response, except those that were already received.
     pub fn push(&mut self, response: WatchResponse) {
         let header = response.header.unwrap_or_default();
         let mut events = response.events;
@@ -88,17 +87,17 @@ impl History {
         self.next = batch.last + 1;
         self.bytes += batch.encoded.len();
         self.batches.push_back(Arc::new(batch));
-        self.forget();
+        self.evict();
     }
 
-    /// Forgets everything: who has not read it finds it missing.
+    /// Drops all events. Readers that have not read them are no longer covered.
     pub fn clear(&mut self) {
         self.from = self.next;
         self.batches.clear();
         self.bytes = 0;
     }
 
-    fn forget(&mut self) {
+    fn evict(&mut self) {
         while self.bytes > KEPT_BYTES && self.batches.len() > 1 {
             if let Some(oldest) = self.batches.pop_front() {
                 self.bytes -= oldest.encoded.len();
@@ -108,7 +107,7 @@ impl History {
         debug_assert!(self.from <= self.next);
     }
 
-    /// What comes next for a reader who has come to `next`, if it is there.
+    /// Returns the first batch with events at or after revision `next`.
     pub fn read(&self, next: i64) -> Option<Arc<Batch>> {
         let at = self.batches.partition_point(|batch| batch.last < next);
         self.batches.get(at).cloned()
@@ -139,7 +138,7 @@ mod tests {
         }
     }
 
-    /// Reads on from `next` as a watcher does.
+    /// Reads all events from `next` on, as a watcher does.
     fn read_from(history: &History, mut next: i64) -> Vec<i64> {
         let mut seen = Vec::new();
         while let Some(batch) = history.read(next) {
@@ -151,10 +150,10 @@ mod tests {
     }
 
     #[test]
-    fn every_reader_gets_what_comes_after_it_once() {
+    fn reader_gets_every_later_event_once() {
         let mut history = History::new(5);
         history.push(response(9, &[5, 7], 1));
-        // The connection broke, and the cluster began a little earlier again.
+        // After a reconnect, the cluster repeats a revision.
         history.push(response(9, &[7, 8], 1));
         history.push(response(15, &[13, 15], 1));
         let cases: &[(i64, &[i64])] = &[
@@ -173,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_longer_there_is_no_longer_covered() {
+    fn evicted_revisions_are_not_covered() {
         let mut history = History::new(1);
         for revision in 1..=10 {
             history.push(response(revision, &[revision], KEPT_BYTES / 4));

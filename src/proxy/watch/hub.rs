@@ -1,5 +1,5 @@
-//! Groups the watchers of the same range. A feed begins with the second one; a watcher that is alone has a watch of its
-//! own.
+//! Groups the watchers of the same range. The second watcher of a group starts a feed. A single watcher uses its own
+//! watch on the cluster.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 use tonic::Status;
 
-use super::bell::Bell;
 use super::feed::Feed;
-use super::feed::Line;
 use super::feed::Reader;
+use super::feed::Upstream;
 use super::lanes::Lanes;
+use super::notifier::Notifier;
 use crate::client;
 use crate::client::Client;
 use crate::error::ApiError;
@@ -25,9 +25,9 @@ use crate::rpc::Method;
 use crate::rpc::WatchRoom;
 use crate::rpc::message::PREFIX;
 
-/// What must be the same for watchers to share: the range, what is told of a change, and what they may see.
+/// Watchers can share a feed only if they have the same caller, range and `prev_kv` option.
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Kind {
+struct GroupKey {
     caller: Caller,
     key: Vec<u8>,
     range_end: Vec<u8>,
@@ -37,19 +37,19 @@ struct Kind {
 pub struct Hub {
     client: Client,
     lanes: Lanes,
-    /// For the watches of all clients.
+    /// The limit on the watches of all clients together.
     pub room: WatchRoom,
-    /// Who watches the same, as long as anybody does.
-    groups: Mutex<HashMap<Kind, Weak<Group>>>,
-    /// Each caller's stream for all of his feeds.
-    lines: Mutex<HashMap<Caller, Weak<Line>>>,
+    /// The groups that have at least one watcher.
+    groups: Mutex<HashMap<GroupKey, Weak<Group>>>,
+    /// For each caller, the stream that carries all its feeds.
+    upstreams: Mutex<HashMap<Caller, Weak<Upstream>>>,
 }
 
-/// The watchers of a kind. Each holds the group.
+/// The watchers with the same [`GroupKey`]. Each of them holds a reference to the group.
 pub struct Group {
     hub: Arc<Hub>,
-    kind: Kind,
-    /// What they share; held while it begins, so that there is only one.
+    key: GroupKey,
+    /// The shared feed. The lock is held while a feed starts, so that a group never starts two.
     feed: Mutex<Weak<Feed>>,
 }
 
@@ -60,12 +60,12 @@ impl Hub {
             client,
             room: WatchRoom::default(),
             groups: Mutex::default(),
-            lines: Mutex::default(),
+            upstreams: Mutex::default(),
         })
     }
 
-    /// The error of the cluster if no member knows a leader. Callers that require a leader have to get it before they
-    /// have a watch.
+    /// Returns the cluster's "no leader" error if no member has a leader. A caller that requires a leader must get this
+    /// error even before it creates a watch.
     pub async fn leaderless(&self) -> Option<Status> {
         let mut headers = HeaderMap::new();
         for (name, value) in [
@@ -85,81 +85,80 @@ impl Hub {
         Some(refusal).filter(|it| ApiError::from_status(it) == Some(ApiError::NoLeader))
     }
 
-    /// A stream to the cluster for one client alone, and the ticket for its place.
-    pub fn alone(&self, caller: &Caller) -> (client::Watch, Arc<()>) {
+    /// Opens a watch stream for a single client. The ticket holds its stream slot.
+    pub fn dedicated_stream(&self, caller: &Caller) -> (client::Watch, Arc<()>) {
         let (client, ticket) = self.lane();
         (caller.client(&client).watch(), ticket)
     }
 
-    /// A client for a call that may never end, and the ticket for its place.
+    /// Returns a client for a long-lived call. The ticket holds its stream slot.
     pub fn lane(&self) -> (Client, Arc<()>) {
         self.lanes.take()
     }
 
-    /// The clients whose connections are only for what may never end.
+    /// Returns the clients that are used only for long-lived calls.
     pub fn clients(&self) -> Vec<Client> {
         self.lanes.others()
     }
 
-    /// The group that a watcher belongs to.
+    /// Returns the group for a watcher, and creates it if necessary.
     pub fn group(self: &Arc<Hub>, caller: &Caller, request: &WatchCreateRequest) -> Arc<Group> {
-        let kind = Kind {
+        let key = GroupKey {
             caller: caller.clone(),
             key: request.key.clone(),
             range_end: request.range_end.clone(),
             prev_kv: request.prev_kv,
         };
         let mut groups = self.groups.lock();
-        if let Some(group) = groups.get(&kind).and_then(Weak::upgrade) {
+        if let Some(group) = groups.get(&key).and_then(Weak::upgrade) {
             return group;
         }
         let group = Arc::new(Group {
             hub: self.clone(),
-            kind: kind.clone(),
+            key: key.clone(),
             feed: Mutex::default(),
         });
-        groups.insert(kind, Arc::downgrade(&group));
+        groups.insert(key, Arc::downgrade(&group));
         group
     }
 
-    /// The stream for the feeds of a caller.
-    fn line(&self, caller: &Caller) -> Arc<Line> {
-        let mut lines = self.lines.lock();
-        if let Some(line) = lines.get(caller).and_then(Weak::upgrade) {
-            return line;
+    /// Returns the stream for a caller's feeds, and opens it if necessary.
+    fn upstream(&self, caller: &Caller) -> Arc<Upstream> {
+        let mut upstreams = self.upstreams.lock();
+        if let Some(upstream) = upstreams.get(caller).and_then(Weak::upgrade) {
+            return upstream;
         }
-        lines.retain(|_, line| line.strong_count() > 0);
+        upstreams.retain(|_, upstream| upstream.strong_count() > 0);
         let (client, ticket) = self.lane();
-        let line = Line::open(&caller.client(&client), ticket);
-        lines.insert(caller.clone(), Arc::downgrade(&line));
-        line
+        let upstream = Upstream::open(&caller.client(&client), ticket);
+        upstreams.insert(caller.clone(), Arc::downgrade(&upstream));
+        upstream
     }
 
-    /// Begins to watch a range for everybody who asks in this name.
+    /// Starts a feed for a range with this caller's credentials.
     fn feed(&self, caller: &Caller, request: WatchCreateRequest) -> Option<Arc<Feed>> {
-        let begun = self.line(caller).watch(request.clone());
-        if begun.is_some() {
-            return begun;
+        let started = self.upstream(caller).watch(request.clone());
+        if started.is_some() {
+            return started;
         }
-        // That stream has failed; the next one may not.
-        self.lines.lock().remove(caller);
-        self.line(caller).watch(request)
+        // The caller's stream has failed. Try once more on a new stream.
+        self.upstreams.lock().remove(caller);
+        self.upstream(caller).watch(request)
     }
 }
 
 impl Group {
-    /// Returns true if somebody else watches the same.
+    /// Returns true if the group has more than one watcher.
     pub fn is_shared(self: &Arc<Group>) -> bool {
         Arc::strong_count(self) > 1
     }
 
-    /// Finds a place at the group's feed for a watcher that has come to `next`. One that is up to date may begin the
-    /// feed.
+    /// Adds a watcher at revision `next` to the group's feed. Only a synced watcher (`is_current`) may start the feed.
     pub fn join(
         self: &Arc<Group>,
         next: i64,
         is_current: bool,
-        bell: &Arc<Bell>,
+        notifier: &Arc<Notifier>,
         watcher: i64,
     ) -> Option<Reader> {
         if !self.is_shared() {
@@ -168,38 +167,38 @@ impl Group {
         let mut feed = self.feed.lock();
         let running = feed.upgrade().filter(|feed| !feed.has_ended());
         if let Some(running) = running {
-            return running.join(next, bell, watcher);
+            return running.join(next, notifier, watcher);
         }
-        let begun = match is_current {
-            true => self.begin(next)?,
+        let started = match is_current {
+            true => self.start_feed(next)?,
             false => return None,
         };
-        *feed = Arc::downgrade(&begun);
-        begun.join(next, bell, watcher)
+        *feed = Arc::downgrade(&started);
+        started.join(next, notifier, watcher)
     }
 
-    fn begin(&self, next: i64) -> Option<Arc<Feed>> {
+    fn start_feed(&self, next: i64) -> Option<Arc<Feed>> {
         let request = WatchCreateRequest {
-            key: self.kind.key.clone(),
-            range_end: self.kind.range_end.clone(),
+            key: self.key.key.clone(),
+            range_end: self.key.range_end.clone(),
             start_revision: next,
-            prev_kv: self.kind.prev_kv,
+            prev_kv: self.key.prev_kv,
             progress_notify: true,
             ..WatchCreateRequest::default()
         };
-        self.hub.feed(&self.kind.caller, request)
+        self.hub.feed(&self.key.caller, request)
     }
 }
 
 impl Drop for Group {
     fn drop(&mut self) {
         let mut groups = self.hub.groups.lock();
-        // Somebody may have made a new group meanwhile.
+        // A new group with the same key may have replaced this one in the meantime.
         if groups
-            .get(&self.kind)
+            .get(&self.key)
             .is_some_and(|group| group.strong_count() == 0)
         {
-            groups.remove(&self.kind);
+            groups.remove(&self.key);
         }
     }
 }

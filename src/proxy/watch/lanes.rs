@@ -1,7 +1,7 @@
-//! Connections for watches, renewals and other calls that may never end.
+//! A pool of connections for watches, lease renewals and other long-lived calls.
 //!
-//! Each of them is a stream at the cluster, and members allow only so many on a connection. So they are spread over as
-//! many connections as they need, and calls never wait for a place among them.
+//! Each such call occupies an HTTP/2 stream, and members limit the streams per connection. So the pool opens as many
+//! connections as needed, and short calls never wait for a free stream. A lane is one set of connections.
 
 use std::sync::Arc;
 
@@ -9,46 +9,46 @@ use parking_lot::Mutex;
 
 use crate::client::Client;
 
-/// Streams that share a connection. A member reads no history back for a connection with 512 MiB unread. If all these
-/// streams stand still, they leave half of that unread, so they cannot hold up the others.
+/// Maximum number of streams on one lane. A member stops catching up watchers on a connection with 512 MiB unread. If
+/// all these streams stall, they leave only half of that unread, so they cannot block the others.
 const STREAMS_PER_LANE: usize = 128;
 
-/// A new stream takes the first lane that has room.
+/// A new stream uses the first lane with a free slot.
 pub struct Lanes(Mutex<Vec<Lane>>);
 
-/// A client with connections of its own. Each stream holds a clone of the ticket, which counts them.
+/// A client with its own connections. Each stream holds a clone of `ticket`, so the reference count counts the streams.
 struct Lane {
     client: Client,
     ticket: Arc<()>,
 }
 
 impl Lanes {
-    /// The first streams go where the calls go.
+    /// The first lane shares the connections of `client` with the short calls.
     pub fn new(client: Client) -> Lanes {
         let ticket = Arc::new(());
         Lanes(Mutex::new(vec![Lane { client, ticket }]))
     }
 
-    /// All clients but the one that the calls use.
+    /// Returns the clients of all lanes except the first.
     pub fn others(&self) -> Vec<Client> {
         let lanes = self.0.lock();
         lanes[1..].iter().map(|lane| lane.client.clone()).collect()
     }
 
-    /// Finds room for a stream, as long as the ticket is held.
+    /// Reserves a stream slot until the returned ticket is dropped. Opens a new lane if all are full.
     pub fn take(&self) -> (Client, Arc<()>) {
         let mut lanes = self.0.lock();
         let is_free = |lane: &Lane| Arc::strong_count(&lane.ticket) <= STREAMS_PER_LANE;
         let free = lanes.iter().position(is_free);
         let at = free.unwrap_or_else(|| {
-            if let Ok(client) = lanes[0].client.apart() {
+            if let Ok(client) = lanes[0].client.with_new_connections() {
                 let ticket = Arc::new(());
                 lanes.push(Lane { client, ticket });
             }
             lanes.len() - 1
         });
         let taken = (lanes[at].client.clone(), lanes[at].ticket.clone());
-        // Unused lanes are closed, except for the first one, which the calls use.
+        // Close unused lanes, except the first one, which the short calls use.
         let mut number = 0;
         lanes.retain(|lane| {
             number += 1;
@@ -64,7 +64,7 @@ mod tests {
     use crate::client::Config;
 
     #[tokio::test]
-    async fn a_lane_takes_so_many_streams() {
+    async fn lanes_open_when_full_and_close_when_unused() {
         let client = Client::connect(Config::new(["127.0.0.1:1"])).await;
         let lanes = Lanes::new(client.expect("no login"));
         let mut tickets: Vec<_> = (0..2 * STREAMS_PER_LANE).map(|_| lanes.take().1).collect();

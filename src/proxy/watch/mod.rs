@@ -1,28 +1,28 @@
-//! Watches: many here, few at the cluster.
+//! Serves many client watchers with few watches on the cluster.
 //!
-//! A watcher is a cursor, as in a member. Each is first made at the cluster, which says whether it may be, and from which
-//! revision on it watches. Then it reads from one of two places: a watch of its own, while nobody else watches the same or
-//! while it has old changes to read; or a [`feed`](feed), which is one watch of the cluster for all who watch the same in
-//! the same name. It changes places at a revision, so that nothing is missed or told twice, and its client does not notice.
+//! Every watcher is first created on the cluster, which checks its permission and sets its start revision. After that
+//! it reads from one of two sources. It keeps its own watch while it is unsynced, or is the only watcher of its range.
+//! Otherwise it reads a [`feed`](feed): one watch that all watchers with the same range and caller share. A watcher
+//! switches sources at a revision boundary, so no event is skipped or sent twice, and its client does not notice.
 //!
 //! | | |
 //! |---|---|
-//! | [`stream`] | the task of one client's stream: requests in, responses out |
-//! | [`watchers`] | its watchers, and where each reads |
-//! | [`hub`] | who watches the same |
-//! | [`lanes`] | connections for what may never end |
-//! | [`feed`] | one watch of the cluster for many |
-//! | [`history`] | what happened lately |
-//! | [`unread`] | responses that wait for a client |
-//! | [`answers`] | responses as bytes |
-//! | [`bell`] | who has something to read |
+//! | [`stream`] | the task that serves one client stream |
+//! | [`watchers`] | the watchers of one client stream, and their sources |
+//! | [`hub`] | groups the watchers of the same range |
+//! | [`lanes`] | connections for long-lived calls |
+//! | [`feed`] | one watch on the cluster for many watchers |
+//! | [`history`] | the recent events of a feed |
+//! | [`unread`] | the queue of responses for a client |
+//! | [`encode`] | encodes and fragments responses |
+//! | [`notifier`] | wakes a stream whose watchers have something to read |
 
-mod answers;
-mod bell;
+mod encode;
 mod feed;
 mod history;
 mod hub;
 mod lanes;
+mod notifier;
 mod stream;
 mod unread;
 mod watchers;

@@ -1,4 +1,4 @@
-//! The task of one client's stream: requests in, responses out.
+//! The task that serves one client's watch stream: it reads requests and sends responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::bell::Bell;
 use super::hub::Hub;
+use super::notifier::Notifier;
 use super::watchers::Watchers;
 use crate::error::ApiError;
 use crate::proto::etcdserverpb::WatchRequest;
@@ -22,14 +22,14 @@ use crate::proxy::caller::Requests;
 use crate::rpc::pending::Share;
 use crate::util::task;
 
-/// Responses on their way to the connection. One of this size waits until the others are gone.
-const MOST_SENDING: usize = 16;
+/// Maximum number of responses queued for the connection. A response of `LARGE_BYTES` or more waits for an empty queue.
+const MAX_QUEUED_RESPONSES: usize = 16;
 const LARGE_BYTES: usize = 64 << 10;
 
-/// The pause before watchers that could share a feed are first asked for, and the longest one: it doubles each time,
-/// because a watcher that has stayed alone for long will rarely find company.
-const FIRST_SETTLE_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_SETTLE_PAUSE: Duration = Duration::from_secs(64);
+/// The first and the longest pause between attempts to move idle watchers to a feed. The pause doubles each time,
+/// because a watcher that has been alone for a long time rarely gets a second one.
+const MIN_SHARE_PAUSE: Duration = Duration::from_secs(1);
+const MAX_SHARE_PAUSE: Duration = Duration::from_secs(64);
 
 /// Answers a Watch call.
 pub fn call(
@@ -39,24 +39,24 @@ pub fn call(
     open: Share,
     stop: CancellationToken,
 ) -> Response<Body> {
-    let (responses, pieces) = mpsc::channel(MOST_SENDING);
-    let bell = Arc::<Bell>::default();
+    let (responses, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);
+    let notifier = Arc::<Notifier>::default();
     let asked = hub.clone();
     let needs_leader = caller.needs_leader();
     let leaderless = async move {
-        // Boxed, so that it takes no room when it has been answered.
+        // Boxed, so that its memory is freed after the check.
         if needs_leader && let Some(status) = Box::pin(asked.leaderless()).await {
             return status;
         }
         std::future::pending().await
     };
     let stream = Stream {
-        watchers: Watchers::new(hub, caller, requests.remote.clone(), bell.clone()),
-        bell,
+        watchers: Watchers::new(hub, caller, requests.remote.clone(), notifier.clone()),
+        notifier,
         requests: Some(requests),
         responses,
-        settle_pause: FIRST_SETTLE_PAUSE,
-        settle_at: Instant::now() + FIRST_SETTLE_PAUSE,
+        share_pause: MIN_SHARE_PAUSE,
+        share_at: Instant::now() + MIN_SHARE_PAUSE,
     };
     // Ends with the client's stream, or with `stop`.
     task::spawn(stream.run(stop, leaderless));
@@ -65,12 +65,12 @@ pub fn call(
 
 struct Stream {
     watchers: Watchers,
-    bell: Arc<Bell>,
-    /// `None` once the client has sent its last request. Its watchers go on.
+    notifier: Arc<Notifier>,
+    /// `None` once the client has closed its sending side. Its watchers keep running.
     requests: Option<Requests>,
     responses: mpsc::Sender<Result<Piece, Status>>,
-    settle_pause: Duration,
-    settle_at: Instant,
+    share_pause: Duration,
+    share_at: Instant,
 }
 
 impl Stream {
@@ -93,14 +93,14 @@ impl Stream {
             let is_behind = self.watchers.is_behind();
             let next_size = self.watchers.next_size();
             let needed = match next_size {
-                Some(LARGE_BYTES..) => MOST_SENDING,
+                Some(LARGE_BYTES..) => MAX_QUEUED_RESPONSES,
                 _ => 1,
             };
             let is_time = tokio::select! {
-                places = self.responses.reserve_many(needed), if next_size.is_some() => match places {
-                    Ok(mut places) => {
-                        if let (Some(place), Some(piece)) = (places.next(), self.watchers.next_piece()) {
-                            place.send(Ok(piece));
+                permits = self.responses.reserve_many(needed), if next_size.is_some() => match permits {
+                    Ok(mut permits) => {
+                        if let (Some(permit), Some(piece)) = (permits.next(), self.watchers.next_piece()) {
+                            permit.send(Ok(piece));
                         }
                         false
                     }
@@ -108,34 +108,34 @@ impl Stream {
                 },
                 request = next(&mut self.requests), if self.watchers.takes_requests() => {
                     match request {
-                        Some(request) => self.watchers.ask(request?)?,
+                        Some(request) => self.watchers.handle_request(request?)?,
                         None => self.requests = None,
                     }
-                    (self.settle_pause, self.settle_at) = (FIRST_SETTLE_PAUSE, Instant::now() + FIRST_SETTLE_PAUSE);
+                    (self.share_pause, self.share_at) = (MIN_SHARE_PAUSE, Instant::now() + MIN_SHARE_PAUSE);
                     false
                 }
-                response = self.watchers.hear(), if !is_behind => {
-                    self.watchers.take(response)?;
+                response = self.watchers.recv(), if !is_behind => {
+                    self.watchers.handle_response(response)?;
                     false
                 }
-                () = self.bell.rung(), if !is_behind => false,
+                () = self.notifier.notified(), if !is_behind => false,
                 () = self.responses.closed() => return Ok(()),
-                () = tokio::time::sleep_until(self.settle_at) => true,
+                () = tokio::time::sleep_until(self.share_at) => true,
             };
             if is_time {
-                self.settle_quiet_watchers();
+                self.try_share_idle_watchers();
             }
         }
     }
 
-    /// Asks for the progress of watchers that could share a feed: without changes in their range, only the answer tells
-    /// that they are up to date.
-    fn settle_quiet_watchers(&mut self) {
-        if self.watchers.may_settle() {
-            self.watchers.ask_own();
+    /// Requests progress for watchers that could share a feed. Without events in their range, only a progress response
+    /// shows that they are synced.
+    fn try_share_idle_watchers(&mut self) {
+        if self.watchers.may_share() {
+            self.watchers.request_dedicated_progress();
         }
-        self.settle_pause = (2 * self.settle_pause).min(LONGEST_SETTLE_PAUSE);
-        self.settle_at = Instant::now() + self.settle_pause;
+        self.share_pause = (2 * self.share_pause).min(MAX_SHARE_PAUSE);
+        self.share_at = Instant::now() + self.share_pause;
     }
 }
 

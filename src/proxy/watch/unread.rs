@@ -1,4 +1,4 @@
-//! The responses that wait for one client to read. They are bounded by their bytes too: one may have a mebibyte and more.
+//! The queue of responses for one client. It is bounded by count and by bytes, because a response can exceed 1 MiB.
 
 use std::collections::VecDeque;
 
@@ -6,10 +6,10 @@ use bytes::Buf;
 
 use crate::proxy::body::Piece;
 
-/// At this many unread responses, or bytes of them, nothing more is read for the client. That keeps its connection
-/// busy, and more would only cost memory.
-pub const MOST_UNREAD: usize = 16;
-pub const MOST_UNREAD_BYTES: u32 = 1 << 20;
+/// At this many queued responses or bytes, the proxy stops reading events for the client. This is enough to keep the
+/// connection busy, and more would only cost memory.
+pub const MAX_UNREAD: usize = 16;
+pub const MAX_UNREAD_BYTES: u32 = 1 << 20;
 
 #[derive(Default)]
 pub struct Unread {
@@ -19,10 +19,10 @@ pub struct Unread {
 
 impl Unread {
     pub fn is_full(&self) -> bool {
-        self.pieces.len() >= MOST_UNREAD || self.bytes >= MOST_UNREAD_BYTES as usize
+        self.pieces.len() >= MAX_UNREAD || self.bytes >= MAX_UNREAD_BYTES as usize
     }
 
-    /// The size of the next one.
+    /// The size of the next response, in bytes.
     pub fn next_size(&self) -> Option<usize> {
         self.pieces.front().map(Buf::remaining)
     }
@@ -46,8 +46,8 @@ mod tests {
     use crate::proxy::body::piece;
 
     #[test]
-    fn few_long_responses_are_as_much_as_many_short_ones() {
-        for (size, most) in [(10, MOST_UNREAD), (300 << 10, 4), (16 << 20, 1)] {
+    fn queue_is_bounded_by_count_and_bytes() {
+        for (size, most) in [(10, MAX_UNREAD), (300 << 10, 4), (16 << 20, 1)] {
             let mut unread = Unread::default();
             let mut count = 0;
             while !unread.is_full() {

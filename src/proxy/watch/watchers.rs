@@ -1,4 +1,6 @@
-//! The watchers of one client's stream, and where each reads. Nothing here waits.
+//! The state of one client's watch stream: its watchers, their sources, and its pending progress requests.
+//!
+//! Only `recv` waits. All other methods return immediately.
 
 use std::collections::HashMap;
 use std::collections::HashSet;
@@ -9,16 +11,16 @@ use std::time::Instant;
 
 use tonic::Status;
 
-use super::answers;
-use super::bell::Bell;
-use super::bell::Reason;
-use super::feed::Found;
+use super::encode;
+use super::feed::ReadResult;
 use super::feed::Reader;
 use super::history::revision;
 use super::hub::Group;
 use super::hub::Hub;
-use super::unread::MOST_UNREAD;
-use super::unread::MOST_UNREAD_BYTES;
+use super::notifier::Notifier;
+use super::notifier::Reason;
+use super::unread::MAX_UNREAD;
+use super::unread::MAX_UNREAD_BYTES;
 use super::unread::Unread;
 use crate::client;
 use crate::error::ApiError;
@@ -35,44 +37,43 @@ use crate::proxy::caller::Caller;
 use crate::rpc::WatchIds;
 use crate::rpc::WatchPlace;
 
-/// Watchers that one client may have the cluster create at the same time. Further requests are not read, which bounds
-/// their memory.
-const MOST_CREATING: usize = 1024;
+/// Maximum number of pending create requests per client stream. Further requests are not read, which bounds memory.
+const MAX_CREATING: usize = 1024;
 
-/// Requests for progress that wait for their answer. The cluster leaves some unanswered, and clients ask again, so few
-/// have to be remembered.
-const MOST_PROGRESS_REQUESTS: usize = 16;
+/// Maximum number of pending progress requests. The cluster never answers some, and clients ask again, so few are
+/// enough.
+const MAX_PROGRESS_REQUESTS: usize = 16;
 
-/// While that many are unanswered, a request is ignored unless the last one is this old: a client that asks without
-/// pause would push out requests whose answers are still on their way.
+/// At that limit, a new progress request is ignored unless the previous one is this old. Otherwise a client that asks
+/// continuously would evict the requests whose responses are still in flight.
 const PROGRESS_REQUEST_PAUSE: Duration = Duration::from_millis(1);
 
 pub struct Watchers {
     hub: Arc<Hub>,
     caller: Caller,
     remote: Arc<Remote>,
-    bell: Arc<Bell>,
-    own: Option<Own>,
+    notifier: Arc<Notifier>,
+    own: Option<Dedicated>,
     all: HashMap<i64, Watcher>,
-    /// Watchers by the numbers of their watches on the stream's own connection.
+    /// Maps the watcher IDs on the dedicated stream to the client's watch IDs.
     numbers: HashMap<i64, i64>,
-    /// Numbers of watches that the cluster has not confirmed yet. Its reports of progress do not cover them.
+    /// Watchers on the dedicated stream that the cluster has not confirmed yet. Progress responses do not cover them.
     awaited: HashSet<i64>,
     creating: HashMap<i64, (WatchCreateRequest, WatchPlace)>,
-    /// A request that has to wait until the watchers before it are created.
+    /// A request that must wait until the pending create requests are answered.
     held: Option<RequestUnion>,
     free: WatchIds,
-    asked: VecDeque<PendingProgress>,
-    asked_at: Instant,
+    progress_requests: VecDeque<PendingProgress>,
+    progress_requested_at: Instant,
     /// The newest header from the cluster.
     header: ResponseHeader,
-    /// The newest change that was sent.
+    /// The revision of the newest event that was queued for the client.
     sent: i64,
     unread: Unread,
 }
 
-/// The watches of this stream alone.
-struct Own {
+/// The stream to the cluster for this client's watchers that do not share a feed.
+struct Dedicated {
     watch: client::Watch,
     output: client::Output,
     responses: client::Inbox,
@@ -80,37 +81,42 @@ struct Own {
 }
 
 struct Watcher {
-    /// The request of the client. Its start moves on to the next revision that the watcher has not read.
+    /// The client's request. Its start revision is advanced to the next revision that the watcher needs.
     request: WatchCreateRequest,
-    /// The first revision that it wants.
+    /// The original start revision.
     from: i64,
     group: Arc<Group>,
-    place: Place,
-    _room: WatchPlace,
+    source: Source,
+    _permit: WatchPlace,
 }
 
-enum Place {
-    Own(i64),
+enum Source {
+    Dedicated(i64),
     Shared(Reader),
-    /// What it wanted has been compacted. Its number is taken until the client cancels it.
+    /// The next revision was compacted. The watch ID stays in use until the client cancels the watcher.
     Compacted,
 }
 
-/// A request of the client for the progress of all its watchers.
+/// A progress request from the client, which covers all its watchers.
 #[derive(Default)]
 struct PendingProgress {
-    /// For the own watches and for the feeds: `None` if there are none to ask, and then the answer once it has come.
+    /// The responses from the dedicated stream and from the feeds: `None` if not needed, `Some(None)` while pending.
     own: Option<Option<ResponseHeader>>,
     shared: Option<Option<ResponseHeader>>,
 }
 
 impl Watchers {
-    pub fn new(hub: Arc<Hub>, caller: Caller, remote: Arc<Remote>, bell: Arc<Bell>) -> Watchers {
+    pub fn new(
+        hub: Arc<Hub>,
+        caller: Caller,
+        remote: Arc<Remote>,
+        notifier: Arc<Notifier>,
+    ) -> Watchers {
         Watchers {
             hub,
             caller,
             remote,
-            bell,
+            notifier,
             own: None,
             all: HashMap::new(),
             numbers: HashMap::new(),
@@ -118,17 +124,17 @@ impl Watchers {
             creating: HashMap::new(),
             held: None,
             free: WatchIds::default(),
-            asked: VecDeque::new(),
-            asked_at: Instant::now(),
+            progress_requests: VecDeque::new(),
+            progress_requested_at: Instant::now(),
             header: ResponseHeader::default(),
             sent: 0,
             unread: Unread::default(),
         }
     }
 
-    /// Returns true if the next request may come.
+    /// Returns true if the client's next request can be handled now.
     pub fn takes_requests(&self) -> bool {
-        self.held.is_none() && self.creating.len() < MOST_CREATING && !self.is_behind()
+        self.held.is_none() && self.creating.len() < MAX_CREATING && !self.is_behind()
     }
 
     pub fn is_behind(&self) -> bool {
@@ -139,13 +145,13 @@ impl Watchers {
         self.unread.pop()
     }
 
-    /// The size of what the client is to be sent next, if there is anything.
+    /// The size of the next response for the client, in bytes.
     pub fn next_size(&self) -> Option<usize> {
         self.unread.next_size()
     }
 
-    /// Waits for what the cluster says to this stream alone.
-    pub async fn hear(&mut self) -> client::Result<WatchResponse> {
+    /// Waits for the next response on the dedicated stream.
+    pub async fn recv(&mut self) -> client::Result<WatchResponse> {
         match &mut self.own {
             Some(own) => own
                 .responses
@@ -156,13 +162,13 @@ impl Watchers {
         }
     }
 
-    /// Does what the client asks for.
-    pub fn ask(&mut self, request: WatchRequest) -> Result<(), Status> {
+    /// Handles a request from the client.
+    pub fn handle_request(&mut self, request: WatchRequest) -> Result<(), Status> {
         let own = &self.remote.watches;
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => match self.hub.room.take(&request, own) {
                 Some(room) => {
-                    let number = self.begin(WatchCreateRequest {
+                    let number = self.start_dedicated(WatchCreateRequest {
                         watch_id: 0,
                         ..request.clone()
                     })?;
@@ -170,12 +176,12 @@ impl Watchers {
                 }
                 None if self.creating.is_empty() => {
                     let reason = reason(ApiError::TooManyRequests);
-                    self.say(&refused(Some(self.header), reason));
+                    self.enqueue(&refused(Some(self.header), reason));
                 }
-                // A client takes a refusal for the answer to its oldest request.
+                // Delay the rejection, because a client matches it to its oldest pending create request.
                 None => self.held = Some(RequestUnion::CreateRequest(request)),
             },
-            // They may be about a watcher that is still being created.
+            // Delay cancel and progress requests: they may refer to a watcher that is still being created.
             Some(request) if !self.creating.is_empty() => self.held = Some(request),
             Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => self.ask_progress(),
@@ -184,19 +190,19 @@ impl Watchers {
         Ok(())
     }
 
-    /// Starts a watch on the stream's own connection.
-    fn begin(&mut self, request: WatchCreateRequest) -> Result<i64, Status> {
+    /// Starts a watch on the dedicated stream, and opens that stream if necessary.
+    fn start_dedicated(&mut self, request: WatchCreateRequest) -> Result<i64, Status> {
         let own = self.own.get_or_insert_with(|| {
-            let (output, responses) = client::Output::new(MOST_UNREAD, MOST_UNREAD_BYTES);
-            let (watch, ticket) = self.hub.alone(&self.caller);
-            Own {
+            let (output, responses) = client::Output::new(MAX_UNREAD, MAX_UNREAD_BYTES);
+            let (watch, ticket) = self.hub.dedicated_stream(&self.caller);
+            Dedicated {
                 watch,
                 output,
                 responses,
                 _ticket: ticket,
             }
         });
-        // Whole responses arrive here, and are split for the client.
+        // Receive whole responses. The proxy fragments them for the client.
         let request = WatchCreateRequest {
             fragment: false,
             ..request
@@ -204,12 +210,15 @@ impl Watchers {
         own.watch.feed(request, own.output.clone()).map_err(status)
     }
 
-    fn say(&mut self, response: &WatchResponse) {
-        self.unread.push(answers::whole(response));
+    fn enqueue(&mut self, response: &WatchResponse) {
+        self.unread.push(encode::whole(response));
     }
 
-    /// Takes what the cluster says to this stream alone. An error is the end of the client's stream.
-    pub fn take(&mut self, response: client::Result<WatchResponse>) -> Result<(), Status> {
+    /// Handles a response on the dedicated stream. An error ends the client's stream.
+    pub fn handle_response(
+        &mut self,
+        response: client::Result<WatchResponse>,
+    ) -> Result<(), Status> {
         let response = response.map_err(status)?;
         if let Some(header) = response.header.filter(|header| header.revision > 0) {
             self.header = header;
@@ -218,24 +227,24 @@ impl Watchers {
             self.awaited.remove(&response.watch_id);
         }
         if response.watch_id == -1 {
-            self.take_progress(&response);
+            self.handle_progress(&response);
         } else if let Some((request, room)) = self.creating.remove(&response.watch_id) {
             self.created(request, room, response);
-            self.go_on()?;
+            self.handle_held_request()?;
         } else if let Some(id) = self.numbers.get(&response.watch_id).copied() {
-            self.take_for(id, response)?;
+            self.handle_watcher_response(id, response)?;
         }
         Ok(())
     }
 
-    /// Does what had to wait for watchers to be created.
-    fn go_on(&mut self) -> Result<(), Status> {
+    /// Handles the delayed request once no create request is pending.
+    fn handle_held_request(&mut self) -> Result<(), Status> {
         if self.creating.is_empty() {
-            // Most streams have all their watchers by now, and keep no room for more.
+            // Free the map's memory, because most streams create no more watchers.
             self.creating = HashMap::new();
         }
         match self.held.take() {
-            Some(request) if self.creating.is_empty() => self.ask(WatchRequest {
+            Some(request) if self.creating.is_empty() => self.handle_request(WatchRequest {
                 request_union: Some(request),
             }),
             held => {
@@ -245,7 +254,7 @@ impl Watchers {
         }
     }
 
-    /// The cluster has made a watcher, or said why not.
+    /// Handles the cluster's response to a create request, which may be a rejection.
     fn created(
         &mut self,
         mut request: WatchCreateRequest,
@@ -254,16 +263,16 @@ impl Watchers {
     ) {
         let number = response.watch_id;
         if response.canceled {
-            self.say(&WatchResponse {
+            self.enqueue(&WatchResponse {
                 watch_id: -1,
                 ..response
             });
-            return self.release();
+            return self.close_dedicated_if_unused();
         }
         let is_taken = |id: i64| self.all.contains_key(&id);
         let Some(id) = self.free.choose(request.watch_id, is_taken) else {
-            self.say(&refused(response.header, DUPLICATE_WATCH.into()));
-            return self.leave(number);
+            self.enqueue(&refused(response.header, DUPLICATE_WATCH.into()));
+            return self.cancel_dedicated(number);
         };
         let now = response.header.map_or(0, |header| header.revision);
         if request.start_revision == 0 {
@@ -273,27 +282,31 @@ impl Watchers {
         let watcher = Watcher {
             from: request.start_revision,
             group: self.hub.group(&self.caller, &request),
-            place: Place::Own(number),
+            source: Source::Dedicated(number),
             request,
-            _room: room,
+            _permit: room,
         };
         self.all.insert(id, watcher);
         self.numbers.insert(number, id);
-        // Answers to earlier requests for progress do not cover this watcher.
-        self.asked.clear();
-        self.say(&WatchResponse {
+        // Responses to earlier progress requests do not cover this watcher.
+        self.progress_requests.clear();
+        self.enqueue(&WatchResponse {
             watch_id: id,
             ..response
         });
-        self.settle(id, is_current);
+        self.try_share(id, is_current);
     }
 
-    /// Something for a watcher that has a watch of its own.
-    fn take_for(&mut self, id: i64, mut response: WatchResponse) -> Result<(), Status> {
+    /// Handles a response for a watcher on the dedicated stream.
+    fn handle_watcher_response(
+        &mut self,
+        id: i64,
+        mut response: WatchResponse,
+    ) -> Result<(), Status> {
         if response.created && response.canceled {
             let refused = ApiError::from_reason(&response.cancel_reason);
             if refused != Some(ApiError::PermissionDenied) {
-                // The client knows this watcher, and may have a newer token to ask for it with.
+                // Recreating the watch failed. End the stream, so that the client retries, possibly with a newer token.
                 return Err(Status::unavailable(response.cancel_reason));
             }
             response.created = false;
@@ -312,75 +325,75 @@ impl Watchers {
         if !response.events.is_empty() {
             self.sent = self.sent.max(last);
         }
-        for piece in answers::of_response(&watcher.request, response) {
+        for piece in encode::of_response(&watcher.request, response) {
             self.unread.push(piece);
         }
-        self.settle(id, last == now);
+        self.try_share(id, last == now);
         Ok(())
     }
 
-    /// The cluster has ended a watcher.
+    /// Handles a watcher that the cluster has cancelled.
     fn ended(&mut self, id: i64, response: WatchResponse) {
         if let Some(watcher) = self.all.get_mut(&id) {
-            if let Place::Own(number) = watcher.place {
+            if let Source::Dedicated(number) = watcher.source {
                 self.numbers.remove(&number);
             }
-            watcher.place = Place::Compacted;
+            watcher.source = Source::Compacted;
         }
         if response.compact_revision == 0 {
             self.all.remove(&id);
         }
-        self.say(&response);
-        self.release();
+        self.enqueue(&response);
+        self.close_dedicated_if_unused();
     }
 
-    /// Moves a watcher to the feed of its group, if that has all the watcher still needs.
-    fn settle(&mut self, id: i64, is_current: bool) {
+    /// Moves a watcher to the feed of its group, if the feed has all events that the watcher still needs.
+    fn try_share(&mut self, id: i64, is_current: bool) {
         let Some(watcher) = self.all.get_mut(&id) else {
             return;
         };
-        let Place::Own(number) = watcher.place else {
+        let Source::Dedicated(number) = watcher.source else {
             return;
         };
         let next = watcher.request.start_revision;
-        if let Some(reader) = watcher.group.join(next, is_current, &self.bell, id) {
-            watcher.place = Place::Shared(reader);
-            // Answers to earlier requests for progress do not cover this watcher.
-            self.asked.clear();
-            self.leave(number);
+        if let Some(reader) = watcher.group.join(next, is_current, &self.notifier, id) {
+            watcher.source = Source::Shared(reader);
+            // Responses to earlier progress requests do not cover this watcher.
+            self.progress_requests.clear();
+            self.cancel_dedicated(number);
         }
     }
 
-    /// Ends a watch on the stream's own connection.
-    fn leave(&mut self, number: i64) {
+    /// Cancels a watch on the dedicated stream.
+    fn cancel_dedicated(&mut self, number: i64) {
         self.numbers.remove(&number);
         self.awaited.remove(&number);
         if let Some(own) = &self.own {
             own.watch.remove(number);
         }
-        self.release();
+        self.close_dedicated_if_unused();
     }
 
-    /// Closes the stream's own connection if nobody needs it. Requests for progress then stop waiting for its answers.
-    fn release(&mut self) {
+    /// Closes the dedicated stream if it has no watchers. Progress requests then stop waiting for its responses.
+    fn close_dedicated_if_unused(&mut self) {
         if !self.numbers.is_empty() || !self.creating.is_empty() || self.own.take().is_none() {
             return;
         }
-        for asked in &mut self.asked {
-            asked.own = asked.own.filter(Option::is_some);
+        for pending in &mut self.progress_requests {
+            pending.own = pending.own.filter(Option::is_some);
         }
-        self.tell();
+        self.send_ready_progress();
     }
 
     fn cancel(&mut self, id: i64) {
         let Some(watcher) = self.all.remove(&id) else {
             return;
         };
-        if let Place::Own(number) = watcher.place {
-            self.leave(number);
+        if let Source::Dedicated(number) = watcher.source {
+            self.cancel_dedicated(number);
         }
         let revision = self.header.revision.max(self.sent);
-        self.say(&WatchResponse {
+        self.enqueue(&WatchResponse {
             header: Some(ResponseHeader {
                 revision,
                 ..self.header
@@ -391,26 +404,26 @@ impl Watchers {
         });
     }
 
-    /// Reads what there is for watchers that share.
+    /// Queues new events from the feeds, until there are none or the client's queue is full.
     pub fn read(&mut self) -> Result<(), Status> {
         while !self.is_behind() {
-            match self.bell.next() {
+            match self.notifier.next() {
                 Some(Reason::Watcher(id)) => {
                     if !self.read_for(id)? {
-                        self.bell.ring(id);
+                        self.notifier.wake(id);
                     }
                 }
-                Some(Reason::Progress(header)) => self.take_shared_progress(header)?,
+                Some(Reason::Progress(header)) => self.handle_shared_progress(header)?,
                 None => break,
             }
         }
         Ok(())
     }
 
-    /// Reads for one of them. Returns false if something may be left because the client does not read.
+    /// Reads the feed of one watcher. Returns false if it stopped early because the client's queue is full.
     fn read_for(&mut self, id: i64) -> Result<bool, Status> {
         while let Some(watcher) = self.all.get_mut(&id) {
-            let Place::Shared(reader) = &watcher.place else {
+            let Source::Shared(reader) = &watcher.source else {
                 break;
             };
             if self.unread.is_full() {
@@ -418,100 +431,100 @@ impl Watchers {
             }
             let next = watcher.request.start_revision;
             match reader.read(next) {
-                Found::Nothing => break,
-                Found::Gone => self.go_alone(id)?,
-                Found::Batch(batch) => {
-                    for piece in answers::of_batch(&watcher.request, id, next, &batch) {
+                ReadResult::Nothing => break,
+                ReadResult::Gone => self.move_to_dedicated(id)?,
+                ReadResult::Batch(batch) => {
+                    for piece in encode::of_batch(&watcher.request, id, next, &batch) {
                         self.unread.push(piece);
                     }
                     watcher.request.start_revision = next.max(batch.last + 1);
                     self.header = batch.header;
                     self.sent = self.sent.max(batch.last);
                 }
-                // Not for one that has read on since, nor for one that begins later.
-                Found::Notice(header) if next <= header.revision + 1 => {
+                // Skip the notification if the watcher is already past its revision, or starts later.
+                ReadResult::Notice(header) if next <= header.revision + 1 => {
                     watcher.request.start_revision = header.revision + 1;
                     if watcher.request.progress_notify {
-                        self.say(&WatchResponse {
+                        self.enqueue(&WatchResponse {
                             header: Some(header),
                             watch_id: id,
                             ..WatchResponse::default()
                         });
                     }
                 }
-                Found::Notice(_) => {}
+                ReadResult::Notice(_) => {}
             }
         }
         Ok(true)
     }
 
-    /// A watcher has fallen behind the others: the cluster still has what it needs, or says that it has not.
-    fn go_alone(&mut self, id: i64) -> Result<(), Status> {
+    /// Moves a watcher from its feed to the dedicated stream. The cluster then sends the missing events, or an error.
+    fn move_to_dedicated(&mut self, id: i64) -> Result<(), Status> {
         let Some(request) = self.all.get(&id).map(|watcher| watcher.request.clone()) else {
             return Ok(());
         };
-        let number = self.begin(WatchCreateRequest {
+        let number = self.start_dedicated(WatchCreateRequest {
             watch_id: 0,
             ..request
         })?;
         self.numbers.insert(number, id);
         self.awaited.insert(number);
         if let Some(watcher) = self.all.get_mut(&id) {
-            watcher.place = Place::Own(number);
+            watcher.source = Source::Dedicated(number);
         }
-        self.asked.clear();
+        self.progress_requests.clear();
         Ok(())
     }
 }
 
-/// Progress: up to which revision all watchers have been told everything.
+/// Progress requests: report the revision up to which all watchers have been sent every event.
 impl Watchers {
-    /// Returns true if some watcher has a watch of its own although others watch the same.
-    pub fn may_settle(&self) -> bool {
+    /// Returns true if a watcher on the dedicated stream has other watchers in its group.
+    pub fn may_share(&self) -> bool {
         let mut numbers = self.numbers.values();
         numbers.any(|id| self.all.get(id).is_some_and(|it| it.group.is_shared()))
     }
 
-    /// Asks how far the stream's own watches are. Who is up to date may read with the others.
-    pub fn ask_own(&self) {
+    /// Requests progress on the dedicated stream. The response lets synced watchers move to a feed.
+    pub fn request_dedicated_progress(&self) {
         if let Some(own) = &self.own {
             own.watch.request_progress();
         }
     }
 
     fn ask_progress(&mut self) {
-        if self.asked.len() >= MOST_PROGRESS_REQUESTS {
-            if self.asked_at.elapsed() < PROGRESS_REQUEST_PAUSE {
+        if self.progress_requests.len() >= MAX_PROGRESS_REQUESTS {
+            if self.progress_requested_at.elapsed() < PROGRESS_REQUEST_PAUSE {
                 return;
             }
-            self.asked.pop_front();
+            self.progress_requests.pop_front();
         }
-        self.asked_at = Instant::now();
-        let mut asked = PendingProgress::default();
+        self.progress_requested_at = Instant::now();
+        let mut pending = PendingProgress::default();
         for watcher in self.all.values() {
-            match &watcher.place {
+            match &watcher.source {
                 // As in etcd, there is no progress until a compacted watcher is cancelled.
-                Place::Compacted => return,
-                Place::Own(_) => asked.own = Some(None),
-                Place::Shared(reader) if asked.shared.is_none() => {
-                    reader.feed().line().ask_progress(&self.bell);
-                    asked.shared = Some(None);
+                Source::Compacted => return,
+                Source::Dedicated(_) => pending.own = Some(None),
+                Source::Shared(reader) if pending.shared.is_none() => {
+                    reader.feed().upstream().ask_progress(&self.notifier);
+                    pending.shared = Some(None);
                 }
-                Place::Shared(_) => {}
+                Source::Shared(_) => {}
             }
         }
-        if asked.own.is_some() {
-            self.ask_own();
+        if pending.own.is_some() {
+            self.request_dedicated_progress();
         }
-        self.asked.push_back(asked);
+        self.progress_requests.push_back(pending);
     }
 
-    /// Takes a report of progress that covers the watches of this stream alone.
-    fn take_progress(&mut self, response: &WatchResponse) {
+    /// Handles a progress response on the dedicated stream.
+    fn handle_progress(&mut self, response: &WatchResponse) {
         let Some(header) = response.header else {
             return;
         };
-        self.answer(|asked| &mut asked.own, header);
+        self.store_progress(|pending| &mut pending.own, header);
         let there = self.numbers.iter();
         let there = there.filter(|(number, _)| !self.awaited.contains(number));
         let ids: Vec<i64> = there.map(|(_, id)| *id).collect();
@@ -519,60 +532,65 @@ impl Watchers {
             if let Some(watcher) = self.all.get_mut(&id) {
                 let next = watcher.request.start_revision.max(header.revision + 1);
                 watcher.request.start_revision = next;
-                self.settle(id, true);
+                self.try_share(id, true);
             }
         }
     }
 
-    /// Takes a report of progress that covers the feeds.
-    fn take_shared_progress(&mut self, header: ResponseHeader) -> Result<(), Status> {
-        let shares = |watcher: &Watcher| matches!(watcher.place, Place::Shared(_));
+    /// Handles a progress response that covers the feeds.
+    fn handle_shared_progress(&mut self, header: ResponseHeader) -> Result<(), Status> {
+        let shares = |watcher: &Watcher| matches!(watcher.source, Source::Shared(_));
         let all = self.all.iter();
         let ids: Vec<i64> = all
             .filter(|(_, it)| shares(it))
             .map(|(id, _)| *id)
             .collect();
         for id in ids {
-            // Everything has to be read before progress is reported, or older changes would follow the report. The bell
-            // still has the watchers for which something is left.
+            // Queue all events before reporting progress, or older events would follow the report. Watchers with
+            // unread events stay queued in the notifier.
             if !self.read_for(id)? {
                 self.leave_unanswered();
                 return Ok(());
             }
         }
-        self.answer(|asked| &mut asked.shared, header);
+        self.store_progress(|pending| &mut pending.shared, header);
         Ok(())
     }
 
-    /// Drops the oldest request that waits for the feeds. A client that is behind gets no progress, as from a member.
+    /// Drops the oldest progress request that waits for the feeds. Like a member, the proxy reports no progress to a
+    /// client that is behind.
     fn leave_unanswered(&mut self) {
-        let mut asked = self.asked.iter();
-        if let Some(first) = asked.position(|asked| asked.shared == Some(None)) {
-            self.asked.remove(first);
+        let mut pending = self.progress_requests.iter();
+        if let Some(first) = pending.position(|pending| pending.shared == Some(None)) {
+            self.progress_requests.remove(first);
         }
-        self.tell();
+        self.send_ready_progress();
     }
 
-    /// Adds an answer to the oldest request that waits for one.
-    fn answer(
+    /// Stores a response in the oldest progress request that still lacks this part.
+    fn store_progress(
         &mut self,
         part: impl Fn(&mut PendingProgress) -> &mut Option<Option<ResponseHeader>>,
         header: ResponseHeader,
     ) {
-        let waiting = self.asked.iter_mut().map(part);
+        let waiting = self.progress_requests.iter_mut().map(part);
         if let Some(missing) = waiting.flatten().find(|answer| answer.is_none()) {
             *missing = Some(header);
         }
-        self.tell();
+        self.send_ready_progress();
     }
 
-    /// Answers the requests for progress that miss nothing any more.
-    fn tell(&mut self) {
-        while let Some(headers) = self.asked.front().and_then(PendingProgress::headers) {
-            self.asked.pop_front();
+    /// Answers the progress requests that have all their parts.
+    fn send_ready_progress(&mut self) {
+        while let Some(headers) = self
+            .progress_requests
+            .front()
+            .and_then(PendingProgress::headers)
+        {
+            self.progress_requests.pop_front();
             let oldest = headers.into_iter().min_by_key(|header| header.revision);
             if let Some(header) = oldest.filter(|header| self.is_done(header.revision)) {
-                self.say(&WatchResponse {
+                self.enqueue(&WatchResponse {
                     header: Some(header),
                     watch_id: -1,
                     ..WatchResponse::default()
@@ -581,14 +599,14 @@ impl Watchers {
         }
     }
 
-    /// Returns true if nothing newer was sent, and no watcher begins later.
+    /// Returns true if `revision` can be reported as progress: no newer event was sent, and no watcher starts later.
     fn is_done(&self, revision: i64) -> bool {
         self.sent <= revision && self.all.values().all(|it| it.from <= revision + 1)
     }
 }
 
 impl PendingProgress {
-    /// What was answered, if nothing is missing.
+    /// Returns the headers of all parts, or `None` if a part is still pending.
     fn headers(&self) -> Option<Vec<ResponseHeader>> {
         let parts = [self.own, self.shared];
         parts.into_iter().flatten().collect()

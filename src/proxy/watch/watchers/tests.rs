@@ -1,4 +1,4 @@
-//! One client's stream. There is no cluster: what it says is put in here.
+//! Tests of one client's watch stream. There is no cluster: the tests inject its responses.
 
 use bytes::Buf;
 use prost::Message;
@@ -12,10 +12,10 @@ use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::KeyValue;
 use crate::rpc::message::PREFIX;
 
-/// The revision at which everybody begins.
+/// The cluster's revision when the watchers are created.
 const NOW: i64 = 5;
 
-async fn nobody() -> Watchers {
+async fn empty_watchers() -> Watchers {
     let client = Client::connect(Config::new(["127.0.0.1:1"])).await;
     let hub = Hub::new(client.expect("no login"));
     let remote = Remote::new("127.0.0.1:1".into());
@@ -50,11 +50,11 @@ impl Watchers {
         let request = WatchRequest {
             request_union: Some(request),
         };
-        self.ask(request).expect("an open stream");
+        self.handle_request(request).expect("an open stream");
     }
 
-    /// Two watchers of the same: the first has a watch of its own, and the second begins to share.
-    fn two(&mut self) {
+    /// Creates two watchers of the same range. The first stays on the dedicated stream, and the second starts a feed.
+    fn create_two(&mut self) {
         for number in 0..2 {
             self.request(RequestUnion::CreateRequest(WatchCreateRequest::default()));
             let created = WatchResponse {
@@ -63,10 +63,10 @@ impl Watchers {
                 created: true,
                 ..WatchResponse::default()
             };
-            self.take(Ok(created)).expect("an open stream");
+            self.handle_response(Ok(created)).expect("an open stream");
         }
-        assert!(matches!(self.all[&0].place, Place::Own(0)));
-        assert!(matches!(self.all[&1].place, Place::Shared(_)));
+        assert!(matches!(self.all[&0].source, Source::Dedicated(0)));
+        assert!(matches!(self.all[&1].source, Source::Shared(_)));
     }
 
     fn cancel_first(&mut self) {
@@ -78,65 +78,65 @@ impl Watchers {
         self.request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
     }
 
-    /// What the client is sent when it reads once.
-    fn heard(&mut self) -> Vec<WatchResponse> {
+    /// Reads the feeds once, and returns the responses queued for the client.
+    fn received(&mut self) -> Vec<WatchResponse> {
         self.read().expect("an open stream");
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         while let Some(mut piece) = self.next_piece() {
             piece.advance(PREFIX);
-            heard.push(WatchResponse::decode(piece).expect("a message"));
+            received.push(WatchResponse::decode(piece).expect("a message"));
         }
-        heard
+        received
     }
 }
 
 #[tokio::test]
-async fn who_does_not_read_is_not_told_how_far_things_are() {
-    let mut watchers = nobody().await;
-    watchers.two();
+async fn slow_client_gets_no_progress_before_its_events() {
+    let mut watchers = empty_watchers().await;
+    watchers.create_two();
     watchers.cancel_first();
-    watchers.heard();
-    let last = NOW + 3 * MOST_UNREAD as i64;
-    let Place::Shared(reader) = &watchers.all[&1].place else {
+    watchers.received();
+    let last = NOW + 3 * MAX_UNREAD as i64;
+    let Source::Shared(reader) = &watchers.all[&1].source else {
         panic!("it shares");
     };
     for revision in NOW + 1..=last {
         reader.feed().take(change(revision));
     }
     watchers.request_progress();
-    watchers.bell.tell(header(last));
+    watchers.notifier.push_progress(header(last));
     let mut seen = Vec::new();
     loop {
-        let heard = watchers.heard();
-        assert!(heard.len() <= MOST_UNREAD, "{} responses", heard.len());
-        if heard.is_empty() {
+        let received = watchers.received();
+        assert!(received.len() <= MAX_UNREAD, "{} responses", received.len());
+        if received.is_empty() {
             break;
         }
-        assert!(heard.iter().all(|response| response.watch_id == 1));
-        seen.extend(heard.iter().flat_map(|it| &it.events).map(revision));
+        assert!(received.iter().all(|response| response.watch_id == 1));
+        seen.extend(received.iter().flat_map(|it| &it.events).map(revision));
     }
     assert_eq!(seen, (NOW + 1..=last).collect::<Vec<_>>());
     watchers.request_progress();
-    watchers.bell.tell(header(last));
-    let told = watchers.heard();
-    assert_eq!((told.len(), told[0].watch_id), (1, -1));
+    watchers.notifier.push_progress(header(last));
+    let responses = watchers.received();
+    assert_eq!((responses.len(), responses[0].watch_id), (1, -1));
 }
 
 #[tokio::test]
 async fn progress_does_not_wait_for_a_watch_that_is_cancelled() {
-    let mut watchers = nobody().await;
-    watchers.two();
+    let mut watchers = empty_watchers().await;
+    watchers.create_two();
     watchers.request_progress();
     watchers.cancel_first();
-    watchers.heard();
-    watchers.bell.tell(header(NOW));
-    let told = watchers.heard();
-    assert_eq!((told.len(), told[0].watch_id), (1, -1));
+    watchers.received();
+    watchers.notifier.push_progress(header(NOW));
+    let responses = watchers.received();
+    assert_eq!((responses.len(), responses[0].watch_id), (1, -1));
 }
 
 #[tokio::test]
-async fn a_watch_that_there_is_no_room_for_is_refused_in_its_turn() {
-    let mut watchers = nobody().await;
+async fn watch_over_the_limit_is_rejected_in_request_order() {
+    let mut watchers = empty_watchers().await;
     let create = |watchers: &mut Watchers| {
         let request = WatchCreateRequest::default();
         watchers.request(RequestUnion::CreateRequest(request));
@@ -146,16 +146,18 @@ async fn a_watch_that_there_is_no_room_for_is_refused_in_its_turn() {
     let request = WatchCreateRequest::default();
     let taken: Vec<_> = std::iter::from_fn(|| room.take(&request, &own)).collect();
     create(&mut watchers);
-    assert!(watchers.heard().is_empty() && !watchers.takes_requests());
+    assert!(watchers.received().is_empty() && !watchers.takes_requests());
     let created = WatchResponse {
         created: true,
         ..WatchResponse::default()
     };
-    watchers.take(Ok(created)).expect("an open stream");
-    let heard = watchers.heard();
-    let outcomes: Vec<bool> = heard.iter().map(|response| response.canceled).collect();
+    watchers
+        .handle_response(Ok(created))
+        .expect("an open stream");
+    let received = watchers.received();
+    let outcomes: Vec<bool> = received.iter().map(|response| response.canceled).collect();
     assert_eq!(outcomes, [false, true]);
-    assert_eq!(heard[1].cancel_reason, reason(ApiError::TooManyRequests));
+    assert_eq!(received[1].cancel_reason, reason(ApiError::TooManyRequests));
     drop(taken);
     create(&mut watchers);
     assert_eq!(watchers.creating.len(), 1);

@@ -1,33 +1,32 @@
-//! Judges what a server answers, by the order that the server itself gives its revisions.
+//! Checks the server's responses for linearizability, using revisions as the order of operations.
 //!
-//! Every answer names the revision it belongs to. If these are in accord with time (no answer is older than one that was
-//! there before its request was sent), and each answer is what follows from the changes up to its revision, then all of
-//! them could have been given one after the other in that order: each key is linearizable. The changes are learned from a
-//! watch, which must deliver each of them once and in order.
+//! Every response has a revision. Each key is linearizable if two rules hold. First, revisions respect real time: no
+//! response is older than one that arrived before its request was sent. Second, each response matches the writes up to
+//! its revision. The checker learns the writes from a watch, which must deliver each of them once and in order.
 //!
-//! Answers are judged as soon as the watch has come as far as they, and forgotten; so are versions that no request can
-//! still be about.
+//! A response is checked and dropped as soon as the watch reaches its revision. Key versions are dropped once no
+//! pending request can return them.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Faults that are described; all are counted.
-const MOST_DESCRIBED: usize = 10;
+/// Maximum number of violations that are described. All are counted.
+const MAX_DESCRIBED: usize = 10;
 
-/// A key as it is after one of its changes.
+/// The state of a key after one write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Version {
-    /// Which write it is of.
+    /// The number of the write that produced this version.
     pub write: u64,
     pub modified: i64,
     pub created: i64,
-    /// How many changes there have been since it was created.
+    /// etcd's `version`: the number of writes since the key was created.
     pub count: i64,
 }
 
-/// Stands for a request from the moment it is sent until its answer is judged.
+/// Tracks a request from the moment it is sent until its response is checked.
 #[derive(Clone, Copy, Debug)]
 #[must_use]
 pub struct Ticket {
@@ -36,13 +35,13 @@ pub struct Ticket {
     seen: i64,
 }
 
-/// What a read has shown.
+/// The requested keys and the result of a read.
 pub struct Read {
     pub keys: Range<u64>,
     pub found: Vec<(u64, Version)>,
 }
 
-/// A write that has not been both answered and delivered, and the revision of the one or the other.
+/// A write that still lacks its response, its watch event, or both. Holds the revision of whichever has arrived.
 #[derive(Clone, Copy, Debug)]
 struct Write {
     key: u64,
@@ -50,31 +49,31 @@ struct Write {
     delivered: Option<i64>,
 }
 
-/// All that is known of one server.
-pub struct Judge {
-    /// Of each key the versions that a request may still be about, oldest first.
+/// The checker's model of one cluster.
+pub struct Checker {
+    /// For each key, the versions that a pending request may still return, oldest first.
     keys: Vec<VecDeque<Version>>,
-    /// The watch has delivered everything up to here.
+    /// The watch has delivered all events up to this revision.
     delivered: i64,
-    /// The newest revision of any answer.
+    /// The newest revision of any response.
     seen: i64,
     writes: HashMap<u64, Write>,
-    /// Writes that were answered and not delivered, by their revision.
+    /// Acknowledged writes that the watch has not delivered yet, ordered by revision.
     undelivered: BTreeMap<(i64, u64), u64>,
-    /// Reads of revisions that have not been delivered.
+    /// Reads at revisions that the watch has not reached yet.
     reads: BTreeMap<(i64, u64), (Ticket, Read)>,
-    /// What each request under way may be about, by its ticket.
+    /// The oldest revision that each pending request may return, by ticket number.
     open: BTreeMap<u64, i64>,
     tickets: u64,
-    judged: u64,
+    checked: u64,
     faults: u64,
-    words: Vec<String>,
+    descriptions: Vec<String>,
 }
 
-impl Judge {
-    /// Knows of keys `0..keys`, none of which exists at `revision`.
-    pub fn new(keys: u64, revision: i64) -> Judge {
-        Judge {
+impl Checker {
+    /// Creates a checker for the keys `0..keys`, none of which exists at `revision`.
+    pub fn new(keys: u64, revision: i64) -> Checker {
+        Checker {
             keys: vec![VecDeque::new(); keys as usize],
             delivered: revision,
             seen: revision,
@@ -83,13 +82,13 @@ impl Judge {
             reads: BTreeMap::new(),
             open: BTreeMap::new(),
             tickets: 0,
-            judged: 0,
+            checked: 0,
             faults: 0,
-            words: Vec::new(),
+            descriptions: Vec::new(),
         }
     }
 
-    /// A request is about to be sent.
+    /// Records that a request is about to be sent.
     pub fn begin(&mut self) -> Ticket {
         let ticket = Ticket {
             number: self.tickets,
@@ -100,7 +99,7 @@ impl Judge {
         ticket
     }
 
-    /// Write `write`, to `key`, is about to be sent.
+    /// Records that write number `write` to `key` is about to be sent.
     pub fn begin_write(&mut self, write: u64, key: u64) -> Ticket {
         let (answered, delivered) = (None, None);
         let new = Write {
@@ -112,15 +111,15 @@ impl Judge {
         self.begin()
     }
 
-    /// There was no answer: what was asked for may have been done, once, or may still be.
+    /// Records that a request got no response. A write may have been applied once, or may still be applied.
     pub fn lost(&mut self, ticket: Ticket) {
         self.open.remove(&ticket.number);
     }
 
-    /// A write was answered with its revision.
+    /// Checks the response to a write.
     pub fn wrote(&mut self, ticket: Ticket, write: u64, revision: i64) {
         self.open.remove(&ticket.number);
-        self.judged += 1;
+        self.checked += 1;
         if revision <= ticket.seen {
             return self.fault(format!(
                 "write {write} returned revision {revision}, but an earlier request had returned revision {}",
@@ -161,7 +160,7 @@ impl Judge {
         }
     }
 
-    /// A read was answered at a revision.
+    /// Checks the response to a read, or queues it until the watch reaches its revision.
     pub fn read(&mut self, ticket: Ticket, revision: i64, read: Read) {
         if revision < ticket.seen {
             self.open.remove(&ticket.number);
@@ -177,8 +176,8 @@ impl Judge {
         self.reads.insert((revision, ticket.number), (ticket, read));
     }
 
-    /// The watch has delivered changes: all of those up to `upto` that follow the ones it delivered before.
-    pub fn hear(&mut self, upto: i64, changes: impl IntoIterator<Item = (u64, Version)>) {
+    /// Checks a batch of watch events. It must contain all events after the previous batch, up to revision `upto`.
+    pub fn check_events(&mut self, upto: i64, changes: impl IntoIterator<Item = (u64, Version)>) {
         for (key, version) in changes {
             self.change(key, version);
         }
@@ -186,7 +185,7 @@ impl Judge {
     }
 
     fn change(&mut self, key: u64, version: Version) {
-        self.judged += 1;
+        self.checked += 1;
         let Version {
             write, modified, ..
         } = version;
@@ -196,7 +195,7 @@ impl Judge {
                 "the watch sent write {write} with revision {modified} after revision {delivered}"
             ));
         }
-        // What was answered and lies before this one has been left out.
+        // Any acknowledged write with an earlier revision that is still undelivered was skipped.
         self.deliver(modified - 1);
         match self.writes.remove(&write) {
             Some(known) if known.key == key && known.delivered.is_none() => match known.answered {
@@ -236,7 +235,7 @@ impl Judge {
         }
     }
 
-    /// Nothing up to this revision will be delivered any more.
+    /// Advances the watch to `upto`: reports the writes that it skipped, and checks the reads that waited for it.
     fn deliver(&mut self, upto: i64) {
         while let Some(entry) = self.undelivered.first_entry()
             && entry.key().0 <= upto
@@ -246,7 +245,7 @@ impl Judge {
             self.fault(format!(
                 "the watch skipped write {write} to key {key}, which returned revision {revision}"
             ));
-            // It counts all the same, or every read of it would be a fault too.
+            // Add the skipped write to the model anyway, or every read of it would be reported too.
             let before = self.keys[key as usize].back().copied().unwrap_or_default();
             let version = Version {
                 write,
@@ -269,10 +268,10 @@ impl Judge {
         }
     }
 
-    /// Compares what was read with what follows from the changes.
+    /// Compares the result of a read with the model at its revision.
     fn compare(&mut self, ticket: Ticket, revision: i64, read: &Read) {
         self.open.remove(&ticket.number);
-        self.judged += 1;
+        self.checked += 1;
         let at = |key: u64| {
             let versions = self.keys.get(key as usize)?.iter();
             let version = versions
@@ -302,22 +301,22 @@ impl Judge {
         ));
     }
 
-    /// Notes a fault that was found elsewhere.
-    pub fn fault(&mut self, words: String) {
+    /// Records a violation.
+    pub fn fault(&mut self, description: String) {
         self.faults += 1;
-        if self.words.len() < MOST_DESCRIBED {
-            self.words.push(words);
+        if self.descriptions.len() < MAX_DESCRIBED {
+            self.descriptions.push(description);
         }
     }
 
-    /// How many answers and changes were judged, and what was wrong. The watch must have come to its end: what it has not
-    /// delivered by now is missing.
+    /// Returns the number of checked responses and events, and the violations. The watch must have finished, because
+    /// undelivered writes count as skipped.
     pub fn verdict(mut self) -> Verdict {
         self.deliver(i64::MAX);
         Verdict {
-            judged: self.judged,
+            checked: self.checked,
             faults: self.faults,
-            words: self.words,
+            descriptions: self.descriptions,
         }
     }
 
@@ -328,17 +327,17 @@ impl Judge {
 }
 
 pub struct Verdict {
-    pub judged: u64,
+    pub checked: u64,
     pub faults: u64,
-    /// The first of them.
-    pub words: Vec<String>,
+    /// Descriptions of the first violations.
+    pub descriptions: Vec<String>,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Key 0 after its `count`th change, all of which were made from revision 2 on.
+    /// Key 0 after `count` writes at consecutive revisions, starting at revision 2.
     fn version(count: i64) -> Version {
         Version {
             write: count as u64,
@@ -357,47 +356,47 @@ mod tests {
         }
     }
 
-    /// A server that has done, answered and delivered writes `1..=writes` to key 0.
-    fn after(writes: i64) -> Judge {
-        let mut judge = Judge::new(2, 1);
+    /// Returns a checker that has seen the responses and events of writes `1..=writes` to key 0.
+    fn after(writes: i64) -> Checker {
+        let mut checker = Checker::new(2, 1);
         for count in 1..=writes {
-            let ticket = judge.begin_write(count as u64, 0);
-            judge.wrote(ticket, count as u64, 1 + count);
-            judge.hear(1 + count, [(0, version(count))]);
+            let ticket = checker.begin_write(count as u64, 0);
+            checker.wrote(ticket, count as u64, 1 + count);
+            checker.check_events(1 + count, [(0, version(count))]);
         }
-        judge
+        checker
     }
 
-    fn faults(judge: Judge) -> String {
-        let verdict = judge.verdict();
-        assert_eq!(verdict.faults as usize, verdict.words.len());
-        verdict.words.join("; ")
+    fn faults(checker: Checker) -> String {
+        let verdict = checker.verdict();
+        assert_eq!(verdict.faults as usize, verdict.descriptions.len());
+        verdict.descriptions.join("; ")
     }
 
     #[test]
-    fn a_server_that_is_right_has_no_faults() {
-        let mut judge = after(3);
-        // Told before it is answered.
-        let ticket = judge.begin_write(4, 0);
-        judge.hear(5, [(0, version(4))]);
-        judge.wrote(ticket, 4, 5);
-        // Read before it is delivered, at the same time as a write.
-        let reading = judge.begin();
-        let writing = judge.begin_write(5, 0);
-        judge.read(reading, 6, read(&[(0, version(5))]));
-        judge.hear(6, [(0, version(5))]);
-        judge.wrote(writing, 5, 6);
-        // A write that got no answer may have been done, or not.
+    fn linearizable_history_has_no_violations() {
+        let mut checker = after(3);
+        // The event arrives before the response.
+        let ticket = checker.begin_write(4, 0);
+        checker.check_events(5, [(0, version(4))]);
+        checker.wrote(ticket, 4, 5);
+        // A read returns a concurrent write before the watch delivers it.
+        let reading = checker.begin();
+        let writing = checker.begin_write(5, 0);
+        checker.read(reading, 6, read(&[(0, version(5))]));
+        checker.check_events(6, [(0, version(5))]);
+        checker.wrote(writing, 5, 6);
+        // A write without a response may or may not have been applied.
         for write in [6, 7] {
-            let ticket = judge.begin_write(write, 0);
-            judge.lost(ticket);
+            let ticket = checker.begin_write(write, 0);
+            checker.lost(ticket);
         }
-        judge.hear(7, [(0, version(6))]);
-        assert_eq!(faults(judge), "");
+        checker.check_events(7, [(0, version(6))]);
+        assert_eq!(faults(checker), "");
     }
 
     #[test]
-    fn reads_show_what_was_there() {
+    fn stale_or_wrong_reads_are_violations() {
         let old = [(0, version(2))];
         let cases: [(i64, Found<'_>, &str); 5] = [
             (4, &[(0, version(3))], ""),
@@ -411,25 +410,25 @@ mod tests {
             (5, &[(0, version(4))], "returned key 0 as written by 4"),
         ];
         for (revision, found, fault) in cases {
-            let mut judge = after(3);
-            let ticket = judge.begin();
-            judge.read(ticket, revision, read(found));
-            let faults = faults(judge);
+            let mut checker = after(3);
+            let ticket = checker.begin();
+            checker.read(ticket, revision, read(found));
+            let faults = faults(checker);
             assert!(faults.contains(fault), "{revision}: {faults}");
             assert_eq!(faults.is_empty(), fault.is_empty(), "{revision}: {faults}");
         }
     }
 
     #[test]
-    fn each_write_is_told_once_and_in_order() {
-        let write = |judge: &mut Judge, number: u64| {
-            let ticket = judge.begin_write(number, 0);
-            judge.wrote(ticket, number, 1 + number as i64);
+    fn skipped_or_repeated_events_are_violations() {
+        let write = |checker: &mut Checker, number: u64| {
+            let ticket = checker.begin_write(number, 0);
+            checker.wrote(ticket, number, 1 + number as i64);
         };
         let mut left_out = after(1);
         write(&mut left_out, 2);
         write(&mut left_out, 3);
-        left_out.hear(4, [(0, version(3))]);
+        left_out.check_events(4, [(0, version(3))]);
         assert!(faults(left_out).starts_with("the watch skipped write 2 to key 0"));
 
         let mut never = after(1);
@@ -437,7 +436,7 @@ mod tests {
         assert!(faults(never).starts_with("the watch skipped write 2 to key 0"));
 
         let mut twice = after(2);
-        twice.hear(3, [(0, version(2))]);
+        twice.check_events(3, [(0, version(2))]);
         assert!(faults(twice).contains("after revision 3"));
 
         let mut repeated = after(2);
@@ -445,32 +444,32 @@ mod tests {
             write: 2,
             ..version(3)
         };
-        repeated.hear(4, [(0, again)]);
+        repeated.check_events(4, [(0, again)]);
         assert!(faults(repeated).contains("which is unknown or was sent before"));
     }
 
     #[test]
-    fn writes_are_in_accord_with_time() {
-        let mut judge = after(3);
-        let ticket = judge.begin_write(4, 0);
-        judge.wrote(ticket, 4, 3);
-        assert!(faults(judge).starts_with(
+    fn write_with_an_old_revision_is_a_violation() {
+        let mut checker = after(3);
+        let ticket = checker.begin_write(4, 0);
+        checker.wrote(ticket, 4, 3);
+        assert!(faults(checker).starts_with(
             "write 4 returned revision 3, but an earlier request had returned revision 4"
         ));
     }
 
     #[test]
-    fn what_no_request_can_be_about_is_forgotten() {
-        let mut judge = after(100);
-        assert!(judge.versions() <= 2, "{}", judge.versions());
-        let ticket = judge.begin();
+    fn versions_are_kept_only_for_pending_requests() {
+        let mut checker = after(100);
+        assert!(checker.versions() <= 2, "{}", checker.versions());
+        let ticket = checker.begin();
         for count in 101..=150 {
-            let writing = judge.begin_write(count as u64, 0);
-            judge.wrote(writing, count as u64, 1 + count);
-            judge.hear(1 + count, [(0, version(count))]);
+            let writing = checker.begin_write(count as u64, 0);
+            checker.wrote(writing, count as u64, 1 + count);
+            checker.check_events(1 + count, [(0, version(count))]);
         }
-        // One that began before them may still be answered as things were then.
-        judge.read(ticket, 101, read(&[(0, version(100))]));
-        assert_eq!(faults(judge), "");
+        // A read that started before these writes may still return the old state.
+        checker.read(ticket, 101, read(&[(0, version(100))]));
+        assert_eq!(faults(checker), "");
     }
 }

@@ -1,4 +1,4 @@
-//! Responses to watchers, as bytes. What many are told is encoded once.
+//! Encodes watch responses. Events that go to many watchers are encoded only once.
 
 use bytes::Buf;
 use bytes::BufMut;
@@ -17,22 +17,22 @@ use crate::proxy::body::Piece;
 use crate::proxy::body::piece;
 use crate::rpc::message::PREFIX;
 
-/// Larger responses are split if the watcher has asked for fragments. The size is etcd's: its limit for requests, and
-/// 512 KiB for what gRPC adds.
+/// Larger responses are split if the watcher asked for fragments. The size is etcd's: its 1.5 MiB request limit plus
+/// 512 KiB of gRPC overhead.
 const FRAGMENT_BYTES: usize = (3 << 19) + (512 << 10);
 
-/// Smaller events are copied behind their header, because another piece would cost more than the copy.
-const SHORTEST_SHARED_BYTES: usize = 512;
+/// Encoded events below this size are copied instead of shared, because a second buffer would cost more than the copy.
+const MIN_SHARED_BYTES: usize = 512;
 
-/// A response as a frame of its stream.
+/// Encodes a response as one gRPC frame.
 pub fn whole(response: &WatchResponse) -> Piece {
     joined(response, &Bytes::new())
 }
 
-/// A response whose events are encoded already.
+/// Builds a gRPC frame from a response without events and the already encoded events.
 fn joined(head: &WatchResponse, events: &Bytes) -> Piece {
     let length = head.encoded_len();
-    let copied = if events.len() < SHORTEST_SHARED_BYTES {
+    let copied = if events.len() < MIN_SHARED_BYTES {
         events.len()
     } else {
         0
@@ -50,7 +50,7 @@ fn joined(head: &WatchResponse, events: &Bytes) -> Piece {
     }
 }
 
-/// The responses to a watcher that has read everything before `next`; none if it wants nothing of the batch.
+/// Encodes the events of the batch from revision `next` on that pass the watcher's filters. The result may be empty.
 pub fn of_batch(watcher: &WatchCreateRequest, id: i64, next: i64, batch: &Batch) -> Vec<Piece> {
     let head = WatchResponse {
         header: Some(batch.header),
@@ -73,7 +73,7 @@ pub fn of_batch(watcher: &WatchCreateRequest, id: i64, next: i64, batch: &Batch)
     }
 }
 
-/// A response for one watcher, in pieces if it is large and the watcher has asked for that.
+/// Encodes a response for one watcher. Splits a large response if the watcher asked for fragments.
 pub fn of_response(watcher: &WatchCreateRequest, mut response: WatchResponse) -> Vec<Piece> {
     if !watcher.fragment || response.events.len() < 2 || response.encoded_len() < FRAGMENT_BYTES {
         return vec![whole(&response)];
@@ -146,7 +146,11 @@ mod tests {
         WatchResponse::decode(piece).expect("a message")
     }
 
-    fn told(watcher: &WatchCreateRequest, next: i64, size: usize) -> Vec<WatchResponse> {
+    fn encoded_responses(
+        watcher: &WatchCreateRequest,
+        next: i64,
+        size: usize,
+    ) -> Vec<WatchResponse> {
         let mut history = History::new(1);
         let events = vec![
             event(EventType::Put, 5, size),
@@ -160,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_is_told_what_is_new_and_wanted() {
+    fn watcher_receives_only_new_events_that_pass_its_filters() {
         let only = |filter: &[FilterType]| WatchCreateRequest {
             filters: filter.iter().map(|it| *it as i32).collect(),
             ..WatchCreateRequest::default()
@@ -172,9 +176,9 @@ mod tests {
             (&[FilterType::Nodelete], 6, &[8]),
             (&[FilterType::Nodelete, FilterType::Noput], 1, &[]),
         ];
-        for size in [0, SHORTEST_SHARED_BYTES] {
+        for size in [0, MIN_SHARED_BYTES] {
             for (filters, next, want) in cases {
-                let responses = told(&only(filters), *next, size);
+                let responses = encoded_responses(&only(filters), *next, size);
                 assert_eq!(responses.len(), usize::from(!want.is_empty()));
                 for response in responses {
                     assert_eq!((response.watch_id, response.fragment), (3, false));
@@ -186,17 +190,17 @@ mod tests {
     }
 
     #[test]
-    fn large_responses_come_in_pieces_to_those_who_ask() {
+    fn large_responses_are_fragmented_only_on_request() {
         let mut watcher = WatchCreateRequest::default();
-        assert_eq!(told(&watcher, 1, FRAGMENT_BYTES / 2).len(), 1);
+        assert_eq!(encoded_responses(&watcher, 1, FRAGMENT_BYTES / 2).len(), 1);
         watcher.fragment = true;
-        assert_eq!(told(&watcher, 1, 10).len(), 1);
-        let pieces = told(&watcher, 1, FRAGMENT_BYTES / 2 - 100);
+        assert_eq!(encoded_responses(&watcher, 1, 10).len(), 1);
+        let pieces = encoded_responses(&watcher, 1, FRAGMENT_BYTES / 2 - 100);
         let shape: Vec<(usize, bool)> = pieces
             .iter()
             .map(|it| (it.events.len(), it.fragment))
             .collect();
         assert_eq!(shape, [(2, true), (1, false)]);
-        assert_eq!(told(&watcher, 1, FRAGMENT_BYTES + 1).len(), 3);
+        assert_eq!(encoded_responses(&watcher, 1, FRAGMENT_BYTES + 1).len(), 3);
     }
 }

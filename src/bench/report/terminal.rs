@@ -1,4 +1,4 @@
-//! Figures as people read them: milliseconds, and tables.
+//! The human-readable report: tables, with latencies in milliseconds.
 
 use std::fmt::Write;
 
@@ -14,7 +14,7 @@ use crate::util::text::human_size;
 
 const BAR: usize = 40;
 
-/// All that was measured. What does not fit on a terminal is left away, from the right.
+/// Formats all results. Columns that do not fit the terminal are dropped from the right.
 pub fn text(outcome: &Outcome) -> String {
     let width = Terminal::output().map(|terminal| terminal.width);
     let measured = outcome
@@ -92,7 +92,7 @@ fn cost(member: &Member) -> Option<Vec<String>> {
     ])
 }
 
-/// Three digits of milliseconds, however many those are.
+/// Formats a latency in milliseconds, with about three significant digits.
 fn millis(nanos: u64) -> String {
     let millis = nanos as f64 / 1e6;
     match millis {
@@ -102,7 +102,7 @@ fn millis(nanos: u64) -> String {
     }
 }
 
-/// How one second was, in a line. Requests so far stand behind it.
+/// Formats the progress line for one second. It ends with the number of requests so far.
 pub fn second(second: u64, kinds: &[(&str, (Second, u64))]) -> String {
     let mut out = format!("{second:>4} s");
     for (name, (last, _)) in kinds {
@@ -120,8 +120,8 @@ pub fn second(second: u64, kinds: &[(&str, (Second, u64))]) -> String {
     out
 }
 
-/// The share of the requests up to each bound, from the fastest to the slowest: most are fast, and the few slow ones are
-/// not lost.
+/// Returns the upper bound and the share of requests for each histogram bucket. The bounds double, so that both the
+/// many fast requests and the few slow ones stay visible.
 fn doubling(latencies: &Histogram<u64>) -> Vec<(u64, f64)> {
     let mut bound = latencies.min().next_power_of_two();
     let mut before = 0;
@@ -141,7 +141,7 @@ mod tests {
     use crate::bench::recorder::tests::report;
 
     #[test]
-    fn steps_that_double_hold_every_request_once() {
+    fn doubling_buckets_hold_every_request_once() {
         let steps = doubling(&report((1..=1000).chain([60_000]), &[]).latencies);
         let sum: f64 = steps.iter().map(|(_, share)| share).sum();
         assert!((sum - 1.0).abs() < 1e-9 && steps.len() < 20, "{steps:?}");

@@ -1,0 +1,114 @@
+//! Probes the servers of a channel with Status calls, and updates their ranking.
+
+use std::sync::Weak;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::Channel;
+use super::calls::CallOptions;
+use super::calls::Method;
+use crate::client::endpoint::Connection;
+use crate::client::ranking::Health;
+use crate::client::ranking::PROBE_INTERVAL;
+use crate::client::ranking::Probe;
+use crate::client::ranking::Ranking;
+use crate::client::ranking::Ranks;
+use crate::client::ranking::compare;
+use crate::error::ApiError;
+use crate::proto::etcdserverpb::StatusRequest;
+use crate::proto::etcdserverpb::StatusResponse;
+use crate::rpc;
+
+/// A server that does not answer a probe within this time counts as unreachable.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const STATUS: Method<StatusRequest, StatusResponse> = Method::of(rpc::Method::Status);
+
+/// Probes and ranks the servers periodically, until the channel is dropped.
+pub(super) async fn run(channel: Weak<Channel>) {
+    loop {
+        let Some(open) = channel.upgrade() else {
+            return;
+        };
+        let mut changed = open.changed();
+        let pause = match open.size() {
+            // A single endpoint needs no ranking.
+            1 => {
+                let servers = open.servers();
+                servers
+                    .iter()
+                    .for_each(|(only, _)| only.set_ranks(&Ranks::default()));
+                Duration::MAX
+            }
+            _ => {
+                probe_all(&open).await;
+                PROBE_INTERVAL
+            }
+        };
+        drop(open);
+        let _ = tokio::time::timeout(pause, changed.changed()).await;
+    }
+}
+
+async fn probe_all(channel: &Channel) {
+    let servers = channel.servers();
+    let found = servers.iter().map(|(ranking, connection)| async move {
+        match connection {
+            Some(connection) => probe(channel, ranking, connection.clone()).await,
+            None => unreachable_probe(),
+        }
+    });
+    let all_ranks = compare(&join_all(found).await);
+    for ((ranking, _), ranks) in servers.iter().zip(&all_ranks) {
+        ranking.set_ranks(ranks);
+    }
+}
+
+fn unreachable_probe() -> Probe {
+    Probe {
+        health: Health::Unreachable,
+        leader_term: None,
+        latency_micros: u64::MAX / 4,
+    }
+}
+
+async fn probe(channel: &Channel, ranking: &Ranking, connection: Connection) -> Probe {
+    let start = Instant::now();
+    let options = CallOptions {
+        deadline: Some(start + PROBE_TIMEOUT),
+        token: channel.probe_token.token(),
+        ..CallOptions::default()
+    };
+    let request = StatusRequest {};
+    let answer = channel.send_once(connection, &STATUS, &request, &options);
+    let (health, leader_term) = match tokio::time::timeout(PROBE_TIMEOUT, answer).await {
+        Ok(Ok(status)) => read(&status),
+        Ok(Err(status)) if is_refusal(&status) => (Health::Healthy, None),
+        Ok(Err(_)) | Err(_) => return unreachable_probe(),
+    };
+    Probe {
+        health,
+        leader_term,
+        latency_micros: ranking.record_latency(start.elapsed()),
+    }
+}
+
+fn read(status: &StatusResponse) -> (Health, Option<u64>) {
+    let header = status.header.unwrap_or_default();
+    let health = match status {
+        _ if status.is_learner => Health::Learner,
+        _ if status.leader == 0 => Health::Leaderless,
+        _ => Health::Healthy,
+    };
+    let leader_term = status.leader != 0 && status.leader == header.member_id;
+    (health, leader_term.then_some(header.raft_term))
+}
+
+/// Returns true if the server is up but rejected the probe, for example because it needs authentication.
+fn is_refusal(status: &Status) -> bool {
+    let refusal = ApiError::from_status(status);
+    refusal.is_some() && status.code() != tonic::Code::Unavailable
+}

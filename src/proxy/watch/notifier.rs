@@ -1,0 +1,55 @@
+//! Notifies one client's stream which of its watchers have something to read.
+//!
+//! A watcher is queued only once, however many events it has. So the queue does not grow while a client does not read.
+
+use std::collections::VecDeque;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::proto::etcdserverpb::ResponseHeader;
+
+#[derive(Default)]
+pub struct Notifier {
+    /// Filled by the feeds and drained by the client's stream.
+    pending: Mutex<Pending>,
+    notify: Notify,
+}
+
+#[derive(Default)]
+struct Pending {
+    watchers: VecDeque<i64>,
+    /// Progress responses. All events up to their revisions are already in the feeds.
+    progress: VecDeque<ResponseHeader>,
+}
+
+/// The reason for a notification.
+pub enum Reason {
+    Watcher(i64),
+    Progress(ResponseHeader),
+}
+
+impl Notifier {
+    /// Queues a watcher that has something to read. A feed calls this once after each read that found nothing.
+    pub fn wake(&self, watcher: i64) {
+        self.pending.lock().watchers.push_back(watcher);
+        self.notify.notify_one();
+    }
+
+    /// Queues the response to a progress request.
+    pub fn push_progress(&self, header: ResponseHeader) {
+        self.pending.lock().progress.push_back(header);
+        self.notify.notify_one();
+    }
+
+    /// Returns the next notification. Progress comes first, because events that arrived later must not overtake it.
+    pub fn next(&self) -> Option<Reason> {
+        let mut pending = self.pending.lock();
+        let progress = pending.progress.pop_front().map(Reason::Progress);
+        progress.or_else(|| pending.watchers.pop_front().map(Reason::Watcher))
+    }
+
+    pub async fn notified(&self) {
+        self.notify.notified().await;
+    }
+}
