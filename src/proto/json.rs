@@ -1,7 +1,7 @@
-//! JSON in both ways, from one description of the messages.
+//! Converts between protobuf messages and JSON, based on the message descriptors.
 //!
-//! [`Json`] prints as Go's `encoding/json`, which is what programs for people print: field order kept, 64-bit numbers
-//! exact, bytes in base64. [`read`] and [`write`] are between JSON and encoded messages, as etcd's gateway has them.
+//! [`Json`] prints like Go's `encoding/json`, which etcd's command line tools use: fields in order, exact 64-bit
+//! numbers, bytes in base64. [`read`] and [`write`] convert between JSON and encoded messages like etcd's gateway.
 
 mod extent;
 mod read;
@@ -36,7 +36,7 @@ pub enum Json {
     Uint(u64),
     Real(f64),
     Text(String),
-    /// Shown in base64.
+    /// Printed in base64.
     Bytes(Vec<u8>),
     List(Vec<Json>),
     Object(Vec<(String, Json)>),
@@ -60,7 +60,7 @@ impl Json {
         )
     }
 
-    /// A list that is `null` when nothing is in it, as an unset Go slice.
+    /// Returns a list, or `null` if it is empty, like a nil slice in Go.
     pub fn list_or_null(items: Vec<Json>) -> Json {
         if items.is_empty() {
             Json::Null
@@ -69,18 +69,18 @@ impl Json {
         }
     }
 
-    /// A message of etcd's API by its field names, unset fields left out, enums as numbers.
+    /// Converts an `etcdserverpb` message. Unset fields are omitted, and enums become numbers.
     pub fn message(name: &str, message: &impl Message) -> Json {
         Json::of(&format!("etcdserverpb.{name}"), message)
     }
 
-    /// A message by its full name.
+    /// Like [`Json::message`], but `name` includes the package.
     pub fn of(name: &str, message: &impl Message) -> Json {
         let of = Type::find(name).expect("a message that proto/ declares");
         of_message(of, &message.encode_to_vec()).unwrap_or(Json::Null)
     }
 
-    /// The fields of an object; of anything else, none.
+    /// Returns the fields of an object, or an empty list for any other value.
     pub fn into_fields(self) -> Vec<(String, Json)> {
         match self {
             Json::Object(fields) => fields,
@@ -89,7 +89,7 @@ impl Json {
     }
 }
 
-/// As Go's `encoding/json`; `{:#}` escapes nothing that need not be.
+/// Prints like Go's `encoding/json`. With `{:#}`, HTML characters are not escaped.
 impl fmt::Display for Json {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let escape = match f.alternate() {
@@ -126,7 +126,7 @@ impl fmt::Display for Json {
     }
 }
 
-/// Reads an encoded message by its description; nothing if the two do not fit.
+/// Converts an encoded message. Returns `None` if it does not match the type.
 fn of_message(of: &Type, mut message: &[u8]) -> Option<Json> {
     let mut values: BTreeMap<u32, Vec<Json>> = BTreeMap::new();
     while !message.is_empty() {
@@ -147,7 +147,7 @@ fn of_message(of: &Type, mut message: &[u8]) -> Option<Json> {
 
 fn of_field(field: &Field, value: Value<'_>) -> Option<Json> {
     Some(match (&field.kind, value) {
-        (Kind::Message(place), Value::Bytes(bytes)) => of_message(Type::at(*place), bytes)?,
+        (Kind::Message(index), Value::Bytes(bytes)) => of_message(Type::at(*index), bytes)?,
         (Kind::Text, Value::Bytes(text)) => Json::text(String::from_utf8_lossy(text)),
         (_, Value::Bytes(bytes)) => Json::bytes(bytes),
         (Kind::Bool, Value::Number(number)) => Json::Bool(number != 0),
@@ -167,7 +167,7 @@ mod tests {
     use crate::proto::mvccpb::KeyValue;
 
     #[test]
-    fn texts_are_escaped_as_go_does() {
+    fn strings_are_escaped_as_in_go() {
         let json = Json::text("a\"\\\n\x01<b>&\u{2028}ü");
         assert_eq!(
             json.to_string(),
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_print_by_their_field_names_without_what_is_unset() {
+    fn messages_print_with_field_names_and_omit_unset_fields() {
         let range = RangeResponse {
             header: Some(ResponseHeader {
                 cluster_id: 14543574347469084500,
@@ -205,8 +205,8 @@ mod tests {
             r#"{"dbSize":5,"errors":["x","y"],"downgradeInfo":{}}"#
         );
     }
-    /// Reads JSON as a message and writes that again, as the gateway does.
-    fn there_and_back(name: &str, text: &str) -> String {
+    /// Converts JSON to a message and back, as the gateway does.
+    fn round_trip(name: &str, text: &str) -> String {
         let of = Type::find(name).expect("a message");
         let message = read(of, text.as_bytes(), 0).expect("well formed");
         let mut out = String::new();
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_gateway_writes_long_numbers_as_text_and_enums_by_name() {
+    fn gateway_writes_64_bit_numbers_as_strings_and_enums_by_name() {
         let cases = [
             (
                 "etcdserverpb.RangeResponse",
@@ -244,7 +244,7 @@ mod tests {
             ),
         ];
         for (name, text, want) in cases {
-            assert_eq!(there_and_back(name, text), want);
+            assert_eq!(round_trip(name, text), want);
         }
     }
 }

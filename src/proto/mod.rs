@@ -1,4 +1,4 @@
-//! The wire's vocabulary: messages and services generated from `proto/`, and nothing decided.
+//! The messages and services generated from `proto/`, and helpers for them. It contains no server logic.
 
 pub mod json;
 pub mod ranges;
@@ -33,7 +33,7 @@ pub mod etcdserverpb {
 /// The encoded descriptors of every message, for printing them as JSON.
 pub const DESCRIPTORS: &[u8] = tonic::include_file_descriptor_set!("kv");
 
-/// The answer to a unary call. Who gives it is said in its header, for all of them in one place.
+/// The response to a unary call. Gives access to the header, so that one function can fill it in for all calls.
 pub trait Answer {
     fn header_mut(&mut self) -> Option<&mut etcdserverpb::ResponseHeader>;
 }
@@ -85,7 +85,7 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// Reads the pair as every etcd request means it: no end is one key, `"\0"` is "from key on".
+    /// Interprets the pair as etcd does: an empty `range_end` selects one key, and `"\0"` all keys from `key` on.
     pub fn new(key: &[u8], range_end: &[u8]) -> KeyRange {
         let end = match range_end {
             [] => Some([key, &[0]].concat()),
@@ -103,7 +103,6 @@ impl KeyRange {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
-    /// Returns true if `key` is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= &self.start[..] && self.end.as_ref().is_none_or(|end| key < &end[..])
     }

@@ -1,4 +1,4 @@
-//! Sets of keys, made of ranges.
+//! Sets of keys, stored as ranges.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -7,7 +7,7 @@ use std::ops::Bound;
 
 use super::KeyRange;
 
-/// Keys, as ranges that do not touch each other: where each begins, and its end.
+/// A set of keys, as a map from the start to the end of each range. The ranges neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
@@ -16,7 +16,7 @@ impl KeyRanges {
         if range.is_empty() {
             return;
         }
-        // The last one that begins before the end: if it reaches the new one, they become one.
+        // Merge with the last range that starts at or before the new end, as long as it reaches the new range.
         while let Some((start, end)) = self.last_before(&range.end)
             && end.as_ref().is_none_or(|end| *end >= range.start)
         {
@@ -28,7 +28,7 @@ impl KeyRanges {
         self.0.insert(range.start, range.end);
     }
 
-    /// Adds the smaller set to the larger.
+    /// Adds all ranges of `other`. The smaller set is inserted into the larger one.
     pub fn join(&mut self, mut other: KeyRanges) {
         if self.0.len() < other.0.len() {
             mem::swap(self, &mut other);
@@ -45,7 +45,7 @@ impl KeyRanges {
         }
     }
 
-    /// The end of the range that `key` is in, if it is in any.
+    /// Returns the end of the range that contains `key`, if any.
     fn end_around(&self, key: &[u8]) -> Option<&Option<Vec<u8>>> {
         let until = (Bound::Unbounded, Bound::Included(key));
         let (_, end) = self.0.range::<[u8], _>(until).next_back()?;
@@ -56,8 +56,7 @@ impl KeyRanges {
         self.end_around(key).is_some()
     }
 
-    /// Returns true if all keys of a range are among these, whether they exist or not. An empty range is where it
-    /// begins.
+    /// Returns true if the set contains every possible key of `range`. An empty range is covered if its start key is.
     pub fn covers(&self, range: &KeyRange) -> bool {
         match (self.end_around(&range.start), &range.end) {
             (Some(None), _) => true,
@@ -66,7 +65,7 @@ impl KeyRanges {
         }
     }
 
-    /// Returns true if one of `keys` is among these.
+    /// Returns true if the set contains any of `keys`.
     pub fn meet(&self, keys: &BTreeSet<&[u8]>) -> bool {
         if keys.len() < self.0.len() {
             return keys.iter().any(|key| self.contains(key));
@@ -76,7 +75,7 @@ impl KeyRanges {
     }
 }
 
-/// The first of `keys` from `start` on and before `end`.
+/// Returns the first of `keys` in `[start, end)`.
 pub fn first_within<'a>(
     keys: &BTreeSet<&'a [u8]>,
     start: &[u8],
@@ -92,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_hold_what_was_added() {
+    fn set_contains_exactly_the_added_ranges() {
         let ends: [&[u8]; 9] = [b"", b"\0", b"b", b"b\0", b"c", b"d", b"e", b"f", b"g"];
         for _ in 0..2000 {
             let (mut ranges, mut added) = (KeyRanges::default(), Vec::new());
@@ -108,16 +107,16 @@ mod tests {
                 let met = ranges.meet(&BTreeSet::from([key]));
                 assert_eq!(met, expected, "{key:?} in {added:?}");
             }
-            let places: Vec<_> = ranges.0.iter().collect();
+            let stored: Vec<_> = ranges.0.iter().collect();
             let apart = |pair: &[(&Vec<u8>, &Option<Vec<u8>>)]| {
                 pair[0].1.as_ref().is_some_and(|end| end < pair[1].0)
             };
-            assert!(places.windows(2).all(apart), "{places:?}");
+            assert!(stored.windows(2).all(apart), "{stored:?}");
         }
     }
 
     #[test]
-    fn a_range_is_covered_by_all_ranges_together() {
+    fn adjacent_ranges_cover_a_range_together() {
         type Pair = (&'static [u8], &'static [u8]);
         let cases: &[(&[Pair], Pair, bool)] = &[
             (&[(b"a", b"b"), (b"b", b"c")], (b"a", b"c"), true),

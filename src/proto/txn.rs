@@ -1,8 +1,8 @@
-//! Transactions, which may hold others, and the answers to them.
+//! Hand-written protobuf code for `TxnRequest` and `TxnResponse`, which can nest.
 //!
-//! Code that prost generates reads a hundred messages within each other and no more, whatever they are. What a
-//! client may send would be too deep where it stands inside of more: in the log. Here only transactions are
-//! counted, each from the outermost on. So what can be read once can be read wherever it stands.
+//! Code that prost generates decodes at most 100 levels of nested messages of any type. A transaction that a client may
+//! send could then exceed the limit once it is wrapped in a log entry. This code counts only nested transactions,
+//! from the outermost one. So a transaction that decodes once also decodes inside any other message.
 
 use bytes::Buf;
 use bytes::BufMut;
@@ -25,10 +25,10 @@ use super::etcdserverpb::ResponseOp;
 use super::etcdserverpb::request_op::Request;
 use super::etcdserverpb::response_op::Response;
 
-/// How deep transactions nest, the outermost not counted: as deep as etcd serves them by default.
+/// Maximum nesting depth of transactions, not counting the outermost one. It matches what etcd accepts by default.
 pub const MAX_DEPTH: usize = 128;
 
-/// What the error says where they nest deeper.
+/// The decode error for transactions that nest deeper.
 pub const TOO_DEEP: &str = "too many transactions within each other";
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -106,17 +106,17 @@ impl Message for TxnResponse {
     }
 }
 
-/// A message with operations, of which each may hold another such message in field [`INNER`].
+/// A message with operations, each of which can hold another such message in field [`INNER`].
 trait Nesting: Message + Default {
     type Operation: Message + Default;
 
-    /// The operations in a field, if that is what it holds.
+    /// Returns the list of operations with this field number, or `None` for any other field.
     fn operations(&mut self, tag: u32) -> Option<&mut Vec<Self::Operation>>;
 
-    /// What an operation holds; if that was something else, it is replaced.
+    /// Returns the nested transaction of an operation. Any other kind of operation is replaced by an empty transaction.
     fn inner(operation: &mut Self::Operation) -> &mut Self;
 
-    /// Reads any other field.
+    /// Decodes a field that does not hold operations.
     fn merge_other(
         &mut self,
         tag: u32,
@@ -199,7 +199,7 @@ impl Nesting for TxnResponse {
     }
 }
 
-/// Reads a field of a message that stands inside of `depth` others of its kind.
+/// Decodes one field of a transaction at nesting level `depth`.
 fn merge<T: Nesting>(
     txn: &mut T,
     depth: usize,
@@ -231,14 +231,15 @@ fn merge<T: Nesting>(
     Ok(())
 }
 
-/// Returns true if an encoded request has more than `most` comparisons and operations, with those of all transactions
-/// inside. Decoded, each can take sixty times its bytes. What cannot be read is not counted: decoding refuses it.
-pub fn has_more_than(most: usize, request: &[u8]) -> bool {
-    // Each has a key and a length.
-    request.len() / 2 > most && take_parts(request, 0, most).is_none()
+/// Returns true if an encoded request has more than `max` comparisons and operations, including nested ones. This is
+/// checked before decoding, where each can grow to 60 times its size. Malformed input is left for the decoder to
+/// reject.
+pub fn has_more_than(max: usize, request: &[u8]) -> bool {
+    // Each one takes at least two bytes: a field key and a length.
+    request.len() / 2 > max && take_parts(request, 0, max).is_none()
 }
 
-/// Takes the comparisons and operations of a transaction from `left`, unless they are more.
+/// Subtracts the number of comparisons and operations from `left`. Returns `None` if there are more than `left`.
 fn take_parts(mut txn: &[u8], depth: usize, mut left: usize) -> Option<usize> {
     while let Some((tag, mut part)) = next_bytes(&mut txn) {
         if !matches!(tag, 1..=3) {
@@ -257,7 +258,7 @@ fn take_parts(mut txn: &[u8], depth: usize, mut left: usize) -> Option<usize> {
     Some(left)
 }
 
-/// Moves on to the next field that has a length. Returns its number and what it holds.
+/// Advances to the next length-delimited field, and returns its number and content.
 fn next_bytes<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     loop {
         let (tag, wire_type) = decode_key(message).ok()?;
@@ -284,7 +285,7 @@ mod tests {
     use crate::proto::kvpb;
     use crate::proto::kvpb::internal_raft_request::Command;
 
-    /// A transaction with `depth` others inside each other.
+    /// Builds a transaction with `depth` levels of nested transactions.
     fn request(depth: usize) -> TxnRequest {
         let operation = |request| RequestOp {
             request: Some(request),
@@ -319,7 +320,7 @@ mod tests {
         })
     }
 
-    /// As it stands in the log.
+    /// Wraps the transaction in a log entry.
     fn logged(txn: TxnRequest) -> kvpb::LogEntry {
         let request = kvpb::InternalRaftRequest {
             command: Some(Command::Txn(txn)),
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_may_send_can_be_read_from_the_log() {
+    fn accepted_transaction_also_decodes_inside_a_log_entry() {
         for depth in [0, 1, 47, 50, MAX_DEPTH] {
             let request = request(depth);
             let read = TxnRequest::decode(&request.encode_to_vec()[..]);
@@ -355,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_counted_before_they_are_read() {
+    fn operations_are_counted_without_decoding() {
         // A comparison and a put in the innermost; a put and a transaction in each of the others.
         for (depth, count) in [(0, 2), (3, 8), (MAX_DEPTH, 2 * MAX_DEPTH + 2)] {
             let bytes = request(depth).encode_to_vec();
@@ -365,15 +366,15 @@ mod tests {
         let empty = [0x12, 0].repeat(1000);
         assert!(has_more_than(999, &empty));
         assert!(!has_more_than(1000, &empty));
-        // What is garbled, or too deep, is for the decoder to refuse.
+        // Malformed or too deeply nested input is left for the decoder to reject.
         assert!(!has_more_than(0, &[0x12, 9, 0x22]));
         let deep = request(2000).encode_to_vec();
         assert!(!has_more_than(2 * MAX_DEPTH + 2, &deep));
     }
 
-    /// Groups come from clients of another time; nobody knows what is in them, and nothing of them is kept.
+    /// Protobuf groups are obsolete. Unknown groups are discarded, and do not bypass the depth limit.
     #[test]
-    fn unknown_groups_hide_nothing() {
+    fn unknown_groups_do_not_bypass_the_depth_limit() {
         const GROUP: [u8; 2] = [0x7b, 0x7c];
         for (depth, passes) in [(48, true), (MAX_DEPTH, true), (MAX_DEPTH + 1, false)] {
             let bytes = [&GROUP[..], &request(depth).encode_to_vec()].concat();
@@ -389,9 +390,9 @@ mod tests {
         assert!(TxnRequest::decode(&endless[..]).is_err());
     }
 
-    /// What stands twice where one is expected is put together, as everywhere in protobuf.
+    /// If a singular field occurs twice, the values are merged, as protobuf requires.
     #[test]
-    fn what_is_repeated_is_merged() {
+    fn duplicate_singular_fields_are_merged() {
         let inner = |field: u8| [0x22, 2, field, 0];
         let (success, failure) = (inner(0x12), inner(0x1a));
         let range = [0x0a, 3, 0x0a, 1, b'k'];

@@ -1,4 +1,4 @@
-//! JSON values from and to other texts, by serde. The order of fields is kept.
+//! Serde support for [`Json`], which keeps the order of fields.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ use serde::de::Visitor;
 use crate::proto::json::Json;
 
 impl Json {
-    /// Reads a text that is one JSON value; nothing if it is none.
+    /// Parses one JSON value. Returns `None` if the text is not valid JSON.
     pub fn parse(text: &[u8]) -> Option<Json> {
         serde_json::from_slice(text).ok()
     }

@@ -1,27 +1,27 @@
-//! Where a JSON value ends, in text that comes piece by piece.
+//! Finds the end of a JSON value in text that arrives in chunks.
 
-/// Follows one value. Whether it is well formed is found out when it is read.
+/// Scans one value. It does not validate the syntax; the parser does that later.
 #[derive(Debug, Default)]
 pub struct Extent {
     state: State,
-    /// Objects and lists that are open.
+    /// The number of open objects and arrays.
     depth: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
-    /// Nothing but blanks so far.
+    /// Only whitespace so far.
     #[default]
     Before,
     Between,
     Text,
     Escape,
-    /// A number or a word, which only the next byte ends.
+    /// Inside a number or literal, whose end shows only at the next byte.
     Word,
 }
 
 impl Extent {
-    /// Looks at more of the text. Returns how much of it belongs to the value, once that has ended.
+    /// Scans the next chunk. If the value ends in it, returns how many of the chunk's bytes belong to the value.
     pub fn scan(&mut self, text: &[u8]) -> Option<usize> {
         let mut at = 0;
         while at < text.len() {
@@ -40,7 +40,7 @@ impl Extent {
         None
     }
 
-    /// Returns true if nothing but blanks has come.
+    /// Returns true if only whitespace was scanned so far.
     pub fn is_blank(&self) -> bool {
         self.state == State::Before
     }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_found_however_they_were_cut() {
+    fn end_of_value_is_found_for_every_chunk_size() {
         let cases = [
             (r#"{"a":[1,{"b":"}\"]"}]}{"c":2}"#, Some(22)),
             (" \n{} x", Some(4)),

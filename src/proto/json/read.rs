@@ -1,8 +1,8 @@
-//! JSON to messages, as the gateway of etcd reads it: straight to the encoded form, in one pass.
+//! Parses JSON like etcd's gateway, directly into an encoded protobuf message in one pass.
 //!
-//! Names have two spellings, unknown ones are passed over, and so are unknown names of enums; `null` is nothing. Numbers
-//! may be text, and bytes are base64 of any kind. A field that comes twice is refused, and so is what nests deeper than
-//! [`DEEPEST`]. Refusals are in the words of Go's `encoding/json` and `protojson`.
+//! Field names may be in snake case or camel case. Unknown fields, unknown enum names and `null` values are skipped.
+//! Numbers may be quoted, and bytes may use any base64 variant. Duplicate fields and nesting beyond [`MAX_NESTING`] are
+//! errors. Error messages match those of Go's `encoding/json` and `protojson`.
 
 use std::borrow::Cow;
 
@@ -17,19 +17,19 @@ use super::types::Kind;
 use super::types::Type;
 use super::wire::Draft;
 
-/// Objects and lists within each other. As many transactions as are served within each other need fewer.
-const DEEPEST: usize = 512;
+/// Maximum depth of objects and arrays. The deepest allowed transaction needs less.
+const MAX_NESTING: usize = 512;
 
-/// Reads the first value of `text` as a message and encodes it behind `room` unused bytes. No value is an empty message.
-pub fn read(of: &'static Type, text: &[u8], room: usize) -> Result<Vec<u8>, String> {
-    let mut reader = Reader::new(text, room);
+/// Encodes the first JSON value of `text` as a message, after `headroom` zero bytes. Empty input is an empty message.
+pub fn read(of: &'static Type, text: &[u8], headroom: usize) -> Result<Vec<u8>, String> {
+    let mut reader = Reader::new(text, headroom);
     if reader.peek().is_none() {
         return Ok(reader.out.finish());
     }
     match reader.message(of) {
         Ok(()) => Ok(reader.out.finish()),
-        // Go looks for mistakes in the whole value before it looks at what it means.
-        Err(refusal) => Err(Reader::new(text, 0).skip().err().unwrap_or(refusal)),
+        // Go checks the syntax of the whole value first, so a syntax error takes precedence.
+        Err(error) => Err(Reader::new(text, 0).skip().err().unwrap_or(error)),
     }
 }
 
@@ -45,19 +45,19 @@ enum Token<'a> {
     Bool(bool),
     Number(&'a [u8]),
     Text(Cow<'a, [u8]>),
-    /// An object or a list begins, which is not read by itself.
+    /// The start of an object or array. The bracket is not consumed.
     Opening,
 }
 
 type Read<T> = Result<T, String>;
 
 impl<'a> Reader<'a> {
-    fn new(text: &'a [u8], room: usize) -> Reader<'a> {
+    fn new(text: &'a [u8], headroom: usize) -> Reader<'a> {
         Reader {
             text,
             at: 0,
             depth: 0,
-            out: Draft::behind(room),
+            out: Draft::with_headroom(headroom),
         }
     }
 
@@ -68,15 +68,15 @@ impl<'a> Reader<'a> {
         }
         self.open()?;
         let (mut fields, mut oneofs) = (0_u64, 0_u64);
-        while self.another(b'}')? {
+        while self.next_item(b'}')? {
             let start = self.start();
             let name = self.name()?;
-            let Some((place, field)) = of.named(&name) else {
+            let Some((index, field)) = of.named(&name) else {
                 self.skip()?;
                 continue;
             };
-            if !claim(&mut fields, place) {
-                return Err(self.wrong(start, "duplicate field", &[]));
+            if !claim(&mut fields, index) {
+                return Err(self.token_error(start, "duplicate field", &[]));
             }
             if self.peek() == Some(b'n') {
                 self.token()?;
@@ -86,7 +86,7 @@ impl<'a> Reader<'a> {
                 && !claim(&mut oneofs, oneof)
             {
                 let set = format!(", oneof {}.{} is already set", of.name, of.oneofs[oneof]);
-                return Err(self.wrong(start, "error parsing", &[&set]));
+                return Err(self.token_error(start, "error parsing", &[&set]));
             }
             self.field(field)?;
         }
@@ -102,16 +102,16 @@ impl<'a> Reader<'a> {
             return Err(self.unexpected(start));
         }
         self.open()?;
-        while self.another(b']')? {
+        while self.next_item(b']')? {
             self.value(field)?;
         }
         Ok(())
     }
 
     fn value(&mut self, field: &Field) -> Read<()> {
-        if let Kind::Message(place) = field.kind {
+        if let Kind::Message(index) = field.kind {
             let opened = self.out.open(field.number);
-            self.message(Type::at(place))?;
+            self.message(Type::at(index))?;
             self.out.close(opened);
             return Ok(());
         }
@@ -123,11 +123,11 @@ impl<'a> Reader<'a> {
                 field.kind.name(),
                 field.camel
             );
-            self.wrong(start, &what, &[])
+            self.token_error(start, &what, &[])
         })
     }
 
-    /// Writes a value, if it is one for this field.
+    /// Encodes a scalar value. Returns `None` if the token is not valid for the field.
     fn scalar(&mut self, field: &Field, token: Token<'_>) -> Option<()> {
         let number = match (&field.kind, token) {
             (Kind::Text, Token::Text(text)) => {
@@ -142,10 +142,12 @@ impl<'a> Reader<'a> {
                     None => return Some(()),
                 }
             }
-            (Kind::Enum(_), Token::Number(digits)) => i32::try_from(whole(digits)?).ok()? as u64,
-            (kind, Token::Number(digits)) => within(kind, whole(digits)?)?,
+            (Kind::Enum(_), Token::Number(digits)) => {
+                i32::try_from(parse_integer(digits)?).ok()? as u64
+            }
+            (kind, Token::Number(digits)) => within(kind, parse_integer(digits)?)?,
             (kind, Token::Text(digits)) if number_length(&digits) == Ok(digits.len()) => {
-                within(kind, whole(&digits)?)?
+                within(kind, parse_integer(&digits)?)?
             }
             _ => return None,
         };
@@ -155,7 +157,7 @@ impl<'a> Reader<'a> {
 
     fn bytes(&mut self, number: u32, mut text: Cow<'_, [u8]>) -> Option<()> {
         let padded = text.len().is_multiple_of(4);
-        // Go passes over line ends. They can only stand in a text as escapes, for which it was copied.
+        // Go ignores line breaks in base64. They can only come from escapes, so the text is then owned.
         if let Cow::Owned(text) = &mut text {
             text.retain(|byte| !matches!(byte, b'\r' | b'\n'));
         }
@@ -171,9 +173,9 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The JSON itself.
+/// JSON syntax.
 impl<'a> Reader<'a> {
-    /// The next byte that says something.
+    /// Skips whitespace and returns the next byte.
     fn peek(&mut self) -> Option<u8> {
         let rest = self.text[self.at..].iter();
         let blank = |byte: &&u8| matches!(byte, b' ' | b'\t' | b'\r' | b'\n');
@@ -181,24 +183,24 @@ impl<'a> Reader<'a> {
         self.text.get(self.at).copied()
     }
 
-    /// Where the next token begins.
+    /// Skips whitespace and returns the offset of the next token.
     fn start(&mut self) -> usize {
         self.peek();
         self.at
     }
 
-    /// Enters an object or a list.
+    /// Enters an object or array.
     fn open(&mut self) -> Read<()> {
         self.at += 1;
         self.depth += 1;
         match self.depth {
-            ..=DEEPEST => Ok(()),
+            ..=MAX_NESTING => Ok(()),
             _ => Err("exceeded max depth".into()),
         }
     }
 
-    /// Moves on to the next item, or out of the object or list that ends with `close`.
-    fn another(&mut self, close: u8) -> Read<bool> {
+    /// Advances to the next item and returns true, or consumes the bracket `close` and returns false.
+    fn next_item(&mut self, close: u8) -> Read<bool> {
         let first = matches!(self.last(), b'{' | b'[');
         match self.peek() {
             Some(byte) if byte == close => {
@@ -216,7 +218,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The last byte that was read. Of an item it is never an opening bracket.
+    /// The last byte consumed. It is an opening bracket only before the first item.
     fn last(&self) -> u8 {
         self.text[self.at - 1]
     }
@@ -233,19 +235,19 @@ impl<'a> Reader<'a> {
         Ok(name)
     }
 
-    /// Passes over a value that nobody asked for.
+    /// Skips a value, but checks its syntax.
     fn skip(&mut self) -> Read<()> {
         match self.peek() {
             Some(b'{') => {
                 self.open()?;
-                while self.another(b'}')? {
+                while self.next_item(b'}')? {
                     self.name()?;
                     self.skip()?;
                 }
             }
             Some(b'[') => {
                 self.open()?;
-                while self.another(b']')? {
+                while self.next_item(b']')? {
                     self.skip()?;
                 }
             }
@@ -271,8 +273,8 @@ impl<'a> Reader<'a> {
     fn word(&mut self, word: &'static str, token: Token<'a>) -> Read<Token<'a>> {
         for expected in word.chars() {
             if self.text.get(self.at).copied().map(char::from) != Some(expected) {
-                let place = format!("in literal {word} (expecting '{expected}')");
-                return Err(self.invalid(&place));
+                let context = format!("in literal {word} (expecting '{expected}')");
+                return Err(self.invalid(&context));
             }
             self.at += 1;
         }
@@ -286,14 +288,14 @@ impl<'a> Reader<'a> {
                 self.at += length;
                 Ok(&rest[..length])
             }
-            Err((length, place)) => {
+            Err((length, context)) => {
                 self.at += length;
-                Err(self.invalid(place))
+                Err(self.invalid(context))
             }
         }
     }
 
-    /// Reads a text. It is copied only if something in it is escaped.
+    /// Reads a string. It is copied only if it contains escapes.
     fn string(&mut self) -> Read<Cow<'a, [u8]>> {
         self.at += 1;
         let plain = self.plain()?;
@@ -308,7 +310,7 @@ impl<'a> Reader<'a> {
         Ok(Cow::Owned(whole))
     }
 
-    /// Reads up to the next quote or backslash and over it.
+    /// Reads up to the next quote or backslash, and consumes that too.
     fn plain(&mut self) -> Read<&'a [u8]> {
         let rest = &self.text[self.at..];
         let special = |byte: &u8| matches!(byte, b'"' | b'\\' | ..b' ');
@@ -326,7 +328,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads what follows a backslash.
+    /// Reads the escape sequence after a backslash.
     fn escape(&mut self, whole: &mut Vec<u8>) -> Read<()> {
         let simple = match self.text.get(self.at) {
             Some(byte @ (b'"' | b'\\' | b'/')) => *byte,
@@ -347,7 +349,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Reads `uXXXX`, or two of them that are one character together.
+    /// Reads `uXXXX`, or a surrogate pair of two such escapes.
     fn unicode(&mut self) -> Read<char> {
         let start = self.at - 1;
         let first = self.unit()?;
@@ -362,7 +364,7 @@ impl<'a> Reader<'a> {
         let mut read = char::decode_utf16(units);
         match (read.next(), read.next()) {
             (Some(Ok(read)), None) => Ok(read),
-            _ => Err(self.wrong(start, "invalid escape code", &[" in string"])),
+            _ => Err(self.token_error(start, "invalid escape code", &[" in string"])),
         }
     }
 
@@ -381,38 +383,38 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What is told about mistakes.
+/// Error messages.
 impl Reader<'_> {
-    /// The next byte cannot stand there.
-    fn invalid(&self, place: &str) -> String {
+    /// Builds the error for an unexpected next byte.
+    fn invalid(&self, context: &str) -> String {
         match self.text.get(self.at).copied().map(char::from) {
-            Some('\'') => format!(r"invalid character '\'' {place}"),
-            Some('"') => format!("invalid character '\"' {place}"),
+            Some('\'') => format!(r"invalid character '\'' {context}"),
+            Some('"') => format!("invalid character '\"' {context}"),
             Some(other) => {
                 let quoted = crate::util::go::quote(other.to_string().as_bytes());
-                format!("invalid character '{}' {place}", quoted.trim_matches('"'))
+                format!("invalid character '{}' {context}", quoted.trim_matches('"'))
             }
             None => "unexpected EOF".into(),
         }
     }
 
     fn unexpected(&self, start: usize) -> String {
-        let token = self.shown(start);
+        let token = self.token_text(start);
         format!(
             "proto: syntax error {}: unexpected token {token}",
-            self.place(start)
+            self.line_and_column(start)
         )
     }
 
-    /// Says what is wrong with the token at `start`.
-    fn wrong(&self, start: usize, what: &str, more: &[&str]) -> String {
-        let (place, token) = (self.place(start), self.shown(start));
-        format!("proto: {place}: {what} {token}{}", more.concat())
+    /// Builds an error about the token at `start`.
+    fn token_error(&self, start: usize, what: &str, more: &[&str]) -> String {
+        let (position, token) = (self.line_and_column(start), self.token_text(start));
+        format!("proto: {position}: {what} {token}{}", more.concat())
     }
 
-    /// The token at `start`; of a long one, its beginning.
-    fn shown(&self, start: usize) -> String {
-        const LONGEST: usize = 100;
+    /// Returns the token at `start`, truncated if it is long.
+    fn token_text(&self, start: usize) -> String {
+        const MAX_BYTES: usize = 100;
         let mut token = Reader::new(self.text, 0);
         token.at = start;
         let end = match token.token() {
@@ -420,14 +422,14 @@ impl Reader<'_> {
             Ok(_) => token.at,
         };
         let (end, more) = match end - start {
-            ..=LONGEST => (end, ""),
-            _ => (start + LONGEST, "..."),
+            ..=MAX_BYTES => (end, ""),
+            _ => (start + MAX_BYTES, "..."),
         };
         let text = self.text.get(start..end).unwrap_or_default();
         format!("{}{more}", String::from_utf8_lossy(text))
     }
 
-    fn place(&self, at: usize) -> String {
+    fn line_and_column(&self, at: usize) -> String {
         let before = &self.text[..at];
         let line = before.split(|byte| *byte == b'\n').next_back();
         let column = String::from_utf8_lossy(line.unwrap_or_default())
@@ -438,15 +440,15 @@ impl Reader<'_> {
     }
 }
 
-/// Marks a place as taken; false if it was.
-fn claim(taken: &mut u64, place: usize) -> bool {
-    let mark = 1 << place;
+/// Sets bit `index`. Returns false if it was already set.
+fn claim(taken: &mut u64, index: usize) -> bool {
+    let mark = 1 << index;
     let free = *taken & mark == 0;
     *taken |= mark;
     free
 }
 
-/// How long the number is with which `text` begins; or how far it went well, and what the next byte disturbs.
+/// Returns the length of the number at the start of `text`, or the offset and context of a syntax error.
 fn number_length(text: &[u8]) -> Result<usize, (usize, &'static str)> {
     let digits = |from: usize| {
         text[from..]
@@ -478,8 +480,8 @@ fn number_length(text: &[u8]) -> Result<usize, (usize, &'static str)> {
     Ok(at)
 }
 
-/// Reads a number that is whole, however it is written: `10`, `10.0` or `1e1`.
-fn whole(number: &[u8]) -> Option<i128> {
+/// Parses an integer in any notation: `10`, `10.0` or `1e1`.
+fn parse_integer(number: &[u8]) -> Option<i128> {
     let number = std::str::from_utf8(number).ok()?;
     let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
@@ -500,7 +502,7 @@ fn whole(number: &[u8]) -> Option<i128> {
     }
 }
 
-/// The number as it is encoded, if it is one of this kind.
+/// Returns the varint value of the number, or `None` if it does not fit the field's type.
 fn within(kind: &Kind, number: i128) -> Option<u64> {
     match kind {
         Kind::Int32 => i32::try_from(number).ok().map(|number| number as u64),
@@ -511,10 +513,10 @@ fn within(kind: &Kind, number: i128) -> Option<u64> {
     }
 }
 
-/// The standard alphabet and that for URLs, each without and with padding.
+/// The standard and URL-safe alphabets, each without and with padding.
 static BASE64: [[GeneralPurpose; 2]; 2] = {
     const fn engines(alphabet: &alphabet::Alphabet) -> [GeneralPurpose; 2] {
-        // As in Go, nobody looks at bits that are too many.
+        // As in Go, trailing bits are ignored.
         let config = GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true);
         let bare = config.with_decode_padding_mode(DecodePaddingMode::RequireNone);
         [

@@ -1,4 +1,4 @@
-//! The messages of the wire as JSON needs them: by name, in the order in which their fields are declared.
+//! Message descriptors for JSON conversion: types by name, with their fields in declaration order.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -12,13 +12,13 @@ use prost_types::field_descriptor_proto::Label;
 
 use crate::proto::DESCRIPTORS;
 
-/// What a message consists of.
+/// Describes one message type.
 #[derive(Debug)]
 pub struct Type {
     pub name: String,
-    /// In the order of their declaration.
+    /// In declaration order.
     pub fields: Vec<Field>,
-    /// Sets of fields of which a message has at most one.
+    /// The names of the message's oneofs.
     pub oneofs: Vec<String>,
 }
 
@@ -26,11 +26,11 @@ pub struct Type {
 pub struct Field {
     pub number: u32,
     pub name: String,
-    /// The other name that is understood, as in `rangeEnd`.
+    /// The camel case name, such as `rangeEnd`. The parser accepts both names.
     pub camel: String,
     pub kind: Kind,
     pub repeated: bool,
-    /// The place in [`Type::oneofs`] of the set that it belongs to.
+    /// The index of the field's oneof in [`Type::oneofs`].
     pub oneof: Option<usize>,
 }
 
@@ -54,14 +54,14 @@ impl Type {
         Some(&TYPES.all[at])
     }
 
-    /// What a method takes and what it gives, by its path as in `/etcdserverpb.KV/Put`.
+    /// Returns the request and response types of a method, by a path such as `/etcdserverpb.KV/Put`.
     pub fn of_method(path: &str) -> Option<(&'static Type, &'static Type)> {
-        let (takes, gives) = TYPES.methods.get(path)?;
-        Some((Type::find(takes)?, Type::find(gives)?))
+        let (request, response) = TYPES.methods.get(path)?;
+        Some((Type::find(request)?, Type::find(response)?))
     }
 
-    pub(super) fn at(place: usize) -> &'static Type {
-        &TYPES.all[place]
+    pub(super) fn at(index: usize) -> &'static Type {
+        &TYPES.all[index]
     }
 
     /// Finds a field by either of its names.
@@ -77,7 +77,7 @@ impl Type {
 }
 
 impl Kind {
-    /// Its name in the language of the declarations.
+    /// The name of the type in a `.proto` file.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Kind::Bool => "bool",
@@ -138,7 +138,7 @@ impl Types {
     }
 }
 
-/// Names come with a dot in front.
+/// Removes the leading dot of a fully qualified name.
 fn full(name: &str) -> String {
     name.trim_start_matches('.').to_string()
 }
@@ -150,7 +150,7 @@ fn values(declared: &prost_types::EnumDescriptorProto) -> Vec<(String, i32)> {
         .collect()
 }
 
-/// Finds the messages and enums that are declared inside of a message too.
+/// Collects a message and its nested messages and enums.
 fn gather<'a>(
     scope: &str,
     message: &'a DescriptorProto,
@@ -179,7 +179,7 @@ fn describe(
         camel: field.json_name().to_string(),
         kind: kind(field, by_name, enums),
         repeated: field.label() == Label::Repeated,
-        oneof: field.oneof_index.map(|place| place as usize),
+        oneof: field.oneof_index.map(|index| index as usize),
     };
     let oneofs = message.oneof_decl.iter();
     Type {
@@ -201,7 +201,7 @@ fn kind(field: &FieldDescriptorProto, by_name: &HashMap<String, usize>, enums: &
         Wire::Bytes => Kind::Bytes,
         Wire::Enum => Kind::Enum(enums[&named].clone()),
         Wire::Message => Kind::Message(by_name[&named]),
-        // What members say to each other has others; nobody asks for that in JSON.
+        // Other types occur only in peer messages, which are never converted to JSON.
         _ => Kind::Uint64,
     }
 }
@@ -222,7 +222,7 @@ mod tests {
         assert!(checkpoint.named(b"remainingTTL").is_some());
     }
 
-    /// Answers are written field by field as they stand on the wire, which is by number.
+    /// Responses are written in wire order, which is by field number.
     #[test]
     fn declarations_are_in_the_order_of_numbers() {
         let etcds = |of: &&Type| !of.name.starts_with("kvpb.");
@@ -232,7 +232,7 @@ mod tests {
                 "{}",
                 of.name
             );
-            // Reading marks them in the bits of a number.
+            // The parser tracks the fields and oneofs it has seen in 64-bit masks.
             assert!(of.fields.len() <= 64 && of.oneofs.len() <= 64);
         }
     }

@@ -1,16 +1,16 @@
-//! Encoded messages: taken apart into their fields, and put together from what becomes known in another order.
+//! Reads and writes the protobuf wire format field by field, without generated types.
 
 use bytes::Buf;
 use prost::encoding;
 use prost::encoding::WireType;
 
-/// The value of a field as it stands in a message.
+/// The wire value of a field.
 pub enum Value<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// Takes the next field off the front: its number and its value. Nothing if that is not what stands there.
+/// Consumes the next field and returns its number and value. Returns `None` if the input is malformed.
 pub fn take<'a>(message: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
     let (number, wire) = encoding::decode_key(message).ok()?;
     let value = match wire {
@@ -28,13 +28,13 @@ pub fn take<'a>(message: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
     Some((number, value))
 }
 
-/// A message that is written from front to back. A message inside of it is there before its length is known; all
-/// lengths are put in at the end, in one go, so that depth costs nothing.
+/// A message that is written sequentially. The length of a nested message is known only after its content, so `finish`
+/// inserts all lengths in one pass. The cost therefore does not grow with the nesting depth.
 #[derive(Default)]
 pub struct Draft {
     bytes: Vec<u8>,
     inner: Vec<Inner>,
-    /// What the lengths that are known take.
+    /// The total size of the length prefixes of the closed nested messages, in bytes.
     lengths: usize,
 }
 
@@ -44,10 +44,10 @@ struct Inner {
 }
 
 impl Draft {
-    /// Leaves room before the message.
-    pub fn behind(room: usize) -> Draft {
+    /// Starts a message after `headroom` zero bytes.
+    pub fn with_headroom(headroom: usize) -> Draft {
         Draft {
-            bytes: vec![0; room],
+            bytes: vec![0; headroom],
             ..Draft::default()
         }
     }
@@ -61,14 +61,14 @@ impl Draft {
         self.head(field, value.len()).extend_from_slice(value);
     }
 
-    /// Begins a field of `length` bytes, which are to be added to what is returned.
+    /// Writes the key and length of a field. The caller appends `length` bytes to the returned buffer.
     pub fn head(&mut self, field: u32, length: usize) -> &mut Vec<u8> {
         encoding::encode_key(field, WireType::LengthDelimited, &mut self.bytes);
         encoding::encode_varint(length as u64, &mut self.bytes);
         &mut self.bytes
     }
 
-    /// Begins a message inside of this one.
+    /// Starts a nested message, and returns its handle for `close`.
     pub fn open(&mut self, field: u32) -> usize {
         encoding::encode_key(field, WireType::LengthDelimited, &mut self.bytes);
         self.inner.push(Inner {
@@ -78,7 +78,7 @@ impl Draft {
         self.inner.len() - 1
     }
 
-    /// Ends the message that [`open`](Draft::open) began.
+    /// Ends the nested message that [`open`](Draft::open) started.
     pub fn close(&mut self, opened: usize) {
         let inner = &mut self.inner[opened];
         inner.length = self.bytes.len() - inner.at + self.lengths - inner.length;
@@ -106,8 +106,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_count_the_lengths_inside_of_them() {
-        let mut draft = Draft::behind(1);
+    fn outer_length_includes_nested_length_prefixes() {
+        let mut draft = Draft::with_headroom(1);
         let outer = draft.open(1);
         let inner = draft.open(2);
         draft.text(3, &[7; 126]);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_told() {
+    fn malformed_fields_are_rejected() {
         for broken in [
             &[0x0a, 5, 1][..],
             &[0x0a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1],

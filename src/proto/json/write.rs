@@ -1,4 +1,4 @@
-//! Messages to JSON, as the gateway of etcd writes it: numbers of 64 bits as text, enums by name, nothing that is unset.
+//! Writes messages as JSON like etcd's gateway: 64-bit numbers as strings, enums by name, unset fields omitted.
 
 use std::fmt;
 use std::fmt::Write;
@@ -13,16 +13,16 @@ use super::types::Type;
 use super::wire;
 use super::wire::Value;
 
-/// Which characters of a text are escaped, beside those that have to be.
+/// Which characters are escaped in addition to those that JSON requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Escape {
-    /// None, as `protojson` does.
+    /// None, as in `protojson`.
     Needed,
-    /// Those that mean something in HTML and in scripts, as `encoding/json` does.
+    /// Characters that are special in HTML and JavaScript, as in `encoding/json`.
     Html,
 }
 
-/// Writes an encoded message whose fields stand in the order of their numbers. Nothing comes back if it is none.
+/// Writes an encoded message, whose fields must be ordered by number. Returns `None` if it is malformed.
 pub fn write(
     of: &'static Type,
     mut message: &[u8],
@@ -58,7 +58,7 @@ pub fn write(
     Some(())
 }
 
-/// What has its default is unset, but in a oneof, where it tells which was chosen.
+/// A default value counts as unset, except in a repeated field, or in a oneof, where it shows the chosen variant.
 fn is_set(field: &Field, value: &Value<'_>) -> bool {
     match value {
         _ if field.repeated || field.oneof.is_some() => true,
@@ -69,8 +69,8 @@ fn is_set(field: &Field, value: &Value<'_>) -> bool {
 
 fn write_value(field: &Field, value: Value<'_>, escape: Escape, out: &mut String) -> Option<()> {
     match (&field.kind, value) {
-        (Kind::Message(place), Value::Bytes(message)) => {
-            write(Type::at(*place), message, escape, out)?;
+        (Kind::Message(index), Value::Bytes(message)) => {
+            write(Type::at(*index), message, escape, out)?;
         }
         (Kind::Bytes, Value::Bytes(bytes)) => {
             out.push('"');
@@ -101,14 +101,14 @@ fn write_number(kind: &Kind, number: u64, out: &mut String) {
     };
 }
 
-/// Writes a character as its number. Of those that are escaped, none has more than four digits.
+/// Writes a character as `\uXXXX`. Four digits are enough for every character that is escaped.
 fn write_code(c: char, out: &mut impl Write) -> fmt::Result {
     let digit = |shift: u32| b"0123456789abcdef"[(u32::from(c) >> shift) as usize & 15];
     let text = [b'\\', b'u', digit(12), digit(8), digit(4), digit(0)];
     out.write_str(std::str::from_utf8(&text).map_err(|_| fmt::Error)?)
 }
 
-/// Writes a text in quotes.
+/// Writes a quoted and escaped string.
 pub fn write_text(text: &str, escape: Escape, out: &mut impl Write) -> fmt::Result {
     let special = |c: char| match c {
         '\0'..' ' | '"' | '\\' => true,

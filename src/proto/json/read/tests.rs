@@ -1,4 +1,4 @@
-//! What is read, and in which words the rest is refused.
+//! Tests of the JSON parser: accepted input and error messages.
 
 use super::*;
 use crate::proto::etcdserverpb::PutRequest;
@@ -19,7 +19,7 @@ fn put(text: &str) -> Result<PutRequest, String> {
 }
 
 #[test]
-fn numbers_are_read_however_they_are_written() {
+fn integers_are_accepted_in_any_notation() {
     let good = [
         ("7", 7),
         ("\"7\"", 7),
@@ -82,7 +82,7 @@ fn bytes_are_base64_of_any_kind() {
 }
 
 #[test]
-fn mistakes_are_told_in_the_words_of_go() {
+fn error_messages_match_go() {
     let cases = [
         (
             r#"{"key":5}"#,
@@ -152,7 +152,7 @@ fn mistakes_are_told_in_the_words_of_go() {
 }
 
 #[test]
-fn what_is_unknown_is_passed_over_and_the_rest_after_the_value() {
+fn unknown_fields_and_trailing_text_are_ignored() {
     let text = r#" {"nosuch":{"deep":[1,{"x":null},"\ud83d\ude00"]},"\u006bey":"YQ==","value":null} garbage"#;
     let read = put(text).expect("a put");
     assert_eq!((&read.key[..], &read.value[..]), (&b"a"[..], &b""[..]));
@@ -165,7 +165,7 @@ fn nested(depth: usize) -> String {
 }
 
 #[test]
-fn as_many_transactions_are_read_as_are_served() {
+fn deepest_allowed_transaction_parses_and_endless_nesting_fails() {
     let text = nested(MAX_DEPTH);
     let mut txn: TxnRequest = read_as("TxnRequest", text.as_bytes()).expect("a transaction");
     for _ in 0..MAX_DEPTH {
@@ -184,27 +184,27 @@ fn as_many_transactions_are_read_as_are_served() {
     }
 }
 
-/// Whatever comes is refused or read, and what is read is a message.
+/// Every mutated input either fails with an error or yields a valid message.
 #[test]
-fn nothing_that_comes_does_harm() {
+fn mutated_input_never_panics() {
     let whole = r#"{"compare":[{"target":"MOD","key":"YQ==","mod_revision":"5"}],"success":[{"request_put":{"key":"\u0059Q==","value":"Yg","lease":-1.0e2}},{"requestRange":{"key":"AA==","sort_order":2,"limit":"7"}}],"failure":[{"request_txn":{}}],"x":[null,{"y":false}]}"#;
     let pieces: Vec<&str> = whole.split_inclusive(['"', '{', '[', ',', ':']).collect();
-    let mut chance = fastrand::Rng::with_seed(7);
+    let mut rng = fastrand::Rng::with_seed(7);
     for round in 0..20_000 {
         let mut text = whole.as_bytes().to_vec();
         match round % 4 {
-            0 => text.truncate(chance.usize(..text.len())),
-            1 => *chance.choice(&mut text).expect("a byte") = chance.u8(..),
+            0 => text.truncate(rng.usize(..text.len())),
+            1 => *rng.choice(&mut text).expect("a byte") = rng.u8(..),
             2 => {
-                let (from, to) = (chance.usize(..text.len()), chance.usize(..text.len()));
+                let (from, to) = (rng.usize(..text.len()), rng.usize(..text.len()));
                 text.drain(from.min(to)..from.max(to));
             }
             _ => {
-                let some = (0..chance.usize(..40)).map(|_| pieces[chance.usize(..pieces.len())]);
+                let some = (0..rng.usize(..40)).map(|_| pieces[rng.usize(..pieces.len())]);
                 text = some.collect::<String>().into_bytes();
             }
         }
-        // A message that was read decodes; that is asserted in there.
+        // `read_as` asserts that the resulting message decodes.
         let _ = read_as::<TxnRequest>("TxnRequest", &text);
     }
 }
