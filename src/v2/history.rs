@@ -1,4 +1,4 @@
-//! The last changes of the tree, for clients that ask what happened since.
+//! The recent events of the v2 store, for watches that start at a past index.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,27 +7,27 @@ use prost::Message;
 
 use super::Code;
 use super::FIRST_INDEX;
-use super::Place;
+use super::NodePath;
 use super::Refusal;
 use crate::proto::kvpb::V2Event;
 
-/// Changes that are kept, as in etcd.
-const MOST_EVENTS: usize = 1000;
+/// Maximum number of events in the history, as in etcd.
+const MAX_EVENTS: usize = 1000;
 
-/// What they may take together. The newest is kept however large.
-const MOST_BYTES: usize = 16 << 20;
+/// Maximum total size of the events. The newest event is kept even if it is larger.
+const MAX_BYTES: usize = 16 << 20;
 
-/// A change and where it happened.
+/// An event and its parsed path.
 #[derive(Clone, Debug)]
 pub struct Change {
-    pub place: Place,
+    pub node_path: NodePath,
     pub event: Arc<V2Event>,
 }
 
 impl Change {
     pub fn new(event: V2Event) -> Change {
         Change {
-            place: Place::new(&event.path),
+            node_path: NodePath::new(&event.path),
             event: Arc::new(event),
         }
     }
@@ -41,17 +41,19 @@ impl Change {
         node.map_or(0, |node| node.modified_index)
     }
 
-    /// Returns true if whoever watches `place` is to hear of it.
-    pub fn concerns(&self, place: &Place, recursive: bool) -> bool {
-        if *place == self.place {
+    /// Returns true if a watcher of `node_path` receives this event.
+    pub fn concerns(&self, node_path: &NodePath, recursive: bool) -> bool {
+        if *node_path == self.node_path {
             return true;
         }
-        if place.holds(&self.place) {
-            return recursive && !place.hides(&self.place);
+        if node_path.is_ancestor_of(&self.node_path) {
+            return recursive && !node_path.hides(&self.node_path);
         }
-        // What was in a directory went with it.
+        // Removing a directory also removes everything in it.
         let removed = self.event.node.as_ref();
-        removed.is_some_and(|node| node.dir) && self.removes() && self.place.holds(place)
+        removed.is_some_and(|node| node.dir)
+            && self.removes()
+            && self.node_path.is_ancestor_of(node_path)
     }
 
     fn removes(&self) -> bool {
@@ -60,7 +62,7 @@ impl Change {
     }
 }
 
-/// Changes without a gap, the oldest first.
+/// Consecutive events, oldest first.
 #[derive(Debug, Default)]
 pub struct History {
     changes: VecDeque<Change>,
@@ -68,13 +70,12 @@ pub struct History {
 }
 
 impl History {
-    /// Adds the next change, and returns the indexes of those that made room for it.
+    /// Appends an event, and returns the indexes of the events that it evicted.
     pub fn push(&mut self, change: Change) -> Vec<u64> {
         self.bytes += change.event.encoded_len();
         self.changes.push_back(change);
         let mut gone = Vec::new();
-        while self.changes.len() > MOST_EVENTS
-            || (self.bytes > MOST_BYTES && self.changes.len() > 1)
+        while self.changes.len() > MAX_EVENTS || (self.bytes > MAX_BYTES && self.changes.len() > 1)
         {
             let Some(oldest) = self.changes.pop_front() else {
                 break;
@@ -85,17 +86,17 @@ impl History {
         gone
     }
 
-    /// All of it, the oldest first.
+    /// Returns all events, oldest first.
     pub fn events(&self) -> Vec<Arc<V2Event>> {
         let events = self.changes.iter().map(|change| change.event.clone());
         events.collect()
     }
 
-    /// What happened from `since` on and concerns whoever watches `place`.
+    /// Returns the events from index `since` on that a watcher of `node_path` receives. Fails if some were evicted.
     pub fn since<'a>(
         &'a self,
         since: u64,
-        place: &'a Place,
+        node_path: &'a NodePath,
         recursive: bool,
     ) -> Result<impl Iterator<Item = &'a Arc<V2Event>>, Refusal> {
         let oldest = self.changes.front().map_or(0, Change::index);
@@ -105,7 +106,7 @@ impl History {
         }
         let skipped = usize::try_from(since.saturating_sub(oldest)).unwrap_or(usize::MAX);
         let changes = self.changes.iter().skip(skipped);
-        let fits = move |it: &&Change| !it.event.quiet && it.concerns(place, recursive);
+        let fits = move |it: &&Change| !it.event.quiet && it.concerns(node_path, recursive);
         Ok(changes.filter(fits).map(|it| &it.event))
     }
 }

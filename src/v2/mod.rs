@@ -1,24 +1,24 @@
-//! The store of etcd's second API: a tree of files and directories. Pure; time comes with each command.
+//! The store of etcd's v2 API: a tree of files and directories. It is deterministic: each command carries its time.
 //!
-//! It has nothing to do with the keys of the third API. All of it is in memory and in [`Table::V2`], written with the
-//! entry that changed it, so that every member has the same tree, the same index and the same history.
+//! The store is independent of the v3 keys. It is held in memory and persisted in [`Table::V2`], in the same batch as
+//! the log entry that changed it. So every member has the same tree, index and history.
 //!
 //! | | |
 //! |---|---|
-//! | [`store`] | the tree and what changes it |
-//! | [`place`] | paths, in the order of listings |
-//! | [`nodes`] | what is where, now or at an earlier moment |
-//! | [`history`] | the last changes, for those who come late |
-//! | [`watchers`] | who waits for the next one |
+//! | [`store`] | the tree and its operations |
+//! | [`path`] | node paths, ordered as in listings |
+//! | [`nodes`] | a copy-on-write map of all nodes |
+//! | [`history`] | recent events, for watches from a past index |
+//! | [`watchers`] | the watchers that wait for events |
 //! | [`page`] | events and listings as JSON |
-//! | [`refusal`] | every error there is |
+//! | [`refusal`] | the errors of the v2 API |
 //!
 //! [`Table::V2`]: crate::storage::Table::V2
 
 pub mod history;
 pub mod nodes;
 pub mod page;
-pub mod place;
+pub mod path;
 pub mod refusal;
 mod stats;
 pub mod store;
@@ -26,7 +26,7 @@ pub mod store;
 mod tests;
 pub mod watchers;
 
-pub use place::Place;
+pub use path::NodePath;
 pub use refusal::Code;
 pub use refusal::Refusal;
 pub use store::Records;
@@ -34,16 +34,16 @@ pub use store::Store;
 pub use store::cost;
 pub use watchers::Watch;
 
-/// The space of the users' keys. Clients never see its name.
+/// The internal path prefix of all client keys. Clients never see it.
 pub const KEYS: &str = "/1";
 
-/// The space of the users and roles of the second API.
+/// The internal path prefix of v2 users and roles.
 pub const AUTH: &str = "/2";
 
-/// The index of a new cluster: etcd has spent as many on its first member. The first change is number 4.
+/// The index of a new store. etcd uses three indexes to register its first member, so the first write gets index 4.
 pub const FIRST_INDEX: u64 = 3;
 
-/// A path as clients know it.
+/// Removes the internal prefix from a path.
 pub fn shown(path: &str) -> &str {
     path.strip_prefix(KEYS).unwrap_or(path)
 }

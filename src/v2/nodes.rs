@@ -1,58 +1,58 @@
-//! All nodes by their place, as they are or as they were.
+//! A copy-on-write map from paths to nodes.
 //!
-//! The tree is kept in parts, which a copy of it shares until they change. So nobody waits while a long listing or a
-//! snapshot is written, and both show one moment.
+//! The map is split into parts, which clones share until a part changes. So a long listing or a snapshot reads a
+//! consistent state without blocking writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::vec;
 
-use super::Place;
+use super::NodePath;
 use crate::proto::kvpb::V2Node;
 
-/// Nodes that a walk takes out at a time.
+/// The number of nodes that a [`Walk`] fetches at a time.
 const NODES_PER_BATCH: usize = 256;
 
-/// Nodes that one part has at most. A change after a copy copies one part and the list of all parts, and this keeps
-/// both short.
+/// Maximum number of nodes in one part. The first write after a clone copies one part and the list of parts, and this
+/// size keeps both small.
 const NODES_PER_PART: usize = 256;
 
-type Part = BTreeMap<Place, Arc<V2Node>>;
+type Part = BTreeMap<NodePath, Arc<V2Node>>;
 
-/// A map whose copies cost nothing. The first change after a copy renews the list of parts, and each part that changes.
+/// A map that is cheap to clone. After a clone, writes copy the list of parts once, and each changed part once.
 #[derive(Clone)]
-pub struct Nodes(Arc<BTreeMap<Place, Arc<Part>>>);
+pub struct Nodes(Arc<BTreeMap<NodePath, Arc<Part>>>);
 
 impl Default for Nodes {
     fn default() -> Nodes {
-        // Nothing comes before the root, so that each place has its part.
-        let first = (Place::new("/"), Arc::default());
+        // The root sorts before every other path, so every path belongs to a part.
+        let first = (NodePath::new("/"), Arc::default());
         Nodes(Arc::new(BTreeMap::from([first])))
     }
 }
 
 impl Nodes {
-    /// The part that a place belongs to, and where it begins.
-    fn part_of(&self, place: &Place) -> (&Place, &Arc<Part>) {
-        let upto = self.0.range::<Place, _>(..=place).next_back();
+    /// Returns the start of the part that `node_path` belongs to, and the part.
+    fn part_of(&self, node_path: &NodePath) -> (&NodePath, &Arc<Part>) {
+        let upto = self.0.range::<NodePath, _>(..=node_path).next_back();
         upto.expect("the first part begins with the root")
     }
 
-    /// The same, to be changed.
-    fn change(&mut self, place: &Place) -> (Place, &mut Part) {
+    /// Like `part_of`, but mutable. Copies the part if it is shared.
+    fn change(&mut self, node_path: &NodePath) -> (NodePath, &mut Part) {
         let parts = Arc::make_mut(&mut self.0);
-        let upto = parts.range_mut::<Place, _>(..=place).next_back();
+        let upto = parts.range_mut::<NodePath, _>(..=node_path).next_back();
         let (first, part) = upto.expect("the first part begins with the root");
         (first.clone(), Arc::make_mut(part))
     }
 
-    pub fn get(&self, place: &Place) -> Option<&Arc<V2Node>> {
-        self.part_of(place).1.get(place)
+    pub fn get(&self, node_path: &NodePath) -> Option<&Arc<V2Node>> {
+        self.part_of(node_path).1.get(node_path)
     }
 
-    pub fn insert(&mut self, place: Place, node: V2Node) {
-        let (_, part) = self.change(&place);
-        part.insert(place, Arc::new(node));
+    pub fn insert(&mut self, node_path: NodePath, node: V2Node) {
+        let (_, part) = self.change(&node_path);
+        part.insert(node_path, Arc::new(node));
         if part.len() > NODES_PER_PART
             && let Some(middle) = part.keys().nth(NODES_PER_PART / 2).cloned()
         {
@@ -61,40 +61,40 @@ impl Nodes {
         }
     }
 
-    pub fn remove(&mut self, place: &Place) {
-        let (first, part) = self.change(place);
-        part.remove(place);
-        if part.is_empty() && first != Place::new("/") {
+    pub fn remove(&mut self, node_path: &NodePath) {
+        let (first, part) = self.change(node_path);
+        part.remove(node_path);
+        if part.is_empty() && first != NodePath::new("/") {
             Arc::make_mut(&mut self.0).remove(&first);
         }
     }
 
-    /// The nodes from a place on, in order.
+    /// Iterates over the nodes from `node_path` on, in order.
     pub fn from<'a>(
         &'a self,
-        place: &'a Place,
-    ) -> impl Iterator<Item = (&'a Place, &'a Arc<V2Node>)> {
-        let (first, _) = self.part_of(place);
-        let parts = self.0.range::<Place, _>(first..);
-        parts.flat_map(move |(_, part)| part.range::<Place, _>(place..))
+        node_path: &'a NodePath,
+    ) -> impl Iterator<Item = (&'a NodePath, &'a Arc<V2Node>)> {
+        let (first, _) = self.part_of(node_path);
+        let parts = self.0.range::<NodePath, _>(first..);
+        parts.flat_map(move |(_, part)| part.range::<NodePath, _>(node_path..))
     }
 }
 
-/// Goes over the nodes as they were when it began, in order.
+/// Iterates in order over the nodes as they were when the walk was created.
 #[derive(Clone)]
 pub struct Walk {
     nodes: Nodes,
-    root: Place,
+    root: NodePath,
     recursive: bool,
     hidden: bool,
-    /// Where it goes on; nothing at the end.
-    from: Option<Place>,
-    ready: vec::IntoIter<(Place, Arc<V2Node>)>,
+    /// The path at which the next batch starts; `None` at the end.
+    from: Option<NodePath>,
+    ready: vec::IntoIter<(NodePath, Arc<V2Node>)>,
 }
 
 impl Walk {
-    /// A node and what a listing shows below it.
-    pub fn listed(nodes: &Nodes, root: &Place, recursive: bool) -> Walk {
+    /// Walks `root` and the nodes below it that a listing shows.
+    pub fn listed(nodes: &Nodes, root: &NodePath, recursive: bool) -> Walk {
         Walk {
             nodes: nodes.clone(),
             root: root.clone(),
@@ -105,32 +105,32 @@ impl Walk {
         }
     }
 
-    /// Every node.
+    /// Walks all nodes, including hidden ones.
     pub fn whole(nodes: &Nodes) -> Walk {
         Walk {
             hidden: true,
-            ..Walk::listed(nodes, &Place::new("/"), true)
+            ..Walk::listed(nodes, &NodePath::new("/"), true)
         }
     }
 
     fn refill(&mut self) {
         let mut found = Vec::new();
         while let Some(from) = self.from.take() {
-            for (place, node) in self.nodes.from(&from) {
-                let is_root = *place == self.root;
-                if !is_root && !self.root.holds(place) {
+            for (node_path, node) in self.nodes.from(&from) {
+                let is_root = *node_path == self.root;
+                if !is_root && !self.root.is_ancestor_of(node_path) {
                     break;
                 }
-                let shown = is_root || self.hidden || !place.is_hidden();
+                let shown = is_root || self.hidden || !node_path.is_hidden();
                 if shown {
-                    found.push((place.clone(), node.clone()));
+                    found.push((node_path.clone(), node.clone()));
                 }
                 if !is_root && node.dir && !(shown && self.recursive) {
-                    self.from = Some(place.end());
+                    self.from = Some(node_path.end());
                     break;
                 }
                 if found.len() >= NODES_PER_BATCH {
-                    self.from = Some(place.next());
+                    self.from = Some(node_path.next());
                     break;
                 }
             }
@@ -143,7 +143,7 @@ impl Walk {
 }
 
 impl Iterator for Walk {
-    type Item = (Place, Arc<V2Node>);
+    type Item = (NodePath, Arc<V2Node>);
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.ready.len() == 0 {

@@ -1,11 +1,11 @@
-//! Events and listings as etcd's second API prints them: one JSON object and the end of a line.
+//! Serializes events and listings like etcd's v2 API: one JSON object followed by a newline.
 
 use std::fmt::Write;
 use std::sync::Arc;
 
 use jiff::Timestamp;
 
-use super::Place;
+use super::NodePath;
 use super::nodes::Walk;
 use super::shown;
 use crate::proto::json::Json;
@@ -13,10 +13,10 @@ use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Node;
 
-/// A piece of a listing is closed when it is this long.
-const PIECE_BYTES: usize = 64 << 10;
+/// A chunk of a listing ends once it reaches this size.
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// An event as its reply, or as it is told to those who wait.
+/// Serializes an event, for the response to a write or a watch.
 pub fn event(event: &V2Event) -> String {
     let mut out = String::new();
     let action = name(event.action());
@@ -32,12 +32,12 @@ pub fn event(event: &V2Event) -> String {
     out + "}\n"
 }
 
-/// The reply to a client that does not want to hear what it has said.
+/// The response to a write with `noValueOnSuccess`.
 pub fn short(event: &V2Event) -> String {
     format!("{{\"action\":\"{}\"}}\n", name(event.action()))
 }
 
-/// The word for an action.
+/// The name of an action in JSON.
 pub fn name(action: V2Action) -> &'static str {
     match action {
         V2Action::Set => "set",
@@ -74,7 +74,7 @@ fn begin(out: &mut String, path: &str, node: &V2Node, now_ms: i64) {
 }
 
 fn end(out: &mut String, node: &V2Node) {
-    // Everything but the root has something before.
+    // A comma is always needed: only the root has no earlier field, and its indexes are 0.
     let indexes = [
         ("modifiedIndex", node.modified_index),
         ("createdIndex", node.created_index),
@@ -90,23 +90,23 @@ fn field(out: &mut String, start: usize, name: &str, value: impl std::fmt::Displ
     let _ = write!(out, r#"{comma}"{name}":{value}"#);
 }
 
-/// Rounded up; what is over and not yet removed has less than nothing.
+/// The remaining TTL, rounded up. It can be negative for an expired node that is not removed yet.
 fn seconds_left(expires_ms: i64, now_ms: i64) -> i64 {
     let left = expires_ms.saturating_sub(now_ms);
     left / 1000 + i64::from(left % 1000 > 0)
 }
 
-/// The reply to a get, in pieces: a directory may be large, and its reader slow.
+/// The response to a get. It is serialized in chunks, because a directory can be large and the client slow.
 pub struct Listing {
     nodes: Walk,
-    /// The directories that the next node may be in, and whether they have listed any yet.
-    open: Vec<(Place, Arc<V2Node>, bool)>,
+    /// The nodes whose JSON object is still open, and whether each has started its list of children.
+    open: Vec<(NodePath, Arc<V2Node>, bool)>,
     now_ms: i64,
     started: bool,
 }
 
 impl Listing {
-    /// `nodes` are what was asked for and what is to be shown below it, in order.
+    /// `nodes` yields the requested node and then the nodes to list below it, in order.
     pub fn new(nodes: Walk, now_ms: i64) -> Listing {
         Listing {
             nodes,
@@ -116,19 +116,20 @@ impl Listing {
         }
     }
 
-    fn add(&mut self, out: &mut String, place: Place, node: Arc<V2Node>) {
-        self.close(out, |open| !open.holds(&place));
+    fn add(&mut self, out: &mut String, node_path: NodePath, node: Arc<V2Node>) {
+        self.close(out, |open| !open.is_ancestor_of(&node_path));
         if let Some((_, _, listed)) = self.open.last_mut() {
             out.push_str(if *listed { "," } else { r#","nodes":["# });
             *listed = true;
         }
-        begin(out, &place.to_string(), &node, self.now_ms);
-        self.open.push((place, node, false));
+        begin(out, &node_path.to_string(), &node, self.now_ms);
+        self.open.push((node_path, node, false));
     }
 
-    /// Ends the innermost nodes for as long as they are done.
-    fn close(&mut self, out: &mut String, is_done: impl Fn(&Place) -> bool) {
-        while let Some((_, node, listed)) = self.open.pop_if(|(place, _, _)| is_done(place)) {
+    /// Closes the innermost open nodes while `is_done` returns true.
+    fn close(&mut self, out: &mut String, is_done: impl Fn(&NodePath) -> bool) {
+        while let Some((_, node, listed)) = self.open.pop_if(|(node_path, _, _)| is_done(node_path))
+        {
             if listed {
                 out.push(']');
             }
@@ -148,13 +149,13 @@ impl Iterator for Listing {
         } else if self.open.is_empty() {
             return None;
         }
-        while out.len() < PIECE_BYTES {
-            let Some((place, node)) = self.nodes.next() else {
+        while out.len() < CHUNK_BYTES {
+            let Some((node_path, node)) = self.nodes.next() else {
                 self.close(&mut out, |_| true);
                 out.push_str("}\n");
                 break;
             };
-            self.add(&mut out, place, node);
+            self.add(&mut out, node_path, node);
         }
         Some(out)
     }

@@ -1,10 +1,10 @@
-//! Every error of the second API: its number, its words, its HTTP status.
+//! The errors of the v2 API, with their codes, messages and HTTP statuses.
 
 use std::fmt;
 
 use crate::proto::json::Json;
 
-/// What is wrong.
+/// The `errorCode` of a v2 error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     KeyNotFound = 100,
@@ -63,17 +63,17 @@ impl Code {
     }
 }
 
-/// Why a request was not done.
+/// An error response of the v2 API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub code: Code,
     pub cause: String,
-    /// The store's index; 0 if it was not asked.
+    /// The store's index; 0 if the request did not reach the store.
     pub index: u64,
 }
 
 impl Refusal {
-    /// Refuses what does not even reach the store.
+    /// Builds the error for a request that is rejected before it reaches the store.
     pub fn of_request(code: Code, cause: impl Into<String>) -> Refusal {
         Refusal {
             code,

@@ -1,4 +1,4 @@
-//! How often each kind of request was served since this member started.
+//! Counts the v2 operations of each kind since this member started.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -7,7 +7,7 @@ use super::page;
 use crate::proto::kvpb::V2Action;
 use crate::util::metrics;
 
-/// Requests that went well, and those that did not.
+/// The numbers of successful and failed operations.
 #[derive(Debug, Default)]
 struct Count {
     good: AtomicU64,
@@ -17,7 +17,7 @@ struct Count {
 #[derive(Debug, Default)]
 pub struct Stats {
     gets: Count,
-    /// By [`V2Action`].
+    /// Indexed by [`V2Action`].
     changes: [Count; 7],
 }
 
@@ -38,7 +38,7 @@ impl Stats {
         self.changes[action as usize].note(good);
     }
 
-    /// The page `/v2/stats/store`.
+    /// The JSON for `/v2/stats/store`.
     pub fn page(&self, watchers: usize) -> String {
         let rows = [
             ("gets", &self.gets),

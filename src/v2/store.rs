@@ -1,7 +1,7 @@
-//! The tree, and the one place where it changes.
+//! The v2 store and all operations on it.
 //!
-//! Every check comes before the first change. Each change takes the next index, is one event of the history, and is
-//! told to those who wait before its client is answered.
+//! An operation runs all its checks before it changes anything. Each write takes the next index and adds one event to
+//! the history. Watchers are notified before the writing client gets its response.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::AUTH;
 use super::Code;
 use super::FIRST_INDEX;
 use super::KEYS;
-use super::Place;
+use super::NodePath;
 use super::Refusal;
 use super::Watch;
 use super::history::Change;
@@ -22,12 +22,12 @@ use super::history::History;
 use super::nodes::Nodes;
 use super::nodes::Walk;
 use super::page::Listing;
-use super::place::MOST_LEVELS;
+use super::path::MAX_LEVELS;
 use super::shown;
 use super::stats::Stats;
-use super::watchers::Hear;
+use super::watchers::EventSink;
+use super::watchers::WatchOptions;
 use super::watchers::Watchers;
-use super::watchers::Wish;
 use crate::error::Fault;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
@@ -40,20 +40,20 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::util::metrics;
 
-/// The first byte of each key in the table says what it holds.
+/// The first byte of each key in the table gives the kind of the record.
 const NODE: u8 = b'n';
 const EVENT: u8 = b'e';
 
-/// Longest time to live in seconds: what a Go duration can hold.
-pub const LONGEST_TTL: u64 = 9_223_372_036;
+/// Maximum TTL in seconds: the largest value that a Go duration can hold.
+pub const MAX_TTL_SECONDS: u64 = 9_223_372_036;
 
-/// Nodes that one entry lets expire.
+/// Maximum number of nodes that one log entry expires.
 const EXPIRE_BATCH: usize = 250;
 
-/// What a change is charged beside its path and value.
+/// Bytes charged to the quota for each write, in addition to its path and value.
 const OVERHEAD_BYTES: u64 = 256;
 
-/// The bytes a request may add, as the quota counts them.
+/// The bytes that a request is charged against the quota.
 pub fn cost(request: &V2Request) -> u64 {
     match request.action() {
         V2Action::Delete | V2Action::CompareAndDelete | V2Action::Expire => 0,
@@ -61,11 +61,11 @@ pub fn cost(request: &V2Request) -> u64 {
     }
 }
 
-/// The tree, and who looks at it.
+/// The tree of nodes, with its history and watchers.
 pub struct Store {
     nodes: Nodes,
-    /// Those that do not stay, by the time they go.
-    deadlines: BTreeSet<(i64, Place)>,
+    /// The nodes with a TTL, ordered by expiration time.
+    deadlines: BTreeSet<(i64, NodePath)>,
     index: u64,
     history: History,
     watchers: Arc<Watchers>,
@@ -80,7 +80,7 @@ impl Default for Store {
                 dir: true,
                 ..V2Node::default()
             };
-            nodes.insert(Place::new(path), directory);
+            nodes.insert(NodePath::new(path), directory);
         }
         Store {
             nodes,
@@ -94,7 +94,7 @@ impl Default for Store {
 }
 
 impl Store {
-    /// Reads the tree back.
+    /// Loads the store from its table.
     pub fn restore(view: &dyn View) -> storage::Result<Store> {
         let mut store = Store::default();
         for page in storage::pages(view, Table::V2) {
@@ -105,7 +105,7 @@ impl Store {
         Ok(store)
     }
 
-    /// What the table has of this moment.
+    /// Returns the table records of the current state, for a snapshot.
     pub fn records(&self) -> Records {
         Records {
             events: self.history.events().into_iter(),
@@ -117,9 +117,10 @@ impl Store {
         let damaged = |reason: &str| Fault::damaged("table of v2 keys", reason);
         let garbled = |_| damaged("a record does not decode");
         match key.split_first() {
-            Some((&NODE, place)) => {
-                let place = Place::from_table(place).ok_or_else(|| damaged("no path"))?;
-                self.keep(place, V2Node::decode(value).map_err(garbled)?);
+            Some((&NODE, node_path)) => {
+                let node_path =
+                    NodePath::from_table(node_path).ok_or_else(|| damaged("no path"))?;
+                self.insert_node(node_path, V2Node::decode(value).map_err(garbled)?);
             }
             Some((&EVENT, _)) => {
                 let change = Change::new(V2Event::decode(value).map_err(garbled)?);
@@ -134,83 +135,85 @@ impl Store {
         Ok(())
     }
 
-    /// The number of the last change.
+    /// The index of the last write.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// How many wait for changes.
+    /// The number of watchers.
     pub fn watchers(&self) -> usize {
         self.watchers.count()
     }
 
-    /// The page `/v2/stats/store`.
+    /// The JSON for `/v2/stats/store`.
     pub fn stats(&self) -> String {
         self.stats.page(self.watchers())
     }
 
-    /// Returns true if nodes are over at `now_ms`.
+    /// Returns true if any node has expired at `now_ms`.
     pub fn has_expired(&self, now_ms: i64) -> bool {
         let first = self.deadlines.first();
         first.is_some_and(|(deadline, _)| *deadline <= now_ms)
     }
 
-    /// The value of a file, for what keeps its own data in the tree.
+    /// Returns the value of a file, for server code that keeps its own data in the store.
     pub fn read(&self, path: &str) -> Option<&str> {
-        self.nodes.get(&Place::new(path))?.value.as_deref()
+        self.nodes.get(&NodePath::new(path))?.value.as_deref()
     }
 
     /// The names in a directory, sorted.
     pub fn names(&self, path: &str) -> Vec<String> {
-        let place = Place::new(path);
-        let below = Walk::listed(&self.nodes, &place, false).skip(1);
-        let name = |(place, _): (Place, _)| {
-            let path = place.to_string();
+        let node_path = NodePath::new(path);
+        let below = Walk::listed(&self.nodes, &node_path, false).skip(1);
+        let name = |(node_path, _): (NodePath, _)| {
+            let path = node_path.to_string();
             path.rsplit('/').next().unwrap_or_default().to_string()
         };
         below.map(name).collect()
     }
 
-    /// What a get answers.
+    /// Returns the listing for a get request.
     pub fn get(&self, path: &str, recursive: bool, now_ms: i64) -> Result<Listing, Refusal> {
-        let place = Place::new(path);
-        let found = self.find(&place);
+        let node_path = NodePath::new(path);
+        let found = self.find(&node_path);
         self.stats.note_get(recursive, found.is_ok());
         found?;
-        let nodes = Walk::listed(&self.nodes, &place, recursive);
+        let nodes = Walk::listed(&self.nodes, &node_path, recursive);
         Ok(Listing::new(nodes, now_ms))
     }
 
-    /// Begins to wait. `hear` is called for each change to come, until it has been enough.
-    pub fn watch(&self, wish: &Wish, hear: Hear) -> Result<Watch, Refusal> {
+    /// Starts a watch. `sink` receives the next event, or every later event for a streaming watch.
+    pub fn watch(&self, watch_options: &WatchOptions, sink: EventSink) -> Result<Watch, Refusal> {
         metrics::STORE_WATCH_REQUESTS.inc();
-        let since = if wish.since == 0 {
+        let since = if watch_options.since == 0 {
             self.index + 1
         } else {
-            wish.since
+            watch_options.since
         };
-        let past = self.history.since(since, &wish.place, wish.recursive);
-        let most = if wish.stream { usize::MAX } else { 1 };
+        let past = self
+            .history
+            .since(since, &watch_options.node_path, watch_options.recursive);
+        let limit = if watch_options.stream { usize::MAX } else { 1 };
         let past: Vec<_> = past
             .map_err(|refusal| self.refuse(refusal.code, refusal.cause))?
-            .take(most)
+            .take(limit)
             .cloned()
             .collect();
-        let mut seat = None;
-        if wish.stream || past.is_empty() {
-            seat = self.watchers.seat(wish, since, hear);
-            if seat.is_none() {
+        let mut registration = None;
+        if watch_options.stream || past.is_empty() {
+            registration = self.watchers.register(watch_options, since, sink);
+            if registration.is_none() {
                 return Err(self.refuse(Code::RaftInternal, "too many clients are waiting".into()));
             }
         }
         Ok(Watch {
             index: self.index,
             past,
-            seat,
+            registration,
         })
     }
 
-    /// Does what was asked, or nothing. `now_ms` is the time of the proposal.
+    /// Applies a write atomically. `now_ms` is the time of the proposal.
     pub fn apply(
         &mut self,
         batch: &mut Batch,
@@ -229,46 +232,46 @@ impl Store {
         request: &V2Request,
         now_ms: i64,
     ) -> Result<Arc<V2Event>, Refusal> {
-        let mut place = Place::new(&request.path);
+        let mut node_path = NodePath::new(&request.path);
         if request.in_order {
-            place = place.child(&format!("{:020}", self.index + 1));
+            node_path = node_path.child(&format!("{:020}", self.index + 1));
         }
         let compares = request.action() == V2Action::CompareAndDelete;
-        if !compares && [Place::new("/"), Place::new(KEYS)].contains(&place) {
+        if !compares && [NodePath::new("/"), NodePath::new(KEYS)].contains(&node_path) {
             return Err(self.refuse(Code::RootReadOnly, "/".into()));
         }
         match request.action() {
-            V2Action::Set | V2Action::Create => self.create(batch, request, place, now_ms),
+            V2Action::Set | V2Action::Create => self.create(batch, request, node_path, now_ms),
             V2Action::Update | V2Action::CompareAndSwap => {
-                self.update(batch, request, place, now_ms)
+                self.update(batch, request, node_path, now_ms)
             }
             V2Action::Delete | V2Action::CompareAndDelete => {
-                self.delete(batch, request, place, now_ms)
+                self.delete(batch, request, node_path, now_ms)
             }
-            // Only time does that.
+            // Only `expire` removes expired nodes. A request cannot.
             V2Action::Expire => Err(self.refuse(Code::InvalidField, String::new())),
         }
     }
 
-    /// Makes a node, and the directories on the way to it.
+    /// Creates or replaces a node, and creates its missing parent directories.
     fn create(
         &mut self,
         batch: &mut Batch,
         request: &V2Request,
-        place: Place,
+        node_path: NodePath,
         now_ms: i64,
     ) -> Result<Arc<V2Event>, Refusal> {
-        let missing = self.missing_parents(&place)?;
-        let previous = self.nodes.get(&place).cloned();
+        let missing = self.missing_parents(&node_path)?;
+        let previous = self.nodes.get(&node_path).cloned();
         if let Some(node) = &previous {
             if request.action() == V2Action::Create {
-                return Err(self.refuse_at(Code::NodeExist, &place));
+                return Err(self.refuse_at(Code::NodeExist, &node_path));
             }
             if node.dir {
-                return Err(self.refuse_at(Code::NotFile, &place));
+                return Err(self.refuse_at(Code::NotFile, &node_path));
             }
         } else if request.refresh && request.action() == V2Action::Set {
-            return Err(self.refuse_at(Code::KeyNotFound, &place));
+            return Err(self.refuse_at(Code::KeyNotFound, &node_path));
         }
         let next = self.index + 1;
         let mut node = V2Node {
@@ -287,23 +290,23 @@ impl Store {
             Some(previous) if request.refresh => previous.value.clone(),
             _ => Some(request.value.clone()),
         };
-        self.put(batch, place.clone(), node.clone());
-        let event = event(request, &place, node, previous, now_ms);
+        self.put(batch, node_path.clone(), node.clone());
+        let event = event(request, &node_path, node, previous, now_ms);
         Ok(self.note(batch, event, &[]))
     }
 
-    /// Changes what there is.
+    /// Updates an existing node.
     fn update(
         &mut self,
         batch: &mut Batch,
         request: &V2Request,
-        place: Place,
+        node_path: NodePath,
         now_ms: i64,
     ) -> Result<Arc<V2Event>, Refusal> {
-        let previous = self.find(&place)?.clone();
+        let previous = self.find(&node_path)?.clone();
         let compares = request.action() == V2Action::CompareAndSwap;
         if previous.dir && (compares || !request.value.is_empty()) {
-            return Err(self.refuse_at(Code::NotFile, &place));
+            return Err(self.refuse_at(Code::NotFile, &node_path));
         }
         if compares {
             self.compare(request, &previous)?;
@@ -316,10 +319,10 @@ impl Store {
                 node.value = Some(request.value.clone());
             }
         }
-        self.put(batch, place.clone(), node.clone());
-        // A directory keeps its index, but not in the event.
+        self.put(batch, node_path.clone(), node.clone());
+        // A directory keeps its stored index, but the event has the new one.
         node.modified_index = self.index + 1;
-        let event = event(request, &place, node, Some(previous), now_ms);
+        let event = event(request, &node_path, node, Some(previous), now_ms);
         Ok(self.note(batch, event, &[]))
     }
 
@@ -327,60 +330,60 @@ impl Store {
         &mut self,
         batch: &mut Batch,
         request: &V2Request,
-        place: Place,
+        node_path: NodePath,
         now_ms: i64,
     ) -> Result<Arc<V2Event>, Refusal> {
-        let previous = self.find(&place)?.clone();
+        let previous = self.find(&node_path)?.clone();
         if request.action() == V2Action::CompareAndDelete {
             if previous.dir {
-                return Err(self.refuse_at(Code::NotFile, &place));
+                return Err(self.refuse_at(Code::NotFile, &node_path));
             }
             self.compare(request, &previous)?;
         } else if previous.dir && !request.recursive {
             if !request.dir {
-                return Err(self.refuse_at(Code::NotFile, &place));
+                return Err(self.refuse_at(Code::NotFile, &node_path));
             }
-            if self.all_below(&place).next().is_some() {
-                return Err(self.refuse_at(Code::DirNotEmpty, &place));
+            if self.all_below(&node_path).next().is_some() {
+                return Err(self.refuse_at(Code::DirNotEmpty, &node_path));
             }
         }
-        Ok(self.remove(batch, request.action(), place, previous, now_ms))
+        Ok(self.remove(batch, request.action(), node_path, previous, now_ms))
     }
 
-    /// Removes nodes that are over, the first ones first; returns how many. There may be more.
+    /// Removes up to [`EXPIRE_BATCH`] expired nodes, earliest first, and returns their number.
     pub fn expire(&mut self, batch: &mut Batch, now_ms: i64) -> usize {
         let mut expired = 0;
         while expired < EXPIRE_BATCH && self.has_expired(now_ms) {
-            let Some((_, place)) = self.deadlines.first().cloned() else {
+            let Some((_, node_path)) = self.deadlines.first().cloned() else {
                 break;
             };
-            let Some(previous) = self.nodes.get(&place).cloned() else {
+            let Some(previous) = self.nodes.get(&node_path).cloned() else {
                 break;
             };
-            self.remove(batch, V2Action::Expire, place, previous, now_ms);
+            self.remove(batch, V2Action::Expire, node_path, previous, now_ms);
             self.stats.note(V2Action::Expire, true);
             expired += 1;
         }
         expired
     }
 
-    /// Takes a node away, with all that is below it.
+    /// Removes a node and everything below it.
     fn remove(
         &mut self,
         batch: &mut Batch,
         action: V2Action,
-        place: Place,
+        node_path: NodePath,
         previous: Arc<V2Node>,
         now_ms: i64,
     ) -> Arc<V2Event> {
-        let below: Vec<Place> = self.all_below(&place).cloned().collect();
-        for place in below.iter().chain([&place]) {
-            batch.delete(Table::V2, node_key(place));
-            self.forget(place);
+        let below: Vec<NodePath> = self.all_below(&node_path).cloned().collect();
+        for node_path in below.iter().chain([&node_path]) {
+            batch.delete(Table::V2, node_key(node_path));
+            self.remove_node(node_path);
         }
         let event = V2Event {
             action: action as i32,
-            path: place.to_string(),
+            path: node_path.to_string(),
             node: Some(V2Node {
                 created_index: previous.created_index,
                 modified_index: self.index + 1,
@@ -394,14 +397,14 @@ impl Store {
         self.note(batch, event, &below)
     }
 
-    /// Takes the next index for a change, and tells it.
-    fn note(&mut self, batch: &mut Batch, event: V2Event, removed: &[Place]) -> Arc<V2Event> {
+    /// Assigns the next index to an event, stores it in the history, and notifies the watchers.
+    fn note(&mut self, batch: &mut Batch, event: V2Event, removed: &[NodePath]) -> Arc<V2Event> {
         self.index += 1;
         batch.put(Table::V2, event_key(self.index), event.encode_to_vec());
         let change = Change::new(event);
         assert_eq!(change.index(), self.index, "each change has its index");
         if !change.event.quiet {
-            self.watchers.tell(&change, removed);
+            self.watchers.notify(&change, removed);
         }
         let event = change.event.clone();
         for index in self.history.push(change) {
@@ -410,59 +413,60 @@ impl Store {
         event
     }
 
-    fn put(&mut self, batch: &mut Batch, place: Place, node: V2Node) {
-        batch.put(Table::V2, node_key(&place), node.encode_to_vec());
-        self.keep(place, node);
+    fn put(&mut self, batch: &mut Batch, node_path: NodePath, node: V2Node) {
+        batch.put(Table::V2, node_key(&node_path), node.encode_to_vec());
+        self.insert_node(node_path, node);
     }
 
-    fn keep(&mut self, place: Place, node: V2Node) {
-        let before = self.nodes.get(&place).filter(|it| it.expires_ms != 0);
+    fn insert_node(&mut self, node_path: NodePath, node: V2Node) {
+        let before = self.nodes.get(&node_path).filter(|it| it.expires_ms != 0);
         if let Some(before) = before {
-            self.deadlines.remove(&(before.expires_ms, place.clone()));
+            self.deadlines
+                .remove(&(before.expires_ms, node_path.clone()));
         }
         if node.expires_ms != 0 {
-            self.deadlines.insert((node.expires_ms, place.clone()));
+            self.deadlines.insert((node.expires_ms, node_path.clone()));
         }
-        self.nodes.insert(place, node);
+        self.nodes.insert(node_path, node);
     }
 
-    fn forget(&mut self, place: &Place) {
-        let Some(node) = self.nodes.get(place) else {
+    fn remove_node(&mut self, node_path: &NodePath) {
+        let Some(node) = self.nodes.get(node_path) else {
             return;
         };
         if node.expires_ms != 0 {
-            self.deadlines.remove(&(node.expires_ms, place.clone()));
+            self.deadlines.remove(&(node.expires_ms, node_path.clone()));
         }
-        self.nodes.remove(place);
+        self.nodes.remove(node_path);
     }
 
-    fn find(&self, place: &Place) -> Result<&Arc<V2Node>, Refusal> {
-        if let Some(node) = self.nodes.get(place) {
+    fn find(&self, node_path: &NodePath) -> Result<&Arc<V2Node>, Refusal> {
+        if let Some(node) = self.nodes.get(node_path) {
             return Ok(node);
         }
         let mut file = None;
-        for place in place.way() {
-            match self.nodes.get(&place) {
-                Some(node) => file = (!node.dir).then_some(place),
+        for node_path in node_path.ancestors_and_self() {
+            match self.nodes.get(&node_path) {
+                Some(node) => file = (!node.dir).then_some(node_path),
                 None => {
                     return Err(match &file {
                         Some(file) => self.refuse_at(Code::NotDir, file),
-                        None => self.refuse_at(Code::KeyNotFound, &place),
+                        None => self.refuse_at(Code::KeyNotFound, &node_path),
                     });
                 }
             }
         }
-        Err(self.refuse_at(Code::KeyNotFound, place))
+        Err(self.refuse_at(Code::KeyNotFound, node_path))
     }
 
-    /// The directories that have to be made before something can be in `place`, from the top.
-    fn missing_parents(&self, place: &Place) -> Result<Vec<Place>, Refusal> {
-        if place.levels() > MOST_LEVELS {
-            let cause = format!("a path has at most {MOST_LEVELS} levels");
+    /// Returns the parent directories of `node_path` that do not exist yet, from the root down.
+    fn missing_parents(&self, node_path: &NodePath) -> Result<Vec<NodePath>, Refusal> {
+        if node_path.levels() > MAX_LEVELS {
+            let cause = format!("a path has at most {MAX_LEVELS} levels");
             return Err(self.refuse(Code::InvalidField, cause));
         }
         let mut missing = Vec::new();
-        for parent in place.way().take(place.levels()) {
+        for parent in node_path.ancestors_and_self().take(node_path.levels()) {
             match self.nodes.get(&parent) {
                 None => missing.push(parent),
                 Some(node) if node.dir => {}
@@ -479,11 +483,11 @@ impl Store {
         }
     }
 
-    /// Everything below a directory, hidden or not.
-    fn all_below<'a>(&'a self, place: &'a Place) -> impl Iterator<Item = &'a Place> {
-        let places = self.nodes.from(place).map(|(place, _)| place);
-        let after = places.skip_while(move |it| *it == place);
-        after.take_while(|it| place.holds(it))
+    /// Iterates over all paths below a directory, including hidden ones.
+    fn all_below<'a>(&'a self, node_path: &'a NodePath) -> impl Iterator<Item = &'a NodePath> {
+        let paths = self.nodes.from(node_path).map(|(node_path, _)| node_path);
+        let after = paths.skip_while(move |it| *it == node_path);
+        after.take_while(|it| node_path.is_ancestor_of(it))
     }
 
     fn refuse(&self, code: Code, cause: String) -> Refusal {
@@ -494,12 +498,12 @@ impl Store {
         }
     }
 
-    fn refuse_at(&self, code: Code, place: &Place) -> Refusal {
-        self.refuse(code, shown(&place.to_string()).to_string())
+    fn refuse_at(&self, code: Code, node_path: &NodePath) -> Refusal {
+        self.refuse(code, shown(&node_path.to_string()).to_string())
     }
 }
 
-/// The table as it was at one moment, in order, made while it is read.
+/// The table records of one consistent state, in key order. They are encoded on demand.
 #[derive(Clone)]
 pub struct Records {
     events: vec::IntoIter<Arc<V2Event>>,
@@ -514,13 +518,13 @@ impl Iterator for Records {
             let index = Change::index_of(&event);
             return Some((event_key(index), event.encode_to_vec().into()));
         }
-        // What is there from the beginning is in no table.
-        let (place, node) = self.nodes.find(|(_, node)| node.created_index != 0)?;
-        Some((node_key(&place), node.encode_to_vec().into()))
+        // The built-in root directories are not stored.
+        let (node_path, node) = self.nodes.find(|(_, node)| node.created_index != 0)?;
+        Some((node_key(&node_path), node.encode_to_vec().into()))
     }
 }
 
-/// How a node differs from what a request compares it with, if it does.
+/// Describes how a node fails the preconditions of a request, or returns `None` if it meets them.
 fn difference(request: &V2Request, node: &V2Node) -> Option<String> {
     let value = node.value.as_deref().unwrap_or_default();
     let same_value = request.prev_value.is_empty() || request.prev_value == value;
@@ -537,14 +541,14 @@ fn difference(request: &V2Request, node: &V2Node) -> Option<String> {
 
 fn event(
     request: &V2Request,
-    place: &Place,
+    node_path: &NodePath,
     node: V2Node,
     previous: Option<Arc<V2Node>>,
     now_ms: i64,
 ) -> V2Event {
     V2Event {
         action: request.action,
-        path: place.to_string(),
+        path: node_path.to_string(),
         node: Some(node),
         previous: previous.map(|node| (*node).clone()),
         time_ms: now_ms,
@@ -552,21 +556,21 @@ fn event(
     }
 }
 
-/// When a node goes; 0 is never.
+/// The expiration time in milliseconds since the Unix epoch; 0 without a TTL.
 fn expiration(request: &V2Request, now_ms: i64) -> i64 {
-    let ms = |ttl: u64| ttl.min(LONGEST_TTL) as i64 * 1000;
+    let ms = |ttl: u64| ttl.min(MAX_TTL_SECONDS) as i64 * 1000;
     request.ttl.map_or(0, |ttl| now_ms.saturating_add(ms(ttl)))
 }
 
-fn node_key(place: &Place) -> Bytes {
-    [&[NODE], place.as_bytes()].concat().into()
+fn node_key(node_path: &NodePath) -> Bytes {
+    [&[NODE], node_path.as_bytes()].concat().into()
 }
 
 fn event_key(index: u64) -> Bytes {
     [&[EVENT], &index.to_be_bytes()[..]].concat().into()
 }
 
-/// Where users, roles and the switch of the second API are kept.
+/// The store path of a v2 auth file: a user, a role, or the `enabled` flag.
 pub fn auth_path(name: &str) -> String {
     format!("{AUTH}/{name}")
 }

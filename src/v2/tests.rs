@@ -1,4 +1,4 @@
-//! Short stories: requests as clients make them, and what the tree answers.
+//! Tests of the v2 store: sequences of requests and their expected responses.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::storage::Batch;
 use crate::storage::Engine;
 use crate::storage::engine::memory::Memory;
 
-/// A tree with its table, and a clock that a story turns.
+/// A store with its storage engine, and a clock that the test controls.
 struct World {
     store: Store,
     engine: Memory,
@@ -27,7 +27,7 @@ impl World {
         }
     }
 
-    /// `action /path name=value…`; a name alone is a switch.
+    /// Runs `action /path name=value…` and returns the response. A name without a value is a boolean option.
     fn run(&mut self, line: &str) -> String {
         let mut words = line.split(' ');
         let action = words.next().unwrap_or_default();
@@ -77,29 +77,29 @@ impl World {
         expired
     }
 
-    fn play(&mut self, story: &[(&str, &str)]) {
-        for (line, answer) in story {
+    fn play(&mut self, steps: &[(&str, &str)]) {
+        for (line, answer) in steps {
             assert_eq!(self.run(line).trim_end(), *answer, "{line}");
         }
     }
 
-    /// Waits, and keeps what it is told.
+    /// Starts a streaming watch, and collects the events that it receives.
     fn watch(&self, path: &str, recursive: bool, since: u64) -> (Watch, Arc<Mutex<Vec<String>>>) {
-        let told = Arc::new(Mutex::new(Vec::new()));
-        let wish = watchers::Wish {
-            place: Place::new(&format!("{KEYS}{path}")),
+        let received = Arc::new(Mutex::new(Vec::new()));
+        let watch_options = watchers::WatchOptions {
+            node_path: NodePath::new(&format!("{KEYS}{path}")),
             recursive,
             stream: true,
             since,
         };
-        let notes = told.clone();
-        let hear = move |event: &Arc<crate::proto::kvpb::V2Event>| {
+        let notes = received.clone();
+        let sink = move |event: &Arc<crate::proto::kvpb::V2Event>| {
             let (action, path) = (page::name(event.action()), shown(&event.path));
             notes.lock().push(format!("{action} {path}"));
             true
         };
-        let watch = self.store.watch(&wish, Box::new(hear));
-        (watch.expect("a place"), told)
+        let watch = self.store.watch(&watch_options, Box::new(sink));
+        (watch.expect("a watch"), received)
     }
 }
 
@@ -115,7 +115,7 @@ fn the_first_change_has_the_index_of_a_new_etcd() {
 }
 
 #[test]
-fn each_refusal_names_its_reason_and_changes_nothing() {
+fn failed_request_reports_its_cause_and_changes_nothing() {
     let mut world = World::new();
     for line in ["set /f value=1", "set /d/k value=1", "set /e dir"] {
         world.run(line);
@@ -162,7 +162,7 @@ fn a_path_that_is_too_deep_is_refused() {
 }
 
 #[test]
-fn listings_are_sorted_and_leave_out_what_is_hidden() {
+fn listings_are_sorted_and_omit_hidden_nodes() {
     let mut world = World::new();
     for path in ["/a/z", "/a-b", "/a/b/c", "/a/_h/x", "/_top", "/a/b!"] {
         world.run(&format!("set {path}"));
@@ -190,7 +190,7 @@ fn listings_are_sorted_and_leave_out_what_is_hidden() {
 }
 
 #[test]
-fn a_long_listing_comes_in_pieces_that_fit_together() {
+fn chunks_of_a_long_listing_form_valid_json() {
     let mut world = World::new();
     for number in 0..2000 {
         world.run(&format!(
@@ -212,7 +212,7 @@ fn a_long_listing_comes_in_pieces_that_fit_together() {
 }
 
 #[test]
-fn time_takes_nodes_away_in_order_and_with_all_below() {
+fn nodes_expire_in_order_with_their_children() {
     let mut world = World::new();
     for line in [
         "set /d dir ttl=10",
@@ -224,34 +224,34 @@ fn time_takes_nodes_away_in_order_and_with_all_below() {
         world.run(line);
     }
     world.run("set /c");
-    let (_watch, told) = world.watch("/", true, 0);
+    let (_watch, received) = world.watch("/", true, 0);
     for (ms, expired) in [(4999, 0), (5000, 2), (5000, 0), (10_000, 1)] {
         world.now_ms = 1_000_000_000_000 + ms;
         assert_eq!(world.expire(), expired, "{ms}");
     }
-    assert_eq!(*told.lock(), ["expire /a", "expire /b", "expire /d"]);
+    assert_eq!(*received.lock(), ["expire /a", "expire /b", "expire /d"]);
     assert!(world.run("get /d/x").contains("100"));
     assert!(!world.store.has_expired(i64::MAX), "/c stays");
 }
 
 #[test]
-fn more_time_is_given_without_a_word() {
+fn ttl_refresh_does_not_notify_watchers() {
     let mut world = World::new();
     world.run("set /a value=1 ttl=5");
-    let (_watch, told) = world.watch("/a", false, 0);
+    let (_watch, received) = world.watch("/a", false, 0);
     let answer = world.run("update /a ttl=50 refresh");
     assert!(
         answer.contains(r#""value":"1""#) && answer.contains(r#""ttl":50"#),
         "{answer}"
     );
     world.run("set /a value=2");
-    assert_eq!(*told.lock(), ["set /a"]);
+    assert_eq!(*received.lock(), ["set /a"]);
     let (watch, _) = world.watch("/a", false, 5);
     assert_eq!(watch.past.len(), 1, "nor later");
 }
 
 #[test]
-fn whoever_waits_hears_what_concerns_its_place() {
+fn watcher_receives_only_events_for_its_path() {
     let cases: [(&str, bool, &[&str]); 8] = [
         (
             "/",
@@ -277,35 +277,35 @@ fn whoever_waits_hears_what_concerns_its_place() {
     ] {
         world.run(line);
     }
-    for ((path, recursive, expected), (_, told)) in cases.iter().zip(&watches) {
-        assert_eq!(*told.lock(), *expected, "{path} {recursive}");
+    for ((path, recursive, expected), (_, received)) in cases.iter().zip(&watches) {
+        assert_eq!(*received.lock(), *expected, "{path} {recursive}");
     }
     drop(watches);
     assert!(world.store.stats().ends_with(r#""watchers":0}"#));
 }
 
 #[test]
-fn the_past_can_be_asked_for_until_it_is_forgotten() {
+fn watch_replays_history_until_it_is_evicted() {
     let mut world = World::new();
     for number in 0..1002 {
         world.run(&format!("set /k{}", number % 2));
     }
-    // Changes 4 and 5 are gone.
+    // Events 4 and 5 have been evicted.
     let (watch, _) = world.watch("/k1", false, 6);
     assert_eq!((watch.index, watch.past.len()), (1005, 500));
-    let (watch, told) = world.watch("/k1", false, 2000);
+    let (watch, received) = world.watch("/k1", false, 2000);
     assert!(watch.past.is_empty());
     world.run("set /k1");
-    assert!(told.lock().is_empty(), "it waits for a later one");
-    let wish = watchers::Wish {
-        place: Place::new(KEYS),
+    assert!(received.lock().is_empty(), "it waits for a later one");
+    let watch_options = watchers::WatchOptions {
+        node_path: NodePath::new(KEYS),
         recursive: true,
         stream: false,
         since: 5,
     };
     let refused = world
         .store
-        .watch(&wish, Box::new(|_| true))
+        .watch(&watch_options, Box::new(|_| true))
         .err()
         .expect("refused");
     assert_eq!(
@@ -316,7 +316,7 @@ fn the_past_can_be_asked_for_until_it_is_forgotten() {
 }
 
 #[test]
-fn everything_is_there_after_a_restart() {
+fn nodes_history_and_ttls_survive_a_restart() {
     let mut world = World::new();
     let lines = [
         "set /a value=1",
@@ -339,9 +339,9 @@ fn everything_is_there_after_a_restart() {
     assert_eq!(world.expire(), 1);
 }
 
-/// Changes 4 on, so that a table without any is that of a tree nobody has used.
+/// Only writes are stored, so an empty table means that the v2 store was never used.
 #[test]
-fn a_tree_that_nobody_uses_leaves_no_trace() {
+fn unused_store_writes_nothing() {
     let mut world = World::new();
     assert_eq!(world.expire(), 0);
     world.run("delete /a");
@@ -350,31 +350,31 @@ fn a_tree_that_nobody_uses_leaves_no_trace() {
     assert!(table.expect("readable").is_empty());
 }
 
-/// As many as may wait do, one more may not, and all of them go as fast as they came.
+/// The store accepts the maximum number of watchers, rejects one more, and removes them as fast as it added them.
 #[test]
-fn a_hundred_thousand_wait_at_one_place() {
+fn one_path_supports_the_maximum_number_of_watchers() {
     let world = World::new();
-    let wish = watchers::Wish {
-        place: Place::new("/1/a"),
+    let watch_options = watchers::WatchOptions {
+        node_path: NodePath::new("/1/a"),
         recursive: false,
         stream: false,
         since: 0,
     };
-    let watch = || world.store.watch(&wish, Box::new(|_| true));
-    let mut waiting: Vec<Watch> = (0..watchers::MOST_WAITING)
-        .map(|_| watch().expect("a place"))
+    let watch = || world.store.watch(&watch_options, Box::new(|_| true));
+    let mut waiting: Vec<Watch> = (0..watchers::MAX_WATCHERS)
+        .map(|_| watch().expect("a watch"))
         .collect();
-    let refusal = watch().err().expect("no more places");
+    let refusal = watch().err().expect("over the limit");
     assert_eq!(refusal.code, Code::RaftInternal);
-    // Those who came last go first: that once took a look at all the others.
+    // Remove the newest first, which is the worst case for a linear search.
     while waiting.pop().is_some() {}
     assert!(world.store.stats().ends_with(r#""watchers":0}"#));
-    watch().expect("a place again");
+    watch().expect("a watch");
 }
 
-/// A listing is written while it is sent, and shows the moment at which it was asked for.
+/// A listing is serialized while it is sent, but shows the state at the time of the request.
 #[test]
-fn a_wide_directory_is_listed_in_pieces() {
+fn chunked_listing_ignores_later_writes() {
     let mut world = World::new();
     for number in 0..5000 {
         world.run(&format!("set /wide/{number:04} value={}", "v".repeat(50)));
@@ -391,25 +391,25 @@ fn a_wide_directory_is_listed_in_pieces() {
     assert_eq!(pieces.concat(), whole);
 }
 
-/// Against a plain map, with copies that have to stay as they were.
+/// Compares with a `BTreeMap`, and checks that clones do not see later writes.
 #[test]
-fn nodes_are_kept_in_order_and_copies_as_they_were() {
-    let mut chance = fastrand::Rng::with_seed(7);
+fn nodes_stay_ordered_and_clones_are_isolated() {
+    let mut rng = fastrand::Rng::with_seed(7);
     let (mut nodes, mut model) = (nodes::Nodes::default(), std::collections::BTreeMap::new());
     let mut copies = Vec::new();
     for round in 0..20_000_u64 {
-        let place = Place::new(&format!("/{}/{}", chance.u8(..7), chance.u16(..2000)));
-        // It fills up, then empties.
-        if chance.u64(..20_000) > round {
+        let node_path = NodePath::new(&format!("/{}/{}", rng.u8(..7), rng.u16(..2000)));
+        // Mostly inserts at first, mostly removals at the end.
+        if rng.u64(..20_000) > round {
             let node = crate::proto::kvpb::V2Node {
                 created_index: round,
                 ..Default::default()
             };
-            nodes.insert(place.clone(), node);
-            model.insert(place, round);
+            nodes.insert(node_path.clone(), node);
+            model.insert(node_path, round);
         } else {
-            nodes.remove(&place);
-            model.remove(&place);
+            nodes.remove(&node_path);
+            model.remove(&node_path);
         }
         if round % 2500 == 0 {
             copies.push((nodes.clone(), model.clone()));
@@ -417,13 +417,13 @@ fn nodes_are_kept_in_order_and_copies_as_they_were() {
     }
     copies.push((nodes, model));
     for (nodes, model) in &copies {
-        let from = Place::new("/3");
+        let from = NodePath::new("/3");
         let all = nodes
             .from(&from)
-            .map(|(place, node)| (place, &node.created_index));
+            .map(|(node_path, node)| (node_path, &node.created_index));
         assert!(all.eq(model.range(from.clone()..)));
-        let (place, index) = model.iter().nth(model.len() / 2).expect("some are left");
-        let found = nodes.get(place).map(|node| node.created_index);
+        let (node_path, index) = model.iter().nth(model.len() / 2).expect("some are left");
+        let found = nodes.get(node_path).map(|node| node.created_index);
         assert_eq!(found, Some(*index));
     }
 }

@@ -1,6 +1,6 @@
-//! Who waits for the next change, by the place they watch.
+//! The watchers of the v2 store, indexed by path.
 //!
-//! A change looks up the places on its way, and so costs the same however many wait for others.
+//! An event looks up only its own path and its parents, so watchers of other paths add no cost.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -8,85 +8,93 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::Place;
+use super::NodePath;
 use super::history::Change;
 use crate::proto::kvpb::V2Event;
 
-/// Clients that may wait at a time.
-pub const MOST_WAITING: usize = 100_000;
+/// Maximum number of concurrent watchers.
+pub const MAX_WATCHERS: usize = 100_000;
 
-/// Takes an event in without waiting; false if there is no room for it.
-pub type Hear = Box<dyn Fn(&Arc<V2Event>) -> bool + Send + Sync>;
+/// Receives an event without blocking. Returns false if the watcher's queue is full.
+pub type EventSink = Box<dyn Fn(&Arc<V2Event>) -> bool + Send + Sync>;
 
-/// What somebody wants to hear of.
+/// The parameters of a watch.
 #[derive(Clone, Debug)]
-pub struct Wish {
-    pub place: Place,
-    /// Also what is below it.
+pub struct WatchOptions {
+    pub node_path: NodePath,
+    /// Also watch everything below the path.
     pub recursive: bool,
-    /// All changes, not only the first.
+    /// Send all events, not only the first.
     pub stream: bool,
-    /// None before this index; 0 is from now on.
+    /// The first index to report; 0 means from now on.
     pub since: u64,
 }
 
-/// The answer to a wish.
+/// A started watch.
 pub struct Watch {
-    /// The store's index when it began.
+    /// The store's index when the watch started.
     pub index: u64,
-    /// What has happened already.
+    /// The matching events from the history.
     pub past: Vec<Arc<V2Event>>,
-    /// Held as long as more is wanted; nothing if the past has been enough.
-    pub seat: Option<Seat>,
+    /// Keeps the watcher registered. `None` if an event from the history has already completed the watch.
+    pub registration: Option<Registration>,
 }
 
 struct Waiter {
     recursive: bool,
     stream: bool,
     since: u64,
-    hear: Hear,
+    sink: EventSink,
 }
 
 #[derive(Default)]
 struct Waiting {
-    /// By their numbers: the first come is the first told.
-    places: HashMap<Place, BTreeMap<u64, Waiter>>,
+    /// The watchers of each path by ID, so that the oldest is notified first.
+    paths: HashMap<NodePath, BTreeMap<u64, Waiter>>,
     count: usize,
     last: u64,
 }
 
-/// All who wait.
+/// All registered watchers.
 #[derive(Default)]
 pub struct Watchers(Mutex<Waiting>);
 
-/// A place among those who wait; given up when dropped.
-pub struct Seat {
+/// Unregisters its watcher when dropped.
+pub struct Registration {
     watchers: Arc<Watchers>,
-    place: Place,
+    node_path: NodePath,
     id: u64,
 }
 
 impl Watchers {
-    /// Lets somebody wait; nothing if there are too many.
-    pub fn seat(self: &Arc<Self>, wish: &Wish, since: u64, hear: Hear) -> Option<Seat> {
+    /// Registers a watcher. Returns `None` if there are too many.
+    pub fn register(
+        self: &Arc<Self>,
+        watch_options: &WatchOptions,
+        since: u64,
+        sink: EventSink,
+    ) -> Option<Registration> {
         let mut waiting = self.0.lock();
-        if waiting.count >= MOST_WAITING {
+        if waiting.count >= MAX_WATCHERS {
             return None;
         }
         waiting.count += 1;
         waiting.last += 1;
         let id = waiting.last;
         let waiter = Waiter {
-            recursive: wish.recursive,
-            stream: wish.stream,
+            recursive: watch_options.recursive,
+            stream: watch_options.stream,
             since,
-            hear,
+            sink,
         };
-        let here = waiting.places.entry(wish.place.clone()).or_default();
+        let here = waiting
+            .paths
+            .entry(watch_options.node_path.clone())
+            .or_default();
         here.insert(id, waiter);
-        Some(Seat {
+        Some(Registration {
             watchers: self.clone(),
-            place: wish.place.clone(),
+            node_path: watch_options.node_path.clone(),
             id,
         })
     }
@@ -95,44 +103,44 @@ impl Watchers {
         self.0.lock().count
     }
 
-    /// Tells everybody whom a change concerns. `removed` are the places that went with a directory.
-    pub fn tell(&self, change: &Change, removed: &[Place]) {
+    /// Notifies all watchers that match the event. `removed` lists the paths that were deleted with a directory.
+    pub fn notify(&self, change: &Change, removed: &[NodePath]) {
         let mut waiting = self.0.lock();
         if waiting.count == 0 {
             return;
         }
-        for place in change.place.way() {
-            waiting.tell(&place, change);
+        for node_path in change.node_path.ancestors_and_self() {
+            waiting.notify(&node_path, change);
         }
-        for place in removed {
-            waiting.tell(place, change);
+        for node_path in removed {
+            waiting.notify(node_path, change);
         }
     }
 }
 
 impl Waiting {
-    fn tell(&mut self, place: &Place, change: &Change) {
-        let Some(here) = self.places.get_mut(place) else {
+    fn notify(&mut self, node_path: &NodePath, change: &Change) {
+        let Some(here) = self.paths.get_mut(node_path) else {
             return;
         };
         let before = here.len();
         here.retain(|_, waiter| {
             let concerned =
-                change.index() >= waiter.since && change.concerns(place, waiter.recursive);
-            // Whoever cannot keep up, or has what it came for, is let go: that ends its answer.
-            !concerned || ((waiter.hear)(&change.event) && waiter.stream)
+                change.index() >= waiter.since && change.concerns(node_path, waiter.recursive);
+            // Drop a watcher whose queue is full, or that wanted only one event. This ends its response.
+            !concerned || ((waiter.sink)(&change.event) && waiter.stream)
         });
         self.count -= before - here.len();
         if here.is_empty() {
-            self.places.remove(place);
+            self.paths.remove(node_path);
         }
     }
 }
 
-impl Drop for Seat {
+impl Drop for Registration {
     fn drop(&mut self) {
         let mut waiting = self.watchers.0.lock();
-        let Some(here) = waiting.places.get_mut(&self.place) else {
+        let Some(here) = waiting.paths.get_mut(&self.node_path) else {
             return;
         };
         if here.remove(&self.id).is_none() {
@@ -141,7 +149,7 @@ impl Drop for Seat {
         let empty = here.is_empty();
         waiting.count -= 1;
         if empty {
-            waiting.places.remove(&self.place);
+            waiting.paths.remove(&self.node_path);
         }
     }
 }

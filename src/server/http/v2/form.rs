@@ -1,26 +1,26 @@
-//! Parameters as Go's `ParseForm` finds them: those of the body first, then those of the query.
+//! Parses parameters like Go's `ParseForm`: first from the body, then from the query.
 
 use bytes::Bytes;
 use http::Method;
 use http::header;
 
-use super::Gathered;
+use super::BufferedRequest;
 use crate::server::http::gateway::LARGE_BYTES;
 use crate::util::go;
 use crate::util::turns::blocking_if;
 use crate::v2::Code;
 use crate::v2::Refusal;
 
-/// Parameters that Go reads of a query or of a body.
-const MOST_PARAMETERS: usize = 10_000;
+/// Go's limit on the number of parameters in a query or a body.
+const MAX_PARAMETERS: usize = 10_000;
 
 /// Names and values, in order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Form(Vec<(String, String)>);
 
 impl Form {
-    /// Reads the parameters of a request, whose body may be one of them.
-    pub async fn read(request: &Gathered) -> Result<Form, Refusal> {
+    /// Reads the parameters from the query, and from the body if it is a form.
+    pub async fn read(request: &BufferedRequest) -> Result<Form, Refusal> {
         let invalid = |reason: String| Refusal::of_request(Code::InvalidForm, reason);
         let query = request.uri().query().unwrap_or_default().to_string();
         let body = match has_form(request) {
@@ -41,7 +41,7 @@ impl Form {
     }
 
     fn add(&mut self, text: &str) -> Result<(), String> {
-        if text.matches('&').count() >= MOST_PARAMETERS {
+        if text.matches('&').count() >= MAX_PARAMETERS {
             return Err("number of URL query parameters exceeded limit".into());
         }
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
@@ -64,12 +64,12 @@ impl Form {
         self.get(name).unwrap_or_default()
     }
 
-    /// A switch; off if it is absent.
+    /// Parses a boolean parameter. It is false if absent.
     pub fn bool(&self, name: &str) -> Result<bool, Refusal> {
         let Some(value) = self.get(name) else {
             return Ok(false);
         };
-        // Two of them come without quotes.
+        // etcd's error message has no quotes around these two names.
         let shown = match name {
             "prevExist" | "refresh" => name.to_string(),
             name => format!("{name:?}"),
@@ -79,7 +79,7 @@ impl Form {
         go::boolean(value).ok_or_else(refuse)
     }
 
-    /// A number; 0 if it is absent.
+    /// Parses a numeric parameter. It is 0 if absent.
     pub fn number(&self, name: &str, code: Code) -> Result<u64, Refusal> {
         let Some(value) = self.get(name) else {
             return Ok(0);
@@ -89,8 +89,8 @@ impl Form {
     }
 }
 
-/// Only a form in the body of a POST or PUT has parameters.
-fn has_form(request: &Gathered) -> bool {
+/// Returns true if the body has parameters: the request is a POST or PUT with a form content type.
+fn has_form(request: &BufferedRequest) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
     let kind = kind.and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let kind = kind.split(';').next().unwrap_or_default().trim();
@@ -98,7 +98,7 @@ fn has_form(request: &Gathered) -> bool {
     takes_form && kind.eq_ignore_ascii_case("application/x-www-form-urlencoded")
 }
 
-/// Decodes percent signs, and with `plus` also pluses as blanks.
+/// Decodes percent escapes. With `plus`, also decodes `+` as a space.
 pub fn decode(text: &str, plus: bool) -> Result<String, String> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -148,14 +148,14 @@ mod tests {
     }
 
     #[test]
-    fn there_are_as_many_parameters_as_go_allows() {
-        let many = "a".to_string() + &"&a".repeat(MOST_PARAMETERS - 1);
+    fn parameter_limit_matches_go() {
+        let many = "a".to_string() + &"&a".repeat(MAX_PARAMETERS - 1);
         assert_eq!(Form::default().add(&many), Ok(()));
         assert!(Form::default().add(&(many + "&a")).is_err());
     }
 
     #[test]
-    fn values_that_are_none_are_told_by_name() {
+    fn invalid_value_error_names_the_parameter() {
         let mut form = Form::default();
         form.add("dir=&refresh=2&ttl=-1&wait=T").expect("a form");
         let cause = |refusal: Refusal| refusal.cause;

@@ -1,4 +1,4 @@
-//! `/v2/keys`: which change or read a request is, and how it is answered.
+//! `/v2/keys`: parses reads, writes and watches, and builds their responses.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ use http_body_util::StreamBody;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
+use super::BufferedRequest;
 use super::ETCD_INDEX;
-use super::Gathered;
 use super::auth;
 use super::auth::Login;
 use super::form;
@@ -37,23 +37,23 @@ use crate::server::http::method_not_allowed;
 use crate::server::member::Member;
 use crate::v2;
 use crate::v2::Code;
-use crate::v2::Place;
+use crate::v2::NodePath;
 use crate::v2::Refusal;
 use crate::v2::Watch;
 use crate::v2::page;
 use crate::v2::page::Listing;
-use crate::v2::store::LONGEST_TTL;
-use crate::v2::watchers::Wish;
+use crate::v2::store::MAX_TTL_SECONDS;
+use crate::v2::watchers::WatchOptions;
 
 const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
 const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
 
 const INSUFFICIENT: &str = "Insufficient credentials";
 
-/// Events that may wait for a client that reads a stream of them, as many as in etcd.
+/// Maximum number of queued events for a streaming watch, as in etcd.
 const QUEUED_EVENTS: usize = 100;
 
-pub async fn serve(member: &Arc<Member>, request: Gathered) -> Response<Body> {
+pub async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<Body> {
     let method = request.method().clone();
     let known = matches!(
         method,
@@ -80,16 +80,16 @@ fn set(headers: &mut HeaderMap, name: HeaderName, number: u64) {
     headers.insert(name, HeaderValue::from(number));
 }
 
-/// What was asked, checked.
-enum Ask {
+/// A validated request.
+enum Operation {
     Get { recursive: bool, quorum: bool },
-    Watch(Wish),
+    Watch(WatchOptions),
     Change { request: V2Request, quiet: bool },
 }
 
 async fn run(
     member: &Arc<Member>,
-    request: Gathered,
+    request: BufferedRequest,
     method: &Method,
 ) -> Result<Response<Body>, Refusal> {
     let login = Login::of(&request);
@@ -100,16 +100,16 @@ async fn run(
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
     let form = Form::read(&request).await?;
-    let (ask, recursive) = parse(method, &path, &form)?;
-    // It may be long, and the answer may take its time.
+    let (operation, recursive) = parse(method, &path, &form)?;
+    // Free the form now: it may be large, and the request may wait for a long time.
     drop(form);
-    let writes = matches!(ask, Ask::Change { .. });
+    let writes = matches!(operation, Operation::Change { .. });
     if !auth::may_use(member, &login, v2::shown(&path), writes, recursive).await {
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
-    match ask {
-        Ask::Get { recursive, quorum } => get(member, &path, recursive, quorum).await,
-        Ask::Watch(wish) => {
+    match operation {
+        Operation::Get { recursive, quorum } => get(member, &path, recursive, quorum).await,
+        Operation::Watch(watch_options) => {
             let listener = Listener {
                 member: member.clone(),
                 login,
@@ -117,28 +117,28 @@ async fn run(
                 path,
                 recursive,
             };
-            watch(listener, wish)
+            watch(listener, watch_options)
         }
-        Ask::Change { request, quiet } => {
+        Operation::Change { request, quiet } => {
             let event = propose(member, request).await?;
             Ok(changed(member, &event, quiet))
         }
     }
 }
 
-/// The path of a key in the tree. Its `..` are resolved before the prefix is added, so they cannot lead out of the
-/// clients' space.
+/// Converts a key from the URL to its path in the store. `..` is resolved before the prefix is added, so a client
+/// cannot escape from the key space.
 fn key(path: &str) -> Result<String, Refusal> {
     let refuse = |reason: String| Refusal::of_request(Code::InvalidField, reason);
     let path = form::decode(path, false).map_err(refuse)?;
     if path.contains('\0') {
         return Err(refuse("a key must not contain a NUL byte".into()));
     }
-    let inside = Place::new(&path).to_string();
+    let inside = NodePath::new(&path).to_string();
     Ok(format!("{}{}", v2::KEYS, inside.trim_end_matches('/')))
 }
 
-fn parse(method: &Method, path: &str, form: &Form) -> Result<(Ask, bool), Refusal> {
+fn parse(method: &Method, path: &str, form: &Form) -> Result<(Operation, bool), Refusal> {
     let prev_index = form.number("prevIndex", Code::IndexNotNumber)?;
     let since = form.number("waitIndex", Code::IndexNotNumber)?;
     let switches = ["recursive", "sorted", "wait", "dir", "quorum", "stream"];
@@ -167,16 +167,16 @@ fn parse(method: &Method, path: &str, form: &Form) -> Result<(Ask, bool), Refusa
         return Err(Refusal::of_request(Code::RefreshTtlRequired, cause));
     }
     if method == Method::GET && wait && !quorum {
-        let wish = Wish {
-            place: Place::new(path),
+        let watch_options = WatchOptions {
+            node_path: NodePath::new(path),
             recursive,
             stream,
             since,
         };
-        return Ok((Ask::Watch(wish), recursive));
+        return Ok((Operation::Watch(watch_options), recursive));
     }
     if method == Method::GET || method == Method::HEAD {
-        return Ok((Ask::Get { recursive, quorum }, recursive));
+        return Ok((Operation::Get { recursive, quorum }, recursive));
     }
     let exist = form.get("prevExist").map(|_| exist);
     let compares = prev_index > 0 || !form.text("prevValue").is_empty();
@@ -192,17 +192,17 @@ fn parse(method: &Method, path: &str, form: &Form) -> Result<(Ask, bool), Refusa
         ttl,
         refresh,
     };
-    Ok((Ask::Change { request, quiet }, recursive))
+    Ok((Operation::Change { request, quiet }, recursive))
 }
 
-/// Seconds, if any were given.
+/// Parses the `ttl` parameter, in seconds.
 fn ttl(form: &Form) -> Result<Option<u64>, Refusal> {
     if form.text("ttl").is_empty() {
         return Ok(None);
     }
     let ttl = form.number("ttl", Code::TtlNotNumber)?;
-    if ttl > LONGEST_TTL {
-        let cause = format!("\"ttl\" exceeds the limit of {LONGEST_TTL} seconds");
+    if ttl > MAX_TTL_SECONDS {
+        let cause = format!("\"ttl\" exceeds the limit of {MAX_TTL_SECONDS} seconds");
         return Err(Refusal::of_request(Code::TtlNotNumber, cause));
     }
     Ok(Some(ttl))
@@ -237,23 +237,23 @@ async fn get(
     Ok(listed(member, index, listing))
 }
 
-/// Answers with a listing, which is written while it is sent.
+/// Responds with a listing, which is serialized while it is sent.
 fn listed(member: &Member, index: u64, mut listing: Listing) -> Response<Body> {
     let first = Bytes::from(listing.next().unwrap_or_default());
-    // Most listings are one piece.
+    // Most listings fit into one chunk.
     let body = match listing.next() {
         None => Body::text(first),
         Some(second) => {
             let rest = stream::iter(listing.map(Bytes::from));
             let pieces = stream::iter([first, second.into()]).chain(rest);
-            in_pieces(pieces)
+            streamed_body(pieces)
         }
     };
     respond(member, index, body)
 }
 
-/// A body that is long, or not over yet.
-fn in_pieces(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Body {
+/// Builds a streamed body.
+fn streamed_body(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Body {
     let frames = pieces.map(|piece| Ok(Frame::data(piece.into())));
     Body::Stream(StreamBody::new(frames).boxed_unsync())
 }
@@ -287,7 +287,7 @@ fn changed(member: &Member, event: &V2Event, quiet: bool) -> Response<Body> {
     response
 }
 
-/// A client that waits for changes.
+/// The client of a watch, with the credentials to check its permission again.
 struct Listener {
     member: Arc<Member>,
     login: Login,
@@ -297,38 +297,42 @@ struct Listener {
 }
 
 impl Listener {
-    /// Whether the client may still read the path: users and roles may have changed while it waited.
-    async fn may_hear(&self) -> bool {
+    /// Returns true if the client may still read the path. Users and roles may have changed since the watch started.
+    async fn may_read(&self) -> bool {
         let member = &self.member;
         let path = v2::shown(&self.path);
-        super::is_open_to(member, &self.claim, false).await
+        super::v3_auth_permits(member, &self.claim, false).await
             && auth::may_use(member, &self.login, path, false, self.recursive).await
     }
 }
 
-/// Sends the headers at once, and each change when it happens.
-fn watch(listener: Listener, wish: Wish) -> Result<Response<Body>, Refusal> {
+/// Starts a watch. Sends the headers immediately, and each event when it happens.
+fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Body>, Refusal> {
     let member = listener.member.clone();
-    let (told, events) = mpsc::channel(if wish.stream { QUEUED_EVENTS } else { 1 });
-    let hear = Box::new(move |event: &Arc<V2Event>| told.try_send(event.clone()).is_ok());
-    let watch = member.node.machine().v2.watch(&wish, hear)?;
+    let (sender, events) = mpsc::channel(if watch_options.stream {
+        QUEUED_EVENTS
+    } else {
+        1
+    });
+    let sink = Box::new(move |event: &Arc<V2Event>| sender.try_send(event.clone()).is_ok());
+    let watch = member.node.machine().v2.watch(&watch_options, sink)?;
     let index = watch.index;
     let stopped = member.stop.clone().cancelled_owned();
-    let events = Box::pin(told_events(watch, events));
+    let events = Box::pin(watch_events(watch, events));
     let pieces = stream::unfold((events, listener), async |(mut events, listener)| {
         let event = events.next().await?;
         let page = page_of(&event);
-        let may_hear = listener.may_hear().await;
-        may_hear.then_some((page, (events, listener)))
+        let may_read = listener.may_read().await;
+        may_read.then_some((page, (events, listener)))
     });
     Ok(respond(
         &member,
         index,
-        in_pieces(pieces.take_until(stopped)),
+        streamed_body(pieces.take_until(stopped)),
     ))
 }
 
-/// The page of a change. Thousands may wait for the same one, so the last one is kept.
+/// Serializes an event. Caches the last result, because thousands of watchers may receive the same event.
 fn page_of(event: &Arc<V2Event>) -> Bytes {
     static LAST: Mutex<Option<(Arc<V2Event>, Bytes)>> = Mutex::new(None);
     let mut last = LAST.lock();
@@ -342,16 +346,19 @@ fn page_of(event: &Arc<V2Event>) -> Bytes {
     page
 }
 
-/// Past changes, then new ones. Ends when the store drops the watcher, for instance because its queue is full.
-fn told_events(
+/// Yields past events, then new ones. Ends when the store drops the watcher, for example because its queue is full.
+fn watch_events(
     watch: Watch,
     events: mpsc::Receiver<Arc<V2Event>>,
 ) -> impl Stream<Item = Arc<V2Event>> + Send {
     let past = stream::iter(watch.past);
-    let next = stream::unfold((events, watch.seat), async |(mut events, seat)| {
-        let event = events.recv().await?;
-        Some((event, (events, seat)))
-    });
+    let next = stream::unfold(
+        (events, watch.registration),
+        async |(mut events, registration)| {
+            let event = events.recv().await?;
+            Some((event, (events, registration)))
+        },
+    );
     past.chain(next)
 }
 
@@ -360,7 +367,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_who_wait_for_a_change_share_its_page() {
+    fn watchers_share_one_serialized_event() {
         let events: [Arc<V2Event>; 2] = Default::default();
         let pages = [0, 0, 1].map(|at| page_of(&events[at]));
         let [first, again, other] = pages.each_ref().map(|page| page.as_ptr());

@@ -1,4 +1,4 @@
-//! `/v2/members` and `/v2/machines`: who is a member, in the format of the v2 API.
+//! `/v2/members` and `/v2/machines`: lists and changes the cluster's members through the v2 API.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use http::header;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::Gathered;
+use super::BufferedRequest;
 use super::auth;
 use super::auth::Login;
-use super::complain;
+use super::error_response;
 use super::method_not_allowed;
 use super::no_credentials;
 use crate::cluster;
@@ -34,9 +34,9 @@ use crate::server::http::gateway::LARGE_BYTES;
 use crate::server::member::Member;
 use crate::util::turns::blocking_if;
 
-type Complaint = (StatusCode, String);
+type HttpError = (StatusCode, String);
 
-/// All client addresses: how clients of etcd 2.x find the members.
+/// Lists the client URLs of all members. Clients of etcd 2.x use this to find the members.
 pub fn machines(member: &Member, method: &Method) -> Response<Body> {
     if !matches!(*method, Method::GET | Method::HEAD) {
         return method_not_allowed("GET,HEAD");
@@ -48,8 +48,8 @@ pub fn machines(member: &Member, method: &Method) -> Response<Body> {
     answer(StatusCode::OK, TEXT, urls.join(", "))
 }
 
-/// Answers what is asked at `/v2/members` and below.
-pub async fn serve(member: &Arc<Member>, request: Gathered, id: &str) -> Response<Body> {
+/// Handles requests under `/v2/members`.
+pub async fn serve(member: &Arc<Member>, request: BufferedRequest, id: &str) -> Response<Body> {
     let method = request.method().clone();
     let known = matches!(
         method,
@@ -71,7 +71,7 @@ pub async fn serve(member: &Arc<Member>, request: Gathered, id: &str) -> Respons
         Method::PUT => update(member, request, id).await,
         _ => remove(member, id).await,
     };
-    served.unwrap_or_else(|(status, text)| complain(status, &text))
+    served.unwrap_or_else(|(status, text)| error_response(status, &text))
 }
 
 fn print(member: &etcdserverpb::Member) -> String {
@@ -80,7 +80,7 @@ fn print(member: &etcdserverpb::Member) -> String {
     format!(r#"{{"id":"{id}","name":{name},"peerURLs":{peer},"clientURLs":{client}}}"#)
 }
 
-fn show(member: &Member, what: &str) -> Result<Response<Body>, Complaint> {
+fn show(member: &Member, what: &str) -> Result<Response<Body>, HttpError> {
     let text = match what {
         "" => {
             let members = member.node.machine().member_list();
@@ -91,8 +91,8 @@ fn show(member: &Member, what: &str) -> Result<Response<Body>, Complaint> {
             let leader = member.node.status().leader;
             let machine = member.node.machine();
             let leader = machine.cluster.member(leader);
-            let nobody = (StatusCode::SERVICE_UNAVAILABLE, "During election".into());
-            print(leader.ok_or(nobody)?) + "\n"
+            let no_leader = (StatusCode::SERVICE_UNAVAILABLE, "During election".into());
+            print(leader.ok_or(no_leader)?) + "\n"
         }
         _ => return Err((StatusCode::NOT_FOUND, "Not found".into())),
     };
@@ -105,8 +105,8 @@ struct Addresses {
     peer_urls: Vec<String>,
 }
 
-/// The addresses that a request names, sorted.
-async fn addresses(request: Gathered) -> Result<Vec<String>, Complaint> {
+/// Returns the sorted peer URLs from the request body.
+async fn addresses(request: BufferedRequest) -> Result<Vec<String>, HttpError> {
     let kind = request.headers().get(header::CONTENT_TYPE);
     let kind = kind.and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let kind = kind.split(';').next().unwrap_or_default().trim();
@@ -131,7 +131,7 @@ fn parse(body: &[u8]) -> Result<Vec<String>, String> {
     wrong.map_or(Ok(urls), Err)
 }
 
-async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Result<(), Complaint> {
+async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Result<(), HttpError> {
     let change = MemberChange {
         change: Some(change),
         new_id,
@@ -155,7 +155,7 @@ async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Resul
     })
 }
 
-fn missing(member: &Member, id: &str) -> Complaint {
+fn missing(member: &Member, id: &str) -> HttpError {
     let number = u64::from_str_radix(id, 16).unwrap_or(0);
     match member.node.machine().cluster.is_removed(number) {
         true => (
@@ -166,7 +166,7 @@ fn missing(member: &Member, id: &str) -> Complaint {
     }
 }
 
-async fn add(member: &Member, request: Gathered) -> Result<Response<Body>, Complaint> {
+async fn add(member: &Member, request: BufferedRequest) -> Result<Response<Body>, HttpError> {
     let urls = addresses(request).await?;
     let seconds = member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&urls, seconds);
@@ -183,7 +183,7 @@ async fn add(member: &Member, request: Gathered) -> Result<Response<Body>, Compl
     Ok(answer(StatusCode::CREATED, JSON, print(&added) + "\n"))
 }
 
-fn number(member: &Member, id: &str) -> Result<u64, Complaint> {
+fn number(member: &Member, id: &str) -> Result<u64, HttpError> {
     u64::from_str_radix(id, 16).map_err(|_| missing(member, id))
 }
 
@@ -193,7 +193,11 @@ fn done() -> Response<Body> {
     response
 }
 
-async fn update(member: &Member, request: Gathered, id: &str) -> Result<Response<Body>, Complaint> {
+async fn update(
+    member: &Member,
+    request: BufferedRequest,
+    id: &str,
+) -> Result<Response<Body>, HttpError> {
     let number = number(member, id)?;
     let update = MemberUpdateRequest {
         id: number,
@@ -203,7 +207,7 @@ async fn update(member: &Member, request: Gathered, id: &str) -> Result<Response
     Ok(done())
 }
 
-async fn remove(member: &Member, id: &str) -> Result<Response<Body>, Complaint> {
+async fn remove(member: &Member, id: &str) -> Result<Response<Body>, HttpError> {
     let id_number = number(member, id)?;
     let removal = MemberRemoveRequest { id: id_number };
     change(member, id, Change::Remove(removal), 0).await?;

@@ -1,12 +1,12 @@
-//! etcd's second API on the client port: `/v2/…`, to the byte as etcd 3.4 answers.
+//! etcd's v2 API on the client port: `/v2/…`. Responses match those of etcd 3.4 byte for byte.
 //!
 //! | | |
 //! |---|---|
 //! | [`form`] | parameters, from the query and the body |
-//! | [`keys`] | files and directories, and waiting for them |
-//! | [`auth`] | users, roles, and who may do what |
-//! | [`members`] | who is a member |
-//! | [`registry`] | a discovery service, behind paths of its own |
+//! | [`keys`] | reads, writes and watches |
+//! | [`auth`] | users, roles and permission checks |
+//! | [`members`] | lists and changes members |
+//! | [`registry`] | the discovery service, under its own paths |
 //! | [`stats`] | counters |
 
 mod auth;
@@ -54,17 +54,17 @@ use std::sync::LazyLock;
 
 const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 
-/// The longest body that Go reads as a form.
-const MOST_FORM_BYTES: usize = 10 << 20;
+/// Go's size limit for a form body.
+const MAX_FORM_BYTES: usize = 10 << 20;
 
-/// Memory of the bodies that are still arriving.
+/// The memory budget for request bodies that are still arriving.
 static BODIES: LazyLock<Pending> = LazyLock::new(Pending::default);
 
-/// A request with all that came with it, if it may be read.
-pub type Gathered = Request<Option<Bytes>>;
+/// A request with its complete body. The body is `None` for GET and HEAD, or if it could not be read.
+pub type BufferedRequest = Request<Option<Bytes>>;
 
-/// Reads the body of a request. That may take a minute, so permissions are checked afterwards.
-pub async fn hear(request: Request<Incoming>) -> Gathered {
+/// Reads the body of a request. This can take a minute, so permissions are checked afterwards.
+pub async fn hear(request: Request<Incoming>) -> BufferedRequest {
     let (head, body) = request.into_parts();
     let body = match head.method {
         Method::GET | Method::HEAD => None,
@@ -73,27 +73,27 @@ pub async fn hear(request: Request<Incoming>) -> Gathered {
     Request::from_parts(head, body)
 }
 
-/// Answers what is asked below `/v2`.
+/// Routes requests under `/v2`.
 pub async fn route(
     member: &Arc<Member>,
-    mut request: Gathered,
+    mut request: BufferedRequest,
     remote: Arc<Remote>,
     path: &str,
 ) -> Response<Body> {
     request.extensions_mut().insert(remote);
     let rest = path.strip_prefix("/v2/").unwrap_or_default();
     let (page, rest) = rest.split_once('/').unwrap_or((rest, ""));
-    // Permissions are checked here and not again when a change is applied, so this member has to know the newest users.
+    // Permissions are checked only here, not when a write is applied. So this member needs the newest users and roles.
     if !is_plain_read(&request)
         && let Err(error) = member.node.read_index().await
     {
         return match page {
             "keys" => keys::refuse(&raft_refusal(&error)),
-            _ => complain(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error"),
+            _ => error_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error"),
         };
     }
     let claim = Claim::new(request.headers(), request.extensions());
-    if !is_open_to(member, &claim, page == "members").await {
+    if !v3_auth_permits(member, &claim, page == "members").await {
         return no_credentials();
     }
     let mut response = match page {
@@ -110,17 +110,18 @@ pub async fn route(
     response
 }
 
-/// Whether this member may answer from its own state. A percent sign could hide the word `quorum`, so it means no.
-fn is_plain_read(request: &Gathered) -> bool {
+/// Returns true if the request may be served from local state. A percent escape could hide `quorum`, so it does not
+/// qualify.
+fn is_plain_read(request: &BufferedRequest) -> bool {
     let query = request.uri().query().unwrap_or_default();
     matches!(*request.method(), Method::GET | Method::HEAD)
         && !query.contains("quorum")
         && !query.contains('%')
 }
 
-/// Whether the users of the v3 API allow the request at all. While v3 authentication is on, `/v2/members` is for the v3
-/// root alone, and so is everything else unless v2 has an authentication of its own.
-async fn is_open_to(member: &Member, claim: &Claim, is_about_members: bool) -> bool {
+/// Returns true if v3 authentication permits the request. While it is enabled, `/v2/members` requires the v3 root role.
+/// So do all other paths, unless v2 authentication is enabled too.
+async fn v3_auth_permits(member: &Member, claim: &Claim, is_about_members: bool) -> bool {
     if !member.node.machine().auth.is_enabled() || auth::is_enabled(member) && !is_about_members {
         return true;
     }
@@ -131,18 +132,18 @@ async fn is_open_to(member: &Member, claim: &Claim, is_about_members: bool) -> b
     allowed.await.is_ok()
 }
 
-/// An error in the form of all pages but `/v2/keys`.
-fn complain(status: StatusCode, message: &str) -> Response<Body> {
+/// Builds an error response in the format that all paths except `/v2/keys` use.
+fn error_response(status: StatusCode, message: &str) -> Response<Body> {
     let text = json!({ "message": message }).to_string();
     answer(status, JSON, text)
 }
 
 fn no_credentials() -> Response<Body> {
-    complain(StatusCode::UNAUTHORIZED, "Insufficient credentials")
+    error_response(StatusCode::UNAUTHORIZED, "Insufficient credentials")
 }
 
-/// Reads a whole body; `None` if it is longer than a form may be, arrives too slowly, or if other long bodies hold too
-/// much memory.
+/// Reads a whole body. Returns `None` if it exceeds the form limit, arrives too slowly, or the memory budget for bodies
+/// is exhausted.
 pub async fn read_body(mut body: Incoming) -> Option<Bytes> {
     let (mut bytes, mut share) = (BytesMut::new(), BODIES.share());
     let read = async {
@@ -150,7 +151,7 @@ pub async fn read_body(mut body: Incoming) -> Option<Bytes> {
             let frame = frame.map_err(|error| Status::from_error(error.into()))?;
             bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
             share.keep(bytes.len())?;
-            if bytes.len() > MOST_FORM_BYTES {
+            if bytes.len() > MAX_FORM_BYTES {
                 return Err(ApiError::RequestTooLarge.into());
             }
         }
@@ -160,7 +161,7 @@ pub async fn read_body(mut body: Incoming) -> Option<Bytes> {
     Some(bytes.freeze())
 }
 
-/// Changes the tree on all members.
+/// Proposes a write to the v2 store and waits until it is applied.
 async fn propose(member: &Member, request: V2Request) -> Result<Arc<V2Event>, Refusal> {
     match member.propose(Command::V2(request)).await {
         Ok(Reply::V2(done)) => done,

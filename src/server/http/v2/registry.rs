@@ -1,7 +1,7 @@
-//! `--serve-discovery`: addresses under which the members of a new cluster find each other, as the public service had them.
+//! `--serve-discovery`: serves discovery URLs like etcd's former public discovery service.
 //!
-//! `/new?size=3` answers with an address of its own. Below it is a directory of the second API, where each member writes
-//! who it is. A week later it is gone.
+//! `/new?size=3` returns a new URL with a random token. The URL maps to a directory in the v2 store, in which each
+//! member of the new cluster registers. The directory expires after a week.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use http::Uri;
 use http::header;
 use hyper::body::Incoming;
 
-use super::Gathered;
+use super::BufferedRequest;
 use super::form::Form;
 use super::hear;
 use super::propose;
@@ -27,41 +27,42 @@ use crate::server::http::error;
 use crate::server::logins::passwords;
 use crate::server::member::Member;
 use crate::v2;
-use crate::v2::Place;
+use crate::v2::NodePath;
 use crate::v2::Refusal;
 
-/// Where etcd's own service kept the directories.
+/// The parent of all token directories, as in etcd's service.
 const DIRECTORY: &str = "/_etcd/registry";
 
 /// Hexadecimal digits of a token: 128 random bits, too many to guess.
 const TOKEN_DIGITS: usize = 32;
 
-/// Members that a cluster may be said to have.
-const MOST_MEMBERS: u64 = 1000;
+/// Maximum cluster size that `/new` accepts.
+const MAX_MEMBERS: u64 = 1000;
 
-/// Bytes that a member may write about itself: enough for its name and dozens of peer URLs.
-const MOST_ENTRY_BYTES: usize = 4 << 10;
+/// Maximum size of a member's entry: enough for its name and dozens of peer URLs.
+const MAX_ENTRY_BYTES: usize = 4 << 10;
 
-/// Clusters that may wait for their members, so that nobody can fill the store.
-const MOST_CLUSTERS: usize = 10_000;
+/// Maximum number of unexpired discovery URLs, so that anonymous clients cannot fill the store.
+const MAX_CLUSTERS: usize = 10_000;
 
 /// A cluster that has not found its members within a week never will.
 const DIRECTORY_TTL_SECONDS: u64 = 7 * 24 * 3600;
 
-/// Returns true for the paths of the service.
+/// Returns true if the path belongs to the discovery service.
 pub fn has(path: &str) -> bool {
     let first = path.split('/').nth(1).unwrap_or_default();
     let is_token = first.len() == TOKEN_DIGITS && first.bytes().all(|it| it.is_ascii_hexdigit());
-    // Nothing below a token leads out of it.
+    // Reject paths that could escape from the token's directory.
     let is_below = !path.contains('%') && path.split('/').all(|part| part != "..");
     path == "/new" || is_token && is_below
 }
 
-/// Returns true for the directories that list all tokens: a token is all that protects the directory of a cluster.
+/// Returns true for the directories that list all tokens. They must stay unreadable, because the token is the only
+/// protection of a cluster's directory.
 pub fn is_list(path: &str) -> bool {
-    let place = Place::new(path);
-    let lists = ["/_etcd", DIRECTORY].map(|list| Place::new(&format!("{}{list}", v2::KEYS)));
-    lists.contains(&place)
+    let node_path = NodePath::new(path);
+    let lists = ["/_etcd", DIRECTORY].map(|list| NodePath::new(&format!("{}{list}", v2::KEYS)));
+    lists.contains(&node_path)
 }
 
 pub async fn serve(
@@ -75,8 +76,8 @@ pub async fn serve(
         return create(member, &request, &remote).await;
     }
     if request.method() != Method::GET {
-        if !is_given(member, &path).await {
-            // A directory that `/new` did not create has no TTL, and would take up room for ever.
+        if !token_exists(member, &path).await {
+            // A directory that `/new` did not create would have no TTL and never be removed.
             return error(
                 StatusCode::NOT_FOUND,
                 "unknown or expired discovery URL: get a new one from /new",
@@ -85,8 +86,8 @@ pub async fn serve(
         let is_long = request
             .body()
             .as_ref()
-            .is_none_or(|body| body.len() > MOST_ENTRY_BYTES);
-        if is_long || !has_room(member, &path) {
+            .is_none_or(|body| body.len() > MAX_ENTRY_BYTES);
+        if is_long || !may_write_entry(member, &path) {
             let text = "a discovery URL accepts only the entries of its members, and only as many as a cluster can have";
             return error(StatusCode::FORBIDDEN, text);
         }
@@ -101,9 +102,9 @@ pub async fn serve(
     super::route(member, request, remote, &path).await
 }
 
-/// Whether a path is the entry of one member, and the directory has room for it. The directory itself cannot be
-/// written, or a client could remove its TTL.
-fn has_room(member: &Member, path: &str) -> bool {
+/// Returns true if the path names a member's entry, and the entry exists or the directory is not full. The directory
+/// itself is not writable, or a client could remove its TTL.
+fn may_write_entry(member: &Member, path: &str) -> bool {
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     let [token, name] = parts[..] else {
         return false;
@@ -111,18 +112,18 @@ fn has_room(member: &Member, path: &str) -> bool {
     let directory = format!("{}{DIRECTORY}/{token}", v2::KEYS);
     let names = member.node.machine().v2.names(&directory);
     let is_member = !name.is_empty() && !name.starts_with('_');
-    is_member && (names.len() as u64 <= MOST_MEMBERS || names.iter().any(|it| *it == name))
+    is_member && (names.len() as u64 <= MAX_MEMBERS || names.iter().any(|it| *it == name))
 }
 
-/// Whether `/new` has created the token in `path`. Another member may have done so a moment ago.
-async fn is_given(member: &Member, path: &str) -> bool {
+/// Returns true if `/new` has created the token in `path`. On a miss, catches up with the leader and checks again.
+async fn token_exists(member: &Member, path: &str) -> bool {
     let token = path.split('/').nth(1).unwrap_or_default();
     let size = format!("{}{DIRECTORY}/{token}/_config/size", v2::KEYS);
     let is_known = || member.node.machine().v2.read(&size).is_some();
     is_known() || member.node.read_index().await.is_ok() && is_known()
 }
 
-async fn create(member: &Member, request: &Gathered, remote: &Remote) -> Response<Body> {
+async fn create(member: &Member, request: &BufferedRequest, remote: &Remote) -> Response<Body> {
     let host = request.headers().get(header::HOST);
     let host = host.and_then(|host| host.to_str().ok());
     let host = host.or_else(|| Some(request.uri().authority()?.as_str()));
@@ -130,13 +131,13 @@ async fn create(member: &Member, request: &Gathered, remote: &Remote) -> Respons
     let scheme = if remote.is_secure { "https" } else { "http" };
     let form = Form::read(request).await.unwrap_or_default();
     let size = form.get("size").unwrap_or("3").parse();
-    let size = size.ok().filter(|size| (1..=MOST_MEMBERS).contains(size));
+    let size = size.ok().filter(|size| (1..=MAX_MEMBERS).contains(size));
     let Some(size) = size else {
-        let text = format!("invalid size: expected a number from 1 to {MOST_MEMBERS}");
+        let text = format!("invalid size: expected a number from 1 to {MAX_MEMBERS}");
         return error(StatusCode::BAD_REQUEST, &text);
     };
     let registry = format!("{}{DIRECTORY}", v2::KEYS);
-    if member.node.machine().v2.names(&registry).len() >= MOST_CLUSTERS {
+    if member.node.machine().v2.names(&registry).len() >= MAX_CLUSTERS {
         let text = "too many discovery URLs were created in the last week; try again later";
         return error(StatusCode::SERVICE_UNAVAILABLE, text);
     }

@@ -1,4 +1,4 @@
-//! `/v2/stats`: how this member and its followers fare.
+//! `/v2/stats`: statistics of this member, its store and its followers.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use http::StatusCode;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::complain;
+use super::error_response;
 use super::method_not_allowed;
 use crate::server::body::Body;
 use crate::server::http::JSON;
@@ -28,12 +28,12 @@ pub fn serve(member: &Member, method: &Method, page: &str) -> Response<Body> {
         "self" => own(member),
         "store" => member.node.machine().v2.stats(),
         _ if member.node.is_leader() => followers(member),
-        _ => return complain(StatusCode::FORBIDDEN, "not current leader"),
+        _ => return error_response(StatusCode::FORBIDDEN, "not current leader"),
     };
     answer(StatusCode::OK, JSON, text)
 }
 
-/// When something began, by how long it has lasted.
+/// Formats the wall time that lies `lasted` in the past.
 fn since(member: &Member, lasted: Duration) -> String {
     let now = member.node.clock().wall_ms();
     let start = Timestamp::from_millisecond(now - lasted.as_millis() as i64);

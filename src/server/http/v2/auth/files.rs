@@ -1,9 +1,9 @@
-//! Where users and roles are kept: files of the tree, in a space that no client sees.
+//! Stores v2 users and roles as files in the v2 store, under a prefix that clients cannot access.
 
 use http::StatusCode;
 
 use super::super::propose;
-use super::Complaint;
+use super::HttpError;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Request;
 use crate::server::member::Member;
@@ -12,7 +12,7 @@ use crate::v2::Refusal;
 use crate::v2::store::auth_path;
 
 /// The file that says whether authentication is on.
-pub const SWITCH: &str = "enabled";
+pub const ENABLED_FILE: &str = "enabled";
 
 pub fn read(member: &Member, name: &str) -> Option<String> {
     let machine = member.node.machine();
@@ -24,10 +24,10 @@ pub fn names(member: &Member, directory: &str) -> Vec<String> {
 }
 
 pub fn is_enabled(member: &Member) -> bool {
-    read(member, SWITCH).as_deref() == Some("true")
+    read(member, ENABLED_FILE).as_deref() == Some("true")
 }
 
-/// Whether a user or a role may be called so. Another name could be a path to a file that any client may have written.
+/// Returns true if the name is valid for a user or role. Other names could be paths to files that any client can write.
 pub fn is_name(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && !name.contains(['/', '\0'])
 }
@@ -36,16 +36,16 @@ pub fn file(directory: &str, name: &str) -> String {
     format!("{directory}/{name}")
 }
 
-/// Creates the directories and the switch, if this is the first change.
-async fn prepare(member: &Member) -> Result<(), Complaint> {
-    if read(member, SWITCH).is_some() {
+/// Creates the directories and the `enabled` file before the first write.
+async fn prepare(member: &Member) -> Result<(), HttpError> {
+    if read(member, ENABLED_FILE).is_some() {
         return Ok(());
     }
     for (name, dir) in [
         ("", true),
         ("users", true),
         ("roles", true),
-        (SWITCH, false),
+        (ENABLED_FILE, false),
     ] {
         let request = V2Request {
             action: V2Action::Create as i32,
@@ -55,21 +55,23 @@ async fn prepare(member: &Member) -> Result<(), Complaint> {
             ..V2Request::default()
         };
         match propose(member, request).await {
-            Err(refusal) if refusal.code != Code::NodeExist => return Err(broken(&refusal)),
+            Err(refusal) if refusal.code != Code::NodeExist => {
+                return Err(internal_error(&refusal));
+            }
             _ => {}
         }
     }
     Ok(())
 }
 
-/// Writes a file that is not there yet, or that still has the text `before`. Returns false if somebody else has changed
-/// it.
+/// Creates a file if `before` is `None`. Otherwise replaces it only if it still contains `before`. Returns false if a
+/// concurrent request has changed it.
 pub async fn write(
     member: &Member,
     name: &str,
     before: Option<&str>,
     text: String,
-) -> Result<bool, Complaint> {
+) -> Result<bool, HttpError> {
     prepare(member).await?;
     let action = match before {
         Some(_) => V2Action::CompareAndSwap,
@@ -86,13 +88,13 @@ pub async fn write(
         Ok(_) => Ok(true),
         Err(refusal) => match refusal.code {
             Code::NodeExist | Code::TestFailed | Code::KeyNotFound => Ok(false),
-            _ => Err(broken(&refusal)),
+            _ => Err(internal_error(&refusal)),
         },
     }
 }
 
-/// Removes a file; false if there was none.
-pub async fn remove(member: &Member, name: &str) -> Result<bool, Complaint> {
+/// Removes a file. Returns false if it did not exist.
+pub async fn remove(member: &Member, name: &str) -> Result<bool, HttpError> {
     prepare(member).await?;
     let request = V2Request {
         action: V2Action::Delete as i32,
@@ -102,12 +104,12 @@ pub async fn remove(member: &Member, name: &str) -> Result<bool, Complaint> {
     match propose(member, request).await {
         Ok(_) => Ok(true),
         Err(refusal) if refusal.code == Code::KeyNotFound => Ok(false),
-        Err(refusal) => Err(broken(&refusal)),
+        Err(refusal) => Err(internal_error(&refusal)),
     }
 }
 
-/// Reports a refusal that is not the fault of the client: an internal error.
-fn broken(refusal: &Refusal) -> Complaint {
+/// Logs an unexpected store error and converts it to an internal server error.
+fn internal_error(refusal: &Refusal) -> HttpError {
     tracing::warn!(error = %refusal, "cannot change users or roles of the v2 API");
     let status = StatusCode::INTERNAL_SERVER_ERROR;
     (status, "Internal Server Error".into())
@@ -118,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_no_path() {
+    fn names_cannot_be_paths() {
         for name in ["", ".", "..", "../../1/evil", "a/b", "a\0b", "..\0a"] {
             assert!(!is_name(name), "{name:?}");
         }

@@ -1,4 +1,4 @@
-//! Who makes a request, and what they may do.
+//! Authenticates v2 requests and checks their permissions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use http::HeaderValue;
 use http::header;
 
-use super::super::Gathered;
+use super::super::BufferedRequest;
 use super::Entry;
 use super::GUEST;
 use super::ROOT;
@@ -20,29 +20,29 @@ use crate::net::Remote;
 use crate::server::caller;
 use crate::server::member::Member;
 
-/// Whom a request claims to come from.
+/// The credentials of a request. The password is not verified yet.
 pub enum Login {
-    Nobody,
-    Garbled,
+    Anonymous,
+    Malformed,
     Basic {
         user: String,
         password: String,
-        /// The address that this comes from.
+        /// The client's address.
         from: String,
     },
-    /// Named by a certificate that the server has checked.
+    /// The user name from a verified client certificate.
     Certificate(String),
 }
 
 impl Login {
-    pub fn of(request: &Gathered) -> Login {
+    pub fn of(request: &BufferedRequest) -> Login {
         let remote = request.extensions().get::<Arc<Remote>>();
         if let Some(value) = request.headers().get(header::AUTHORIZATION) {
             let from = remote.map_or("", |remote| &remote.address);
-            return Login::basic(value, from).unwrap_or(Login::Garbled);
+            return Login::basic(value, from).unwrap_or(Login::Malformed);
         }
         let name = caller::certificate(request.headers(), remote);
-        name.map_or(Login::Nobody, Login::Certificate)
+        name.map_or(Login::Anonymous, Login::Certificate)
     }
 
     fn basic(value: &HeaderValue, from: &str) -> Option<Login> {
@@ -57,10 +57,10 @@ impl Login {
         })
     }
 
-    /// The roles of the user, if the user exists and the password is right.
+    /// Returns the user's roles if the user exists and the password is correct.
     async fn roles(&self, member: &Member) -> Option<BTreeSet<String>> {
         let user = match self {
-            Login::Nobody | Login::Garbled => return None,
+            Login::Anonymous | Login::Malformed => return None,
             Login::Certificate(name) => User::find(member, name)?,
             Login::Basic {
                 user,
@@ -82,7 +82,7 @@ impl Login {
     }
 }
 
-/// Returns true if a key may be read or written by whoever asks.
+/// Returns true if the client may read the key, or write it if `writes` is set.
 pub async fn may_use(
     member: &Member,
     login: &Login,
@@ -94,8 +94,8 @@ pub async fn may_use(
         return true;
     }
     let mut roles = login.roles(member).await;
-    if matches!(login, Login::Nobody | Login::Certificate(_)) {
-        // A request without a v2 user has the role of a guest.
+    if matches!(login, Login::Anonymous | Login::Certificate(_)) {
+        // A request without a v2 user gets the `guest` role.
         roles = roles.or_else(|| Some(BTreeSet::from([GUEST.to_string()])));
     }
     let key = if key.is_empty() { "/" } else { key };
@@ -104,7 +104,7 @@ pub async fn may_use(
     roles.any(|role| role.covers(key, writes, recursive))
 }
 
-/// Returns true if whoever asks may change users and members.
+/// Returns true if the client has the root role or v2 authentication is off. Changing users and members requires this.
 pub async fn is_root(member: &Member, login: &Login) -> bool {
     if !is_enabled(member) {
         return true;
@@ -118,14 +118,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_certificate_of_a_proxy_names_none_of_its_clients() {
-        let mut request = Gathered::new(None);
+    fn proxy_certificate_does_not_authenticate_forwarded_requests() {
+        let mut request = BufferedRequest::new(None);
         let remote = Remote::secure("127.0.0.1:1".into(), Some("someone".into()));
         request.extensions_mut().insert(remote);
         let login = Login::of(&request);
         assert!(matches!(login, Login::Certificate(name) if name == "someone"));
         let mark = HeaderValue::from_static("");
         request.headers_mut().insert(caller::HANDED_ON, mark);
-        assert!(matches!(Login::of(&request), Login::Nobody));
+        assert!(matches!(Login::of(&request), Login::Anonymous));
     }
 }

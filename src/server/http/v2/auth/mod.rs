@@ -1,7 +1,7 @@
-//! Users and roles of the second API, which have nothing to do with those of the third.
+//! `/v2/auth`: users and roles of the v2 API, which are independent of those of the v3 API.
 //!
-//! They are files of the tree itself, in a space that no client sees: `users/NAME` and `roles/NAME` as JSON, and
-//! `enabled`. Each change is bound to the text that it started from.
+//! They are files in the v2 store, under a prefix that clients cannot access: `users/NAME` and `roles/NAME` as JSON,
+//! and `enabled`. Each update is a compare-and-swap on the previous content.
 
 mod files;
 mod login;
@@ -16,7 +16,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use self::files::SWITCH;
+use self::files::ENABLED_FILE;
 use self::files::file;
 pub use self::files::is_enabled;
 use self::files::is_name;
@@ -30,8 +30,8 @@ pub use self::login::may_use;
 use self::roles::Permissions;
 use self::roles::Role;
 use self::roles::User;
-use super::Gathered;
-use super::complain;
+use super::BufferedRequest;
+use super::error_response;
 use super::form;
 use super::method_not_allowed;
 use super::no_credentials;
@@ -46,27 +46,27 @@ use crate::util::turns::blocking_if;
 const ROOT: &str = "root";
 const GUEST: &str = "guest";
 
-/// Why something was not done, as `{"message":…}`.
-type Complaint = (StatusCode, String);
+/// An HTTP status and an error text, which is sent as `{"message":…}`.
+type HttpError = (StatusCode, String);
 
-fn refuse(status: StatusCode, text: impl AsRef<str>) -> Complaint {
+fn refuse(status: StatusCode, text: impl AsRef<str>) -> HttpError {
     (status, format!("auth: {}", text.as_ref()))
 }
 
-fn conflict(text: impl AsRef<str>) -> Complaint {
+fn conflict(text: impl AsRef<str>) -> HttpError {
     refuse(StatusCode::CONFLICT, text)
 }
 
-fn unknown(what: &str, name: &str, end: &str) -> Complaint {
+fn unknown(what: &str, name: &str, end: &str) -> HttpError {
     refuse(StatusCode::NOT_FOUND, format!("{what} {name} {end}"))
 }
 
-fn root_role() -> Complaint {
+fn root_role() -> HttpError {
     let text = "Cannot modify role root: is root role.";
     refuse(StatusCode::FORBIDDEN, text)
 }
 
-/// What users and roles have in common: each is a file with its name.
+/// A user or a role. Each is stored as one file under its name.
 trait Entry: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static {
     const KIND: &str;
     const DIRECTORY: &str;
@@ -77,9 +77,9 @@ trait Entry: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static {
     fn name(&self) -> &str;
     fn find(member: &Member, name: &str) -> Option<Self>;
     fn show(self, member: &Member) -> Response<Body>;
-    /// Refuses to remove what has to stay.
-    fn check_removal(member: &Member, name: &str) -> Result<(), Complaint>;
-    async fn put(self, member: &Member) -> Result<(StatusCode, Self), Complaint>;
+    /// Fails if the entry must not be removed.
+    fn check_removal(member: &Member, name: &str) -> Result<(), HttpError>;
+    async fn put(self, member: &Member) -> Result<(StatusCode, Self), HttpError>;
 }
 
 impl Entry for User {
@@ -108,7 +108,7 @@ impl Entry for User {
         page(StatusCode::OK, &shown(member, self))
     }
 
-    fn check_removal(member: &Member, name: &str) -> Result<(), Complaint> {
+    fn check_removal(member: &Member, name: &str) -> Result<(), HttpError> {
         if name == ROOT && is_enabled(member) {
             let text = "Cannot delete root user while auth is enabled.";
             return Err(refuse(StatusCode::FORBIDDEN, text));
@@ -116,7 +116,7 @@ impl Entry for User {
         Ok(())
     }
 
-    async fn put(self, member: &Member) -> Result<(StatusCode, User), Complaint> {
+    async fn put(self, member: &Member) -> Result<(StatusCode, User), HttpError> {
         let some = |list: &Option<Vec<String>>| list.as_ref().is_some_and(|list| !list.is_empty());
         let merges = some(&self.grant) || some(&self.revoke);
         let has_roles = self.roles.as_ref().is_some_and(|roles| !roles.is_empty());
@@ -157,14 +157,14 @@ impl Entry for Role {
         page(StatusCode::OK, &self)
     }
 
-    fn check_removal(_: &Member, name: &str) -> Result<(), Complaint> {
+    fn check_removal(_: &Member, name: &str) -> Result<(), HttpError> {
         match name {
             ROOT => Err(root_role()),
             _ => Ok(()),
         }
     }
 
-    async fn put(self, member: &Member) -> Result<(StatusCode, Role), Complaint> {
+    async fn put(self, member: &Member) -> Result<(StatusCode, Role), HttpError> {
         let some = |change: &Option<Permissions>| change.as_ref().is_some_and(|it| !it.is_empty());
         let merges = some(&self.grant) || some(&self.revoke);
         if merges && !self.permissions.is_empty() {
@@ -182,7 +182,7 @@ impl Entry for Role {
     }
 }
 
-/// JSON as Go prints it, with the signs of HTML escaped.
+/// Serializes to JSON like Go, which escapes HTML characters.
 fn print(value: &impl Serialize) -> String {
     let text = serde_json::to_string(value).unwrap_or_default();
     let text = text.replace('<', "\\u003c").replace('>', "\\u003e");
@@ -193,8 +193,8 @@ fn page(status: StatusCode, value: &impl Serialize) -> Response<Body> {
     answer(status, JSON, print(value) + "\n")
 }
 
-/// Answers what is asked below `/v2/auth/`.
-pub async fn serve(member: &Arc<Member>, request: Gathered, rest: &str) -> Response<Body> {
+/// Handles requests under `/v2/auth/`.
+pub async fn serve(member: &Arc<Member>, request: BufferedRequest, rest: &str) -> Response<Body> {
     let (kind, name) = rest.split_once('/').unwrap_or((rest, ""));
     let allowed = match (kind, name) {
         ("enable", "") => "GET,PUT,DELETE",
@@ -203,7 +203,7 @@ pub async fn serve(member: &Arc<Member>, request: Gathered, rest: &str) -> Respo
         _ => return not_found(),
     };
     let Ok(name) = form::decode(name, false) else {
-        return complain(StatusCode::BAD_REQUEST, "Invalid path");
+        return error_response(StatusCode::BAD_REQUEST, "Invalid path");
     };
     let method = request.method().clone();
     if !allowed.split(',').any(|it| method == it) {
@@ -220,14 +220,14 @@ pub async fn serve(member: &Arc<Member>, request: Gathered, rest: &str) -> Respo
         (_, "") => Ok(all_roles(member)),
         (_, name) => entry::<Role>(member, request, name).await,
     };
-    served.unwrap_or_else(|(status, text)| complain(status, &text))
+    served.unwrap_or_else(|(status, text)| error_response(status, &text))
 }
 
 fn done() -> Response<Body> {
     answer(StatusCode::OK, JSON, "")
 }
 
-async fn switch(member: &Member, method: &Method) -> Result<Response<Body>, Complaint> {
+async fn switch(member: &Member, method: &Method) -> Result<Response<Body>, HttpError> {
     let on = is_enabled(member);
     let wanted = match *method {
         Method::PUT => true,
@@ -251,13 +251,13 @@ async fn switch(member: &Member, method: &Method) -> Result<Response<Body>, Comp
         write(member, &file("roles", GUEST), None, print(&guest)).await?;
     }
     let before = on.to_string();
-    write(member, SWITCH, Some(&before), wanted.to_string()).await?;
+    write(member, ENABLED_FILE, Some(&before), wanted.to_string()).await?;
     Ok(done())
 }
 
-/// A user with all that its roles allow.
+/// A user in a response, with the permissions of all its roles.
 #[derive(Serialize)]
-struct Shown {
+struct UserResponse {
     user: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     roles: Vec<Role>,
@@ -265,7 +265,7 @@ struct Shown {
 
 #[derive(Serialize)]
 struct Users {
-    users: Option<Vec<Shown>>,
+    users: Option<Vec<UserResponse>>,
 }
 
 #[derive(Serialize)]
@@ -273,9 +273,9 @@ struct Roles {
     roles: Vec<Role>,
 }
 
-fn shown(member: &Member, user: User) -> Shown {
+fn shown(member: &Member, user: User) -> UserResponse {
     let roles = user.roles.iter().flatten();
-    Shown {
+    UserResponse {
         roles: roles.filter_map(|name| Role::find(member, name)).collect(),
         user: user.user,
     }
@@ -284,7 +284,7 @@ fn shown(member: &Member, user: User) -> Shown {
 fn all_users(member: &Member) -> Response<Body> {
     let names = names(member, "users").into_iter();
     let users = names.filter_map(|name| User::find(member, &name));
-    let users: Vec<Shown> = users.map(|user| shown(member, user)).collect();
+    let users: Vec<UserResponse> = users.map(|user| shown(member, user)).collect();
     let users = Some(users).filter(|users| !users.is_empty());
     page(StatusCode::OK, &Users { users })
 }
@@ -298,23 +298,23 @@ fn all_roles(member: &Member) -> Response<Body> {
     page(StatusCode::OK, &Roles { roles })
 }
 
-async fn parse<E: Entry>(request: Gathered) -> Result<E, Complaint> {
+async fn parse<E: Entry>(request: BufferedRequest) -> Result<E, HttpError> {
     let body = request.into_body().unwrap_or_default();
     let is_large = body.len() >= LARGE_BYTES;
     let parsed = blocking_if(is_large, move || serde_json::from_slice::<E>(&body)).await;
     parsed.map_err(|_| bad("Invalid JSON in request body."))
 }
 
-fn bad(text: &str) -> Complaint {
+fn bad(text: &str) -> HttpError {
     (StatusCode::BAD_REQUEST, text.into())
 }
 
-/// Answers what is asked about one user or role.
+/// Handles a request for one user or role.
 async fn entry<E: Entry>(
     member: &Member,
-    request: Gathered,
+    request: BufferedRequest,
     name: &str,
-) -> Result<Response<Body>, Complaint> {
+) -> Result<Response<Body>, HttpError> {
     if !is_name(name) {
         return Err(bad("Invalid path"));
     }
@@ -342,7 +342,7 @@ async fn entry<E: Entry>(
     }
 }
 
-async fn create<E: Entry>(member: &Member, entry: E) -> Result<E, Complaint> {
+async fn create<E: Entry>(member: &Member, entry: E) -> Result<E, HttpError> {
     let (kind, name) = (E::KIND, entry.name());
     match write(member, &file(E::DIRECTORY, name), None, print(&entry)).await? {
         true => Ok(entry),
@@ -350,12 +350,12 @@ async fn create<E: Entry>(member: &Member, entry: E) -> Result<E, Complaint> {
     }
 }
 
-/// Changes an entry, and begins again if somebody else has changed it in the meantime.
+/// Updates an entry, and retries if a concurrent request has changed it.
 async fn update<E: Entry>(
     member: &Member,
     name: &str,
-    change: impl Fn(E) -> Result<E, Complaint>,
-) -> Result<E, Complaint> {
+    change: impl Fn(E) -> Result<E, HttpError>,
+) -> Result<E, HttpError> {
     let file = file(E::DIRECTORY, name);
     loop {
         let (before, old) = (read(member, &file), E::find(member, name));
@@ -372,12 +372,12 @@ async fn update<E: Entry>(
     }
 }
 
-async fn hash(member: &Member, password: String) -> Result<String, Complaint> {
+async fn hash(member: &Member, password: String) -> Result<String, HttpError> {
     let hashed = member.logins.passwords.hash(password).await;
     hashed.map_err(|error| bad(&error.to_string()))
 }
 
-async fn create_user(member: &Member, mut user: User) -> Result<User, Complaint> {
+async fn create_user(member: &Member, mut user: User) -> Result<User, HttpError> {
     if user.password.is_empty() {
         let text = format!("Cannot create user {} with an empty password", user.user);
         return Err(refuse(StatusCode::BAD_REQUEST, text));
@@ -389,7 +389,7 @@ async fn create_user(member: &Member, mut user: User) -> Result<User, Complaint>
     create(member, user).await
 }
 
-async fn update_user(member: &Member, wanted: User) -> Result<User, Complaint> {
+async fn update_user(member: &Member, wanted: User) -> Result<User, HttpError> {
     let name = &wanted.user;
     let password = match wanted.password.is_empty() {
         true => None,

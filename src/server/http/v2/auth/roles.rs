@@ -1,11 +1,11 @@
-//! Users and roles as JSON, and what a role allows.
+//! The JSON format of v2 users and roles, and the permission check for a role.
 
 use std::collections::BTreeSet;
 
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::Complaint;
+use super::HttpError;
 use super::ROOT;
 use super::conflict;
 
@@ -39,7 +39,7 @@ pub struct Permissions {
     pub kv: Patterns,
 }
 
-/// Keys, or with a `*` at the end, what they begin with.
+/// Key patterns: an exact key, or a prefix followed by `*`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Patterns {
@@ -72,7 +72,7 @@ impl Role {
         }
     }
 
-    /// Returns true if the role covers a key, or with `recursive`, all that begins with it.
+    /// Returns true if the role permits access to the key. With `recursive`, it must permit all keys with that prefix.
     pub fn covers(&self, key: &str, writes: bool, recursive: bool) -> bool {
         let kv = &self.permissions.kv;
         let patterns = if writes { &kv.write } else { &kv.read };
@@ -83,8 +83,8 @@ impl Role {
         self.role == ROOT || patterns.iter().flatten().any(fits)
     }
 
-    /// The role with more permissions, and then with fewer.
-    pub fn merge(mut self, change: &Role) -> Result<Role, Complaint> {
+    /// Applies the grants of `change`, then its revocations.
+    pub fn merge(mut self, change: &Role) -> Result<Role, HttpError> {
         let kv = &mut self.permissions.kv;
         if let Some(Permissions { kv: granted }) = &change.grant {
             grant(&mut kv.read, &granted.read, "read")?;
@@ -100,7 +100,7 @@ impl Role {
 
 type Set = Option<BTreeSet<String>>;
 
-fn grant(to: &mut Set, patterns: &Set, kind: &str) -> Result<(), Complaint> {
+fn grant(to: &mut Set, patterns: &Set, kind: &str) -> Result<(), HttpError> {
     let to = to.get_or_insert_default();
     for pattern in patterns.iter().flatten() {
         if !to.insert(pattern.clone()) {
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_keys_or_beginnings() {
+    fn patterns_match_exact_keys_or_prefixes() {
         let patterns = ["/a", "/b/*"].map(str::to_string);
         let role = Role {
             role: "r".into(),
