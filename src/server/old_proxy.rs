@@ -1,7 +1,7 @@
-//! `--proxy on`: hands HTTP requests on to the members of a cluster, and is none itself.
+//! `--proxy on`: forwards HTTP requests to the members of a cluster, without being a member.
 //!
-//! This is the proxy of etcd 2 to 3.5, for clients of the second API. It asks the members from time to time where their
-//! clients find them, and keeps who they are in `proxy/cluster` of its data directory, which then counts more than flags.
+//! This is the proxy of etcd 2 to 3.5, for v2 clients. It periodically fetches the members' client URLs. It saves their
+//! peer URLs in `proxy/cluster` in its data directory, and on a restart that file takes precedence over the flags.
 
 use std::fs;
 use std::io;
@@ -55,14 +55,14 @@ use crate::util::signals::Signals;
 use crate::util::systemd::notify_init;
 use crate::util::task;
 
-/// How long a member may take to tell who all are, and requests to end with the proxy: both are a matter of moments.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How often members are asked while none has told where its clients find it.
-const WITHOUT_ENDPOINTS: Duration = Duration::from_secs(1);
+/// Timeout for fetching the member list, and for requests to finish at shutdown. Both are normally almost immediate.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Refresh interval while no client URL is known. It is also the minimum refresh interval.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const FORWARDED: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// What is between two programs, and not between a client and a member.
-const OF_ONE_HOP: &[&str] = &[
+/// Hop-by-hop headers, which a proxy must not forward.
+const HOP_BY_HOP_HEADERS: &[&str] = &[
     "connection",
     "keep-alive",
     "proxy-authenticate",
@@ -73,20 +73,20 @@ const OF_ONE_HOP: &[&str] = &[
     "upgrade",
 ];
 
-/// An address for clients, and until when it is passed over.
+/// A member's client URL, and the time until which it is skipped after a failure.
 struct Endpoint {
     url: Url,
-    rests: Option<Instant>,
+    skip_until: Option<Instant>,
 }
 
 struct Proxy {
-    /// Exchanged when the members have told theirs; each request looks for one that answers.
+    /// Replaced when a refresh finds other client URLs. Each request tries them in order.
     endpoints: Mutex<Vec<Endpoint>>,
     dialer: Dialer,
     options: Options,
 }
 
-/// Returns true if this process is to be a proxy: its flags say so, or it was one before.
+/// Returns true if this process should run as a proxy: the flags say so, or the data directory belongs to a proxy.
 pub fn is_wanted(config: &Config) -> Result<bool, String> {
     let [proxy, member] = ["proxy", "member"].map(|name| config.data_dir.join(name).is_dir());
     let dir = config.data_dir.display();
@@ -102,7 +102,7 @@ pub fn is_wanted(config: &Config) -> Result<bool, String> {
     }
 }
 
-/// Runs until a signal comes. `members` are those of the cluster, as in `--initial-cluster`, if they are known already.
+/// Runs the proxy until it receives a signal. `members` has the format of `--initial-cluster`, if already discovered.
 pub async fn run(
     config: &Config,
     members: Option<String>,
@@ -154,14 +154,14 @@ pub async fn run(
     };
     info!(signal = ending.name(), "received signal; shutting down");
     stop.cancel();
-    // Whoever waits for a change would keep the process for ever.
-    tokio::time::timeout(PATIENCE, listeners.join_all())
+    // Without a timeout, an open watch would block the shutdown forever.
+    tokio::time::timeout(TIMEOUT, listeners.join_all())
         .await
         .ok();
     Ok(ending)
 }
 
-/// The members that were known when this proxy ran last.
+/// Reads the peer URLs that the previous run saved.
 fn known_peers(file: &Path) -> Result<Vec<Url>, String> {
     let text = match fs::read(file) {
         Ok(text) => text,
@@ -173,7 +173,7 @@ fn known_peers(file: &Path) -> Result<Vec<Url>, String> {
     Ok(urls(&value["PeerURLs"]))
 }
 
-fn keep_peers(file: &Path, peers: &[Url]) -> io::Result<()> {
+fn save_peers(file: &Path, peers: &[Url]) -> io::Result<()> {
     let peers: Vec<String> = peers.iter().map(Url::to_string).collect();
     fs::create_dir_all(file.parent().unwrap_or(file))?;
     let new = file.with_extension("bak");
@@ -190,12 +190,12 @@ fn urls(list: &Value) -> Vec<Url> {
     texts.filter_map(|text| Url::parse(text).ok()).collect()
 }
 
-/// Asks the members who they are and where clients find them, again and again.
+/// Periodically updates the peer URLs and the client URLs from the cluster.
 async fn refresh(proxy: &Proxy, dialer: &Dialer, mut peers: Vec<Url>, file: &Path) {
     loop {
-        if let Some((found, endpoints)) = ask(dialer, &peers).await {
+        if let Some((found, endpoints)) = fetch_members(dialer, &peers).await {
             if found != peers || !file.is_file() {
-                if let Err(error) = keep_peers(file, &found) {
+                if let Err(error) = save_peers(file, &found) {
                     warn!(error = %error, "cannot save the list of cluster members");
                 }
                 peers = found;
@@ -203,17 +203,17 @@ async fn refresh(proxy: &Proxy, dialer: &Dialer, mut peers: Vec<Url>, file: &Pat
             proxy.set_endpoints(endpoints);
         }
         let pause = match proxy.endpoints.lock().is_empty() {
-            true => WITHOUT_ENDPOINTS,
-            false => proxy.options.refresh_interval.max(WITHOUT_ENDPOINTS),
+            true => MIN_REFRESH_INTERVAL,
+            false => proxy.options.refresh_interval.max(MIN_REFRESH_INTERVAL),
         };
         tokio::time::sleep(pause).await;
     }
 }
 
-/// The addresses of all members, for each other and for clients, as the first one knows them that answers.
-async fn ask(dialer: &Dialer, peers: &[Url]) -> Option<(Vec<Url>, Vec<Url>)> {
+/// Returns the peer URLs and client URLs of all members, from the first peer that responds.
+async fn fetch_members(dialer: &Dialer, peers: &[Url]) -> Option<(Vec<Url>, Vec<Url>)> {
     for peer in peers {
-        let page = dialer.get(&peer.target(), "/members", PATIENCE).await;
+        let page = dialer.get(&peer.target(), "/members", TIMEOUT).await;
         let members = page
             .ok()
             .and_then(|page| serde_json::from_slice::<Value>(&page.body).ok());
@@ -266,7 +266,7 @@ fn answer(status: StatusCode, value: &Value) -> Response<Body> {
     response
 }
 
-fn complain(status: StatusCode, text: &str) -> Response<Body> {
+fn error_response(status: StatusCode, text: &str) -> Response<Body> {
     answer(status, &json!({ "message": format!("httpproxy: {text}") }))
 }
 
@@ -277,9 +277,12 @@ impl Proxy {
         if known.eq(&urls) {
             return;
         }
-        let new = urls.into_iter().map(|url| Endpoint { url, rests: None });
+        let new = urls.into_iter().map(|url| Endpoint {
+            url,
+            skip_until: None,
+        });
         *endpoints = new.collect();
-        // So that not every proxy asks the same member.
+        // Shuffle, so that the proxies do not all use the same member.
         fastrand::shuffle(&mut endpoints);
     }
 
@@ -288,14 +291,14 @@ impl Proxy {
         let endpoints = self.endpoints.lock();
         let ready = endpoints
             .iter()
-            .filter(|it| it.rests.is_none_or(|end| end <= now));
+            .filter(|it| it.skip_until.is_none_or(|end| end <= now));
         ready.map(|endpoint| endpoint.url.clone()).collect()
     }
 
-    fn rest(&self, url: &Url) {
+    fn mark_failed(&self, url: &Url) {
         let mut endpoints = self.endpoints.lock();
         for endpoint in endpoints.iter_mut().filter(|it| it.url == *url) {
-            endpoint.rests = Some(Instant::now() + self.options.failure_wait);
+            endpoint.skip_until = Some(Instant::now() + self.options.failure_wait);
         }
     }
 
@@ -303,32 +306,32 @@ impl Proxy {
         let ready = self.ready();
         if ready.is_empty() {
             let text = "zero endpoints currently available";
-            return complain(StatusCode::SERVICE_UNAVAILABLE, text);
+            return error_response(StatusCode::SERVICE_UNAVAILABLE, text);
         }
         let (mut head, body) = request.into_parts();
-        // Kept until a member has answered: the next one may have to be asked.
+        // Buffer the body, because it may have to be sent to another member.
         let Some(body) = read_body(body).await else {
-            return complain(
+            return error_response(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "failed to read request body",
             );
         };
-        forget_hop(&mut head.headers);
-        note_client(&mut head.headers, &remote.address);
-        // Members would take every client for whom this proxy's own certificate names.
+        remove_hop_headers(&mut head.headers);
+        add_forwarded_for(&mut head.headers, &remote.address);
+        // Mark the request as forwarded. Otherwise members would authenticate it by the proxy's certificate.
         let mark = HeaderValue::from_static("");
         head.headers.insert(HANDED_ON, mark);
-        match self.ask_any(&ready, &head, &body).await {
+        match self.send_to_any(&ready, &head, &body).await {
             Ok(response) => pass_back(response),
             Err(asked) => {
                 let text = format!("unable to get response from {asked} endpoint(s)");
-                complain(StatusCode::BAD_GATEWAY, &text)
+                error_response(StatusCode::BAD_GATEWAY, &text)
             }
         }
     }
 
-    /// Asks one endpoint after the other. If none answers, returns how many were asked.
-    async fn ask_any(
+    /// Tries the endpoints in order. If none responds, returns how many were tried.
+    async fn send_to_any(
         &self,
         ready: &[Url],
         head: &Parts,
@@ -340,34 +343,34 @@ impl Proxy {
             let request = request.body(Full::new(body.clone()));
             let Ok(mut request) = request else { break };
             *request.headers_mut() = head.headers.clone();
-            let mut may_have_come = false;
+            let mut may_have_arrived = false;
             let target = url.target();
-            match self.send(&target, request, &mut may_have_come).await {
+            match self.send(&target, request, &mut may_have_arrived).await {
                 Ok(response) => return Ok(response),
                 Err(error) => {
                     warn!(endpoint = %url, error = %error, "failed to direct a request to an endpoint");
-                    self.rest(url);
+                    self.mark_failed(url);
                 }
             }
-            // The member may have done it all the same. Another one would do it again.
-            if may_have_come && !head.method.is_safe() {
+            // The member may have applied the write, so a retry could apply it twice.
+            if may_have_arrived && !head.method.is_safe() {
                 return Err(before + 1);
             }
         }
         Err(ready.len())
     }
 
-    /// Sets `may_have_come` as soon as the member may know of the request.
+    /// Sends the request. Sets `may_have_arrived` as soon as the member may have received it.
     async fn send(
         &self,
         to: &Target,
         request: Request<Full<Bytes>>,
-        may_have_come: &mut bool,
+        may_have_arrived: &mut bool,
     ) -> io::Result<Response<Incoming>> {
         let connect = self.dialer.connect(to, false);
         let stream = tokio::time::timeout(self.options.dial_timeout, connect);
         let stream = stream.await??;
-        *may_have_come = true;
+        *may_have_arrived = true;
         let answer = Dialer::send_on(stream, request);
         match self.options.read_timeout.is_zero() {
             true => answer.await,
@@ -376,15 +379,15 @@ impl Proxy {
     }
 }
 
-fn forget_hop(headers: &mut HeaderMap) {
-    for name in OF_ONE_HOP {
+fn remove_hop_headers(headers: &mut HeaderMap) {
+    for name in HOP_BY_HOP_HEADERS {
         headers.remove(*name);
     }
-    // Each side says by itself how long a body is.
+    // Each connection sets the body length itself.
     headers.remove(header::CONTENT_LENGTH);
 }
 
-fn note_client(headers: &mut HeaderMap, address: &str) {
+fn add_forwarded_for(headers: &mut HeaderMap, address: &str) {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let before = headers.get(FORWARDED).and_then(|value| value.to_str().ok());
     let all = before.map_or_else(|| host.to_string(), |before| format!("{before}, {host}"));
@@ -395,7 +398,7 @@ fn note_client(headers: &mut HeaderMap, address: &str) {
 
 fn pass_back(response: Response<Incoming>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
-    forget_hop(&mut head.headers);
+    remove_hop_headers(&mut head.headers);
     let body = body.map_frame(|frame| frame.map_data(Into::into));
     let body = body.map_err(|error| Status::unavailable(error.to_string()));
     Response::from_parts(head, Body::Stream(body.boxed_unsync()))
@@ -407,7 +410,7 @@ mod tests {
 
     use super::*;
 
-    /// A member whose connections end as soon as a request comes.
+    /// Starts a fake member that closes each connection as soon as a request arrives.
     async fn lost() -> Url {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -420,32 +423,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_member_may_have_done_is_not_asked_of_another() {
+    async fn write_with_unknown_outcome_is_not_retried() {
         let proxy = Proxy {
             endpoints: Mutex::default(),
             dialer: Dialer::default(),
             options: Options {
                 mode: Mode::On,
                 is_fallback: false,
-                failure_wait: PATIENCE,
-                refresh_interval: PATIENCE,
-                dial_timeout: PATIENCE,
-                read_timeout: PATIENCE,
+                failure_wait: TIMEOUT,
+                refresh_interval: TIMEOUT,
+                dial_timeout: TIMEOUT,
+                read_timeout: TIMEOUT,
             },
         };
-        let nobody = Url::parse("http://127.0.0.1:1").expect("an address");
+        let unreachable_url = Url::parse("http://127.0.0.1:1").expect("an address");
         let lost = lost().await;
-        let ready = [nobody, lost.clone(), lost];
+        let ready = [unreachable_url, lost.clone(), lost];
         for (method, asked) in [(Method::GET, 3), (Method::HEAD, 3), (Method::POST, 2)] {
             let (mut head, ()) = Request::new(()).into_parts();
             head.method = method;
-            let answer = proxy.ask_any(&ready, &head, &Bytes::new()).await;
+            let answer = proxy.send_to_any(&ready, &head, &Bytes::new()).await;
             assert_eq!(answer.err(), Some(asked));
         }
     }
 
     #[test]
-    fn a_member_hears_who_asks_and_nothing_of_the_connection() {
+    fn forwarding_adds_the_client_address_and_removes_hop_headers() {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("te", "x"),
@@ -457,14 +460,14 @@ mod tests {
                 HeaderValue::from_static(value),
             );
         }
-        forget_hop(&mut headers);
-        note_client(&mut headers, "127.0.0.1:5000");
+        remove_hop_headers(&mut headers);
+        add_forwarded_for(&mut headers, "127.0.0.1:5000");
         assert_eq!(headers.len(), 2);
         assert_eq!(headers[FORWARDED], "10.0.0.1, 127.0.0.1");
     }
 
     #[test]
-    fn the_members_are_found_again_after_a_restart() {
+    fn peer_urls_survive_a_restart() {
         let dir = std::env::temp_dir().join(format!("kv-old-proxy-{}", std::process::id()));
         let file = dir.join("proxy").join("cluster");
         assert!(known_peers(&file).expect("none yet").is_empty());
@@ -473,7 +476,7 @@ mod tests {
             "nonsense",
             "http://127.0.0.1:2"
         ]));
-        keep_peers(&file, &peers).expect("written");
+        save_peers(&file, &peers).expect("written");
         let text = fs::read_to_string(&file).expect("there");
         assert_eq!(
             text,

@@ -1,11 +1,11 @@
-//! Finds the members of a new cluster where no flag lists them.
+//! Discovers the members of a new cluster when `--initial-cluster` does not list them.
 //!
 //! | | |
 //! |---|---|
-//! | [`serve`] | `kv discovery serve`: the other side of a discovery URL |
-//! | [`srv`] | records of the domain name system |
-//! | [`v3`] | a registry in another etcd cluster, by its third API |
-//! | [`v2`] | the same by the second API: a discovery URL |
+//! | [`serve`] | `kv discovery serve`: the service behind discovery URLs |
+//! | [`srv`] | discovery through DNS SRV records |
+//! | [`v3`] | discovery through another etcd cluster, using the v3 API |
+//! | [`v2`] | discovery through a discovery URL, using the v2 API |
 
 pub mod serve;
 mod srv;
@@ -24,12 +24,12 @@ use crate::cluster;
 use crate::net::Url;
 
 /// The longest pause between two attempts.
-const LONGEST_PAUSE: Duration = Duration::from_secs(256);
+const MAX_BACKOFF: Duration = Duration::from_secs(256);
 
-/// Why a cluster was not found, or has no place for this member.
+/// Why discovery failed permanently.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It is complete; its members as in `--initial-cluster`.
+    /// The cluster is complete without this member. Holds its members in the format of `--initial-cluster`.
     Full(String),
     Other(String),
 }
@@ -49,45 +49,45 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Why members were not found.
+/// Why one discovery attempt failed.
 #[derive(Debug)]
 enum Failure {
-    /// It will not be better later.
+    /// A retry would not help.
     Final(Refusal),
-    /// The registry does not answer.
-    Passing(String),
+    /// The registry is unavailable, so the attempt is retried.
+    Transient(String),
 }
 
 impl Failure {
-    fn last(reason: impl Into<String>) -> Failure {
+    fn permanent(reason: impl Into<String>) -> Failure {
         Failure::Final(Refusal::Other(reason.into()))
     }
 }
 
-/// What this member has to say of itself, and how it is called in a registry.
-struct Own {
+/// This member's entry in a registry.
+struct OwnEntry {
     id: u64,
     /// `name=url,…`
     text: String,
 }
 
-impl Own {
-    fn new(config: &Config, token: &str) -> Own {
+impl OwnEntry {
+    fn new(config: &Config, token: &str) -> OwnEntry {
         let urls: Vec<String> = config.advertise_peer.iter().map(Url::to_string).collect();
         let pairs = urls.iter().map(|url| format!("{}={url}", config.name));
-        Own {
+        OwnEntry {
             id: cluster::member_id(&urls, token),
             text: pairs.collect::<Vec<_>>().join(","),
         }
     }
 
-    /// Its name in a registry.
+    /// The key of the entry: the member ID in hexadecimal.
     fn key(&self) -> String {
         format!("{:x}", self.id)
     }
 }
 
-/// The configuration with `--initial-cluster` as it was found; nothing if it needs no finding.
+/// Returns the configuration with the discovered `--initial-cluster`, or `None` if discovery is not configured.
 pub async fn complete(config: &Config) -> Result<Option<Config>, Refusal> {
     let Some(source) = &config.discovery else {
         return Ok(None);
@@ -97,15 +97,15 @@ pub async fn complete(config: &Config) -> Result<Option<Config>, Refusal> {
         Source::Domain(domain) => srv::find(config, domain, true).await?,
         Source::Service(service) => {
             found.token.clone_from(&service.token);
-            let own = Own::new(config, &found.token);
+            let own = OwnEntry::new(config, &found.token);
             let registry = v3::Registry::open(service).await?;
-            patiently(|| registry.join(Some(&own))).await?
+            with_retries(|| registry.join(Some(&own))).await?
         }
         Source::Directory(directory) => {
             found.token.clone_from(&directory.url);
-            let own = Own::new(config, &found.token);
+            let own = OwnEntry::new(config, &found.token);
             let registry = v2::Registry::open(directory)?;
-            patiently(|| registry.join(Some(&own))).await?
+            with_retries(|| registry.join(Some(&own))).await?
         }
     };
     info!(
@@ -115,44 +115,44 @@ pub async fn complete(config: &Config) -> Result<Option<Config>, Refusal> {
     Ok(Some(found))
 }
 
-/// The members of a cluster for somebody who is to be none, as in `--initial-cluster`.
+/// Returns the members in the format of `--initial-cluster`, without registering. The v2 proxy uses this.
 pub async fn observe(config: &Config) -> Result<String, Refusal> {
     match &config.discovery {
         None => Ok(config.initial_cluster.clone()),
         Some(Source::Domain(domain)) => Ok(srv::find(config, domain, false).await?),
         Some(Source::Service(service)) => {
             let registry = v3::Registry::open(service).await?;
-            patiently(|| registry.join(None)).await
+            with_retries(|| registry.join(None)).await
         }
         Some(Source::Directory(directory)) => {
             let registry = v2::Registry::open(directory)?;
-            patiently(|| registry.join(None)).await
+            with_retries(|| registry.join(None)).await
         }
     }
 }
 
-/// Tries until it is decided, with longer and longer pauses.
-async fn patiently(join: impl AsyncFn() -> Result<String, Failure>) -> Result<String, Refusal> {
+/// Retries transient failures with exponential backoff.
+async fn with_retries(join: impl AsyncFn() -> Result<String, Failure>) -> Result<String, Refusal> {
     let mut pause = Duration::from_secs(2);
     loop {
         match join().await {
             Ok(found) => return Ok(found),
             Err(Failure::Final(refusal)) => return Err(refusal),
-            Err(Failure::Passing(reason)) => {
+            Err(Failure::Transient(reason)) => {
                 warn!(error = reason, "retry-after" = ?pause, "cannot reach the discovery service; retrying");
                 tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(LONGEST_PAUSE);
+                pause = (pause * 2).min(MAX_BACKOFF);
             }
         }
     }
 }
 
-/// This member if it has yet to register. Refuses when all places are taken.
+/// Returns `own` if this member still has to register. Fails if the cluster is already full.
 fn unregistered<'a>(
     members: &[(String, String)],
     size: usize,
-    own: Option<&'a Own>,
-) -> Result<Option<&'a Own>, Failure> {
+    own: Option<&'a OwnEntry>,
+) -> Result<Option<&'a OwnEntry>, Failure> {
     let own = own.filter(|own| members.iter().all(|(name, _)| *name != own.key()));
     if own.is_some() {
         cluster_of(members, size, own)?;
@@ -160,12 +160,12 @@ fn unregistered<'a>(
     Ok(own)
 }
 
-/// The first `size` who registered, if all places are taken. `members` are in the order in which they came; whoever only
-/// looks needs no place among them.
+/// Returns the first `size` registered members, or `None` if there are fewer. `members` is in registration order. Fails
+/// if `own` is given and is not among them.
 fn cluster_of(
     members: &[(String, String)],
     size: usize,
-    own: Option<&Own>,
+    own: Option<&OwnEntry>,
 ) -> Result<Option<String>, Failure> {
     if members.len() < size {
         let (found, needed) = (members.len(), size - members.len());
@@ -179,22 +179,22 @@ fn cluster_of(
     let members = &members[..size];
     let texts: Vec<&str> = members.iter().map(|(_, text)| text.as_str()).collect();
     let cluster = texts.join(",");
-    let id = own.map(Own::key);
+    let id = own.map(OwnEntry::key);
     if id.is_some_and(|id| members.iter().all(|(name, _)| *name != id)) {
         return Err(Failure::Final(Refusal::Full(cluster)));
     }
     let names = Url::parse_members(&cluster);
-    let names = names.map_err(|reason| Failure::last(format!("discovery: {reason}")))?;
+    let names = names.map_err(|reason| Failure::permanent(format!("discovery: {reason}")))?;
     match names.len() == size {
         true => Ok(Some(cluster)),
-        false => Err(Failure::last("discovery: found duplicate name")),
+        false => Err(Failure::permanent("discovery: found duplicate name")),
     }
 }
 
-/// The size of the cluster, as its operator has registered it.
+/// Parses the cluster size that the operator has stored in the registry.
 fn read_size(text: &str) -> Result<usize, Failure> {
     let size = text.trim().parse::<usize>().ok().filter(|size| *size > 0);
-    size.ok_or_else(|| Failure::last("discovery: size key is bad"))
+    size.ok_or_else(|| Failure::permanent("discovery: size key is bad"))
 }
 
 #[cfg(test)]
@@ -202,9 +202,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_ones_make_the_cluster() {
+    fn first_registered_members_form_the_cluster() {
         let members = ["a", "b", "c"].map(|id| (id.to_string(), format!("{id}=http://{id}:1")));
-        let own = |id| Own {
+        let own = |id| OwnEntry {
             id,
             text: String::new(),
         };
@@ -221,7 +221,7 @@ mod tests {
         ];
         let refusal = |failure| match failure {
             Failure::Final(refusal) => refusal,
-            Failure::Passing(reason) => panic!("{reason}"),
+            Failure::Transient(reason) => panic!("{reason}"),
         };
         for (size, id, expected) in cases {
             let found = cluster_of(&members, size, id.map(own).as_ref()).map_err(refusal);

@@ -1,7 +1,7 @@
-//! `kv discovery serve`: a member of its own that hands out discovery URLs, and is the service behind them.
+//! `kv discovery serve`: runs a single-member cluster that creates and serves discovery URLs.
 //!
-//! The public service is gone. This one keeps what it hands out in the second API, as that one did, so that any cluster with
-//! `--serve-discovery` can take its place.
+//! etcd's public discovery service has shut down. Like that service, this one keeps its data in the v2 store, so any
+//! cluster with `--serve-discovery` can do the same job.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -50,12 +50,12 @@ struct Serve {
     flags: Vec<OsString>,
 }
 
-/// The definitions, for help, completions and the manual page.
+/// The command definition, for help, completions and the manual page.
 pub fn command() -> clap::Command {
     Discovery::command()
 }
 
-/// Runs the command that the words after the program's name ask for.
+/// Runs `kv discovery`. The first argument is the program's name.
 pub fn main(mut args: Vec<OsString>) -> ExitCode {
     let words = args.drain(1..);
     let named = std::iter::once(OsString::from("discovery")).chain(words);
@@ -72,7 +72,7 @@ pub fn main(mut args: Vec<OsString>) -> ExitCode {
 }
 
 impl Serve {
-    /// What starts such a member. Nobody joins it, so that any free port does for others.
+    /// Builds the flags for `kv server`. No other member joins, so the peer URL can use any free port.
     fn server_flags(self) -> impl Iterator<Item = OsString> {
         let flag = |name: &str, value: OsString| {
             let mut flag = OsString::from(format!("--{name}="));
@@ -85,7 +85,7 @@ impl Serve {
             "--listen-peer-urls=http://127.0.0.1:0".into(),
             "--initial-advertise-peer-urls=http://127.0.0.1:0".into(),
             flag("data-dir", self.data_dir.into()),
-            // Strangers get what the service is for, and nothing else that a member can do.
+            // Expose only the discovery service to anonymous clients, and no other API.
             "--enable-v2=false".into(),
             "--enable-grpc-gateway=false".into(),
             "--listen-client-urls=http://127.0.0.1:0".into(),

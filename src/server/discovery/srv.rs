@@ -1,4 +1,4 @@
-//! Members by the `SRV` records of a domain, for TLS and without.
+//! Discovers members in the DNS `SRV` records of a domain, with and without TLS.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::server::config::Config;
 use crate::server::config::source::Domain;
 use crate::util::turns::blocking;
 
-/// `--initial-cluster` as the records have it. A member has to be among them.
+/// Builds `--initial-cluster` from the records. With `is_member`, this member must be among them.
 pub async fn find(config: &Config, domain: &Domain, is_member: bool) -> Result<String, String> {
     let suffix = match domain.suffix.as_str() {
         "" => String::new(),
@@ -54,7 +54,7 @@ pub async fn find(config: &Config, domain: &Domain, is_member: bool) -> Result<S
     Ok(pairs.collect::<Vec<_>>().join(","))
 }
 
-/// The address of a host, or its name if it has none.
+/// Resolves a host to its IP address. Returns the name if that fails.
 async fn address_of(host: &str) -> String {
     let host = host.to_string();
     blocking(move || resolve(&host).unwrap_or(host)).await

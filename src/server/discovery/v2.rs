@@ -1,4 +1,4 @@
-//! A discovery URL: a registry in the second API of another cluster, as the public service had.
+//! v2 discovery: registers at a discovery URL, which is a directory in the v2 API of another cluster.
 
 use std::time::Duration;
 
@@ -18,24 +18,24 @@ use crate::net::Target;
 use crate::server::config::source::Directory;
 
 use super::Failure;
-use super::Own;
+use super::OwnEntry;
 use super::cluster_of;
 use super::read_size;
 use super::unregistered;
 
-/// How long the service may take to answer. It needs moments, and is asked again. For a change it has a minute.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for one request. It is short because failed requests are retried. A watch waits 12 times as long, a minute.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Registry {
     dialer: Dialer,
     target: Target,
-    /// What requests are addressed to.
+    /// The value of the Host header.
     host: String,
-    /// The directory of this cluster; behind a proxy, with the address before it.
+    /// The path of this cluster's directory. With a proxy, it is the absolute URL.
     path: String,
 }
 
-/// The parts of `scheme://host/path`.
+/// Splits `scheme://host/path` into whether it uses TLS, the host, and the path.
 fn split(url: &str) -> Option<(bool, &str, &str)> {
     let (scheme, rest) = url.split_once("://")?;
     let secure = match scheme {
@@ -91,12 +91,12 @@ impl Registry {
         Ok(registry)
     }
 
-    async fn ask(
+    async fn send(
         &self,
         method: Method,
         rest: &str,
         body: String,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Page, Failure> {
         let request = Request::builder()
             .method(method)
@@ -107,32 +107,32 @@ impl Registry {
                 HeaderValue::from_static("application/x-www-form-urlencoded"),
             )
             .body(Full::new(Bytes::from(body)));
-        let request = request.map_err(|error| Failure::last(error.to_string()))?;
-        let page = self.dialer.fetch(&self.target, request, patience).await;
-        page.map_err(|error| Failure::Passing(error.to_string()))
+        let request = request.map_err(|error| Failure::permanent(error.to_string()))?;
+        let page = self.dialer.fetch(&self.target, request, timeout).await;
+        page.map_err(|error| Failure::Transient(error.to_string()))
     }
 
-    async fn get(&self, rest: &str, patience: Duration) -> Result<(Page, Value), Failure> {
-        let page = self.ask(Method::GET, rest, String::new(), patience).await?;
+    async fn get(&self, rest: &str, timeout: Duration) -> Result<(Page, Value), Failure> {
+        let page = self.send(Method::GET, rest, String::new(), timeout).await?;
         if page.status.is_server_error() {
-            return Err(Failure::Passing(page.text()));
+            return Err(Failure::Transient(page.text()));
         }
-        let bad = |_| Failure::last("discovery: bad discovery endpoint");
+        let bad = |_| Failure::permanent("discovery: bad discovery endpoint");
         let value = serde_json::from_slice(&page.body).map_err(bad)?;
         Ok((page, value))
     }
 
     async fn size(&self) -> Result<usize, Failure> {
-        let (page, value) = self.get("/_config/size", PATIENCE).await?;
+        let (page, value) = self.get("/_config/size", REQUEST_TIMEOUT).await?;
         if page.status == StatusCode::NOT_FOUND {
-            return Err(Failure::last("discovery: size key not found"));
+            return Err(Failure::permanent("discovery: size key not found"));
         }
         read_size(value["node"]["value"].as_str().unwrap_or_default())
     }
 
-    /// Who has registered, the first one first, and the index at which that was so.
+    /// Returns the registered members in registration order, and the store index of the listing.
     async fn members(&self) -> Result<(Vec<(String, String)>, u64), Failure> {
-        let (page, value) = self.get("", PATIENCE).await?;
+        let (page, value) = self.get("", REQUEST_TIMEOUT).await?;
         let index = page.headers.get("x-etcd-index");
         let index = index.and_then(|index| index.to_str().ok()?.parse().ok());
         let nodes = value["node"]["nodes"].as_array();
@@ -151,8 +151,8 @@ impl Registry {
         Ok((members.collect(), index.unwrap_or(0)))
     }
 
-    /// Registers this member, if it is to be one, and returns once the cluster is complete.
-    pub async fn join(&self, own: Option<&Own>) -> Result<String, Failure> {
+    /// Registers this member if `own` is given, and waits until the cluster is complete.
+    pub async fn join(&self, own: Option<&OwnEntry>) -> Result<String, Failure> {
         let size = self.size().await?;
         let (members, _) = self.members().await?;
         if let Some(own) = unregistered(&members, size, own)? {
@@ -164,13 +164,13 @@ impl Registry {
                     .replace('&', "%26")
                     .replace('+', "%2B")
             );
-            let page = self.ask(Method::PUT, &rest, form, PATIENCE).await?;
+            let page = self.send(Method::PUT, &rest, form, REQUEST_TIMEOUT).await?;
             match page.status {
                 status if status.is_success() => {}
                 StatusCode::PRECONDITION_FAILED => {
-                    return Err(Failure::last("discovery: found duplicate id"));
+                    return Err(Failure::permanent("discovery: found duplicate id"));
                 }
-                _ => return Err(Failure::Passing(page.text())),
+                _ => return Err(Failure::Transient(page.text())),
             }
         }
         loop {
@@ -179,9 +179,9 @@ impl Registry {
                 return Ok(cluster);
             }
             let rest = format!("?wait=true&recursive=true&waitIndex={}", index + 1);
-            // Whatever happens, or if nothing does for a while, the list tells.
+            // Ignore the result, including a timeout: the next iteration reads the list again.
             let _ = self
-                .ask(Method::GET, &rest, String::new(), 12 * PATIENCE)
+                .send(Method::GET, &rest, String::new(), 12 * REQUEST_TIMEOUT)
                 .await;
         }
     }

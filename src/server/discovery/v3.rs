@@ -1,4 +1,4 @@
-//! A registry below `/_etcd/registry/TOKEN` in another cluster.
+//! v3 discovery: registers under `/_etcd/registry/TOKEN` in another cluster.
 
 use crate::client;
 use crate::client::Client;
@@ -12,7 +12,7 @@ use crate::proto::etcdserverpb::range_request::SortTarget;
 use crate::server::config::source::Service;
 
 use super::Failure;
-use super::Own;
+use super::OwnEntry;
 use super::cluster_of;
 use super::read_size;
 use super::unregistered;
@@ -22,8 +22,8 @@ pub struct Registry {
     token: String,
 }
 
-fn passing(error: client::Error) -> Failure {
-    Failure::Passing(error.to_string())
+fn transient(error: client::Error) -> Failure {
+    Failure::Transient(error.to_string())
 }
 
 impl Registry {
@@ -55,13 +55,13 @@ impl Registry {
             key: self.path("_config/size").into(),
             ..RangeRequest::default()
         };
-        let found = self.client.kv().range(request).await.map_err(passing)?;
+        let found = self.client.kv().range(request).await.map_err(transient)?;
         let size = found.kvs.first();
-        let missing = || Failure::last("discovery: size key not found");
+        let missing = || Failure::permanent("discovery: size key not found");
         read_size(&String::from_utf8_lossy(&size.ok_or_else(missing)?.value))
     }
 
-    /// Who has registered, the first one first, and the revision at which that was so.
+    /// Returns the registered members in registration order, and the revision of the listing.
     async fn members(&self) -> Result<(Vec<(String, String)>, i64), Failure> {
         let prefix = self.path("members/");
         let request = RangeRequest {
@@ -71,7 +71,7 @@ impl Registry {
             sort_target: SortTarget::Create as i32,
             ..RangeRequest::default()
         };
-        let found = self.client.kv().range(request).await.map_err(passing)?;
+        let found = self.client.kv().range(request).await.map_err(transient)?;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let members = found.kvs.iter().map(|kv| {
             let name = text(&kv.key[prefix.len()..]);
@@ -81,8 +81,8 @@ impl Registry {
         Ok((members.collect(), revision))
     }
 
-    /// Registers this member, if it is to be one, and returns once the cluster is complete.
-    pub async fn join(&self, own: Option<&Own>) -> Result<String, Failure> {
+    /// Registers this member if `own` is given, and waits until the cluster is complete.
+    pub async fn join(&self, own: Option<&OwnEntry>) -> Result<String, Failure> {
         let size = self.size().await?;
         let (members, _) = self.members().await?;
         if let Some(own) = unregistered(&members, size, own)? {
@@ -91,7 +91,7 @@ impl Registry {
                 value: own.text.clone().into(),
                 ..PutRequest::default()
             };
-            self.client.kv().put(request).await.map_err(passing)?;
+            self.client.kv().put(request).await.map_err(transient)?;
         }
         let prefix = self.path("members/");
         loop {
@@ -106,9 +106,9 @@ impl Registry {
                 ..WatchCreateRequest::default()
             };
             let watcher = self.client.watch().create(request).await;
-            let mut watcher = watcher.map_err(passing)?;
-            // Whatever it is, the list tells.
-            watcher.next().await.transpose().map_err(passing)?;
+            let mut watcher = watcher.map_err(transient)?;
+            // Ignore the event's content: the next iteration reads the list again.
+            watcher.next().await.transpose().map_err(transient)?;
         }
     }
 }
