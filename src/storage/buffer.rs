@@ -1,8 +1,8 @@
 //! The tables of a member: a write buffer in front of an engine.
 //!
-//! Writes are readable at once. A thread of its own brings them to the engine later (`buffer/engine_thread.rs`). It takes
-//! what has gathered as one generation, which the engine then holds as a whole or not at all. Readers see buffer and
-//! engine as one. Whoever writes faster than the engine can follow has to wait.
+//! Writes are readable immediately. A dedicated thread writes them to the engine later (`buffer/engine_thread.rs`).
+//! It takes the buffered writes as one generation, which the engine stores atomically. Reads merge the buffer and the
+//! engine. A writer that is faster than the engine blocks (back-pressure).
 //!
 //! Every value carries a checksum over table, key and value, checked on every read from the engine.
 
@@ -36,24 +36,24 @@ use super::Pair;
 use super::Result;
 use super::Table;
 use super::View;
-use super::engine::seat::Seat;
+use super::engine::slot::EngineSlot;
 use super::free_space::FreeSpace;
 use super::successor::Ready;
 use super::successor::Replaced;
 use crate::error::Fault;
 use crate::util::worker::Worker;
 
-/// When the buffer hands its writes to the engine.
+/// When the buffer is flushed to the engine.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Longest time a write stays only in the buffer.
     pub interval: Duration,
-    /// Bytes of writes after which it does not wait for the interval.
+    /// With this many buffered bytes, flush without waiting for the interval.
     pub bytes: usize,
 }
 
 impl Default for Options {
-    /// A flush is half a dozen syncs that the log waits behind, and rewrites the page it ends in.
+    /// Flushes should be rare: each one takes about six syncs, which delay the log's syncs, and rewrites the last page.
     fn default() -> Options {
         Options {
             interval: Duration::from_secs(1),
@@ -62,7 +62,7 @@ impl Default for Options {
     }
 }
 
-/// A writer waits when this much has gathered behind the generation that the engine is busy with.
+/// A writer blocks when this many bytes are buffered in addition to the generation that is being flushed.
 const BACKLOG_BYTES: usize = 16 << 20;
 
 pub type Durable = Box<dyn Fn() -> u64 + Send + Sync>;
@@ -74,7 +74,7 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// Starts the engine thread. `durable` answers up to which log index this member's log has been synced;
+    /// Starts the engine thread. `durable` returns the index up to which this member's log has been synced;
     /// `fatal` is called once, with the reason, when the engine fails.
     pub fn open(
         engine: Box<dyn Engine>,
@@ -86,7 +86,7 @@ impl Tables {
         let id = record::id(&*engine, &live)?;
         let shared = Arc::new(Shared {
             id: AtomicU64::new(id),
-            engine: Seat::new(engine),
+            engine: EngineSlot::new(engine),
             options,
             durable,
             fatal,
@@ -102,18 +102,18 @@ impl Tables {
             done: Condvar::new(),
             worker: Worker::new(),
         });
-        let theirs = shared.clone();
+        let for_thread = shared.clone();
         let started = shared
             .worker
-            .start("engine", move || engine_thread::run(&theirs));
+            .start("engine", move || engine_thread::run(&for_thread));
         started.map_err(|error| {
             Fault::io("start the storage thread for", shared.engine.path(), error)
         })?;
         Ok(Tables { shared })
     }
 
-    /// From now on a read that meets damage is as fatal as one that the disk fails, if `may` says so at that moment.
-    /// Otherwise only the read fails. Whoever reads may hold locks while `may` is asked.
+    /// Makes a read that finds damaged data fatal, like an I/O error, if `may` returns true at that moment.
+    /// Otherwise only the read fails. The reader may hold locks while `may` is called.
     pub fn stop_on_damage(&self, may: impl Fn() -> bool + Send + Sync + 'static) {
         self.shared.stops_on_damage.get_or_init(|| Box::new(may));
     }
@@ -123,7 +123,7 @@ impl Tables {
         self.shared.free_space.get_or_init(|| space);
     }
 
-    /// Notes that a record is damaged, though it could be read, or is missing. See [`Tables::stop_on_damage`].
+    /// Reports a record that is missing, or that was readable but is invalid. See [`Tables::stop_on_damage`].
     pub fn note_damage(&self, fault: &Fault) {
         self.shared.note_damage(fault);
     }
@@ -133,13 +133,13 @@ impl Tables {
         self.shared.damage.get().map(String::as_str)
     }
 
-    /// A number of these tables alone, drawn when they were made.
+    /// A random ID, chosen when the tables were created, that distinguishes them from all others.
     pub fn id(&self) -> u64 {
         self.shared.id.load(Ordering::Acquire)
     }
 
-    /// How many pairs are in [`Table::Revisions`] and in all other tables by the engine's own count, as of
-    /// its last flush; `None` if they were never counted apart.
+    /// The number of pairs in [`Table::Revisions`] and in all other tables, as of the last flush. `None` for older
+    /// data, in which they were not counted separately.
     pub fn pairs(&self) -> Option<(u64, u64)> {
         let live = self.shared.live.lock();
         let others = live.others?;
@@ -152,7 +152,7 @@ impl Tables {
         if batch.is_empty() {
             return;
         }
-        self.shared.wait_for_room();
+        self.shared.wait_for_capacity();
         let (was_empty, bytes) = {
             let mut buffer = self.shared.buffer.write();
             let was_empty = buffer.active.is_empty();
@@ -163,22 +163,22 @@ impl Tables {
         };
         let full = bytes >= self.shared.options.bytes;
         if was_empty || full {
-            self.shared.announce(full);
+            self.shared.notify_work(full);
         }
     }
 
-    /// False while [`Tables::write`] would block. Whoever shares its thread with others waits for this instead.
+    /// False while [`Tables::write`] would block. Async tasks wait for this instead of blocking the runtime.
     pub fn has_room(&self) -> bool {
         self.shared.has_room() || self.shared.control.lock().check().is_err()
     }
 
-    /// Returns true while so much waits for the engine that whoever can should write later: soon everybody will
-    /// have to wait.
+    /// Returns true while the backlog is at least half of its limit. Writes that can be delayed should be, or all
+    /// writes will soon block.
     pub fn is_behind(&self) -> bool {
         self.shared.waiting_bytes.load(Ordering::Relaxed) >= BACKLOG_BYTES / 2
     }
 
-    /// True while a read may have to wait for long. Whoever shares its thread with others reads aside then.
+    /// True while a read may block for a long time. Async tasks should then read on a blocking thread.
     pub fn keeps_readers_out(&self) -> bool {
         self.shared.engine.keeps_readers_out()
     }
@@ -195,7 +195,7 @@ impl Tables {
         let mut control = shared.control.lock();
         control.flush_upto = control.flush_upto.max(batches);
         control.no_space = None;
-        shared.hurry(&mut control);
+        shared.wake_engine_thread(&mut control);
         while control.persisted < batches {
             control.check()?;
             if let Some(fault) = &control.no_space {
@@ -206,13 +206,13 @@ impl Tables {
         Ok(())
     }
 
-    /// Bytes of live pairs, where everything counts as live that the engine does not have yet.
+    /// Bytes of live pairs. All buffered bytes count as live.
     pub fn live(&self) -> u64 {
         let buffer = self.shared.buffer.read();
         self.shared.live.lock().bytes + buffer.bytes()
     }
 
-    /// Bytes that the engine does not have yet.
+    /// Bytes that are not yet flushed to the engine.
     pub fn buffered(&self) -> u64 {
         self.shared.buffer.read().bytes()
     }
@@ -222,14 +222,14 @@ impl Tables {
         Ok((self.shared.engine.size()?, self.live()))
     }
 
-    /// Gives unused space back; blocks until done. See [`Engine::compact`].
+    /// Returns unused space to the file system; blocks until done. See [`Engine::compact`].
     pub fn compact(&self) -> Result<()> {
-        let (answer, wait) = mpsc::channel();
+        let (reply, wait) = mpsc::channel();
         {
             let mut control = self.shared.control.lock();
             control.check()?;
-            control.compactions.push(answer);
-            self.shared.hurry(&mut control);
+            control.compactions.push(reply);
+            self.shared.wake_engine_thread(&mut control);
         }
         match wait.recv() {
             Ok(result) => result,
@@ -237,18 +237,18 @@ impl Tables {
         }
     }
 
-    /// Returns once the engine thread has done what it was at, which can take long.
+    /// Blocks until the engine thread has finished its current work, which can take a long time.
     pub fn settle(&self) {
-        let (answer, wait) = mpsc::channel();
+        let (reply, wait) = mpsc::channel();
         {
             let mut control = self.shared.control.lock();
             if control.check().is_err() {
                 return;
             }
-            control.settling.push(answer);
-            self.shared.hurry(&mut control);
+            control.settling.push(reply);
+            self.shared.wake_engine_thread(&mut control);
         }
-        // It also ends when the thread does.
+        // This also returns if the thread exits.
         let _ = wait.recv();
     }
 
@@ -257,15 +257,15 @@ impl Tables {
         self.shared.control.lock().check().is_err()
     }
 
-    /// Lets another engine take the place of this one. What is still on its way into the old one is dropped
-    /// with it, and nobody may write meanwhile. The caller deletes the old files when it drops the result.
+    /// Replaces the engine with `ready` and discards all buffered writes. The caller must not write meanwhile.
+    /// Dropping the result deletes the old files.
     pub fn replace(&self, ready: Ready) -> Result<Replaced> {
-        let (answer, wait) = mpsc::channel();
+        let (reply, wait) = mpsc::channel();
         {
             let mut control = self.shared.control.lock();
             control.check()?;
-            control.replacement = Some((ready, answer));
-            self.shared.hurry(&mut control);
+            control.replacement = Some((ready, reply));
+            self.shared.wake_engine_thread(&mut control);
         }
         match wait.recv() {
             Ok(result) => result,
@@ -279,8 +279,8 @@ impl Tables {
         record::check(&self.shared.engine).map(drop)
     }
 
-    /// Flushes and stops the engine thread. What the log does not hold durably by then stays unwritten.
-    /// Nothing can be read any more.
+    /// Flushes and stops the engine thread. Changes that are not durable in the log by then are not flushed.
+    /// Afterwards, reads from the engine fail.
     pub fn close(&self) -> Result<()> {
         self.stop(Stop::Flushed);
         self.shared.engine.close();
@@ -291,17 +291,17 @@ impl Tables {
         {
             let mut control = self.shared.control.lock();
             control.stop.get_or_insert(how);
-            self.shared.hurry(&mut control);
+            self.shared.wake_engine_thread(&mut control);
         }
-        // A panic there has been reported by the panic hook and stands in `control.failed`.
+        // If the thread panicked, the panic hook has reported it and `control.failed` is set.
         let _ = self.shared.worker.finish(|| {});
     }
 }
 
-/// Nothing is flushed, as in a crash: whoever wants it calls [`Tables::close`].
+/// Dropping does not flush, like a crash. Call [`Tables::close`] to flush.
 impl Drop for Tables {
     fn drop(&mut self) {
-        self.stop(Stop::AtOnce);
+        self.stop(Stop::Immediately);
     }
 }
 
@@ -341,7 +341,7 @@ impl View for Tables {
 struct Shared {
     /// See [`Tables::id`].
     id: AtomicU64,
-    engine: Seat,
+    engine: EngineSlot,
     options: Options,
     durable: Durable,
     fatal: Fatal,
@@ -351,18 +351,18 @@ struct Shared {
     damage: OnceLock<String>,
     /// See [`Tables::spare_full_disk`].
     free_space: OnceLock<Arc<FreeSpace>>,
-    /// What the engine does not have yet: all read it, who applies adds to it, the engine thread takes it.
+    /// Writes that are not yet in the engine. The apply loop adds them, and the engine thread takes them.
     buffer: RwLock<Buffer>,
     /// `buffer.active.bytes`, to be read without the lock.
     waiting_bytes: AtomicUsize,
     flushed: AtomicU64,
     /// As of the last flush.
     live: Mutex<Live>,
-    /// Between the engine thread and all who want something of it.
+    /// Requests to the engine thread, and its progress.
     control: Mutex<Control>,
     /// Wakes the engine thread.
     work: Condvar,
-    /// Wakes those who wait for the engine thread.
+    /// Wakes callers that wait for the engine thread.
     done: Condvar,
     worker: Worker,
 }
@@ -370,7 +370,7 @@ struct Shared {
 #[derive(Default)]
 struct Buffer {
     active: Generation,
-    /// On its way into the engine.
+    /// The generation that is being flushed.
     frozen: Option<Arc<Generation>>,
 }
 
@@ -397,13 +397,13 @@ impl Buffer {
 #[derive(Clone, Copy)]
 enum Stop {
     Flushed,
-    AtOnce,
+    Immediately,
 }
 
-/// What the engine thread is asked to do, and how far it is.
+/// Requests to the engine thread, and its progress.
 #[derive(Default)]
 struct Control {
-    /// When the active generation got its first write, or readers had filled the memory.
+    /// When the active generation got its first write, or a scan found that the engine uses too much memory.
     waiting_since: Option<Instant>,
     full: bool,
     flush_upto: u64,
@@ -416,12 +416,12 @@ struct Control {
     settling: Vec<mpsc::Sender<()>>,
     replacement: Option<(Ready, mpsc::Sender<Result<Replaced>>)>,
     stop: Option<Stop>,
-    /// The engine thread has ended, and why if it was not asked to.
+    /// Whether the engine thread has exited, and the fault if it failed.
     ended: bool,
     failed: Option<Fault>,
-    /// Without a thread: somebody does its work, and when the next turn comes.
+    /// Simulation only: whether a step is running, and when the next step is scheduled.
     busy: bool,
-    called: Option<Instant>,
+    scheduled_at: Option<Instant>,
 }
 
 impl Control {
@@ -431,7 +431,7 @@ impl Control {
             .map_or(Ok(()), |fault| Err(fault.again()))
     }
 
-    /// An error if nothing will be written any more.
+    /// Fails if the engine thread has failed or exited.
     fn check(&self) -> Result<()> {
         self.failure()?;
         if self.ended {
@@ -440,7 +440,7 @@ impl Control {
         Ok(())
     }
 
-    /// True if somebody waits for the engine thread.
+    /// True if a caller is waiting for the engine thread.
     fn is_awaited(&self) -> bool {
         self.flush_upto > self.persisted
             || !self.compactions.is_empty()
@@ -455,7 +455,7 @@ impl Shared {
         self.waiting_bytes.load(Ordering::Relaxed) < BACKLOG_BYTES
     }
 
-    fn wait_for_room(self: &Arc<Self>) {
+    fn wait_for_capacity(self: &Arc<Self>) {
         if self.has_room() {
             return;
         }
@@ -463,32 +463,32 @@ impl Shared {
         while !self.has_room() && control.check().is_ok() {
             self.worker.wait(&mut control, &self.done, |control| {
                 control.flush_upto = control.flush_upto.max(control.persisted + 1);
-                self.hurry(control);
+                self.wake_engine_thread(control);
             });
         }
     }
 
-    fn announce(self: &Arc<Self>, full: bool) {
+    fn notify_work(self: &Arc<Self>, full: bool) {
         let mut control = self.control.lock();
-        let news = full || control.waiting_since.is_none();
+        let must_wake = full || control.waiting_since.is_none();
         control.waiting_since.get_or_insert_with(Instant::now);
         control.full |= full;
-        if news {
+        if must_wake {
             self.worker
-                .call(&self.work, |turns| self.ask(turns, &mut control));
+                .call(&self.work, |turns| self.schedule_step(turns, &mut control));
         }
     }
 
-    /// Has the work done that the caller is about to wait for.
-    fn hurry(self: &Arc<Self>, control: &mut MutexGuard<'_, Control>) {
+    /// Wakes the engine thread before the caller waits for it. In a simulation, does its work on the calling thread.
+    fn wake_engine_thread(self: &Arc<Self>, control: &mut MutexGuard<'_, Control>) {
         self.worker.call(&self.work, |_| {
             while control.is_awaited() && !control.ended && !control.busy {
-                MutexGuard::unlocked(control, || self.turn());
+                MutexGuard::unlocked(control, || self.step());
             }
         });
     }
 
-    /// Adds the first pairs of a range to `found`; continues behind what was looked at.
+    /// Adds the first pairs of a range to `found`. Returns the key at which to continue, if there may be more.
     fn scan(
         self: &Arc<Self>,
         table: Table,
@@ -498,16 +498,16 @@ impl Shared {
         found: &mut Vec<Pair>,
     ) -> Result<ControlFlow<(), Bytes>> {
         let limit = budget.pairs;
-        let mut ours = {
+        let mut buffered = {
             let buffer = self.buffer.read();
             buffer.changes(table, from, to, limit.saturating_add(1))
         };
-        let mut next = match ours.len() > limit {
-            true => ours.pop().map(|(key, _)| key),
+        let mut next = match buffered.len() > limit {
+            true => buffered.pop().map(|(key, _)| key),
             false => None,
         };
-        // Each deletion of ours can hide one pair of the engine's.
-        let hidden = ours.iter().filter(|(_, value)| value.is_none()).count();
+        // Each buffered deletion can hide one pair of the engine.
+        let hidden = buffered.iter().filter(|(_, value)| value.is_none()).count();
         let end = next.as_deref().or(to);
         let pairs = limit.saturating_add(hidden);
         let checksums = pairs.saturating_mul(record::CHECKSUM_BYTES);
@@ -520,23 +520,23 @@ impl Shared {
         if let Some((last, _)) = sealed.last()
             && wanted.is_spent_by(&sealed)
         {
-            // The engine may have more behind its last pair, so ours there have to wait.
-            ours.retain(|(key, _)| key <= last);
+            // The engine may have more pairs after this one, so later buffered changes are left for the next call.
+            buffered.retain(|(key, _)| key <= last);
             next = Some([&last[..], &[0]].concat().into());
         }
         if self.engine.is_bloated() {
-            self.announce(false);
+            self.notify_work(false);
         }
-        let theirs = sealed.into_iter().map(|(key, sealed)| {
+        let stored = sealed.into_iter().map(|(key, sealed)| {
             let value = record::unseal(self.engine.path(), table, &key, sealed)?;
             Ok((key, value))
         });
-        let theirs = self.check(theirs.collect::<Result<Vec<Pair>>>())?;
-        found.extend(overlay(ours, theirs, budget));
+        let stored = self.check(stored.collect::<Result<Vec<Pair>>>())?;
+        found.extend(overlay(buffered, stored, budget));
         Ok(next.map_or(ControlFlow::Break(()), ControlFlow::Continue))
     }
 
-    /// Stops the member if its disk could not be read: an engine may refuse every read after that.
+    /// Handles a failed read. An I/O error stops the member, because the engine may fail every later read.
     fn check<T>(&self, read: Result<T>) -> Result<T> {
         match &read {
             Err(fault @ Fault::Io { .. }) => (self.fatal)(fault.again()),
@@ -561,20 +561,20 @@ impl Shared {
     }
 }
 
-/// Merges two runs in key order as far as `budget` allows; `ours` wins, and a value of `None` hides the key.
+/// Merges two sorted runs as far as `budget` allows. `buffered` wins, and a value of `None` hides the key.
 pub(super) fn overlay(
-    ours: Vec<(Bytes, Option<Bytes>)>,
-    theirs: Vec<Pair>,
+    buffered: Vec<(Bytes, Option<Bytes>)>,
+    stored: Vec<Pair>,
     budget: &mut Budget,
 ) -> Vec<Pair> {
-    let mut merged = Vec::with_capacity(budget.pairs.min(ours.len() + theirs.len()));
-    let mut ours = ours.into_iter().peekable();
-    let mut theirs = theirs.into_iter().peekable();
+    let mut merged = Vec::with_capacity(budget.pairs.min(buffered.len() + stored.len()));
+    let mut buffered = buffered.into_iter().peekable();
+    let mut stored = stored.into_iter().peekable();
     while !budget.is_spent() {
-        let take_ours = match (ours.peek(), theirs.peek()) {
+        let take_buffered = match (buffered.peek(), stored.peek()) {
             (Some((own, _)), Some((other, _))) => {
                 if own == other {
-                    theirs.next();
+                    stored.next();
                     continue;
                 }
                 own < other
@@ -583,9 +583,9 @@ pub(super) fn overlay(
             (None, Some(_)) => false,
             (None, None) => break,
         };
-        let next = match take_ours {
-            true => ours.next().and_then(|(key, value)| Some((key, value?))),
-            false => theirs.next(),
+        let next = match take_buffered {
+            true => buffered.next().and_then(|(key, value)| Some((key, value?))),
+            false => stored.next(),
         };
         if let Some((key, value)) = next {
             budget.spend(&key, &value);

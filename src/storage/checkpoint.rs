@@ -1,13 +1,13 @@
-//! One file beside the engine that saves a start from reading every record: a header, then blocks.
+//! The checkpoint file, which lets a member start without reading every record: a header, then blocks.
 //!
-//! What is in the blocks is in `mvcc/checkpoint.rs`. The file is written under another name and renamed when
-//! it is whole and durable, so there is the old one or the new one. Each frame's checksum continues that of
-//! the frame before, so none can be missing, doubled or moved.
+//! `mvcc/checkpoint.rs` defines the contents of the blocks. The file is written under a temporary name and renamed
+//! when it is complete and durable, so a crash leaves either the old or the new file. Each frame's checksum continues
+//! that of the previous frame, so a missing, duplicated or reordered frame is detected.
 //!
 //! ```text
 //! header   "kv-index" | format u32 | cluster u64 | member u64 | engine u64 | applied u64 | CRC32C
 //! block    length u32 | bytes | CRC32C
-//! end      a block of length 0, and nothing behind it
+//! end      a block of length 0, at the end of the file
 //! ```
 
 use std::path::Path;
@@ -27,8 +27,8 @@ const MAGIC: &[u8; 8] = b"kv-index";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 48;
 
-/// Longer blocks are not written, and not believed.
-const BLOCK_LIMIT: usize = 64 << 20;
+/// Longer blocks are never written, so a greater length in the file is corruption.
+const MAX_BLOCK_BYTES: usize = 64 << 20;
 
 /// Bytes written between two syncs.
 const SYNC_BYTES: u64 = 4 << 20;
@@ -36,7 +36,7 @@ const SYNC_BYTES: u64 = 4 << 20;
 /// Bytes read at once.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// What a checkpoint belongs to.
+/// Identifies the data that a checkpoint belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner {
     pub cluster_id: u64,
@@ -50,8 +50,8 @@ fn header(owner: Owner, applied: u64) -> [u8; HEADER_BYTES] {
     header[..8].copy_from_slice(MAGIC);
     header[8..12].copy_from_slice(&FORMAT.to_le_bytes());
     let numbers = [owner.cluster_id, owner.member_id, owner.engine, applied];
-    for (place, number) in header[12..44].chunks_exact_mut(8).zip(numbers) {
-        place.copy_from_slice(&number.to_le_bytes());
+    for (field, number) in header[12..44].chunks_exact_mut(8).zip(numbers) {
+        field.copy_from_slice(&number.to_le_bytes());
     }
     let sum = crc32c::crc32c(&header[..44]);
     header[44..].copy_from_slice(&sum.to_le_bytes());
@@ -75,7 +75,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Begins a checkpoint in `dir` for what was applied up to log index `applied`.
+    /// Starts a checkpoint in `dir` of the state at log index `applied`.
     pub fn create(disk: Arc<dyn Disk>, dir: &Path, owner: Owner, applied: u64) -> Result<Writer> {
         let file = disk.open(&dir.join(UNFINISHED), true)?;
         file.set_len(0)?;
@@ -91,9 +91,12 @@ impl Writer {
         })
     }
 
-    /// Adds a block, which is not empty.
+    /// Appends a block, which must not be empty.
     pub fn append(&mut self, block: &[u8]) -> Result<()> {
-        assert!((1..=BLOCK_LIMIT).contains(&block.len()), "a block's size");
+        assert!(
+            (1..=MAX_BLOCK_BYTES).contains(&block.len()),
+            "a block's size"
+        );
         self.frame(block)
     }
 
@@ -103,7 +106,7 @@ impl Writer {
         let frame = [&length[..], block, &self.chain.to_le_bytes()].concat();
         self.file.write_at(&frame, self.offset)?;
         self.offset += frame.len() as u64;
-        // A single sync of everything would hold up the log's.
+        // One large sync at the end would delay the log's syncs.
         if self.offset - self.synced >= SYNC_BYTES {
             self.file.sync()?;
             self.synced = self.offset;
@@ -111,16 +114,16 @@ impl Writer {
         Ok(())
     }
 
-    /// Ends the file, which nobody reads yet.
+    /// Writes the end marker and syncs. The file is not used before [`Writer::publish`].
     pub fn finish(&mut self) -> Result<()> {
         self.frame(&[])?;
         self.file.sync()
     }
 
-    /// Makes a finished checkpoint the one that a start reads. Returns its size. After a failure it may be that one all
-    /// the same.
+    /// Renames the finished checkpoint so that the next start reads it. Returns its size. After an error, the rename
+    /// may still have happened.
     ///
-    /// The engine must hold what was applied up to its index durably by now.
+    /// The engine must already be durable up to the checkpoint's log index.
     pub fn publish(self) -> Result<u64> {
         let (from, to) = (self.dir.join(UNFINISHED), self.dir.join(FILE));
         self.disk.rename(&from, &to)?;
@@ -128,9 +131,9 @@ impl Writer {
         Ok(self.offset)
     }
 
-    /// Gives up.
+    /// Deletes the unfinished file.
     pub fn abandon(self) {
-        // What stays behind is overwritten by the next one.
+        // If this fails, the next checkpoint overwrites the file.
         let _ = self.disk.remove(&self.dir.join(UNFINISHED));
     }
 }
@@ -143,7 +146,7 @@ pub struct Reader {
     applied: u64,
     chain: u32,
     window: Vec<u8>,
-    /// Where the rest of the window begins in it, and where the window ends in the file.
+    /// The read position in `window`, and the file offset at which `window` ends.
     at: usize,
     offset: u64,
     ended: bool,
@@ -152,7 +155,7 @@ pub struct Reader {
 impl Reader {
     /// Opens the checkpoint in `dir`, if there is one.
     ///
-    /// One that is damaged or belongs to something else is damage; a newer format is refused.
+    /// A checkpoint that is corrupt or has another owner is reported as damage. A newer format is rejected.
     pub fn open(disk: &dyn Disk, dir: &Path, owner: Owner) -> Result<Option<Reader>> {
         let path = dir.join(FILE);
         if !exists(disk, dir)? {
@@ -194,7 +197,7 @@ impl Reader {
         &self.path
     }
 
-    /// The log index of the last entry that it may know of.
+    /// The log index of the last entry that the checkpoint may include.
     pub fn applied(&self) -> u64 {
         self.applied
     }
@@ -205,7 +208,7 @@ impl Reader {
             return Ok(None);
         }
         let length = u32::from_le_bytes(self.take()?) as usize;
-        if length > BLOCK_LIMIT || length as u64 > self.length {
+        if length > MAX_BLOCK_BYTES || length as u64 > self.length {
             return Err(self.damaged());
         }
         self.fill(length + 4)?;
@@ -233,7 +236,7 @@ impl Reader {
         Ok(taken)
     }
 
-    /// Makes the window hold at least `length` more bytes.
+    /// Reads until the window holds at least `length` unread bytes.
     fn fill(&mut self, length: usize) -> Result<()> {
         if self.window.len() - self.at >= length {
             return Ok(());
@@ -257,14 +260,14 @@ impl Reader {
     }
 }
 
-/// Returns true if there is a checkpoint in `dir`, sound or not.
+/// Returns true if there is a checkpoint in `dir`, valid or not.
 pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool> {
     Ok(disk.list(dir)?.contains(&dir.join(FILE)))
 }
 
-/// Removes the checkpoint in `dir` for good, so that no later start takes it.
+/// Durably removes the checkpoint in `dir`, so that no later start uses it.
 pub fn discard(disk: &dyn Disk, dir: &Path) -> Result<()> {
-    // In this order, for the one may become the other meanwhile.
+    // The order matters: the unfinished file may be renamed to `FILE` concurrently.
     for name in [UNFINISHED, FILE] {
         remove_if_there(disk, &dir.join(name))?;
     }
@@ -318,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_read_back() {
+    fn written_blocks_are_read_back() {
         let many: Vec<_> = (0..100).map(|i| vec![i as u8; 40_000]).collect();
         for blocks in [blocks(), many, Vec::new()] {
             let (disk, dir) = written(&blocks);
@@ -329,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_is_just_being_finished_can_be_discarded() {
+    fn discard_succeeds_during_a_concurrent_publish() {
         let (disk, dir) = written(&blocks());
         let (unfinished, finished) = (dir.join(UNFINISHED), dir.join(FILE));
         std::thread::scope(|scope| {
@@ -337,7 +340,7 @@ mod tests {
                 for _ in 0..1000 {
                     disk.open(&unfinished, true).expect("made");
                     std::thread::sleep(Duration::from_micros(20));
-                    // It may be gone already.
+                    // `discard` may have removed it already.
                     disk.rename(&unfinished, &finished).ok();
                     std::thread::sleep(Duration::from_micros(20));
                 }
@@ -349,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_one_is_none() {
+    fn unfinished_checkpoint_is_ignored() {
         let (disk, dir) = written(&blocks());
         let mut writer = Writer::create(disk.clone(), &dir, OWNER, 99).expect("a file");
         writer.append(b"new").expect("written");
@@ -358,27 +361,27 @@ mod tests {
     }
 
     #[test]
-    fn no_wrong_byte_and_no_missing_one_passes() {
+    fn corruption_and_truncation_are_detected() {
         let (disk, dir) = written(&blocks());
         let file = disk.open(&dir.join(FILE), false).expect("the file");
-        let mut sound = vec![0; file.len().expect("a length") as usize];
-        file.read_at(&mut sound, 0).expect("read");
-        for at in 0..sound.len() {
-            file.write_at(&[sound[at] ^ 0x10], at as u64)
+        let mut valid = vec![0; file.len().expect("a length") as usize];
+        file.read_at(&mut valid, 0).expect("read");
+        for at in 0..valid.len() {
+            file.write_at(&[valid[at] ^ 0x10], at as u64)
                 .expect("written");
             assert!(read(&*disk, &dir, OWNER).is_err(), "byte {at}");
-            file.write_at(&sound[at..=at], at as u64).expect("written");
+            file.write_at(&valid[at..=at], at as u64).expect("written");
         }
-        file.write_at(b"x", sound.len() as u64).expect("written");
+        file.write_at(b"x", valid.len() as u64).expect("written");
         assert!(read(&*disk, &dir, OWNER).is_err(), "longer");
-        for length in (0..sound.len()).rev() {
+        for length in (0..valid.len()).rev() {
             file.set_len(length as u64).expect("cut");
             assert!(read(&*disk, &dir, OWNER).is_err(), "{length} bytes");
         }
     }
 
     #[test]
-    fn another_owner_and_a_newer_format_are_told() {
+    fn other_owner_and_newer_format_are_rejected() {
         let (disk, dir) = written(&blocks());
         for owner in [
             Owner { engine: 9, ..OWNER },

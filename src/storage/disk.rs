@@ -1,8 +1,7 @@
-//! The file system as a seam: the real one, and one for tests that forgets what was not synced ([`sim`]).
+//! The file system interface, with a real implementation and a simulated one that loses unsynced data ([`sim`]).
 //!
-//! Whatever is written, created, renamed or removed is only promised to survive a power loss once it was
-//! synced: contents with [`File::sync`], names with [`Disk::sync_dir`]. Files are made with mode 0600,
-//! directories with 0700.
+//! A write, creation, rename or removal is only guaranteed to survive a power loss after a sync: [`File::sync`] for
+//! contents, [`Disk::sync_dir`] for names. Files are created with mode 0600, directories with 0700.
 
 pub mod sim;
 
@@ -28,16 +27,16 @@ use super::engine;
 use super::engine::Kind;
 use crate::error::Fault;
 
-/// Stands in for a directory that cannot be locked itself.
+/// The lock file, used if the directory itself cannot be locked.
 const LOCK: &str = "LOCK";
 
-/// Directories and files, as much of them as the log and snapshots need.
+/// The directory and file operations that the log and snapshots need.
 pub trait Disk: Send + Sync + 'static {
-    /// Makes the directory and the ones above it, durably; those that are there are left as they are.
+    /// Durably creates the directory and its missing parents. Existing directories are not changed.
     fn create_dir(&self, path: &Path) -> Result<()>;
     /// Paths of everything in `dir`, in order of their names.
     fn list(&self, dir: &Path) -> Result<Vec<PathBuf>>;
-    /// Opens a file for reading and writing; `create` makes it if it is missing.
+    /// Opens a file for reading and writing. With `create`, a missing file is created.
     fn open(&self, path: &Path, create: bool) -> Result<Arc<dyn File>>;
     /// Renames a file, or a directory with all that is in it.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
@@ -52,15 +51,15 @@ pub trait Disk: Send + Sync + 'static {
             false => engine::open_unchecked(kind, dir),
         }
     }
-    /// Has a file, or a directory with all that is in it, read from the device the next time, and not from memory, as
-    /// far as the system can.
+    /// Evicts a file, or all files below a directory, from the page cache, so that the next read goes to the device.
+    /// Best effort.
     fn drop_cached(&self, _path: &Path) {}
-    /// Bytes that may still be written below `dir`, and how many its file system has in all, if that is known.
+    /// The available and the total bytes of the file system that contains `dir`, if known.
     fn free(&self, _dir: &Path) -> Option<(u64, u64)> {
         None
     }
-    /// Keeps every other process, and this one, from locking `dir` again until the lock is dropped.
-    /// Refused at once if someone holds it. Leaves no trace where the file system can lock directories.
+    /// Locks `dir` exclusively, also against this process, until the lock is dropped. Fails immediately if it is
+    /// already locked. Creates no file if the file system can lock directories.
     fn lock(&self, dir: &Path) -> Result<DirLock>;
 }
 
@@ -72,7 +71,7 @@ pub trait File: Send + Sync + 'static {
     /// Makes the contents durable. After an error the state of the file is unknown.
     fn sync(&self) -> Result<()>;
     fn set_len(&self, len: u64) -> Result<()>;
-    /// Makes the file at least `len` long with space set aside for all of it, where the file system can.
+    /// Extends the file to at least `len` bytes, and preallocates the space if the file system supports that.
     fn allocate(&self, len: u64) -> Result<()>;
     fn len(&self) -> Result<u64>;
     fn is_empty(&self) -> Result<bool> {
@@ -80,7 +79,7 @@ pub trait File: Send + Sync + 'static {
     }
 }
 
-/// Held while a directory is in use; dropping it, or the end of the process, lets the next one in.
+/// An exclusive lock on a directory. It is released when dropped or when the process exits.
 pub struct DirLock {
     _held: Box<dyn Any + Send + Sync>,
 }
@@ -90,7 +89,7 @@ pub fn lock_dir(path: &Path) -> Result<DirLock> {
     RealDisk.lock(path)
 }
 
-/// Removes what may not be there.
+/// Removes `path`. A missing path is not an error.
 pub fn remove_if_there(disk: &dyn Disk, path: &Path) -> Result<()> {
     match disk.remove(path) {
         Err(fault) if !is_missing(&fault) => Err(fault),
@@ -98,7 +97,7 @@ pub fn remove_if_there(disk: &dyn Disk, path: &Path) -> Result<()> {
     }
 }
 
-/// What a short file says, if it is there.
+/// Returns the contents of a small text file, or `None` if it is missing.
 pub fn read_text(disk: &dyn Disk, path: &Path) -> Result<Option<String>> {
     let file = match disk.open(path, false) {
         Err(fault) if is_missing(&fault) => return Ok(None),
@@ -109,7 +108,7 @@ pub fn read_text(disk: &dyn Disk, path: &Path) -> Result<Option<String>> {
     Ok(Some(String::from_utf8_lossy(&text[..read]).into_owned()))
 }
 
-/// Has the file `name` in `dir` say something else, durably and at once.
+/// Atomically and durably replaces the contents of the file `name` in `dir`.
 pub fn replace_text(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> Result<()> {
     let unfinished = dir.join(format!("{name}.tmp"));
     let file = disk.open(&unfinished, true)?;
@@ -120,7 +119,7 @@ pub fn replace_text(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> Resu
     disk.sync_dir(dir)
 }
 
-/// Returns true if the fault is that something is not there.
+/// Returns true for a "not found" error.
 pub fn is_missing(fault: &Fault) -> bool {
     matches!(fault, Fault::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
 }
@@ -197,14 +196,14 @@ impl Disk for RealDisk {
         } else if found.is_file()
             && let Ok(file) = fs::File::open(path)
         {
-            // What is not written yet would stay.
+            // Dirty pages cannot be evicted.
             file.sync_data().ok();
             rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).ok();
         }
     }
 
     fn free(&self, dir: &Path) -> Option<(u64, u64)> {
-        // Some file systems do not know how large they are.
+        // Some file systems report a size of zero.
         let found = rustix::fs::statvfs(dir).ok();
         let found = found.filter(|found| found.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
@@ -232,7 +231,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// Unlocked when dropped: closing is not enough while a child that has not yet begun its own program shares the file.
+/// Unlocks the file when dropped. Closing it is not enough: a child process shares it between `fork` and `exec`.
 struct Locked(fs::File);
 
 impl Drop for Locked {
@@ -365,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_ends_though_a_child_shares_its_file() {
+    fn lock_is_released_even_if_a_child_process_shares_the_file() {
         let dir = scratch("shared");
         RealDisk.create_dir(&dir).unwrap();
         let lock = lock_dir(&dir).unwrap();

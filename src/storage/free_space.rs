@@ -5,8 +5,8 @@
 //! | low: less than 64 MiB, or an eighth of a small disk | another member becomes leader. If there is none with enough space, the cluster rejects writes (alarm NOSPACE) |
 //! | full: less than a quarter of that | the member accepts no log entries from the leader, and does not write to its storage engine |
 //!
-//! Deletions, compactions, defragmentations and restarts need some space before they free any. The file `.reserve` in the
-//! data directory keeps it for them, even if another program fills the disk.
+//! Deletions, compactions, defragmentations and restarts need some space before they free any. The file `.reserve` in
+//! the data directory keeps it for them, even if another program fills the disk.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -21,17 +21,17 @@ use super::disk::File;
 /// Hidden, so that a listing of the directory looks like etcd's.
 const RESERVE: &str = ".reserve";
 
-/// Created for a moment, see [`can_allocate`]. Nobody else has a file of this name.
+/// A temporary file, see [`can_allocate`]. No other program uses this name.
 const PROBE: &str = ".kv-probe";
 
-/// A few segments of the log, and what the storage engines write at a time.
+/// Enough for a few log segments and for one flush of the storage engine.
 const LOW_BYTES: u64 = 64 << 20;
 
 /// Buffered changes count for this many bytes at most. They take more memory than disk space, and a single request can
 /// delete millions of keys.
-const MOST_BUFFERED: u64 = 64 << 20;
+const MAX_BUFFERED_BYTES: u64 = 64 << 20;
 
-/// Less free space than this is low, on a disk of `size` bytes.
+/// The free bytes below which a disk of `size` bytes counts as low on space.
 pub fn low(size: u64) -> u64 {
     LOW_BYTES.min(size / 8)
 }
@@ -41,7 +41,7 @@ fn reserve(size: u64) -> u64 {
     low(size) / 2
 }
 
-/// Less free space than this is full, on a disk of `size` bytes.
+/// The free bytes below which a disk of `size` bytes counts as full.
 fn full(size: u64) -> u64 {
     low(size) / 4
 }
@@ -67,7 +67,8 @@ pub struct FreeSpace {
 }
 
 impl FreeSpace {
-    /// Creates the reserve if it is missing and `create` is set. The directory may belong to another program before.
+    /// Creates the reserve if it is missing and `create` is set. Leave `create` unset while the directory may still
+    /// belong to another program.
     pub fn new(disk: Arc<dyn Disk>, data: &Path, log: &Path, create: bool) -> FreeSpace {
         let is_known = [data, log].iter().all(|dir| match disk.free(dir) {
             Some((0, _)) => !can_allocate(&*disk, dir),
@@ -87,17 +88,17 @@ impl FreeSpace {
         }
     }
 
-    /// Measures the free space, and returns the directory whose disk is full. `buffered` bytes are not yet written. Frees
-    /// the reserve if the data needs it, and restores it later. Blocks.
+    /// Measures the free space, and returns the directory whose disk is full. `buffered` bytes are not yet written.
+    /// Frees the reserve if the data needs it, and restores it later. Blocks.
     pub fn measure(&self, buffered: u64) -> Option<&Path> {
-        // Some more space is needed to end this state. Otherwise, the next few writes would cause it again.
+        // Leaving the low state takes extra space (hysteresis). Otherwise, the next few writes would enter it again.
         let was_low = self.is_low();
         let needed = |size| low(size) + if was_low { low(size) / 4 } else { 0 };
         let (mut is_low, mut is_full) = (false, None);
         if let Some((free, size)) = self.free_in(&self.data) {
             let before = self.free.swap(free, Ordering::Relaxed);
             let is_shrinking = free < before;
-            let mut free = free.saturating_sub(buffered.min(MOST_BUFFERED));
+            let mut free = free.saturating_sub(buffered.min(MAX_BUFFERED_BYTES));
             // While another program is still filling the disk, it would take the reserve too.
             if free < full(size) && !is_shrinking {
                 free += self.release();
@@ -175,19 +176,19 @@ impl FreeSpace {
         }
     }
 
-    /// Returns true if the storage engine can write this many bytes. It could not continue after a write that failed.
+    /// Returns true if the storage engine can write this many bytes. An engine cannot continue after a failed write.
     /// Frees the reserve if an urgent write needs it. Blocks.
     pub fn can_write(&self, bytes: u64, is_urgent: bool) -> bool {
         let free = self.free_in(&self.data);
         free.is_none_or(|(free, size)| {
-            let needed = full(size) + bytes.min(MOST_BUFFERED);
+            let needed = full(size) + bytes.min(MAX_BUFFERED_BYTES);
             let helps = free + self.reserved() >= needed;
             free >= needed || is_urgent && helps && free + self.release() >= needed
         })
     }
 }
 
-/// Returns true if there is space although the file system reports none, like some network file systems always do.
+/// Tests whether a file can grow. Some network file systems always report zero free space.
 fn can_allocate(disk: &dyn Disk, dir: &Path) -> bool {
     let probe = dir.join(PROBE);
     let Ok(file) = disk.open(&probe, true) else {

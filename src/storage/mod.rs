@@ -1,9 +1,9 @@
-//! Bytes on disk: what the log and the tables promise to everybody above.
+//! Persistent storage: the write-ahead log and the tables.
 //!
-//! `storage` knows bytes and tables, not revisions. Truth is the write-ahead log ([`wal`]); an [`Engine`]
-//! is a cache of it with one promise: after a crash it reopens at exactly some earlier flushed batch.
-//! [`buffer::Tables`] stands in front of the engine: writes are readable at once, checksummed, and
-//! committed and flushed by one thread in the background.
+//! This module handles bytes and tables, not revisions. The write-ahead log ([`wal`]) is the source of truth. An
+//! [`Engine`] is a cache of it with one guarantee: after a crash it reopens exactly at some earlier flushed batch.
+//! [`buffer::Tables`] is a write buffer in front of the engine. It makes writes readable immediately, adds checksums,
+//! and commits and flushes on a background thread.
 
 pub mod buffer;
 pub mod checkpoint;
@@ -30,7 +30,7 @@ pub type Pair = (Bytes, Bytes);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Table {
-    /// Applied index, compacted revision, cluster facts: small records of the machine.
+    /// Small records of the state machine: applied index, compacted revision, cluster metadata.
     Meta = b'm',
     /// Every revision of every key.
     Revisions = b'k',
@@ -39,9 +39,9 @@ pub enum Table {
     Alarms = b'a',
     Users = b'u',
     Roles = b'r',
-    /// What the storage knows about itself. Belongs to these files, not to any snapshot.
+    /// The storage layer's own metadata. It describes the local files and is not part of snapshots.
     Storage = b's',
-    /// The tree of etcd's second API, and its last changes.
+    /// The tree of etcd's v2 API, and its recent events.
     V2 = b'2',
 }
 
@@ -74,11 +74,11 @@ impl Table {
     }
 }
 
-/// How much a scan may return. It ends with the pair that spends the last of either.
+/// Limits for a scan. The scan ends with the pair that reaches either limit.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     pub pairs: usize,
-    /// Of keys and values.
+    /// Total length of keys and values.
     pub bytes: usize,
 }
 
@@ -87,13 +87,13 @@ impl Budget {
         self.pairs == 0 || self.bytes == 0
     }
 
-    /// Takes one pair off.
+    /// Charges one pair to the budget.
     pub fn spend(&mut self, key: &[u8], value: &[u8]) {
         self.pairs = self.pairs.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(key.len() + value.len());
     }
 
-    /// Returns true if a scan has ended with `pairs` because it might return no more.
+    /// Returns true if a scan that returned `pairs` used up this budget, so more pairs may follow.
     pub fn is_spent_by(mut self, pairs: &[Pair]) -> bool {
         for (key, value) in pairs {
             self.spend(key, value);
@@ -101,20 +101,20 @@ impl Budget {
         self.is_spent()
     }
 
-    /// Where to go on if a scan has ended with `pairs` because it might return no more.
+    /// The key at which to continue if a scan that returned `pairs` used up this budget.
     pub fn next_after(self, pairs: &[Pair]) -> Option<Vec<u8>> {
         let (last, _) = pairs.last().filter(|_| self.is_spent_by(pairs))?;
         Some([&last[..], &[0]].concat())
     }
 }
 
-/// A read-only look at the tables. Not a snapshot: later commits show.
+/// Read access to the tables. Not a snapshot: later commits are visible.
 pub trait View {
     /// Returns the value stored under `key`, if any.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// Returns the first pairs of `[from, to)` in byte order; `to: None` is the end of the table. Unless they spend the
-    /// budget, there are no more.
+    /// Returns the first pairs of `[from, to)` in byte order; `to: None` is the end of the table. If they do not use up
+    /// the budget, the range has no more pairs.
     fn scan_some(
         &self,
         table: Table,
@@ -139,7 +139,7 @@ pub trait View {
     }
 }
 
-/// Every pair of a table that may be large, some at a time. After an error comes nothing more.
+/// Iterates over a table that may be large, one page at a time. Ends after the first error.
 pub fn pages(view: &dyn View, table: Table) -> impl Iterator<Item = Result<Vec<Pair>>> {
     const PAGE: Budget = Budget {
         pairs: 1024,
@@ -217,7 +217,7 @@ impl Batch {
     }
 }
 
-/// What the deletions of a batch took away: pairs that were there, and the bytes of their keys and values.
+/// The existing pairs that a batch deleted: their number, and the bytes of their keys and values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Removed {
     pub pairs: u64,
@@ -233,32 +233,32 @@ impl Removed {
 
 /// An ordered byte store with all tables in one key space. A commit is atomic; only a flush makes it durable.
 ///
-/// Engines see values as they are; checksums are put on and checked by [`buffer::Tables`].
+/// Engines treat values as opaque bytes. [`buffer::Tables`] adds and verifies the checksums.
 pub trait Engine: View + Send + Sync + 'static {
-    /// Where the bytes are, for messages.
+    /// The location of the engine's files, for messages.
     fn path(&self) -> &Path;
 
-    /// Makes every write of `batch` visible, or none of them. Readers meanwhile may find some of them done and
-    /// others not. Tells what the deletions have taken away.
+    /// Applies all writes of `batch`, or none. Concurrent readers may see only some of them. Returns what the
+    /// deletions removed.
     fn commit(&self, batch: &Batch) -> Result<Removed>;
 
-    /// Returns once every earlier commit would survive a power loss. Nothing else makes a commit durable, and only
-    /// whoever commits asks for it: several commits may be one change.
+    /// Returns once every earlier commit would survive a power loss. Nothing else makes a commit durable. Only the
+    /// committing thread may call this, because several commits can form one atomic change.
     fn flush(&self) -> Result<()>;
 
-    /// Gives back the memory that reading and writing have taken, if it is much; readers may have to wait. For
-    /// whoever commits, between a flush and the next commit.
+    /// Frees memory that reads and writes have accumulated, if there is a lot of it. Readers may block meanwhile. Only
+    /// the committing thread may call this, between a flush and the next commit.
     fn refresh(&self) -> Result<()> {
         Ok(())
     }
 
-    /// Returns true if [`Engine::refresh`] would do something because of what was read.
+    /// Returns true if reads have used so much memory that [`Engine::refresh`] should be called.
     fn is_bloated(&self) -> bool {
         false
     }
 
-    /// Returns true while readers have to wait for long, and from a moment before on: who has looked earlier, and reads
-    /// little, is done by then.
+    /// Returns true while reads block for a long time. It turns true shortly before they do, so that a short read can
+    /// finish if it started while this was false.
     fn keeps_readers_out(&self) -> bool {
         false
     }
@@ -266,7 +266,7 @@ pub trait Engine: View + Send + Sync + 'static {
     /// Returns the bytes on disk, live and garbage.
     fn size(&self) -> Result<u64>;
 
-    /// Gives unused space back to the file system. Commits may wait meanwhile, reads do not.
+    /// Returns unused space to the file system. Commits may block meanwhile, reads do not.
     fn compact(&self) -> Result<()>;
 }
 

@@ -1,15 +1,15 @@
-//! Reading ahead: the next things are read while somebody is busy with the last one.
+//! Read-ahead: a thread reads the next items while the caller processes the current one.
 
 use std::sync::mpsc;
 use std::thread;
 
-/// The first things are read by whoever wants them: where there are few, all is done before a thread has begun.
+/// The caller reads this many items itself. For so few, starting a thread takes longer than reading them.
 const READ_INLINE: usize = 16;
 
-/// Things that a thread may have ready: enough to keep both busy.
+/// Items that the thread may read ahead: enough to keep both threads busy.
 const PREFETCHED: usize = 4;
 
-/// Shows to `take` what `read` returns, in order, up to the first `None` or error.
+/// Passes each item that `read` returns to `take`, in order, up to the first `None` or error.
 pub fn each<T: Send, E: Send>(
     mut read: impl FnMut() -> Result<Option<T>, E> + Send,
     mut take: impl FnMut(T),

@@ -1,9 +1,9 @@
-//! An engine that is filled beside the one in use and then takes its place as a whole, crash or not.
+//! Builds a new engine next to the one in use, then replaces the old engine atomically, even across a crash.
 //!
-//! It is made in a directory of its own beside the engine's files, which goes if nobody needs it. When it is to
-//! take its place, everything in it is durable, and the directory is renamed to `ready`: from then on the new
-//! files will stand where the old ones do, now or at the next start. `ready` stays behind, empty, until the log
-//! has followed: only while it is there may the engine be ahead of it.
+//! The new engine is built in a staging directory, which is deleted if the engine is not used. When all its data is
+//! durable, the directory is renamed to `ready`. This is the commit point: the new files then replace the old ones,
+//! either immediately or at the next start. The empty `ready` directory remains until the log has caught up with the
+//! new engine. The engine may be ahead of the log only while `ready` exists.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -24,54 +24,54 @@ use super::disk::remove_if_there;
 use super::engine::Kind;
 use crate::error::Fault;
 
-/// Begins the names of directories that are being filled.
-const FILLING: &str = "next.";
+/// The name prefix of staging directories.
+const STAGING_PREFIX: &str = "next.";
 const READY: &str = "ready";
 
-/// How long the old engine's threads may take to let go of their files.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long to wait for the old engine's threads to release their file locks.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Tables that are being filled.
+/// New tables that are being filled from a snapshot.
 pub struct Successor {
     kind: Kind,
     dir: PathBuf,
     tables: Tables,
     engine: Arc<dyn Engine>,
-    /// After the engine: that must be closed when its directory goes.
-    beside: Beside,
+    /// Declared after `engine`, because the engine must be closed before its directory is removed.
+    staging: TempPath,
 }
 
-/// A directory that is removed with this, unless it has been renamed.
-pub struct Beside {
+/// A temporary path. It is removed on drop, unless it has been renamed.
+pub struct TempPath {
     disk: Arc<dyn Disk>,
     path: PathBuf,
 }
 
-impl Beside {
-    /// The name of a directory in `dir` that nobody else uses.
-    fn new(disk: Arc<dyn Disk>, dir: &Path) -> Beside {
-        static MADE: AtomicU64 = AtomicU64::new(0);
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
-        let path = dir.join(format!("{FILLING}{number}"));
-        Beside { disk, path }
+impl TempPath {
+    /// Chooses an unused name in `dir`.
+    fn new(disk: Arc<dyn Disk>, dir: &Path) -> TempPath {
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+        let path = dir.join(format!("{STAGING_PREFIX}{number}"));
+        TempPath { disk, path }
     }
 }
 
-impl Drop for Beside {
+impl Drop for TempPath {
     fn drop(&mut self) {
-        // An engine that has failed keeps its files open: removed, they would go on taking their space.
-        empty(&*self.disk, &self.path);
+        // A failed engine keeps its files open, and an open file keeps its disk space after it is removed.
+        truncate_all(&*self.disk, &self.path);
         if let Err(fault) = remove_if_there(&*self.disk, &self.path) {
             tracing::warn!(error = %fault, "cannot remove the files of an unused storage engine");
         }
     }
 }
 
-/// Cuts a file, or all that are below a directory, as far as it can.
-fn empty(disk: &dyn Disk, path: &Path) {
+/// Truncates a file, or all files below a directory. Ignores errors.
+fn truncate_all(disk: &dyn Disk, path: &Path) {
     match disk.list(path) {
-        Ok(below) => below.iter().for_each(|path| empty(disk, path)),
-        // It is no directory, or not there.
+        Ok(below) => below.iter().for_each(|path| truncate_all(disk, path)),
+        // The path is not a directory, or is missing.
         Err(_) => {
             let cut = disk.open(path, false).and_then(|file| file.set_len(0));
             cut.ok();
@@ -80,17 +80,17 @@ fn empty(disk: &dyn Disk, path: &Path) {
 }
 
 impl Successor {
-    /// Makes empty tables beside the engine in `dir`.
+    /// Creates empty tables next to the engine in `dir`.
     pub fn create(kind: Kind, disk: Arc<dyn Disk>, dir: &Path) -> Result<Successor> {
-        let beside = Beside::new(disk, dir);
-        let engine = beside.disk.open_engine(kind, &beside.path, true)?;
+        let staging = TempPath::new(disk, dir);
+        let engine = staging.disk.open_engine(kind, &staging.path, true)?;
         let engine: Arc<dyn Engine> = engine.into();
         let tables = Tables::open(
             Box::new(engine.clone()),
             buffer::Options::default(),
-            // No log stands before these tables: what is written comes from a snapshot.
+            // The data comes from a snapshot, so there is no log to wait for.
             Box::new(|| u64::MAX),
-            // Whoever fills them hears it from the next flush.
+            // The writer gets the error from its next flush.
             Box::new(
                 |fault| tracing::warn!(error = %fault, "cannot write the received snapshot to a new storage engine"),
             ),
@@ -100,7 +100,7 @@ impl Successor {
             dir: dir.to_path_buf(),
             tables,
             engine,
-            beside,
+            staging,
         })
     }
 
@@ -117,38 +117,38 @@ impl Successor {
             return Ok(Ready::Memory(self.engine));
         }
         drop(self.engine);
-        Ok(Ready::Files(self.kind, self.beside, self.dir))
+        Ok(Ready::Files(self.kind, self.staging, self.dir))
     }
 }
 
-/// Tables that are complete and may take the place of others.
+/// Complete, durable tables that can replace the current ones.
 pub enum Ready {
     Memory(Arc<dyn Engine>),
-    /// Where they are, and where they go.
-    Files(Kind, Beside, PathBuf),
+    /// The engine kind, the staging directory and the destination directory.
+    Files(Kind, TempPath, PathBuf),
 }
 
 /// The files of an engine that was replaced. They are deleted when this is dropped, which takes long if they are large.
-pub type Replaced = Vec<Beside>;
+pub type Replaced = Vec<TempPath>;
 
 impl Ready {
-    /// Opens the engine in its place. The one that was there is closed by now.
+    /// Moves the files to their destination and opens the engine. The old engine must be closed.
     pub(super) fn open(self) -> Result<(Box<dyn Engine>, Replaced)> {
-        let (kind, beside, dir) = match self {
+        let (kind, staging, dir) = match self {
             Ready::Memory(engine) => return Ok((Box::new(engine), Vec::new())),
-            Ready::Files(kind, beside, dir) => (kind, beside, dir),
+            Ready::Files(kind, staging, dir) => (kind, staging, dir),
         };
-        let disk = &*beside.disk;
+        let disk = &*staging.disk;
         let ready = dir.join(READY);
         remove_if_there(disk, &ready)?;
-        disk.rename(&beside.path, &ready)?;
+        disk.rename(&staging.path, &ready)?;
         disk.sync_dir(&dir)?;
-        let replaced = set_aside(&beside.disk, &dir, &ready)?;
-        take_place(disk, &dir)?;
+        let replaced = rename_old_files(&staging.disk, &dir, &ready)?;
+        move_ready_files(disk, &dir)?;
         let start = Instant::now();
         loop {
             match disk.open_engine(kind, &dir, false) {
-                Err(Fault::InUse(_)) if start.elapsed() < PATIENCE => {
+                Err(Fault::InUse(_)) if start.elapsed() < UNLOCK_TIMEOUT => {
                     std::thread::sleep(Duration::from_millis(1));
                 }
                 opened => return Ok((opened?, replaced)),
@@ -158,34 +158,34 @@ impl Ready {
 }
 
 /// Renames the files in `dir` that those in `ready` replace. After a crash, the next start deletes them.
-fn set_aside(disk: &Arc<dyn Disk>, dir: &Path, ready: &Path) -> Result<Replaced> {
+fn rename_old_files(disk: &Arc<dyn Disk>, dir: &Path, ready: &Path) -> Result<Replaced> {
     let mut replaced = Vec::new();
     for file in disk.list(ready)? {
-        let place = dir.join(file.file_name().expect("it was listed"));
-        let aside = Beside::new(disk.clone(), dir);
-        match disk.rename(&place, &aside.path) {
+        let target = dir.join(file.file_name().expect("it was listed"));
+        let old = TempPath::new(disk.clone(), dir);
+        match disk.rename(&target, &old.path) {
             Err(fault) if is_missing(&fault) => {}
             renamed => {
                 renamed?;
-                replaced.push(aside);
+                replaced.push(old);
             }
         }
     }
     Ok(replaced)
 }
 
-/// Puts files in place that were ready when the process ended. Returns true if an engine took another one's
-/// place and [`forget`] was not called since: then the log may still end before what the engine holds.
+/// Completes a replacement that a crash interrupted. Returns true if the engine was replaced and [`forget`] has not
+/// been called since. The engine may then be ahead of the log.
 pub fn settle(disk: &dyn Disk, dir: &Path) -> Result<bool> {
     remove_unfinished(disk, dir)?;
-    take_place(disk, dir)
+    move_ready_files(disk, dir)
 }
 
 /// Removes files that a former process did not finish.
 pub fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<()> {
     for path in disk.list(dir)? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let number = name.strip_prefix(FILLING).map(str::parse::<u64>);
+        let number = name.strip_prefix(STAGING_PREFIX).map(str::parse::<u64>);
         if name == checkpoint::UNFINISHED || number.is_some_and(|number| number.is_ok()) {
             remove_if_there(disk, &path)?;
         }
@@ -193,33 +193,33 @@ pub fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Moves what is ready where it belongs. False if nothing ever was.
-fn take_place(disk: &dyn Disk, dir: &Path) -> Result<bool> {
+/// Moves the files in `ready` to `dir`. Returns false if `ready` does not exist.
+fn move_ready_files(disk: &dyn Disk, dir: &Path) -> Result<bool> {
     let ready = dir.join(READY);
     let files = match disk.list(&ready) {
         Err(fault) if is_missing(&fault) => return Ok(false),
         files => files?,
     };
     if !files.is_empty() {
-        // It tells where the records of the old engine stand.
+        // The checkpoint describes the old engine's records.
         checkpoint::discard(disk, dir)?;
     }
     for file in files {
-        let place = dir.join(file.file_name().expect("it was listed"));
-        remove_if_there(disk, &place)?;
-        disk.rename(&file, &place)?;
+        let target = dir.join(file.file_name().expect("it was listed"));
+        remove_if_there(disk, &target)?;
+        disk.rename(&file, &target)?;
     }
     disk.sync_dir(&ready)?;
     disk.sync_dir(dir)?;
     Ok(true)
 }
 
-/// Returns true if the engine in `dir` may hold more than its log tells.
+/// Returns true if the engine in `dir` may be ahead of its log.
 pub fn is_ahead(disk: &dyn Disk, dir: &Path) -> bool {
     disk.list(&dir.join(READY)).is_ok()
 }
 
-/// The log has followed the engine.
+/// Records that the log has caught up with the new engine.
 pub fn forget(disk: &dyn Disk, dir: &Path) -> Result<()> {
     remove_if_there(disk, &dir.join(READY))
 }
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn one_engine_takes_the_place_of_another() {
+    fn successor_replaces_the_engine() {
         for kind in [Kind::Memory, Kind::Sled, Kind::Redb] {
             let dir = scratch(&kind.to_string());
             let old = tables(kind, &dir.0);
@@ -290,7 +290,7 @@ mod tests {
             let left = || {
                 let files = fs::read_dir(&dir.0).expect("there");
                 let names = files.map(|file| file.expect("readable").file_name());
-                let left = names.filter(|name| name.to_string_lossy().starts_with(FILLING));
+                let left = names.filter(|name| name.to_string_lossy().starts_with(STAGING_PREFIX));
                 left.count()
             };
             assert_eq!(left() > 0, kind != Kind::Memory, "{kind}");
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_ready_is_in_place_after_a_crash() {
+    fn interrupted_replacement_is_completed_after_a_crash() {
         let dir = scratch("crash");
         let dir = &dir.0;
         let old = tables(Kind::Redb, dir);
@@ -334,11 +334,11 @@ mod tests {
 
         let successor = Successor::create(Kind::Redb, Arc::new(RealDisk), dir).expect("made");
         put(successor.tables(), "new", 90);
-        let Ready::Files(_, beside, _) = successor.finish().expect("durable") else {
+        let Ready::Files(_, staging, _) = successor.finish().expect("durable") else {
             panic!("redb has files");
         };
         // As if the process had ended after the first file was moved.
-        fs::rename(&beside.path, dir.join("ready")).expect("there");
+        fs::rename(&staging.path, dir.join("ready")).expect("there");
         fs::remove_file(dir.join("db")).expect("there");
         fs::rename(dir.join("ready/db"), dir.join("db")).expect("there");
         assert!(settle(&RealDisk, dir).expect("moved"));
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_needs_leaves_nothing_behind() {
+    fn unused_successor_leaves_no_files() {
         for kind in [Kind::Sled, Kind::Redb] {
             let dir = scratch(&format!("unneeded-{kind}"));
             let old = tables(kind, &dir.0);
@@ -372,18 +372,18 @@ mod tests {
     #[test]
     fn files_that_a_failed_engine_keeps_open_take_no_space() {
         let dir = scratch("open");
-        let beside = Beside::new(Arc::new(RealDisk), &dir.0);
-        let slabs = beside.path.join("db/slabs");
+        let staging = TempPath::new(Arc::new(RealDisk), &dir.0);
+        let slabs = staging.path.join("db/slabs");
         fs::create_dir_all(&slabs).expect("a directory");
         fs::write(slabs.join("64"), [7_u8; 1000]).expect("written");
         let open = fs::File::open(slabs.join("64")).expect("there");
-        drop(beside);
+        drop(staging);
         assert_eq!(open.metadata().expect("open").len(), 0);
         assert_eq!(fs::read_dir(&dir.0).expect("there").count(), 0);
     }
 
-    /// Puts a new engine in the place of an old one, as far as the disk goes along. True once it is finished.
-    fn exchange(disk: &SimDisk, dir: &Path) -> bool {
+    /// Replaces the engine in `dir` with a new one. Returns false if a disk operation failed.
+    fn replace_engine(disk: &SimDisk, dir: &Path) -> bool {
         let disk: Arc<dyn Disk> = Arc::new(disk.clone());
         let successor = Successor::create(Kind::Sled, disk, dir);
         let finished = successor.and_then(|successor| {
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_leaves_one_engine_or_the_other() {
+    fn power_cut_leaves_either_the_old_or_the_new_engine() {
         let dir = Path::new("/member/snap");
         let begun = SimDisk::new(1);
         let old = begun.open_engine(Kind::Sled, dir, true).expect("an engine");
@@ -403,17 +403,17 @@ mod tests {
         old.commit(&batch).expect("written");
         old.flush().expect("flushed");
         drop(old);
-        // Everything is done by the thread that asks: each run takes the same steps.
+        // Run without background threads, so that every run performs the same disk operations.
         Turns::set(Some(Turns::new(|| Duration::ZERO)));
         let whole = begun.after_power_cut(0);
-        assert!(exchange(&whole, dir));
+        assert!(replace_engine(&whole, dir));
         let (mut olds, mut news) = (0, 0);
         for (cut, seed) in
             (0..whole.operations()).flat_map(|cut| (0..8).map(move |seed| (cut, seed)))
         {
             let disk = begun.after_power_cut(seed);
             disk.cut_at(cut);
-            let finished = exchange(&disk, dir);
+            let finished = replace_engine(&disk, dir);
             let disk = disk.after_power_cut(seed);
             settle(&disk, dir).expect("settled");
             let engine = disk.open_engine(Kind::Sled, dir, true).expect("an engine");

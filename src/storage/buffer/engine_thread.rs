@@ -1,12 +1,12 @@
-//! What the engine's thread does: it alone writes to the engine.
+//! The engine thread, which is the only writer to the engine.
 //!
-//! It takes what was written since the last time as one generation, waits until the log holds durably what that was
-//! applied from, and commits and flushes it. So the engine is never ahead of the log, and after a crash it is at the end
-//! of some generation. Between two of them it lets the engine give back the memory that readers have filled.
+//! It freezes the buffered writes as one generation and waits until the log entries that caused them are durable.
+//! Then it commits and flushes the generation. So the engine is never ahead of the log, and after a crash it is at the
+//! end of some generation. Between generations, the thread lets the engine free memory that reads have used.
 //!
-//! Nobody waits for the thread for ever: when it ends, those who still want something hear that, or why.
+//! When the thread exits, all waiting callers are woken and get the reason, so none blocks forever.
 //!
-//! In a simulation there is no such thread, and the same is done in turns: see `util/worker.rs`.
+//! A simulation has no such thread and runs the same work as scheduled steps: see `util/worker.rs`.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -32,17 +32,17 @@ use crate::storage::successor::Replaced;
 use crate::util::metrics;
 use crate::util::turns::Turns;
 
-/// How often a generation looks whether the log has become durable up to it.
+/// How often to check whether the log is durable up to the frozen generation.
 const LOG_POLL: Duration = Duration::from_millis(1);
 
 /// How long the last generation waits for the log at `Tables::close`.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The shortest interval between two log lines about a full disk.
 const LOG_NO_SPACE_EVERY: Duration = Duration::from_secs(60);
 
-/// What the engine thread has to do.
-struct Turn {
+/// The requests that the engine thread handles in one step.
+struct Step {
     is_awaited: bool,
     stop: Option<Stop>,
     replacement: Option<(Ready, mpsc::Sender<Result<Replaced>>)>,
@@ -59,10 +59,10 @@ impl Control {
         }
     }
 
-    fn take(&mut self) -> Turn {
+    fn take(&mut self) -> Step {
         self.full = false;
         self.waiting_since = None;
-        Turn {
+        Step {
             is_awaited: self.is_awaited(),
             stop: self.stop,
             replacement: self.replacement.take(),
@@ -72,12 +72,12 @@ impl Control {
     }
 }
 
-/// All that the thread does, until it is told to stop or the engine fails.
+/// The thread's main loop. Runs until a stop is requested or the engine fails.
 pub(super) fn run(shared: &Shared) {
     /// Releases the waiters should the engine panic.
-    struct Ending<'a>(&'a Shared);
+    struct PanicGuard<'a>(&'a Shared);
 
-    impl Drop for Ending<'_> {
+    impl Drop for PanicGuard<'_> {
         fn drop(&mut self) {
             if std::thread::panicking() {
                 let path = self.0.engine.path().display().to_string();
@@ -87,9 +87,9 @@ pub(super) fn run(shared: &Shared) {
         }
     }
 
-    let _ending = Ending(shared);
+    let _guard = PanicGuard(shared);
     let fault = loop {
-        match shared.serve(shared.next_turn()) {
+        match shared.serve(shared.next_step()) {
             Ok(ControlFlow::Continue(())) => {}
             Ok(ControlFlow::Break(())) => break None,
             Err(fault) => break Some(fault),
@@ -99,8 +99,8 @@ pub(super) fn run(shared: &Shared) {
 }
 
 impl Shared {
-    /// Waits for something to do.
-    fn next_turn(&self) -> Turn {
+    /// Blocks until there is work.
+    fn next_step(&self) -> Step {
         let mut control = self.control.lock();
         loop {
             match control.due(self.options.interval) {
@@ -112,11 +112,11 @@ impl Shared {
         control.take()
     }
 
-    /// Takes what was written so far; from now on it only gets read. `None` if there is nothing.
+    /// Freezes the active generation, which makes it read-only, and returns it. `None` if nothing is buffered.
     fn freeze(&self) -> Option<Arc<Generation>> {
         let frozen = self.buffer.read().frozen.clone();
         if frozen.is_some() {
-            // The log has not yet reached it.
+            // An earlier step froze this generation, but the log was not yet durable up to it.
             return frozen;
         }
         let frozen = {
@@ -130,25 +130,25 @@ impl Shared {
             self.waiting_bytes.store(0, Ordering::Relaxed);
             frozen
         };
-        // The lock orders this after the check of a writer that is about to wait for room.
+        // Taking the lock prevents a lost wake-up of a writer that has just found the backlog full.
         drop(self.control.lock());
         self.done.notify_all();
         Some(frozen)
     }
 
-    /// True once the log holds `index` durably; false if the thread has to stop before that. It gets there: what was
-    /// applied is committed, and is never cut from the log again.
-    fn log_reaches(&self, index: u64) -> Result<bool> {
+    /// Waits until the log is durable up to `index`. Returns false if the thread must stop first. The log will reach
+    /// `index`, because applied entries are committed and are never truncated.
+    fn wait_for_log(&self, index: u64) -> Result<bool> {
         if let Some(turns) = self.worker.turns() {
-            return self.log_comes_to(index, turns);
+            return self.wait_for_simulated_log(index, turns);
         }
-        let mut patience = None;
+        let mut deadline = None;
         while (self.durable)() < index {
             let mut control = self.control.lock();
             match control.stop {
-                Some(Stop::AtOnce) => return Ok(false),
+                Some(Stop::Immediately) => return Ok(false),
                 Some(Stop::Flushed) => {
-                    let until = *patience.get_or_insert_with(|| Instant::now() + CLOSE_PATIENCE);
+                    let until = *deadline.get_or_insert_with(|| Instant::now() + CLOSE_TIMEOUT);
                     if Instant::now() >= until {
                         return Ok(false);
                     }
@@ -160,8 +160,9 @@ impl Shared {
         Ok(true)
     }
 
-    /// The same without a thread. The log comes forward in its own time, unless somebody waits.
-    fn log_comes_to(&self, index: u64, turns: &Turns) -> Result<bool> {
+    /// Like [`Shared::wait_for_log`], in a simulation. Drives the log only if a caller is waiting; otherwise returns
+    /// false, and a later step tries again.
+    fn wait_for_simulated_log(&self, index: u64, turns: &Turns) -> Result<bool> {
         while (self.durable)() < index {
             let mut control = self.control.lock();
             if !control.is_awaited() {
@@ -180,12 +181,12 @@ impl Shared {
         Ok(true)
     }
 
-    /// Brings everything written so far into the engine, durably.
+    /// Commits and flushes one generation.
     fn persist(&self) -> Result<()> {
         let Some(generation) = self.freeze() else {
             return Ok(());
         };
-        if !self.log_reaches(generation.applied)? {
+        if !self.wait_for_log(generation.applied)? {
             return Ok(());
         }
         let mut live = self.live.lock().clone();
@@ -195,7 +196,7 @@ impl Shared {
         metrics::BACKEND_COMMIT.observe(start.elapsed().as_secs_f64());
 
         {
-            // At once, so that nothing counts twice.
+            // Update both under the buffer's lock, so that `Tables::live` does not count the generation twice.
             let mut buffer = self.buffer.write();
             *self.live.lock() = live;
             buffer.frozen = None;
@@ -232,17 +233,17 @@ impl Shared {
         result
     }
 
-    /// Does what there is to do. Breaks if that was all there will ever be.
-    fn serve(&self, mut turn: Turn) -> Result<ControlFlow<()>> {
-        if let Some(Stop::AtOnce) = turn.stop {
+    /// Handles the requests of one step. Returns `Break` if the thread must exit.
+    fn serve(&self, mut step: Step) -> Result<ControlFlow<()>> {
+        if let Some(Stop::Immediately) = step.stop {
             return Ok(ControlFlow::Break(()));
         }
-        if let Some((ready, answer)) = turn.replacement.take() {
-            // Nobody may be left to hear it.
-            let _ = answer.send(self.replace(ready));
+        if let Some((ready, reply)) = step.replacement.take() {
+            // The caller may have stopped waiting.
+            let _ = reply.send(self.replace(ready));
         }
         let buffered = self.buffer.read().bytes();
-        let is_urgent = turn.is_awaited || !self.has_room();
+        let is_urgent = step.is_awaited || !self.has_room();
         if let Some(space) = self.free_space.get()
             && !space.can_write(buffered, is_urgent)
         {
@@ -250,35 +251,35 @@ impl Shared {
             if space.can_write(0, false) {
                 self.engine.refresh()?;
             }
-            return Ok(self.refuse(turn));
+            return Ok(self.refuse(step));
         }
         self.persist()?;
-        for answer in turn.compactions {
-            // Nobody may be left to hear it.
-            let _ = answer.send(self.compact());
+        for reply in step.compactions {
+            // The caller may have stopped waiting.
+            let _ = reply.send(self.compact());
         }
-        if turn.stop.is_some() {
+        if step.stop.is_some() {
             return Ok(ControlFlow::Break(()));
         }
         self.engine.refresh()?;
-        for answer in turn.settling {
-            // Nobody may be left to hear it.
-            let _ = answer.send(());
+        for reply in step.settling {
+            // The caller may have stopped waiting.
+            let _ = reply.send(());
         }
         Ok(ControlFlow::Continue(()))
     }
 
     /// Writes nothing, because the disk is full. The changes stay in memory, and in the log.
-    fn refuse(&self, turn: Turn) -> ControlFlow<()> {
+    fn refuse(&self, step: Step) -> ControlFlow<()> {
         let fault = || Fault::io("write to", self.engine.path(), Errno::NOSPC.into());
-        for answer in turn.compactions {
+        for reply in step.compactions {
             // The caller may have given up.
-            let _ = answer.send(Err(fault()));
+            let _ = reply.send(Err(fault()));
         }
-        for answer in turn.settling {
-            let _ = answer.send(());
+        for reply in step.settling {
+            let _ = reply.send(());
         }
-        if turn.stop.is_some() {
+        if step.stop.is_some() {
             return ControlFlow::Break(());
         }
         let mut control = self.control.lock();
@@ -297,8 +298,8 @@ impl Shared {
         ControlFlow::Continue(())
     }
 
-    /// Reports a fault, then ends. In this order, because consensus ends when its flush fails, and only the first report
-    /// counts: the member restarts itself if the disk is full, but not if consensus has ended.
+    /// Reports the fault, then wakes the waiters. The order matters: Raft stops when its flush fails, and only the
+    /// first report counts. The member restarts itself after a "disk full" report, but not after "Raft has stopped".
     fn finish(&self, fault: Option<Fault>) {
         if let Some(fault) = &fault {
             (self.fatal)(fault.again());
@@ -306,7 +307,7 @@ impl Shared {
         self.end(fault);
     }
 
-    /// The engine thread is over; nobody may wait for it any more.
+    /// Marks the engine thread as exited and wakes all waiters.
     fn end(&self, fault: Option<Fault>) {
         let mut control = self.control.lock();
         control.ended = true;
@@ -318,27 +319,27 @@ impl Shared {
     }
 }
 
-/// Without a thread.
+/// Simulation: the thread's work runs as scheduled steps.
 impl Shared {
-    /// Asks for a turn when the next one is due, if none comes before.
-    pub(super) fn ask(self: &Arc<Self>, turns: &Turns, control: &mut Control) {
+    /// Schedules a step for the time when work is due, unless an earlier step is scheduled.
+    pub(super) fn schedule_step(self: &Arc<Self>, turns: &Turns, control: &mut Control) {
         let Some(due) = control.due(self.options.interval) else {
             return;
         };
-        if control.called.is_none_or(|at| due < at) {
-            control.called = Some(due);
-            let theirs = self.clone();
+        if control.scheduled_at.is_none_or(|at| due < at) {
+            control.scheduled_at = Some(due);
+            let shared = self.clone();
             let wait = due.saturating_duration_since(Instant::now());
             turns.take(wait.max(LOG_POLL), move || {
-                theirs.control.lock().called.take_if(|at| *at == due);
-                theirs.turn();
+                shared.control.lock().scheduled_at.take_if(|at| *at == due);
+                shared.step();
             });
         }
     }
 
-    /// Does the thread's work as far as it is due.
-    pub(super) fn turn(self: &Arc<Self>) {
-        let turn = {
+    /// Runs one step if work is due, and schedules the next.
+    pub(super) fn step(self: &Arc<Self>) {
+        let step = {
             let mut control = self.control.lock();
             if control.ended || control.busy {
                 return;
@@ -348,7 +349,7 @@ impl Shared {
             control.busy = is_due;
             is_due.then(|| control.take())
         };
-        let done = turn.map_or(Ok(ControlFlow::Continue(())), |turn| self.serve(turn));
+        let done = step.map_or(Ok(ControlFlow::Continue(())), |step| self.serve(step));
         match done {
             Ok(ControlFlow::Continue(())) => {}
             Ok(ControlFlow::Break(())) => self.finish(None),
@@ -359,7 +360,7 @@ impl Shared {
         if let Some(turns) = self.worker.turns()
             && !control.ended
         {
-            self.ask(turns, &mut control);
+            self.schedule_step(turns, &mut control);
         }
     }
 }

@@ -10,21 +10,21 @@ use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::Write;
 
-/// What a map entry costs beside its key and value, roughly.
+/// Approximate memory overhead of a map entry, without its key and value.
 const ENTRY_BYTES: usize = 96;
 
-/// A key and what became of it; `None` is a deletion.
+/// A key and its new value; `None` is a deletion.
 pub(super) type Change = (Bytes, Option<Bytes>);
 
 /// The newest change of each key written since the last generation was taken.
 #[derive(Default)]
 pub(super) struct Generation {
     tables: [BTreeMap<Bytes, Option<Bytes>>; Table::ALL.len()],
-    /// Memory it takes, roughly.
+    /// Approximate memory use.
     pub bytes: usize,
     /// Log index of the newest write.
     pub applied: u64,
-    /// How many batches were ever written, this generation and all before it.
+    /// The number of batches in this generation and all earlier ones.
     pub batches: u64,
 }
 

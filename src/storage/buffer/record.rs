@@ -1,4 +1,4 @@
-//! What an engine is given to store: each value with its checksum, and a record of how many there are.
+//! The format of data in the engine: each value with a checksum, and a record that counts pairs and bytes.
 
 use std::path::Path;
 
@@ -15,10 +15,10 @@ use crate::storage::Removed;
 use crate::storage::Result;
 use crate::storage::Table;
 
-/// CRC32C, little endian, behind the value.
+/// CRC32C, little endian, after the value.
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
-/// Bytes of changes in one commit, and what a change counts beside its key and value.
+/// The size of one commit, and the bytes charged for each change in addition to its key and value.
 const COMMIT_BYTES: usize = 1 << 20;
 const CHANGE_BYTES: usize = 64;
 
@@ -28,10 +28,10 @@ const LIVE: &[u8] = b"live";
 /// Key of [`Live::others`] in [`Table::Storage`].
 const OTHERS: &[u8] = b"others";
 
-/// Key of the number that tells one engine's data from every other's, in [`Table::Storage`].
+/// Key of the random ID of this engine's data in [`Table::Storage`].
 const ID: &[u8] = b"id";
 
-/// A value found under another key, or in another table, must not pass: the sum covers all three.
+/// Covers table, key and value, so that a value under the wrong key or in the wrong table is detected.
 fn checksum(table: Table, key: &[u8], value: &[u8]) -> u32 {
     let mut head = [table as u8; 5];
     head[1..].copy_from_slice(&(key.len() as u32).to_le_bytes());
@@ -43,7 +43,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The value as an engine stores it.
+/// Appends the checksum to the value.
 pub(super) fn seal(table: Table, key: &[u8], value: &[u8]) -> Bytes {
     let mut sealed = BytesMut::with_capacity(value.len() + CHECKSUM_BYTES);
     sealed.put_slice(value);
@@ -51,7 +51,7 @@ pub(super) fn seal(table: Table, key: &[u8], value: &[u8]) -> Bytes {
     sealed.freeze()
 }
 
-/// The value that was sealed, or the fault that it is not what was written.
+/// Verifies and removes the checksum.
 pub(super) fn unseal(path: &Path, table: Table, key: &[u8], mut sealed: Bytes) -> Result<Bytes> {
     if let Some(length) = sealed.len().checked_sub(CHECKSUM_BYTES) {
         let sum = sealed.split_off(length).get_u32_le();
@@ -69,7 +69,7 @@ pub(super) fn unseal(path: &Path, table: Table, key: &[u8], mut sealed: Bytes) -
     ))
 }
 
-/// What the engine holds, written with every batch so that it need not be counted at open.
+/// Counts of the engine's contents. They are stored with every flush, so that opening needs no scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Live {
     /// Pairs, and bytes of their keys and values.
@@ -77,14 +77,14 @@ pub(super) struct Live {
     pub bytes: u64,
     /// Log index of the newest write in the engine.
     pub applied: u64,
-    /// The pairs outside [`Table::Revisions`]; `None` for data of a time when they were not counted.
+    /// The pairs outside [`Table::Revisions`]; `None` for older data, in which they were not counted.
     pub others: Option<u64>,
-    /// The greatest key of [`Table::Revisions`] ever written: a key above it is new and needs no look.
+    /// The greatest key ever written to [`Table::Revisions`]. A greater key is new, so counting it needs no lookup.
     newest: Bytes,
 }
 
 impl Default for Live {
-    /// Of an engine without data.
+    /// The counts of an empty engine.
     fn default() -> Live {
         Live {
             pairs: 0,
@@ -137,10 +137,10 @@ impl Live {
         record.freeze()
     }
 
-    /// Counts the changes of `generation` and commits them, sealed, with the counts at the end.
+    /// Commits the changes of `generation` with their checksums, followed by the updated counts.
     ///
-    /// In several batches, so that a large generation is not in memory once more; only the flush that
-    /// follows makes them durable, all together.
+    /// Uses several commits, to avoid a second copy of a large generation in memory. The following flush makes them
+    /// durable atomically.
     pub fn advance(&mut self, generation: &Generation, engine: &dyn Engine) -> Result<()> {
         for table in Table::ALL {
             let mut batch = Batch::default();
@@ -157,12 +157,12 @@ impl Live {
                 }
                 if bytes >= COMMIT_BYTES {
                     let removed = engine.commit(&std::mem::take(&mut batch))?;
-                    self.forget(table, removed);
+                    self.subtract(table, removed);
                     bytes = 0;
                 }
             }
             if !batch.is_empty() {
-                self.forget(table, engine.commit(&batch)?);
+                self.subtract(table, engine.commit(&batch)?);
             }
         }
         self.applied = generation.applied;
@@ -172,8 +172,8 @@ impl Live {
         Ok(())
     }
 
-    /// Takes off what has gone from a table.
-    fn forget(&mut self, table: Table, Removed { pairs, bytes }: Removed) {
+    /// Subtracts removed pairs from the counts.
+    fn subtract(&mut self, table: Table, Removed { pairs, bytes }: Removed) {
         let bytes = bytes.saturating_sub(pairs * CHECKSUM_BYTES as u64);
         self.pairs = self.pairs.saturating_sub(pairs);
         self.bytes = self.bytes.saturating_sub(bytes);
@@ -191,7 +191,7 @@ impl Live {
         }
     }
 
-    /// Adds a pair, in place of the one that may be there.
+    /// Counts a new pair, and subtracts the pair that it overwrites, if any.
     fn count(
         &mut self,
         table: Table,
@@ -200,14 +200,14 @@ impl Live {
         engine: &dyn Engine,
     ) -> Result<()> {
         let known_new = table == Table::Revisions && *key > self.newest;
-        // Only the length counts: a damaged value may still be replaced.
+        // Only the length is needed. The checksum is not verified, so that a damaged value can be overwritten.
         let old = match known_new {
             true => None,
             false => engine.get(table, key)?,
         };
         if let Some(sealed) = old {
             let bytes = (key.len() + sealed.len()) as u64;
-            self.forget(table, Removed { pairs: 1, bytes });
+            self.subtract(table, Removed { pairs: 1, bytes });
         }
         self.pairs += 1;
         if let Some(others) = self.others.as_mut().filter(|_| table != Table::Revisions) {
@@ -221,7 +221,7 @@ impl Live {
     }
 }
 
-/// The number of this engine's data. The first one to ask draws it; it becomes durable with the next flush.
+/// Returns the ID of this engine's data. The first call chooses it at random; the next flush makes it durable.
 pub(super) fn id(engine: &dyn Engine, live: &Live) -> Result<u64> {
     if let Some(id) = read_number(engine, ID)? {
         return Ok(id);
@@ -230,7 +230,7 @@ pub(super) fn id(engine: &dyn Engine, live: &Live) -> Result<u64> {
     let mut batch = Batch::default();
     let sealed = seal(Table::Storage, ID, &id.to_le_bytes());
     batch.put(Table::Storage, ID, sealed);
-    // Data without a count would be damage.
+    // `Live::read` reports data without a count record as damage.
     live.put(&mut batch);
     engine.commit(&batch)?;
     Ok(id)
@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sealed_value_opens_only_in_its_own_place() {
+    fn checksum_covers_table_key_and_value() {
         let path = Path::new("/data/db");
         let sealed = seal(Table::Meta, b"key", b"value");
         let open = |table, key: &[u8], bytes: Bytes| {

@@ -1,4 +1,4 @@
-//! The buffer against a plain map, and the order of log and engine.
+//! Tests of the write buffer: comparison with a `BTreeMap`, failures, and the rule that the log is durable first.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
@@ -8,7 +8,7 @@ use super::*;
 use crate::storage::engine::faulty::Faulty;
 use crate::storage::engine::memory::Memory;
 
-/// A log that is durable up to where the test says.
+/// A fake log whose durable index the test sets.
 #[derive(Clone, Default)]
 struct Log(Arc<AtomicU64>);
 
@@ -178,7 +178,7 @@ fn closing_flushes_and_later_calls_are_refused() {
 }
 
 #[test]
-fn wrong_bytes_in_the_engine_are_never_served() {
+fn corrupt_values_are_never_served() {
     let (disk, log) = (Disk::default(), Log(Arc::new(AtomicU64::new(u64::MAX))));
     let tables = open(&disk, &log, lazy());
     tables.write(put("a", "1"), 1);
@@ -223,7 +223,7 @@ impl Reports {
 }
 
 #[test]
-fn damage_is_reported_once_it_has_to_be() {
+fn damage_is_fatal_only_if_stop_on_damage_allows_it() {
     let (disk, reports) = (Disk::default(), Reports::default());
     let log = Log(Arc::new(AtomicU64::new(u64::MAX)));
     let engine = Box::new(disk.clone());
@@ -266,8 +266,8 @@ fn a_failing_engine_is_reported_once() {
     let full = tables.flush().unwrap_err().to_string();
     assert_eq!(full, "cannot write (memory): no storage space");
     tables.write(put("b", "3"), 3);
-    for answer in [tables.flush(), tables.compact(), tables.close()] {
-        assert_eq!(answer.unwrap_err().to_string(), full);
+    for reply in [tables.flush(), tables.compact(), tables.close()] {
+        assert_eq!(reply.unwrap_err().to_string(), full);
     }
     // Nothing is durable any more, yet what was written still reads.
     assert_eq!(tables.flushed(), 1);
@@ -276,7 +276,7 @@ fn a_failing_engine_is_reported_once() {
     assert_eq!(*reports.0.lock(), [full]);
 }
 
-/// Consensus ends when its flush fails, and would report that instead.
+/// Raft stops when its flush fails, and would otherwise report that as the cause.
 #[test]
 fn a_failing_engine_is_reported_before_a_flush_fails() {
     let engine = Arc::new(Faulty::new(Memory::new(), 1));
@@ -310,8 +310,8 @@ fn a_failing_engine_is_reported_before_a_flush_fails() {
     tables.close().expect_err("it has failed");
 }
 
-/// Whatever fails at whatever moment: after the crash the engine is at the end of some write, not before one
-/// that was known to be flushed, and complete up to there.
+/// After any failure and a crash, the engine holds a complete prefix of the writes. The prefix includes every write
+/// that was reported as flushed.
 #[test]
 fn a_crash_loses_whole_writes_from_the_end() {
     for seed in 0..150 {
@@ -408,7 +408,7 @@ fn a_writer_waits_for_an_engine_that_is_behind() {
 }
 
 #[test]
-fn what_is_on_its_way_counts_as_live() {
+fn frozen_generation_counts_as_live_bytes() {
     let log = Log::default();
     let tables = open(&Disk::default(), &log, eager());
     tables.write(put("key", &"v".repeat(5000)), 3);

@@ -1,11 +1,10 @@
-//! A disk in memory that forgets what was not synced, fails on request, and does both from a seed.
+//! An in-memory disk that loses unsynced data and injects failures, deterministically from a seed.
 //!
-//! Every file has the contents that a reader sees and the contents that would survive a power cut; every
-//! directory has the names that a reader sees and the names that would survive. [`SimDisk::cut_at`] takes the
-//! power away in the middle of some later operation; from then on everything fails.
-//! [`SimDisk::after_power_cut`] is the disk that comes back: of each sector that was written but not synced
-//! it holds the old content or one of the newer ones, of the changes of names that were not synced it holds
-//! some. One cut can be looked at with many seeds. A sector of 512 bytes is never half written.
+//! Every file and directory has a visible state, and a durable state that survives a power cut.
+//! [`SimDisk::cut_at`] cuts the power during a later operation; after that, every operation fails.
+//! [`SimDisk::after_power_cut`] returns the disk after the reboot. Each unsynced sector then has its old contents or
+//! one of its newer versions, and some unsynced directory changes are lost. Different seeds give different outcomes
+//! of the same power cut. A sector of 512 bytes is never half written.
 
 mod survival;
 
@@ -36,12 +35,12 @@ use crate::storage::engine::Kind;
 use crate::storage::engine::packed::Packed;
 use crate::storage::engine::plain::Plain;
 
-/// How an operation fails without the power going away.
+/// An injected failure other than a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// The disk is full.
     NoSpace,
-    /// The device reports an error. What it was doing may have happened in part.
+    /// The device reports an error. The operation may have partly taken effect.
     Io,
 }
 
@@ -57,7 +56,7 @@ impl Failure {
 /// A handle to the disk; clones are the same disk.
 #[derive(Clone)]
 pub struct SimDisk {
-    /// All of the disk: each operation is done as a whole, in the order in which they come.
+    /// One lock for the whole disk, so that operations are atomic and ordered.
     state: Arc<Mutex<State>>,
 }
 
@@ -74,7 +73,7 @@ struct State {
     cut_at: Option<u64>,
     failures: BTreeMap<u64, Failure>,
     capacity: Option<u64>,
-    /// Bytes of that which somebody else's files take.
+    /// Bytes of the capacity that files of other programs use.
     others: u64,
     powered: bool,
     locks: BTreeSet<PathBuf>,
@@ -104,12 +103,12 @@ impl SimDisk {
         }
     }
 
-    /// How many operations that change or sync something were asked for so far.
+    /// The number of modifying and syncing operations so far.
     pub fn operations(&self) -> u64 {
         self.state.lock().operations
     }
 
-    /// Takes the power away in the `n`-th operation from now; 0 is the next one.
+    /// Cuts the power during the `n`-th operation from now; 0 is the next one.
     pub fn cut_at(&self, n: u64) {
         let mut state = self.state.lock();
         state.cut_at = Some(state.operations + n);
@@ -127,7 +126,7 @@ impl SimDisk {
         self.state.lock().capacity = bytes;
     }
 
-    /// Sets how many bytes of the capacity somebody else's files take.
+    /// Sets how many bytes of the capacity are used by files of other programs.
     pub fn set_others(&self, bytes: u64) {
         self.state.lock().others = bytes;
     }
@@ -136,12 +135,11 @@ impl SimDisk {
         self.state.lock().powered
     }
 
-    /// Takes the power away now.
     pub fn cut_power(&self) {
         self.state.lock().powered = false;
     }
 
-    /// The disk as it may come back if the power goes, or went, away; this one stays as it is.
+    /// Returns one possible state of the disk after a power cut. Does not change `self`.
     pub fn after_power_cut(&self, seed: u64) -> SimDisk {
         let state = self.state.lock();
         let mut rng = Rng::with_seed(seed);
@@ -166,8 +164,8 @@ impl SimDisk {
         })
     }
 
-    /// The disk as the next process finds it if this one ends, or ended, without a power cut: all that was
-    /// written is seen, and what was not synced may still be lost. This one stays as it is.
+    /// Returns the disk as the next process sees it after this one is killed. All writes are visible, but a later power
+    /// cut can still lose the unsynced ones. Does not change `self`.
     pub fn after_kill(&self) -> SimDisk {
         SimDisk::with(State {
             cut_at: None,
@@ -189,7 +187,7 @@ impl SimDisk {
         files.collect()
     }
 
-    /// What a file holds.
+    /// The visible contents of a file.
     pub fn contents(&self, path: &Path) -> Option<Vec<u8>> {
         let state = self.state.lock();
         match state.names.get(path)? {
@@ -198,7 +196,7 @@ impl SimDisk {
         }
     }
 
-    /// Replaces what a file holds, durably and behind everyone's back. It must be there.
+    /// Durably replaces the contents of an existing file. Does not count as an operation.
     pub fn replace(&self, path: &Path, contents: Vec<u8>) {
         let mut state = self.state.lock();
         let Some(Name::File(node)) = state.names.get(path).copied() else {
@@ -207,14 +205,14 @@ impl SimDisk {
         state.nodes[node] = Node::durable(contents);
     }
 
-    /// Flips one bit of a file, durably and behind everyone's back.
+    /// Durably flips one bit of a file. Does not count as an operation.
     pub fn flip(&self, path: &Path, bit: usize) {
         let mut contents = self.contents(path).expect("a file to damage");
         contents[bit / 8] ^= 1 << (bit % 8);
         self.replace(path, contents);
     }
 
-    /// Flips one bit of a file in memory: it is right again once that was dropped.
+    /// Flips one bit of a file in the page cache only. [`Disk::drop_cached`] restores it.
     pub fn flip_cached(&self, path: &Path, bit: usize) {
         let mut state = self.state.lock();
         let Some(Name::File(node)) = state.names.get(path).copied() else {
@@ -223,87 +221,87 @@ impl SimDisk {
         state.nodes[node].bytes[bit / 8] ^= 1 << (bit % 8);
     }
 
-    /// Counts an operation and lets it fail if its time has come.
+    /// Starts an operation: counts it, and looks up the failure or power cut that is scheduled for it.
     fn operate(&self) -> Operation<'_> {
         let mut state = self.state.lock();
         let number = state.operations;
         state.operations += 1;
-        let ends = state.powered && state.cut_at == Some(number);
+        let cuts_power = state.powered && state.cut_at == Some(number);
         let failure = state.failures.remove(&number);
         Operation {
             state,
-            ends,
+            cuts_power,
             failure,
         }
     }
 }
 
-/// One operation under way.
+/// An operation in progress.
 struct Operation<'a> {
     state: MutexGuard<'a, State>,
-    /// The power goes away in the middle of it.
-    ends: bool,
+    /// The power is cut during this operation.
+    cuts_power: bool,
     failure: Option<Failure>,
 }
 
 impl Operation<'_> {
-    /// Runs the part of the operation that may have happened when it does not return, then says how it ended.
+    /// Runs `act` and returns the scheduled outcome. `act` may take effect even if the operation fails.
     fn change(
         mut self,
-        doing: &'static str,
+        action: &'static str,
         path: &Path,
         act: impl FnOnce(&mut State),
     ) -> Result<()> {
-        self.check_power(doing, path)?;
+        self.check_power(action, path)?;
         let partly = self.failure != Some(Failure::NoSpace);
         if self.failure.is_none() || (partly && self.state.rng.bool()) {
             act(&mut self.state);
         }
-        self.finish(doing, path)
+        self.finish(action, path)
     }
 
-    /// Runs a sync: if it does not succeed, it did not happen.
+    /// Runs `sync` on success, `lose` on an injected failure, and neither on a power cut.
     fn sync(
         mut self,
-        doing: &'static str,
+        action: &'static str,
         path: &Path,
         sync: impl FnOnce(&mut State),
         lose: impl FnOnce(&mut State),
     ) -> Result<()> {
-        self.check_power(doing, path)?;
-        match (self.ends, self.failure) {
+        self.check_power(action, path)?;
+        match (self.cuts_power, self.failure) {
             (false, None) => sync(&mut self.state),
             (false, Some(_)) => lose(&mut self.state),
             (true, _) => {}
         }
-        self.finish(doing, path)
+        self.finish(action, path)
     }
 
-    fn check_power(&self, doing: &'static str, path: &Path) -> Result<()> {
+    fn check_power(&self, action: &'static str, path: &Path) -> Result<()> {
         match self.state.powered {
             true => Ok(()),
-            false => Err(no_power(doing, path)),
+            false => Err(no_power(action, path)),
         }
     }
 
-    fn finish(mut self, doing: &'static str, path: &Path) -> Result<()> {
-        if self.ends {
+    fn finish(mut self, action: &'static str, path: &Path) -> Result<()> {
+        if self.cuts_power {
             self.state.powered = false;
-            return Err(no_power(doing, path));
+            return Err(no_power(action, path));
         }
         match self.failure {
-            Some(failure) => Err(Fault::io(doing, path, failure.error())),
+            Some(failure) => Err(Fault::io(action, path, failure.error())),
             None => Ok(()),
         }
     }
 }
 
-fn no_power(doing: &'static str, path: &Path) -> Fault {
-    Fault::io(doing, path, io::Error::other("the simulated power is off"))
+fn no_power(action: &'static str, path: &Path) -> Fault {
+    Fault::io(action, path, io::Error::other("the simulated power is off"))
 }
 
-fn missing(doing: &'static str, path: &Path) -> Fault {
-    Fault::io(doing, path, io::Error::from(io::ErrorKind::NotFound))
+fn missing(action: &'static str, path: &Path) -> Fault {
+    Fault::io(action, path, io::Error::from(io::ErrorKind::NotFound))
 }
 
 impl State {
@@ -312,7 +310,7 @@ impl State {
         self.pending.push(change);
     }
 
-    /// A name and everything in it, in order.
+    /// The path and everything below it, sorted.
     fn below(&self, path: &Path) -> Vec<(PathBuf, Name)> {
         let names = self.names.range(path.to_path_buf()..);
         let names = names.take_while(|(other, _)| other.starts_with(path));
@@ -327,12 +325,18 @@ impl State {
         self.others + files.sum::<u64>()
     }
 
-    /// Refuses what would make a file of `from` bytes `to` bytes long on a disk that is too full for it.
-    fn check_room(&self, doing: &'static str, path: &Path, from: usize, to: usize) -> Result<()> {
+    /// Fails if the disk is too full for a file to grow from `from` to `to` bytes.
+    fn check_capacity(
+        &self,
+        action: &'static str,
+        path: &Path,
+        from: usize,
+        to: usize,
+    ) -> Result<()> {
         let grows = to.saturating_sub(from) as u64;
         match self.capacity {
             Some(capacity) if grows > 0 && self.used() + grows > capacity => {
-                Err(Fault::io(doing, path, Failure::NoSpace.error()))
+                Err(Fault::io(action, path, Failure::NoSpace.error()))
             }
             _ => Ok(()),
         }
@@ -351,7 +355,7 @@ impl Disk for SimDisk {
         for dir in missing.into_iter().rev() {
             self.operate().change("create directory", path, |state| {
                 state.rename(Rename {
-                    come: vec![(dir.clone(), Name::Dir)],
+                    added: vec![(dir.clone(), Name::Dir)],
                     ..Rename::default()
                 });
             })?;
@@ -394,16 +398,16 @@ impl Disk for SimDisk {
         }
         let dir = path.parent().unwrap_or(Path::new("/"));
         self.list(dir)?;
-        let mut made = 0;
+        let mut created = 0;
         self.operate().change("open", path, |state| {
-            made = state.nodes.len();
+            created = state.nodes.len();
             state.nodes.push(Node::default());
             state.rename(Rename {
-                come: vec![(path.to_path_buf(), Name::File(made))],
+                added: vec![(path.to_path_buf(), Name::File(created))],
                 ..Rename::default()
             });
         })?;
-        Ok(handle(made))
+        Ok(handle(created))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
@@ -413,38 +417,38 @@ impl Disk for SimDisk {
             return Err(missing("rename", from));
         }
         operation.change("rename", from, |state| {
-            let (gone, names): (Vec<_>, Vec<_>) = moved.into_iter().unzip();
-            let come = gone.iter().zip(names).map(|(path, name)| {
+            let (removed, names): (Vec<_>, Vec<_>) = moved.into_iter().unzip();
+            let added = removed.iter().zip(names).map(|(path, name)| {
                 let below = path.strip_prefix(from).expect("it is below");
-                let place = match below.as_os_str().is_empty() {
+                let target = match below.as_os_str().is_empty() {
                     true => to.to_path_buf(),
                     false => to.join(below),
                 };
-                (place, name)
+                (target, name)
             });
-            let come = come.collect();
-            state.rename(Rename { gone, come });
+            let added = added.collect();
+            state.rename(Rename { removed, added });
         })
     }
 
     fn remove(&self, path: &Path) -> Result<()> {
-        let gone = self.state.lock().below(path);
-        if gone.is_empty() {
+        let removed = self.state.lock().below(path);
+        if removed.is_empty() {
             self.operate().check_power("remove", path)?;
             return Err(missing("remove", path));
         }
-        // What is in a directory goes before it, one by one.
-        gone.into_iter().rev().try_for_each(|(path, _)| {
+        // A directory's entries are removed one by one, before the directory.
+        removed.into_iter().rev().try_for_each(|(path, _)| {
             self.operate().change("remove", &path, |state| {
                 state.rename(Rename {
-                    gone: vec![path.clone()],
+                    removed: vec![path.clone()],
                     ..Rename::default()
                 });
             })
         })
     }
 
-    /// Every kind is the one that a disk like this can hold.
+    /// Ignores the kind: only [`Plain`] can run on a simulated disk.
     fn open_engine(&self, _: Kind, dir: &Path, _: bool) -> Result<Box<dyn Engine>> {
         let plain = Plain::open(Arc::new(self.clone()), dir)?;
         Ok(Box::new(Packed::new(plain)))
@@ -452,7 +456,7 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         let sync = |state: &mut State| {
-            // What a change builds on becomes durable with it.
+            // Earlier changes of the same paths become durable too.
             let mut wanted: BTreeSet<PathBuf> = BTreeSet::new();
             let (mut now, mut later) = (Vec::new(), Vec::new());
             for change in std::mem::take(&mut state.pending).into_iter().rev() {
@@ -520,12 +524,14 @@ struct SimFile {
 }
 
 impl SimFile {
-    fn resize(&self, doing: &'static str, wanted: impl Fn(usize) -> usize) -> Result<()> {
+    fn resize(&self, action: &'static str, wanted: impl Fn(usize) -> usize) -> Result<()> {
         let operation = self.disk.operate();
         let len = operation.state.nodes[self.node].bytes.len();
         let to = wanted(len);
-        operation.state.check_room(doing, &self.path, len, to)?;
-        operation.change(doing, &self.path, |state| {
+        operation
+            .state
+            .check_capacity(action, &self.path, len, to)?;
+        operation.change(action, &self.path, |state| {
             if to != len {
                 state.nodes[self.node].resize(to);
             }
@@ -538,7 +544,9 @@ impl File for SimFile {
         let operation = self.disk.operate();
         let len = operation.state.nodes[self.node].bytes.len();
         let end = offset as usize + bytes.len();
-        operation.state.check_room("write", &self.path, len, end)?;
+        operation
+            .state
+            .check_capacity("write", &self.path, len, end)?;
         operation.change("write", &self.path, |state| {
             state.nodes[self.node].write(bytes, offset as usize);
         })
@@ -600,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_synced_survives_by_sector_or_not_at_all() {
+    fn unsynced_sectors_survive_or_are_lost_independently() {
         let (disk, file) = disk_with_file();
         file.write_at(&[b'b'; 1024], 0).unwrap();
         let mut seen = BTreeSet::new();
@@ -641,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn power_goes_away_in_the_chosen_operation() {
+    fn power_is_cut_in_the_chosen_operation() {
         let (disk, file) = disk_with_file();
         disk.cut_at(1);
         file.write_at(&[b'b'; 512], 0).unwrap();
@@ -657,7 +665,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_come_when_asked_for() {
+    fn injected_failures_hit_the_chosen_operation() {
         let (disk, file) = disk_with_file();
         disk.fail_at(0, Failure::NoSpace);
         let full = file.write_at(&[b'b'; 512], 0).unwrap_err().to_string();
@@ -665,7 +673,7 @@ mod tests {
         file.write_at(&[b'b'; 512], 0).unwrap();
         disk.fail_at(0, Failure::Io);
         assert!(file.sync().is_err());
-        // The second sync succeeds and yet makes nothing durable.
+        // The second sync succeeds, but does not write what the failed sync lost.
         file.sync().unwrap();
         disk.set_capacity(Some(1024));
         assert!(file.allocate(1025).is_err());

@@ -1,7 +1,7 @@
-//! An engine that lies as a disk may: it loses what was not flushed, fills up, and fails on request.
+//! A test engine that behaves like an unreliable disk: it loses unflushed data, fills up, and fails on request.
 //!
-//! Commits stay in front of the engine it wraps until a flush brings them there as one batch. Every choice
-//! comes from the seed.
+//! Commits are buffered until a flush writes them to the wrapped engine as one batch. All random choices come from the
+//! seed.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -25,7 +25,7 @@ use crate::storage::buffer::overlay;
 
 pub struct Faulty<E> {
     engine: E,
-    /// What a crash would take, and the faults to come: changed by each commit and flush.
+    /// The unflushed commits and the scheduled faults.
     state: Mutex<State>,
 }
 
@@ -35,11 +35,11 @@ struct State {
     unflushed: BTreeMap<(Table, Bytes), Option<Bytes>>,
     /// Commits and flushes left before one fails.
     fail_in: Option<u64>,
-    /// Bytes the disk takes.
+    /// The size of the disk in bytes.
     capacity: Option<u64>,
-    /// After a failure nothing is certain: every later operation fails too.
+    /// After one failure, every later commit and flush fails too.
     failed: bool,
-    /// The next flush may be cut short by a crash.
+    /// A crash interrupts the next flush.
     crash_in_flush: bool,
 }
 
@@ -58,7 +58,7 @@ impl<E: Engine> Faulty<E> {
         }
     }
 
-    /// The power goes: everything since the last flush is gone, and the engine is as if reopened.
+    /// Simulates a power cut and a reopen: all commits since the last flush are lost.
     pub fn crash(&self) {
         let mut state = self.state.lock();
         state.unflushed.clear();
@@ -82,7 +82,7 @@ impl<E: Engine> Faulty<E> {
         self.state.lock().capacity = Some(bytes);
     }
 
-    /// Lets the next flush fail as the power goes; whether it still took effect is up to the seed.
+    /// Interrupts the next flush with a power cut. The seed decides whether the flush takes effect.
     pub fn crash_in_next_flush(&self) {
         self.state.lock().crash_in_flush = true;
     }
@@ -91,7 +91,7 @@ impl<E: Engine> Faulty<E> {
         Fault::io("write", self.engine.path(), kind.into())
     }
 
-    /// Counts one operation that changes something.
+    /// Counts one commit or flush, and fails it if a failure is due.
     fn step(&self, state: &mut State) -> Result<()> {
         if let Some(left) = &mut state.fail_in {
             state.failed |= *left == 0;

@@ -1,8 +1,8 @@
-//! The small file beside an engine's own files: whose data this is, in which format, and how far it got.
+//! The marker file next to an engine's files. It records the engine kind, the format version and the last flush.
 //!
-//! `db.format` belongs to `db`, which is a directory (sled) or a file (redb). Its header names the engine
-//! and the format version. Behind it stands the number of the last flush, and how long the engine's log was
-//! then: an engine that reopens at an earlier one has lost data that was durable, whatever its own checks say.
+//! `db.format` belongs to `db`, which is a directory (sled) or a file (redb). Its header names the engine and the
+//! format version. The number of the last flush and the length of the engine's log at that time follow. An engine that
+//! reopens at an earlier flush has lost durable data, even if its own checks pass.
 
 use std::fs;
 use std::io::Read;
@@ -31,12 +31,12 @@ const VERSION: u32 = 3;
 const HEADER_BYTES: usize = 20;
 const SLOT_BYTES: usize = 28;
 
-/// Sectors are written whole, so a torn write of one number leaves the other.
+/// Flushes alternate between two slots in separate sectors, so a torn write of one slot leaves the other intact.
 const SECTOR: u64 = 512;
 const SLOTS: u64 = 2;
 const FILE_BYTES: usize = (SECTOR * (1 + SLOTS)) as usize;
 
-/// Engines that are open in this process, for the words on a panic.
+/// The engines that are open in this process, for panic messages.
 static OPEN: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
 pub(super) struct Marker {
@@ -49,23 +49,24 @@ pub(super) struct Marker {
 /// A flush that is complete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Flush {
-    /// They are counted from 1; 0 is none yet.
+    /// Flushes are numbered from 1; 0 means that there was none yet.
     pub sequence: u64,
     /// The log that the engine appended to, and its length after that; zero where there is no such file.
     pub log: u64,
     pub log_bytes: u64,
 }
 
-/// What there is to open.
-pub(super) struct Place {
+/// An engine's files, with their locked marker.
+pub(super) struct EngineFiles {
     pub marker: Marker,
     /// Path of the engine's own files.
     pub db: PathBuf,
 }
 
-impl Place {
-    /// Finds or makes room for an engine of this kind in `dir`, or says why its files are not ours to open.
-    pub fn claim(kind: Kind, dir: &Path) -> Result<Place> {
+impl EngineFiles {
+    /// Opens or creates the marker for an engine of this kind in `dir`. Fails if the files belong to another engine or
+    /// program.
+    pub fn claim(kind: Kind, dir: &Path) -> Result<EngineFiles> {
         let mut builder = fs::DirBuilder::new();
         builder
             .recursive(true)
@@ -80,7 +81,7 @@ impl Place {
         }
         let marker = Marker::open(kind, path, &db)?;
         if marker.last.sequence == 0 {
-            // No flush ever returned: what is there is a creation that was cut short.
+            // No flush has ever completed, so existing files are left from an interrupted creation.
             remove(&db)?;
         } else if !exists(&db)? {
             return Err(Fault::damaged(
@@ -91,10 +92,10 @@ impl Place {
                 ),
             ));
         }
-        Ok(Place { marker, db })
+        Ok(EngineFiles { marker, db })
     }
 
-    /// Compares the number of the last flush that the engine remembers with ours.
+    /// Fails if the engine reopened at an earlier flush than the marker records.
     pub fn verify(&self, reopened_at: u64) -> Result<()> {
         let expected = self.marker.last.sequence;
         if reopened_at >= expected {
@@ -109,14 +110,14 @@ impl Place {
     }
 }
 
-/// How long a lock may be held by a child that has not yet begun its own program. Opening an engine runs
-/// such children, and until then they share the locks of their parent.
-const CHILD_PATIENCE: Duration = Duration::from_millis(500);
+/// How long to retry the lock. Opening an engine starts child processes, which share their parent's locks between
+/// `fork` and `exec`.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn lock(file: &fs::File) -> bool {
     let start = Instant::now();
     while flock(file, FlockOperation::NonBlockingLockExclusive).is_err() {
-        if start.elapsed() > CHILD_PATIENCE {
+        if start.elapsed() > LOCK_TIMEOUT {
             return false;
         }
         thread::sleep(Duration::from_millis(5));
@@ -144,12 +145,13 @@ impl Marker {
             return Err(damaged(&path, "no flush number has a valid checksum"));
         };
         if last.sequence == 0 && slots.flatten().count() < SLOTS as usize {
-            // The other one may tell of data, which would be taken for a creation that was cut short.
+            // The invalid slot may have recorded a flush. Ignoring it would delete the data as an interrupted creation.
             return Err(damaged(&path, "a flush number has an invalid checksum"));
         }
         if last.sequence > 0 {
-            // The process before may have ended before it was on the disk, where zero would have the engine removed.
-            file.write_all_at(&slot(last), place(last))
+            // The previous process may have exited before this slot was synced. If a power cut reverted it to zero, the
+            // next open would delete the engine.
+            file.write_all_at(&slot(last), slot_offset(last))
                 .and_then(|()| file.sync_all())
                 .map_err(|error| Fault::io("write", &path, error))?;
         }
@@ -162,15 +164,15 @@ impl Marker {
         })
     }
 
-    /// The last flush known here.
+    /// The last recorded flush.
     pub fn last(&self) -> Flush {
         self.last
     }
 
     /// Remembers that `flush` is complete.
     ///
-    /// Not synced, as a number that is too low after a power loss is only a weaker check. The first one is
-    /// synced: zero means that there is nothing to lose.
+    /// Only the first flush is synced, because zero allows deleting the engine. Later, a number that is too low after a
+    /// power loss only weakens the check.
     pub fn record(&mut self, flush: Flush) -> Result<()> {
         assert!(
             flush.sequence > self.last.sequence,
@@ -178,7 +180,7 @@ impl Marker {
         );
         let first = self.last.sequence == 0;
         self.file
-            .write_all_at(&slot(flush), place(flush))
+            .write_all_at(&slot(flush), slot_offset(flush))
             .and_then(|()| match first {
                 true => self.file.sync_all(),
                 false => Ok(()),
@@ -189,8 +191,8 @@ impl Marker {
     }
 }
 
-/// Where the number of a flush stands.
-fn place(flush: Flush) -> u64 {
+/// The file offset of the slot for `flush`.
+fn slot_offset(flush: Flush) -> u64 {
     SECTOR * (1 + flush.sequence % SLOTS)
 }
 
@@ -237,7 +239,7 @@ fn slot(flush: Flush) -> [u8; SLOT_BYTES] {
     slot[..8].copy_from_slice(&flush.sequence.to_le_bytes());
     slot[8..16].copy_from_slice(&flush.log.to_le_bytes());
     slot[16..24].copy_from_slice(&flush.log_bytes.to_le_bytes());
-    // Any start but zero, so that a zeroed slot does not pass.
+    // Use a non-zero seed, so that a zeroed slot is invalid.
     let sum = crc32c::crc32c_append(1, &slot[..24]);
     slot[24..].copy_from_slice(&sum.to_le_bytes());
     slot
@@ -296,7 +298,7 @@ fn check_header(kind: Kind, bytes: &[u8], path: &Path, db: &Path) -> Result<()> 
     })
 }
 
-/// Writes the marker under another name first: it is there in full or not at all.
+/// Creates the marker atomically, through a temporary file.
 fn create(kind: Kind, dir: &Path, path: &Path) -> Result<()> {
     let mut bytes = vec![0; FILE_BYTES];
     bytes[..HEADER_BYTES].copy_from_slice(&header(kind));
@@ -315,7 +317,7 @@ fn create(kind: Kind, dir: &Path, path: &Path) -> Result<()> {
     write().map_err(|error| Fault::io("create", path, error))
 }
 
-/// What to tell whoever has a database of etcd.
+/// The error text for an etcd database, to follow its path.
 pub const BBOLT: &str = "is an etcd database (bbolt), which kv cannot read: run etcd with this data, and copy the keys with \
      `kv ctl make-mirror`";
 
@@ -325,7 +327,7 @@ pub fn is_bbolt(head: &[u8]) -> bool {
     head.get(16..20) == Some(&0xED0C_DAED_u32.to_le_bytes())
 }
 
-/// Says whose files these are, since there is no marker that makes them ours.
+/// For a directory without a marker: fails if `db` exists, and says which program wrote it.
 fn refuse_foreign(db: &Path) -> Result<()> {
     if !exists(db)? {
         return Ok(());

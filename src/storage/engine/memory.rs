@@ -1,4 +1,4 @@
-//! An engine on an ordered map: nothing survives the process. The reference the others are compared with.
+//! An in-memory engine on an ordered map, without persistence. Tests use it as the reference for the other engines.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,7 +20,7 @@ use crate::storage::Write;
 
 #[derive(Default)]
 pub struct Memory {
-    /// By full key. A commit holds it to its end, so that readers see all of that or nothing.
+    /// By full key. A commit holds the lock until it is done, so readers see all of the commit or none of it.
     pairs: RwLock<BTreeMap<Bytes, Bytes>>,
 }
 

@@ -1,6 +1,6 @@
-//! The engines: bytes in, bytes out, one conformance suite over all of them.
+//! The storage engines: ordered byte stores that all pass one conformance suite.
 //!
-//! A key in an engine is `[table tag, space id 0, key...]`; nothing else is known of it here.
+//! A key in an engine is `[table tag, space id 0, key...]`. Apart from that prefix, keys are opaque here.
 
 #[cfg(test)]
 pub mod faulty;
@@ -8,8 +8,8 @@ pub mod memory;
 pub mod packed;
 pub mod plain;
 pub mod redb;
-pub mod seat;
 pub mod sled;
+pub mod slot;
 
 mod marker;
 
@@ -30,7 +30,7 @@ use crate::error::Fault;
 /// Bytes in front of each key: the table's tag, and the space id that is reserved for tenants.
 const PREFIX: usize = 2;
 
-/// The one space there is so far.
+/// The only space id in use so far.
 const SPACE: u8 = 0;
 
 /// Which engine keeps the data.
@@ -43,7 +43,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Those that keep files, and a marker beside them.
+    /// The engines that store files, with a marker file next to them.
     pub const ON_DISK: [Kind; 2] = [Kind::Sled, Kind::Redb];
 
     pub fn name(self) -> &'static str {
@@ -81,9 +81,9 @@ pub fn open(kind: Kind, dir: &Path) -> Result<Box<dyn Engine>> {
     }
 }
 
-/// Does the same without reading all of the engine's pages, which takes a second for a gigabyte of redb's.
+/// Like [`open`], but does not verify all of the engine's pages. With redb, that takes a second per gigabyte.
 ///
-/// The caller knows which pairs there must be, and looks for each of them: see [`Tables::pairs`].
+/// The caller must know which pairs exist, and check each of them: see [`Tables::pairs`].
 ///
 /// [`Tables::pairs`]: super::buffer::Tables::pairs
 pub fn open_unchecked(kind: Kind, dir: &Path) -> Result<Box<dyn Engine>> {
@@ -93,16 +93,16 @@ pub fn open_unchecked(kind: Kind, dir: &Path) -> Result<Box<dyn Engine>> {
     }
 }
 
-/// The kind of the engine that keeps its data in the directory `dir`; `None` if none of ours does.
+/// The kind of the engine in `dir`; `None` if there is no marker file.
 pub fn find(dir: &Path) -> Result<Option<Kind>> {
     marker::owner(dir)
 }
 
-/// What sled panics with when its own thread has ended with an error, a full disk for one. That says nothing of its files.
+/// sled's panic message after its own thread has failed, for example on a full disk. It does not indicate damage.
 const HELPER_ENDED: &str = "unable to send log to compact to worker";
 
-/// The fault behind a panic in an engine's library, which is what some damage to its files ends in; `None` for a
-/// panic of another kind. For the hook of a process whose panics abort.
+/// Converts a panic in an engine's library to a fault; `None` for any other panic. Some kinds of file damage cause
+/// such panics. Meant for the panic hook of a process that aborts on panic.
 pub fn describe_panic(panic: &PanicHookInfo<'_>) -> Option<Fault> {
     const LIBRARIES: [&str; 7] = [
         "sled-",

@@ -1,14 +1,14 @@
-//! The records of neighbouring revisions as one pair of the engine below.
+//! Packs the records of neighbouring revisions into one pair of the underlying engine.
 //!
-//! What a pair costs an engine hardly depends on its length as long as that is short, and there is a pair for
-//! every revision of every key. So they share: the first changes of sixteen transactions stand in one block,
-//! and so do sixteen further changes of one transaction. The key of a block follows from that of the record, and
-//! one look finds it. Long records stand apart, under their own keys, so that no block is rewritten for them;
-//! the block knows of them.
+//! An engine's cost per pair hardly depends on its length while the pair is short, and every revision of every key
+//! is a record. So records share blocks. A block holds either the first changes of 16 consecutive transactions, or 16
+//! further changes of one transaction. The block's key is computed from the record's key, so one lookup finds it.
+//! Long records are stored externally, under their own keys, so that rewriting a block does not copy them. The block
+//! holds a marker for each of them.
 //!
-//! Only keys of [`Table::Revisions`] with the length of a revision are packed. All others pass.
+//! Only keys of [`Table::Revisions`] with the length of a revision are packed. All others are passed through.
 //!
-//! The places and lengths of the records in a block are stored three times, and the majority of each bit counts. So a
+//! A block stores its slot bitmap and record lengths three times, and each bit is decided by majority. So a
 //! flipped bit damages one record at most. A block with more damage can still be read and changed: its damaged records
 //! have wrong values, which fail their checksums.
 
@@ -29,40 +29,40 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::Write;
 
-/// Places in a block.
-const PLACES: usize = 16;
+/// Record slots in a block.
+const SLOTS: usize = 16;
 
-/// A record longer than this stands apart.
-const LONGEST_BYTES: usize = 1024;
+/// A longer record is stored externally, under its own key.
+const MAX_INLINE_BYTES: usize = 1024;
 
-/// A revision: its main number and the place of the change in its transaction.
+/// The length of a record's key: the main revision and the sub revision.
 const RECORD_KEY: usize = 12;
 
-/// What the key of a block has behind that of its first place: no record has a key of this length.
+/// Appended to the key of a block's first slot to form the block's key. No record has a key of that length.
 const BLOCK_TAG: u8 = 0xff;
 const BLOCK_KEY: usize = RECORD_KEY + 1;
 
 pub struct Packed<E> {
     engine: E,
-    /// The block that was read last: who reads one of its records often goes on with the next one.
-    last: Mutex<Last>,
+    /// Caches the block that was read last, because readers often continue with the next record.
+    last: Mutex<BlockCache>,
 }
 
 #[derive(Default)]
-struct Last {
-    block: Option<(First, Bytes)>,
-    /// Commits begun and commits ended.
+struct BlockCache {
+    block: Option<(BlockId, Bytes)>,
+    /// Incremented before and after each commit, so that a read that overlaps a commit does not cache a stale block.
     changes: u64,
 }
 
-/// The revision of the first place of a block, which names it.
+/// The revision of a block's first slot, which identifies the block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct First {
+struct BlockId {
     main: u64,
     sub: u32,
 }
 
-/// Reads a revision from the start of a key; what is missing is zero.
+/// Reads a revision from the start of a key. Missing bytes are read as zero.
 fn revision(key: &[u8]) -> (u64, u32) {
     let mut whole = [0; 16];
     let length = key.len().min(RECORD_KEY);
@@ -78,30 +78,30 @@ fn record_key(main: u64, sub: u32) -> [u8; RECORD_KEY] {
     key
 }
 
-impl First {
-    /// The block of a revision, and the place in it.
-    fn of(main: u64, sub: u32) -> (First, usize) {
+impl BlockId {
+    /// The block and slot of a revision.
+    fn of(main: u64, sub: u32) -> (BlockId, usize) {
         match sub.checked_sub(1) {
             None => {
-                let place = main as usize % PLACES;
-                let main = main - place as u64;
-                (First { main, sub }, place)
+                let slot = main as usize % SLOTS;
+                let main = main - slot as u64;
+                (BlockId { main, sub }, slot)
             }
             Some(further) => {
-                let place = further as usize % PLACES;
-                let sub = sub - place as u32;
-                (First { main, sub }, place)
+                let slot = further as usize % SLOTS;
+                let sub = sub - slot as u32;
+                (BlockId { main, sub }, slot)
             }
         }
     }
 
-    /// The same for a key, if it is that of a record that is packed.
-    fn of_key(table: Table, key: &[u8]) -> Option<(First, usize)> {
+    /// The block and slot of a key, or `None` if the key is not packed.
+    fn of_key(table: Table, key: &[u8]) -> Option<(BlockId, usize)> {
         if table != Table::Revisions || key.len() != RECORD_KEY {
             return None;
         }
         let (main, sub) = revision(key);
-        Some(First::of(main, sub))
+        Some(BlockId::of(main, sub))
     }
 
     fn key(self) -> [u8; BLOCK_KEY] {
@@ -110,23 +110,23 @@ impl First {
         key
     }
 
-    /// The key of the record at a place.
-    fn record(self, place: usize) -> [u8; RECORD_KEY] {
+    /// The key of the record in a slot.
+    fn record(self, slot: usize) -> [u8; RECORD_KEY] {
         match self.sub {
-            0 => record_key(self.main + place as u64, 0),
-            _ => record_key(self.main, self.sub + place as u32),
+            0 => record_key(self.main + slot as u64, 0),
+            _ => record_key(self.main, self.sub + slot as u32),
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Record<'a> {
-    Here(&'a [u8]),
-    Apart,
+    Inline(&'a [u8]),
+    External,
 }
 
-/// Stored as the length of a record that stands apart.
-const APART: u16 = LONGEST_BYTES as u16 + 1;
+/// The length value that marks an external record.
+const EXTERNAL: u16 = MAX_INLINE_BYTES as u16 + 1;
 
 /// Stores three copies of a number.
 fn put_number(out: &mut Vec<u8>, number: u16) {
@@ -135,50 +135,50 @@ fn put_number(out: &mut Vec<u8>, number: u16) {
 
 /// Takes a number from the start of `rest`, by the majority of each bit. Returns 0 if `rest` is too short.
 fn take_number(rest: &mut &[u8]) -> u16 {
-    let Some((copies, behind)) = rest.split_first_chunk::<6>() else {
+    let Some((copies, after)) = rest.split_first_chunk::<6>() else {
         return 0;
     };
-    *rest = behind;
+    *rest = after;
     let [a, b, c] = [0, 2, 4].map(|at| u16::from_le_bytes([copies[at], copies[at + 1]]));
     a & b | a & c | b & c
 }
 
-/// What stands at each place.
+/// The record in each slot.
 #[derive(Default)]
-struct Block<'a>([Option<Record<'a>>; PLACES]);
+struct Block<'a>([Option<Record<'a>>; SLOTS]);
 
 impl<'a> Block<'a> {
-    /// A block starts with a bit for each place that has a record. Then each record has its length and its bytes.
+    /// A block starts with a bitmap of the used slots, followed by the length and bytes of each record.
     fn encode(&self) -> Bytes {
-        let taken = (0..PLACES).filter(|place| self.0[*place].is_some());
+        let taken = (0..SLOTS).filter(|slot| self.0[*slot].is_some());
         let mut out = Vec::new();
-        put_number(&mut out, taken.fold(0, |places, place| places | 1 << place));
+        put_number(&mut out, taken.fold(0, |bitmap, slot| bitmap | 1 << slot));
         for record in self.0.iter().flatten() {
             match record {
-                Record::Here(value) => {
+                Record::Inline(value) => {
                     put_number(&mut out, value.len() as u16);
                     out.extend_from_slice(value);
                 }
-                Record::Apart => put_number(&mut out, APART),
+                Record::External => put_number(&mut out, EXTERNAL),
             }
         }
         out.into()
     }
 
     fn decode(mut rest: &'a [u8]) -> Block<'a> {
-        let places = match take_number(&mut rest) {
-            // An empty block is not stored, so this one is damaged. Any place may have had a record.
+        let bitmap = match take_number(&mut rest) {
+            // Empty blocks are never stored, so this one is damaged. Any slot may have had a record.
             0 => u16::MAX,
-            places => places,
+            bitmap => bitmap,
         };
         let mut block = Block::default();
-        for place in (0..PLACES).filter(|place| places >> place & 1 == 1) {
-            block.0[place] = Some(match take_number(&mut rest) {
-                APART => Record::Apart,
+        for slot in (0..SLOTS).filter(|slot| bitmap >> slot & 1 == 1) {
+            block.0[slot] = Some(match take_number(&mut rest) {
+                EXTERNAL => Record::External,
                 length => {
-                    let (value, behind) = rest.split_at_checked(length.into()).unwrap_or_default();
-                    rest = behind;
-                    Record::Here(value)
+                    let (value, after) = rest.split_at_checked(length.into()).unwrap_or_default();
+                    rest = after;
+                    Record::Inline(value)
                 }
             });
         }
@@ -198,8 +198,8 @@ impl<E: Engine> Packed<E> {
         }
     }
 
-    /// Reads a block, unless it was the last one to be read.
-    fn block(&self, first: First) -> Result<Option<Bytes>> {
+    /// Reads a block, from the cache if possible.
+    fn block(&self, first: BlockId) -> Result<Option<Bytes>> {
         let changes = {
             let last = self.last.lock();
             match &last.block {
@@ -217,7 +217,7 @@ impl<E: Engine> Packed<E> {
         Ok(found)
     }
 
-    fn forget_last(&self) {
+    fn invalidate_cache(&self) {
         let mut last = self.last.lock();
         last.block = None;
         last.changes += 1;
@@ -226,16 +226,16 @@ impl<E: Engine> Packed<E> {
 
 impl<E: Engine> View for Packed<E> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
-        let Some((first, place)) = First::of_key(table, key) else {
+        let Some((first, slot)) = BlockId::of_key(table, key) else {
             return self.engine.get(table, key);
         };
         let Some(block) = self.block(first)? else {
             return Ok(None);
         };
-        match Block::decode(&block).0[place] {
-            // A slice would keep all of the block.
-            Some(Record::Here(value)) => Ok(Some(Bytes::copy_from_slice(value))),
-            Some(Record::Apart) => self.engine.get(table, key),
+        match Block::decode(&block).0[slot] {
+            // Copy the value: a slice would keep the whole block in memory.
+            Some(Record::Inline(value)) => Ok(Some(Bytes::copy_from_slice(value))),
+            Some(Record::External) => self.engine.get(table, key),
             None => Ok(None),
         }
     }
@@ -259,17 +259,17 @@ impl<E: Engine> View for Packed<E> {
         };
         let (main, sub) = revision(from);
         let mut next = from.to_vec();
-        if !main.is_multiple_of(PLACES as u64) || sub > 0 {
+        if !main.is_multiple_of(SLOTS as u64) || sub > 0 {
             // The block of first changes begins before `from`, and so may one of further changes.
-            let (first, _) = First::of(main, 0);
+            let (first, _) = BlockId::of(main, 0);
             if let Some(block) = self.block(first)? {
                 merge.unpack(first, &block);
             }
             if from.len() >= RECORD_KEY && sub > 0 {
-                next = First::of(main, sub).0.key()[..RECORD_KEY].to_vec();
+                next = BlockId::of(main, sub).0.key()[..RECORD_KEY].to_vec();
             }
         }
-        // The tag of a block is behind every bound that its first record is before.
+        // A block's key sorts after its first record's key. Extend a longer bound so that it includes that block.
         let end = to.map(|to| match to.len() {
             ..=RECORD_KEY => to.to_vec(),
             _ => [&to[..RECORD_KEY], &[BLOCK_TAG, 0]].concat(),
@@ -286,11 +286,11 @@ impl<E: Engine> View for Packed<E> {
             for (key, value) in page {
                 if key.len() == BLOCK_KEY {
                     let (main, sub) = revision(&key);
-                    let first = First { main, sub };
-                    merge.pass(&key[..RECORD_KEY]);
+                    let first = BlockId { main, sub };
+                    merge.emit_before(&key[..RECORD_KEY]);
                     merge.unpack(first, &value);
                 } else {
-                    merge.pass(&key);
+                    merge.emit_before(&key);
                     merge.add(key, value);
                 }
             }
@@ -304,22 +304,22 @@ impl<E: Engine> View for Packed<E> {
     }
 }
 
-/// Puts records in order. A block may have some that come after the first ones of the next block.
+/// Sorts the records of a scan. A block's later records can sort after the first records of the next block.
 struct Merge<'a> {
     from: &'a [u8],
     to: Option<&'a [u8]>,
-    /// What is left of it.
+    /// The remaining budget.
     budget: Budget,
     found: Vec<Pair>,
     pending: BTreeMap<Bytes, Bytes>,
 }
 
 impl Merge<'_> {
-    /// What to read of the engine below for the rest. Its blocks hardly end where that does, so there are two more.
+    /// The budget for the next scan of the underlying engine. Adds two blocks, which may be only partly in the range.
     fn wanted(&self) -> Budget {
-        let blocks = 2 * PLACES * LONGEST_BYTES;
+        let blocks = 2 * SLOTS * MAX_INLINE_BYTES;
         Budget {
-            pairs: self.budget.pairs / PLACES + 2,
+            pairs: self.budget.pairs / SLOTS + 2,
             bytes: self.budget.bytes.saturating_add(blocks),
         }
     }
@@ -335,18 +335,18 @@ impl Merge<'_> {
         }
     }
 
-    /// Adds the records of `block`. Those that stand apart come by themselves.
-    fn unpack(&mut self, first: First, block: &Bytes) {
-        for (place, record) in Block::decode(block).0.into_iter().enumerate() {
-            if let Some(Record::Here(value)) = record {
-                let key = Bytes::copy_from_slice(&first.record(place));
+    /// Adds the records of `block`. The scan finds external records under their own keys.
+    fn unpack(&mut self, first: BlockId, block: &Bytes) {
+        for (slot, record) in Block::decode(block).0.into_iter().enumerate() {
+            if let Some(Record::Inline(value)) = record {
+                let key = Bytes::copy_from_slice(&first.record(slot));
                 self.add(key, block.slice_ref(value));
             }
         }
     }
 
-    /// Nothing will be added any more before `key`.
-    fn pass(&mut self, key: &[u8]) {
+    /// Emits the pending records before `key`. No record before `key` may be added later.
+    fn emit_before(&mut self, key: &[u8]) {
         while !self.budget.is_spent()
             && let Some(first) = self.pending.first_entry()
             && &first.key()[..] < key
@@ -367,40 +367,40 @@ impl Merge<'_> {
 
 /// A change of a packed record.
 struct Change<'a> {
-    first: First,
-    place: usize,
+    first: BlockId,
+    slot: usize,
     write: &'a Write,
 }
 
 impl<E: Engine> Packed<E> {
-    /// Writes the changes of one block to `below`. `gone` grows by the records that are deleted here, and `emptied`
-    /// by the block if it is.
+    /// Adds the writes for the changes of one block to `below`. Counts deleted inline records in `deleted`, and the
+    /// block in `emptied` if it is deleted.
     fn change(
         &self,
         changes: &[Change<'_>],
         below: &mut Batch,
-        gone: &mut Removed,
+        deleted: &mut Removed,
         emptied: &mut Removed,
     ) -> Result<()> {
         let first = changes[0].first;
         let stored = self.engine.get(Table::Revisions, &first.key())?;
         let mut block = stored.as_deref().map_or_else(Block::default, Block::decode);
-        // Of several changes of a record, the last one holds.
-        for same in changes.chunk_by(|a, b| a.place == b.place) {
-            let Change { place, write, .. } = same[same.len() - 1];
-            let record = &mut block.0[place];
+        // The last change of a record wins.
+        for same in changes.chunk_by(|a, b| a.slot == b.slot) {
+            let Change { slot, write, .. } = same[same.len() - 1];
+            let record = &mut block.0[slot];
             match write {
-                // Once apart, always apart: what is there is overwritten.
+                // An external record stays external, so that its old pair is overwritten.
                 Write::Put { table, key, value }
-                    if value.len() > LONGEST_BYTES || *record == Some(Record::Apart) =>
+                    if value.len() > MAX_INLINE_BYTES || *record == Some(Record::External) =>
                 {
-                    *record = Some(Record::Apart);
+                    *record = Some(Record::External);
                     below.put(*table, key.clone(), value.clone());
                 }
-                Write::Put { value, .. } => *record = Some(Record::Here(value)),
+                Write::Put { value, .. } => *record = Some(Record::Inline(value)),
                 Write::Delete { table, key } => match record.take() {
-                    Some(Record::Here(value)) => gone.add(key, value.len()),
-                    Some(Record::Apart) => below.delete(*table, key.clone()),
+                    Some(Record::Inline(value)) => deleted.add(key, value.len()),
+                    Some(Record::External) => below.delete(*table, key.clone()),
                     None => {}
                 },
             }
@@ -427,27 +427,23 @@ impl<E: Engine> Engine for Packed<E> {
         let mut below = Batch::default();
         let mut changes = Vec::with_capacity(batch.writes.len());
         for write in &batch.writes {
-            match First::of_key(write.table(), write.key()) {
-                Some((first, place)) => changes.push(Change {
-                    first,
-                    place,
-                    write,
-                }),
+            match BlockId::of_key(write.table(), write.key()) {
+                Some((first, slot)) => changes.push(Change { first, slot, write }),
                 None => below.writes.push(write.clone()),
             }
         }
-        changes.sort_by_key(|change| (change.first, change.place));
-        let (mut gone, mut emptied) = (Removed::default(), Removed::default());
+        changes.sort_by_key(|change| (change.first, change.slot));
+        let (mut deleted, mut emptied) = (Removed::default(), Removed::default());
         for changes in changes.chunk_by(|a, b| a.first == b.first) {
-            self.change(changes, &mut below, &mut gone, &mut emptied)?;
+            self.change(changes, &mut below, &mut deleted, &mut emptied)?;
         }
-        self.forget_last();
+        self.invalidate_cache();
         let removed = self.engine.commit(&below);
-        self.forget_last();
+        self.invalidate_cache();
         let removed = removed?;
         Ok(Removed {
-            pairs: removed.pairs + gone.pairs - emptied.pairs,
-            bytes: removed.bytes + gone.bytes - emptied.bytes,
+            pairs: removed.pairs + deleted.pairs - emptied.pairs,
+            bytes: removed.bytes + deleted.bytes - emptied.bytes,
         })
     }
 
@@ -494,7 +490,7 @@ mod tests {
         let mut batch = Batch::default();
         let keys: BTreeSet<_> = (0..random.usize(..60)).map(|_| any_key(random)).collect();
         for key in keys {
-            let length = random.usize(..2 * LONGEST_BYTES) / random.usize(1..9);
+            let length = random.usize(..2 * MAX_INLINE_BYTES) / random.usize(1..9);
             match random.bool() {
                 true => batch.put(Table::Revisions, key, vec![random.u8(..); length]),
                 false => batch.delete(Table::Revisions, key),
@@ -504,15 +500,15 @@ mod tests {
     }
 
     #[test]
-    fn nobody_can_tell_that_records_are_packed() {
+    fn packed_engine_behaves_like_an_unpacked_one() {
         for seed in 0..20 {
             let mut random = fastrand::Rng::with_seed(seed);
             let (packed, plain) = (Packed::new(Memory::new()), Memory::new());
             for step in 0..300 {
-                let place = format!("seed {seed}, step {step}");
+                let context = format!("seed {seed}, step {step}");
                 let batch = any_batch(&mut random);
                 let removed = packed.commit(&batch).expect("taken");
-                assert_eq!(removed, plain.commit(&batch).expect("taken"), "{place}");
+                assert_eq!(removed, plain.commit(&batch).expect("taken"), "{context}");
                 let key = any_key(&mut random);
                 let found = packed.get(Table::Revisions, &key).expect("readable");
                 assert_eq!(found, plain.get(Table::Revisions, &key).expect("readable"));
@@ -533,7 +529,7 @@ mod tests {
                 };
                 assert!(
                     scan(&packed) == scan(&plain),
-                    "{place}: {from:?} {to:?} {budget:?}"
+                    "{context}: {from:?} {to:?} {budget:?}"
                 );
             }
         }
@@ -557,11 +553,11 @@ mod tests {
         assert_eq!((pairs(&packed), pairs(&packed.engine)), (64, 4));
     }
 
-    /// A block with records here and apart, and with free places.
+    /// Writes a block with inline records, an external record and free slots.
     fn write_block(packed: &Packed<Memory>) -> (Vec<Pair>, Vec<u8>) {
         let mut batch = Batch::default();
         for main in [16, 17, 19, 24, 25, 30] {
-            let length = if main == 24 { LONGEST_BYTES + 1 } else { 10 };
+            let length = if main == 24 { MAX_INLINE_BYTES + 1 } else { 10 };
             let value = vec![main as u8; length];
             batch.put(Table::Revisions, record_key(main, 0).to_vec(), value);
         }

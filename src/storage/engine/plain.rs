@@ -1,7 +1,7 @@
 //! An engine for simulated disks: an ordered map in memory, and a file to which each flush adds one record.
 //!
-//! A record's checksum covers the one before it, so a torn end is cut, and nothing that was once behind such
-//! an end can ever count again.
+//! A record's checksum covers the previous record's checksum. So a torn tail is truncated, and stale records after it
+//! can never become valid again.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ use crate::storage::Write;
 use crate::storage::disk::Disk;
 use crate::storage::disk::File;
 
-/// The file is written anew when it has more than this beyond three times what is in it.
+/// The file is rewritten when it exceeds three times the live data by this many bytes.
 const WASTE_BYTES: u64 = 64 << 10;
 
 /// Length and checksum in front of a record.
@@ -36,7 +36,7 @@ pub struct Plain {
     dir: PathBuf,
     path: PathBuf,
     pairs: Memory,
-    /// The file, and the writes it does not have yet. Commits and flushes take turns.
+    /// The file and the unflushed writes. The lock serializes commits and flushes.
     log: Mutex<Log>,
 }
 
@@ -81,7 +81,7 @@ impl Plain {
         })
     }
 
-    /// Begins a file with nothing but what there is.
+    /// Replaces the file with one that holds only the live pairs.
     fn rewrite(&self, log: &mut Log) -> Result<()> {
         let mut all = Batch::default();
         for table in Table::ALL {
@@ -102,7 +102,7 @@ impl Plain {
     }
 }
 
-/// The record of a batch after one with the checksum `before`, and its own checksum.
+/// Encodes a batch as a record that follows one with the checksum `before`. Also returns the new checksum.
 fn write(batch: &Batch, before: u32) -> (Vec<u8>, u32) {
     let mut record = vec![0; HEAD];
     for write in &batch.writes {
@@ -126,7 +126,7 @@ fn write(batch: &Batch, before: u32) -> (Vec<u8>, u32) {
     (record, sum)
 }
 
-/// Takes the next record off `bytes`; `None` if there is no sound one.
+/// Takes the next record from `bytes`; `None` if it is missing or invalid.
 fn read(bytes: &mut &[u8], before: u32) -> Option<(Batch, u32)> {
     let mut rest = *bytes;
     let (len, sum) = (rest.try_get_u32_le().ok()?, rest.try_get_u32_le().ok()?);
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
     use crate::storage::disk::sim::SimDisk;
 
-    /// Puts the next number under a key of ten, and a larger value every now and then.
+    /// Writes and flushes `number`, and a value of 700 bytes under one of ten keys.
     fn step(engine: &Plain, number: u32) -> Result<()> {
         let mut batch = Batch::default();
         let key = format!("{}", number % 10);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_goes_back_to_a_flush() {
+    fn power_cut_recovers_to_a_flush() {
         let dir = Path::new("/member/snap");
         for cut in (0..700).step_by(3) {
             let disk = SimDisk::new(cut);

@@ -1,8 +1,8 @@
 //! The second engine: redb, a copy-on-write B+tree in one file.
 //!
-//! Commits are not durable by themselves; a flush is one durable commit that carries its own number and the
-//! allocator's state, so that reopening after a crash is quick. The file does not shrink: giving space back
-//! copies the live pairs into a new file beside it and swaps the two, while readers go on.
+//! Commits are not durable by themselves. A flush is one durable commit that stores the flush number and the
+//! allocator's state, so that reopening after a crash is fast. The file never shrinks. Compaction copies the live
+//! pairs to a new file and renames it over the old one, while reads continue.
 
 use std::mem::discriminant;
 use std::ops::Bound;
@@ -28,8 +28,8 @@ use redb::WriteTransaction;
 use super::Kind;
 use super::PREFIX;
 use super::marker;
+use super::marker::EngineFiles;
 use super::marker::Flush;
-use super::marker::Place;
 use crate::error::Fault;
 use crate::storage::Batch;
 use crate::storage::Budget;
@@ -45,33 +45,34 @@ use crate::util::metrics;
 /// Pages kept for reads and for writes that are not flushed.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// Bytes copied in one transaction when space is given back.
+/// Bytes copied in one transaction during compaction.
 const COPY_BYTES: usize = 8 << 20;
 
 const PAIRS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("pairs");
 
-/// Keys that are removed together, and how many others may stand between two of them for that to be cheap.
-const REMOVALS_TOGETHER: usize = 256;
-const MOST_KEYS_BETWEEN: usize = 8;
+/// Keys are removed in batches of this size. A range pass is cheaper than single removals if the range has at most
+/// [`MAX_KEYS_PER_REMOVAL`] keys for each removed key.
+const REMOVAL_BATCH: usize = 256;
+const MAX_KEYS_PER_REMOVAL: usize = 8;
 
 type Pairs<'a> = redb::Table<'a, &'static [u8], &'static [u8]>;
 
-/// Where the number of the last flush stands.
+/// The key that stores the number of the last flush.
 const SEQUENCE: &[u8] = &[0, 0];
 
 pub struct Redb {
     db: PathBuf,
-    /// Replaced as a whole when space is given back.
+    /// Replaced by each compaction.
     handle: RwLock<Arc<Database>>,
-    /// Lets one commit, flush or copy at a time through.
+    /// Serializes commits, flushes and compactions.
     writer: Mutex<Writer>,
 }
 
 struct Writer {
-    place: Place,
+    engine_files: EngineFiles,
     sequence: u64,
     dirty: bool,
-    /// The file was replaced, and its directory may still have the old one under the name.
+    /// A compaction replaced the file, and the rename is not yet durable.
     renamed: bool,
 }
 
@@ -80,24 +81,24 @@ impl Redb {
         Redb::open_with(dir, true)
     }
 
-    /// Opens without a look at every page. Whoever does so compares the pairs with what is known of them.
+    /// Opens without verifying every page. The caller must check the pairs instead.
     pub fn open_unchecked(dir: &Path) -> Result<Redb> {
         Redb::open_with(dir, false)
     }
 
     fn open_with(dir: &Path, verify: bool) -> Result<Redb> {
-        let place = Place::claim(Kind::Redb, dir)?;
-        let db = place.db.clone();
+        let engine_files = EngineFiles::claim(Kind::Redb, dir)?;
+        let db = engine_files.db.clone();
         remove_if_there(&copy_path(&db))?;
-        // A page is only looked at as it is read, and not every wrong byte shows there.
+        // Without `verify`, a page is only checked when it is read, and that check misses some corruptions.
         let handle = create(&db, verify)?;
         let sequence = prepare(&handle).map_err(|error| fault(&db, error))?;
-        place.verify(sequence)?;
+        engine_files.verify(sequence)?;
         Ok(Redb {
             db,
             handle: RwLock::new(Arc::new(handle)),
             writer: Mutex::new(Writer {
-                place,
+                engine_files,
                 sequence,
                 dirty: false,
                 renamed: false,
@@ -115,8 +116,8 @@ impl Redb {
             return Ok(());
         }
         let sequence = writer.sequence + 1;
-        durably(&self.handle(), sequence).map_err(|error| fault(&self.db, error))?;
-        writer.place.marker.record(Flush {
+        commit_durably(&self.handle(), sequence).map_err(|error| fault(&self.db, error))?;
+        writer.engine_files.marker.record(Flush {
             sequence,
             ..Flush::default()
         })?;
@@ -125,7 +126,7 @@ impl Redb {
         Ok(())
     }
 
-    /// Before the new file has more than the old one had, a crash must find the new one.
+    /// Makes a compaction's rename durable. This must happen before new writes are flushed, or a crash would lose them.
     fn sync_name(&self, writer: &mut Writer) -> Result<()> {
         if writer.renamed {
             super::sync_parent(&self.db).map_err(|error| Fault::io("replace", &self.db, error))?;
@@ -154,10 +155,10 @@ impl Redb {
             drop(table);
             transaction.commit()?;
         }
-        durably(&copy, sequence)?;
+        commit_durably(&copy, sequence)?;
         copy.compact(CompactionMode::Balanced)?;
         // Compaction leaves no allocator state in the file.
-        durably(&copy, sequence)?;
+        commit_durably(&copy, sequence)?;
         Ok(copy)
     }
 }
@@ -165,7 +166,7 @@ impl Redb {
 impl View for Redb {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         let read = || -> std::result::Result<_, redb::Error> {
-            // Held until the end: a database that is dropped takes its readers' pages along.
+            // Hold the handle until the end: dropping the database invalidates its readers' pages.
             let handle = self.handle();
             let pairs = handle.begin_read()?.open_table(PAIRS)?;
             let found = pairs.get(&super::full_key(table, key)[..])?;
@@ -197,7 +198,7 @@ impl View for Redb {
                 left.spend(key, value);
                 found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
             }
-            // A branch with a wrong key leads round in circles.
+            // A corrupt key in a branch page can make a paged scan loop forever.
             let first = found
                 .first()
                 .is_none_or(|(key, _)| key[..] >= from[PREFIX..]);
@@ -251,16 +252,16 @@ impl Engine for Redb {
         let copied = match self.copy(&path, writer.sequence) {
             Ok(copied) => copied,
             Err(error) => {
-                // The old file is as good as before; the space is what may be needed now.
+                // The old file is intact. Remove the copy, because the disk may be full.
                 remove_if_there(&path)?;
                 return Err(fault(&self.db, error));
             }
         };
         std::fs::rename(&path, &self.db).map_err(|error| Fault::io("replace", &self.db, error))?;
-        // Whatever fails from here on, what is written to the old file is lost with it.
+        // Switch to the new file even if a later step fails: writes to the old, unlinked file would be lost.
         writer.renamed = true;
         let (copied, start) = (Arc::new(copied), Instant::now());
-        // The old file is closed at the end, when nobody waits for it.
+        // Close the old file at the end of this function, after the lock that blocks readers is released.
         let _old = std::mem::replace(&mut *self.handle.write(), copied);
         metrics::DEFRAG_BLOCKING.observe(start.elapsed().as_secs_f64());
         self.sync_name(&mut writer)
@@ -285,7 +286,7 @@ fn create(db: &Path, verify: bool) -> Result<Database> {
     })
 }
 
-/// Makes the table if it is not there; returns the number of the last flush.
+/// Creates the table if it is missing. Returns the number of the last flush.
 fn prepare(handle: &Database) -> std::result::Result<u64, redb::Error> {
     let pairs = match handle.begin_read()?.open_table(PAIRS) {
         Ok(pairs) => pairs,
@@ -297,7 +298,7 @@ fn prepare(handle: &Database) -> std::result::Result<u64, redb::Error> {
         }
         Err(error) => return Err(error.into()),
     };
-    // Nothing is written: only a flush leaves what makes the next opening quick.
+    // Do not write here: only a flush stores the allocator state that makes the next open fast.
     let stored = pairs.get(SEQUENCE)?;
     let number = stored.and_then(|stored| stored.value().try_into().ok());
     Ok(number.map_or(0, u64::from_be_bytes))
@@ -311,7 +312,7 @@ fn begin(handle: &Database) -> std::result::Result<WriteTransaction, redb::Error
 }
 
 /// Makes every commit so far durable, under the number `sequence`.
-fn durably(handle: &Database, sequence: u64) -> std::result::Result<(), redb::Error> {
+fn commit_durably(handle: &Database, sequence: u64) -> std::result::Result<(), redb::Error> {
     let mut transaction = handle.begin_write()?;
     transaction.set_quick_repair(true);
     transaction
@@ -321,12 +322,12 @@ fn durably(handle: &Database, sequence: u64) -> std::result::Result<(), redb::Er
     Ok(())
 }
 
-/// The next write is of the same kind, and its key follows.
+/// True if both writes are of the same kind and their keys are ascending.
 fn are_one_run(a: &Write, b: &Write) -> bool {
     discriminant(a) == discriminant(b) && (a.table() as u8, a.key()) < (b.table() as u8, b.key())
 }
 
-/// Writes pairs in the order of their keys: those that stand between the same two neighbours go in together.
+/// Inserts pairs in key order. Pairs between the same two existing keys are inserted with one cursor.
 fn insert(pairs: &mut Pairs<'_>, run: &[Write]) -> std::result::Result<(), redb::Error> {
     let mut rest = run.iter().filter_map(|write| match write {
         Write::Put { table, key, value } => Some((super::full_key(*table, key), value)),
@@ -354,19 +355,19 @@ fn insert(pairs: &mut Pairs<'_>, run: &[Write]) -> std::result::Result<(), redb:
     Ok(())
 }
 
-/// Removes pairs in the order of their keys: page by page where they stand close together.
+/// Removes pairs in key order. Keys that are close together are removed in one pass over their pages.
 fn remove(
     pairs: &mut Pairs<'_>,
     run: &[Write],
     removed: &mut Removed,
 ) -> std::result::Result<(), redb::Error> {
-    for run in run.chunks(REMOVALS_TOGETHER) {
+    for run in run.chunks(REMOVAL_BATCH) {
         let keys = run
             .iter()
             .map(|write| super::full_key(write.table(), write.key()));
         let keys: Vec<Vec<u8>> = keys.collect();
         let (first, last) = (&keys[0][..], &keys[keys.len() - 1][..]);
-        let most = MOST_KEYS_BETWEEN * keys.len();
+        let most = MAX_KEYS_PER_REMOVAL * keys.len();
         let scattered = pairs.range(first..=last)?.nth(most).is_some();
         if scattered {
             for key in &keys {
@@ -376,10 +377,15 @@ fn remove(
             }
             continue;
         }
-        let mut doomed = keys.iter().peekable();
+        let mut to_remove = keys.iter().peekable();
         pairs.retain_in(first..=last, |key, value| {
-            while doomed.next_if(|doomed| doomed[..] < *key).is_some() {}
-            let found = doomed.next_if(|doomed| doomed[..] == *key).is_some();
+            while to_remove
+                .next_if(|to_remove| to_remove[..] < *key)
+                .is_some()
+            {}
+            let found = to_remove
+                .next_if(|to_remove| to_remove[..] == *key)
+                .is_some();
             if found {
                 removed.add(&key[PREFIX..], value.len());
             }
@@ -407,7 +413,7 @@ fn fault(db: &Path, error: redb::Error) -> Fault {
         redb::Error::Io(error) if error.kind() != std::io::ErrorKind::UnexpectedEof => {
             Fault::io("access the redb file", db, error)
         }
-        // The file may be whole: it is not used any more after an error that was told before.
+        // Not damage: redb rejects all calls after an earlier error, which was already reported.
         error @ (redb::Error::PreviousIo | redb::Error::DatabaseClosed) => {
             Fault::io("access the redb file", db, std::io::Error::other(error))
         }

@@ -1,24 +1,22 @@
-//! The default engine: sled 1.0.0-alpha.124, used in the one way in which it is reliable.
+//! The default engine: sled 1.0.0-alpha.124. It is only reliable if used as follows.
 //!
-//! - One tree, one thread that commits and flushes, so that no batch straddles a flush and leaf merges never
-//!   meet a batch. Readers only count what they bring in. sled's own flush thread sleeps for good: with it
-//!   switched off, the drop of every iterator would flush on the reader's thread.
-//! - A leaf that was written stays in memory until the handle is dropped, and so does one that an iterator
-//!   went through; only single reads let go of what they brought in. The handle is reopened after every
-//!   [`REOPEN_BYTES`] written or [`REOPEN_READ_BYTES`] brought in by scans, or later where that takes long:
-//!   by the thread that commits, when everything is flushed.
-//! - A batch never merges the leaves it empties, single removals do: deletions are made one by one while
-//!   readers wait, [`REMOVALS_TOGETHER`] at a time.
-//! - A leaf is rewritten as a whole, so long values are cut into chunks under keys of their own.
-//! - Opening runs the program `sync` twice, which waits for every disk of the machine, also for one that is slow
-//!   or dead. Where `PATH` leads to no such program it does not, and sled syncs its own files all the same: see
-//!   [`hide_sync`]. Before a reopening we wait for the disk of the directory, while readers go on: little is left
-//!   for the syncs that keep them out.
-//! - After an error the handle is leaked: dropping it would flush, and abort the process when that fails.
+//! - There is one tree, and one thread commits and flushes. So no batch spans a flush, and leaf merges never overlap a
+//!   batch. Readers only count the bytes they load. sled's own flush thread is set to sleep forever: if it were
+//!   disabled, dropping an iterator would flush on the reader's thread.
+//! - A leaf that was written or iterated over stays in memory until the handle is dropped; only point reads evict
+//!   leaves. So the handle is reopened after [`REOPEN_BYTES`] written or [`REOPEN_READ_BYTES`] loaded by scans, or
+//!   less often if reopening is slow. The committing thread does this when everything is flushed.
+//! - Single removals merge the leaves that they empty, but batches do not. So keys are deleted one by one, in groups of
+//!   [`REMOVAL_BATCH`], while readers are blocked.
+//! - A leaf is always rewritten as a whole, so long values are split into chunks with their own keys.
+//! - Opening runs the program `sync` twice, which waits for every disk of the machine, even a slow or dead one. If
+//!   `PATH` has no such program, sled skips it and still syncs its own files: see [`hide_sync`]. Before reopening, the
+//!   directory's file system is synced while reads continue, so that the syncs that block readers are short.
+//! - After an error the handle is leaked: dropping it would flush, and abort the process if that fails.
 
 mod files;
 mod slabs;
-mod watch;
+mod watchdog;
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -38,12 +36,12 @@ use parking_lot::MutexGuard;
 use parking_lot::RwLock;
 use sled::InlineArray;
 
-use self::watch::Watch;
+use self::watchdog::Watchdog;
 use super::Kind;
 use super::PREFIX;
 use super::marker;
+use super::marker::EngineFiles;
 use super::marker::Flush;
-use super::marker::Place;
 use crate::error::Fault;
 use crate::storage::Batch;
 use crate::storage::Budget;
@@ -62,42 +60,42 @@ const FANOUT: usize = 8;
 /// Leaves kept decompressed for reads.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// Written bytes after which the handle is reopened, which is what gives their memory back.
+/// After writing this many bytes, the handle is reopened to free their memory.
 const REOPEN_BYTES: usize = 32 << 20;
 
-/// Bytes brought in by scans after which it is reopened as well.
+/// The handle is also reopened after scans have loaded this many bytes.
 const REOPEN_READ_BYTES: usize = 64 << 20;
 
-/// The next reopening waits this many times as long as the last one took: the more there is in the engine, the longer.
-const REOPEN_REST: u32 = 4;
-/// It does not wait once this many times the usual bytes have gathered.
-const REOPEN_MOST: usize = 8;
+/// The next reopen waits this many times the duration of the last one, which grows with the size of the data.
+const REOPEN_PAUSE_FACTOR: u32 = 4;
+/// At this multiple of the byte limit, the handle is reopened without that wait.
+const REOPEN_MAX_FACTOR: usize = 8;
 
-/// How long before a reopening readers are told of it.
+/// How long before a reopen [`Engine::keeps_readers_out`] turns true.
 const REOPEN_NOTICE: Duration = Duration::from_millis(5);
 
-/// How long a reopening waits for sled's threads to let go of the directory.
-const REOPEN_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a reopen waits for sled's threads to unlock the directory.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Handles for readers; a handle serves one thread at a time.
 const READERS: usize = 4;
 
-/// Longest value that stands in its leaf: with [`FANOUT`] it bounds the bytes of a leaf.
+/// The longest value that is stored without chunks. With [`FANOUT`], this bounds the size of a leaf.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// Keys removed while readers wait: a few milliseconds.
-const REMOVALS_TOGETHER: usize = 256;
+/// Keys removed in one step that blocks readers. This takes a few milliseconds.
+const REMOVAL_BATCH: usize = 256;
 
-/// Flushes that [`Engine::compact`] makes at most; each one moves leaves into free slots.
+/// The maximum number of flushes in [`Engine::compact`]. Each one moves leaves into free slots.
 const COMPACT_ROUNDS: usize = 64;
 
-/// First byte of the chunks of long values: below every table's tag.
+/// The first byte of chunk keys. It sorts before every table's tag.
 const CHUNK_TAG: u8 = 1;
 
-/// Where the number of the last flush stands.
+/// The key that stores the number of the last flush.
 const SEQUENCE: &[u8] = &[0, 0];
 
-/// First byte of a value: all of it follows, or its length, and the chunks hold it.
+/// The first byte of a stored value. `WHOLE` is followed by the value; `CHUNKED` only by its length.
 const WHOLE: u8 = 0;
 const CHUNKED: u8 = 1;
 
@@ -107,30 +105,30 @@ pub struct Sled {
     db: PathBuf,
     /// `None` after a reopening that failed.
     handles: RwLock<Option<Handles>>,
-    /// Set while a reopening holds these, and [`REOPEN_NOTICE`] before.
+    /// Set while a reopen holds the lock on `handles`, and for [`REOPEN_NOTICE`] before that.
     reopens: AtomicBool,
-    /// Lets one commit, flush or reopening at a time through.
+    /// Serializes commits, flushes and reopens.
     writer: Mutex<Writer>,
-    /// Whether any long value was ever stored; without them a write need not look at what it replaces.
+    /// Whether any value was ever chunked. If not, a write need not read the old value to remove its chunks.
     chunks: AtomicBool,
-    /// Of the handle in use.
+    /// When the current handle was opened.
     opened: Mutex<Opened>,
-    /// Bytes that scans have brought in since then.
+    /// Bytes that scans have loaded since the handle was opened.
     read_bytes: AtomicUsize,
-    /// Set by the first error of sled's.
+    /// Set by the first error from sled.
     broken: AtomicBool,
-    watch: Arc<Watch>,
+    watchdog: Arc<Watchdog>,
 }
 
 struct Handles {
-    /// What commits and flushes go through.
+    /// The handle for commits and flushes.
     writer: Mutex<Db>,
-    /// Each read takes one that is free, or waits for any.
+    /// Each read takes a free handle, or waits for a random one.
     readers: [Mutex<Db>; READERS],
 }
 
 struct Writer {
-    place: Place,
+    engine_files: EngineFiles,
     sequence: u64,
     dirty: bool,
     written: usize,
@@ -152,11 +150,11 @@ impl Opened {
         }
     }
 
-    /// Whether `bytes`, of which `usual` are enough, are worth a reopening after `age`.
-    fn is_old(self, age: Duration, bytes: usize, usual: usize) -> bool {
-        match age >= self.took * REOPEN_REST {
-            true => bytes >= usual,
-            false => bytes >= usual * REOPEN_MOST,
+    /// Whether a handle of this `age` should be reopened after `bytes`, given the normal limit `limit`.
+    fn is_old(self, age: Duration, bytes: usize, limit: usize) -> bool {
+        match age >= self.took * REOPEN_PAUSE_FACTOR {
+            true => bytes >= limit,
+            false => bytes >= limit * REOPEN_MAX_FACTOR,
         }
     }
 }
@@ -164,20 +162,20 @@ impl Opened {
 impl Sled {
     pub fn open(dir: &Path) -> Result<Sled> {
         limit_threads();
-        let place = Place::claim(Kind::Sled, dir)?;
-        let db = place.db.clone();
-        settle_past(&db);
-        let last = place.marker.last();
+        let engine_files = EngineFiles::claim(Kind::Sled, dir)?;
+        let db = engine_files.db.clone();
+        sync_previous_writes(&db);
+        let last = engine_files.marker.last();
         if last.sequence > 0 {
             files::verify(&db, last)?;
         }
         let start = Instant::now();
         let handle = open(&db)?;
         let opened = Opened::since(start);
-        let watch = Watch::start(&db);
-        let sequence = watch.during(0, || read_sequence(&handle, &db))?;
-        place.verify(sequence)?;
-        let first = watch.during(0, || handle.range([CHUNK_TAG]..).next());
+        let watchdog = Watchdog::start(&db);
+        let sequence = watchdog.during(0, || read_sequence(&handle, &db))?;
+        engine_files.verify(sequence)?;
+        let first = watchdog.during(0, || handle.range([CHUNK_TAG]..).next());
         let chunks = match first.transpose().map_err(|error| fault(&db, error))? {
             Some((key, _)) => key.first() == Some(&CHUNK_TAG),
             None => false,
@@ -187,7 +185,7 @@ impl Sled {
             handles: RwLock::new(Some(Handles::of(handle))),
             reopens: AtomicBool::new(false),
             writer: Mutex::new(Writer {
-                place,
+                engine_files,
                 sequence,
                 dirty: false,
                 written: 0,
@@ -196,7 +194,7 @@ impl Sled {
             opened: Mutex::new(opened),
             read_bytes: AtomicUsize::new(0),
             broken: AtomicBool::new(false),
-            watch,
+            watchdog,
         })
     }
 
@@ -204,17 +202,17 @@ impl Sled {
     fn read<T>(&self, read: impl FnOnce(&Db) -> std::io::Result<T>) -> Result<T> {
         let handles = self.handles.read();
         let (reader, db) = handles.as_ref().ok_or_else(|| closed(&self.db))?.reader();
-        let read = self.watch.during(reader, || read(&db));
+        let read = self.watchdog.during(reader, || read(&db));
         read.map_err(|error| self.broken(error))
     }
 
-    /// Whether `bytes`, of which `usual` are enough, are worth a reopening now.
-    fn is_due(&self, bytes: usize, usual: usize) -> bool {
-        if bytes < usual {
+    /// Whether the handle should be reopened now after `bytes`, given the normal limit `limit`.
+    fn is_due(&self, bytes: usize, limit: usize) -> bool {
+        if bytes < limit {
             return false;
         }
         let opened = *self.opened.lock();
-        opened.is_old(opened.at.elapsed(), bytes, usual)
+        opened.is_old(opened.at.elapsed(), bytes, limit)
     }
 
     fn broken(&self, error: std::io::Error) -> Fault {
@@ -232,7 +230,7 @@ impl Sled {
             };
             changes.push((super::full_key(write.table(), write.key()), value));
         }
-        // They nearly always come in order; of several changes of a key the last one holds.
+        // The changes are almost always sorted already. The last change of a key wins.
         changes.sort_by(|a, b| a.0.cmp(&b.0));
         changes.dedup_by(|later, earlier| {
             let same = later.0 == earlier.0;
@@ -259,17 +257,17 @@ impl Sled {
         Ok(plan)
     }
 
-    /// Takes the lock that keeps readers out, and gives memory back.
+    /// Reopens the handle to free memory. Blocks readers meanwhile.
     fn reopen(&self, writer: &mut Writer) -> Result<()> {
         let start = Instant::now();
-        self.settle(COMPACT_ROUNDS)?;
-        write_out(&self.db);
+        self.flush_until_idle(COMPACT_ROUNDS)?;
+        sync_file_system(&self.db);
         self.reopens.store(true, Ordering::Release);
         std::thread::sleep(REOPEN_NOTICE);
         let mut handles = self.handles.write();
         let timer = metrics::DEFRAG_BLOCKING.start_timer();
         drop(handles.take());
-        let deadline = Instant::now() + REOPEN_PATIENCE;
+        let deadline = Instant::now() + REOPEN_TIMEOUT;
         let db = loop {
             match open(&self.db) {
                 // sled's metadata thread may hold its lock for a moment more.
@@ -279,7 +277,7 @@ impl Sled {
                 opened => break opened?,
             }
         };
-        writer.place.verify(read_sequence(&db, &self.db)?)?;
+        writer.engine_files.verify(read_sequence(&db, &self.db)?)?;
         slabs::trim(&self.db)?;
         *handles = Some(Handles::of(db));
         self.reopens.store(false, Ordering::Release);
@@ -292,8 +290,8 @@ impl Sled {
         Ok(())
     }
 
-    /// Flushes until there is nothing to flush nor to move, so that dropping the handle writes nothing.
-    fn settle(&self, rounds: usize) -> Result<()> {
+    /// Flushes until sled has nothing left to write or move, so that dropping the handle writes nothing.
+    fn flush_until_idle(&self, rounds: usize) -> Result<()> {
         let handles = self.handles.read();
         let db = handles.as_ref().ok_or_else(|| closed(&self.db))?;
         for _ in 0..rounds {
@@ -319,7 +317,7 @@ impl Sled {
                 .map_err(|error| self.broken(error))?;
         }
         let (log, log_bytes) = files::newest_log(&self.db)?;
-        writer.place.marker.record(Flush {
+        writer.engine_files.marker.record(Flush {
             sequence,
             log,
             log_bytes,
@@ -366,7 +364,7 @@ impl View for Sled {
         let (found, leaves) = self.read(|db| {
             let mut found = Vec::new();
             let before = db.stats().cache.cache_misses;
-            // With an upper bound sled would look through all leaves behind it.
+            // With an upper bound, sled would read all leaves after that bound.
             for pair in db.range(from..) {
                 let (key, stored) = pair?;
                 if key[..] >= to[..] {
@@ -386,8 +384,8 @@ impl View for Sled {
             .iter()
             .map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len));
         let average = sizes.sum::<usize>() / found.len().max(1);
-        let brought = leaves as usize * FANOUT * average;
-        self.read_bytes.fetch_add(brought, Ordering::Relaxed);
+        let loaded = leaves as usize * FANOUT * average;
+        self.read_bytes.fetch_add(loaded, Ordering::Relaxed);
         found
             .into_iter()
             .map(|(key, value)| Ok((key, value.ok_or_else(|| incomplete(&self.db))?)))
@@ -414,8 +412,8 @@ impl Engine for Sled {
             let db = handles.as_ref().ok_or_else(|| closed(&self.db))?;
             db.writer.lock().apply_batch(plan.puts)
         } else {
-            // More than one step: nobody may look in between, but for many removals readers get their turns.
-            let mut removals = plan.removals.chunks(REMOVALS_TOGETHER);
+            // This takes several steps, so block readers. Between groups of removals, release the lock for them.
+            let mut removals = plan.removals.chunks(REMOVAL_BATCH);
             let mut puts = Some(plan.puts);
             loop {
                 let mut handles = self.handles.write();
@@ -443,7 +441,7 @@ impl Engine for Sled {
 
     fn refresh(&self) -> Result<()> {
         let mut writer = self.writer.lock();
-        // After a compaction that failed, nothing else would say so before the next write.
+        // Report a failed compaction now. Otherwise it would go unnoticed until the next write.
         if self.handles.read().is_none() {
             return Err(closed(&self.db));
         }
@@ -516,7 +514,7 @@ impl Handles {
         }
     }
 
-    /// A handle, and which one it is.
+    /// Locks a reader handle and returns it with its index.
     fn reader(&self) -> (usize, MutexGuard<'_, Db>) {
         let mut readers = self.readers.iter().enumerate();
         let free = readers.find_map(|(at, reader)| Some((at, reader.try_lock()?)));
@@ -527,7 +525,7 @@ impl Handles {
     }
 }
 
-/// The part number has a fixed length, so no key's chunks stand among another's.
+/// The part number has a fixed length, so the chunks of different keys cannot collide.
 fn chunk_key(key: &[u8], part: usize) -> Vec<u8> {
     let mut chunk = Vec::with_capacity(key.len() + 5);
     chunk.push(CHUNK_TAG);
@@ -559,7 +557,7 @@ fn chunk_count(stored: &[u8]) -> usize {
     chunked_length(stored).map_or(0, |length| length.div_ceil(CHUNK_BYTES))
 }
 
-/// The value that `stored` stands for; `None` if it is not one of ours or a chunk is missing.
+/// Decodes `stored` and joins its chunks. `None` if the encoding is invalid or a chunk is missing.
 fn assemble(db: &Db, key: &[u8], stored: &InlineArray) -> std::io::Result<Option<Bytes>> {
     if let [WHOLE, value @ ..] = &stored[..] {
         return Ok(Some(Bytes::copy_from_slice(value)));
@@ -577,28 +575,28 @@ fn assemble(db: &Db, key: &[u8], stored: &InlineArray) -> std::io::Result<Option
     Ok((value.len() == length).then(|| value.freeze()))
 }
 
-/// Keeps sled from finding the program `sync`, and the whole process from finding any by its name alone. To be called
-/// before there is a second thread.
+/// Changes `PATH` so that sled cannot find the program `sync`. The process then finds no program by name alone. Must be
+/// called before a second thread starts.
 #[expect(unsafe_code, reason = "there is no safe way to change the environment")]
 pub fn hide_sync() {
-    // Without PATH the usual places would count, and with an empty one the working directory.
-    // SAFETY: no other thread can look at the environment meanwhile, since there is none.
+    // An unset PATH would search the default directories, and an empty one the working directory.
+    // SAFETY: there is no other thread that could read the environment.
     unsafe { std::env::set_var("PATH", "/dev/null") };
 }
 
-/// What the process before this one has written is on the disk before anything is built on it.
-fn settle_past(db: &Path) {
+/// Syncs what the previous process wrote, before new writes depend on it. Runs once per process.
+fn sync_previous_writes(db: &Path) {
     static ONCE: Once = Once::new();
-    ONCE.call_once(|| write_out(db));
+    ONCE.call_once(|| sync_file_system(db));
 }
 
-/// Waits until the file system of `db` has nothing left to write. No other one is waited for.
-fn write_out(db: &Path) {
-    // What cannot be written may be a stranger's: sled syncs its own files one by one, and says if that fails.
+/// Syncs the file system that contains `db`, and no other.
+fn sync_file_system(db: &Path) {
+    // An error may concern another program's files. sled syncs its own files individually and reports failures.
     let _ = std::fs::File::open(db).map(rustix::fs::syncfs);
 }
 
-/// sled writes with rayon's pool; one thread leaves the other cores to those who wait for answers.
+/// sled writes on rayon's pool. Limiting it to one thread leaves the other cores for client requests.
 fn limit_threads() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -643,7 +641,7 @@ fn read_sequence(handle: &Db, db: &Path) -> Result<u64> {
 }
 
 fn fault(db: &Path, error: std::io::Error) -> Fault {
-    // sled puts the places in its sources in front: `sled:file:line -> sled:file:line -> reason`.
+    // sled prefixes its source locations: `sled:file:line -> sled:file:line -> reason`.
     let text = error.to_string();
     let reason = text.rsplit(" -> ").next().unwrap_or_default();
     match error.kind() {
@@ -674,7 +672,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_that_did_not_open_again_says_so_without_a_write() {
+    fn failed_reopen_is_reported_without_a_write() {
         let dir = std::env::temp_dir().join(format!("kv-sled-closed-{}", std::process::id()));
         let sled = Sled::open(&dir).unwrap();
         sled.refresh().unwrap();

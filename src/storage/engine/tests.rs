@@ -1,4 +1,4 @@
-//! One suite over all engines: what `storage::Engine` promises, and what a directory must survive.
+//! The conformance suite for all engines: the guarantees of `storage::Engine`, and recovery of their files.
 
 mod directory;
 mod disk_full;
@@ -34,7 +34,7 @@ use crate::storage::buffer;
 use crate::storage::buffer::Tables;
 use crate::storage::disk::sim::SimDisk;
 
-/// A directory that goes away with the test.
+/// A temporary directory, removed on drop.
 struct TempDir(PathBuf);
 
 impl TempDir {
@@ -71,7 +71,7 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Calls the suite's function with each engine, empty.
+/// Runs `test` with an empty engine of each kind.
 fn each(test: impl Fn(&dyn Engine)) {
     test(&Memory::new());
     test(&Faulty::new(Memory::new(), 1));
@@ -125,7 +125,7 @@ fn a_value_is_there_until_it_is_deleted() {
 }
 
 #[test]
-fn scans_keep_to_their_bounds_and_limit() {
+fn scans_respect_bounds_and_limit() {
     each(|engine| {
         for key in ["b", "a", "d", "c", "aa"] {
             let batch = put(Table::Leases, key.as_bytes(), key.as_bytes());
@@ -250,7 +250,7 @@ fn empty_and_long_keys_and_values_are_kept() {
         check(&expected);
         engine.flush().unwrap();
         check(&expected);
-        // Shorter, longer, gone.
+        // Shorten, lengthen and delete values.
         let keys: Vec<_> = expected.keys().cloned().collect();
         for (key, value) in [
             (&keys[7], &long[..5000]),
@@ -320,7 +320,7 @@ fn readers_find_whole_values_during_a_commit() {
                 let value = vec![round as u8; size];
                 batch.put(Table::Revisions, key.to_be_bytes().to_vec(), value);
             }
-            // Deletions beside it, as compaction makes them.
+            // Also delete keys, as a compaction does.
             for key in 0..KEYS {
                 let old = (KEYS + key + round * KEYS).to_be_bytes().to_vec();
                 let new = (KEYS + key + (round + 1) * KEYS).to_be_bytes().to_vec();
@@ -374,9 +374,9 @@ fn flushed_batches_are_there_after_reopening() {
     }
 }
 
-/// The directory of a process that dies holds exactly the last flush, whatever was committed after it.
+/// After a kill, the directory holds exactly the last flush, without any later commit.
 #[test]
-fn a_crash_goes_back_to_the_last_flush() {
+fn crash_recovers_to_the_last_flush() {
     for kind in Kind::ON_DISK {
         let dir = TempDir::new();
         let engine = super::open(kind, dir.path()).unwrap();
@@ -410,7 +410,7 @@ fn a_crash_goes_back_to_the_last_flush() {
 }
 
 #[test]
-fn compaction_gives_space_back() {
+fn compaction_frees_disk_space() {
     for kind in Kind::ON_DISK {
         let dir = TempDir::new();
         let engine = super::open(kind, dir.path()).unwrap();
@@ -443,7 +443,7 @@ fn compaction_gives_space_back() {
 }
 
 #[test]
-fn readers_go_on_while_space_is_given_back() {
+fn reads_continue_during_compaction() {
     for kind in Kind::ON_DISK {
         let dir = TempDir::new();
         let engine = super::open(kind, dir.path()).unwrap();
@@ -463,7 +463,7 @@ fn readers_go_on_while_space_is_given_back() {
 }
 
 #[test]
-fn a_faulty_engine_fails_where_it_is_told_to() {
+fn faulty_engine_fails_as_configured() {
     let engine = Faulty::new(Memory::new(), 1);
     let step = |number: u8| engine.commit(&put(Table::Meta, &[number], &[number; 100]));
     engine.fail_after(2);
@@ -479,7 +479,7 @@ fn a_faulty_engine_fails_where_it_is_told_to() {
     engine.crash();
     assert_eq!(all(&engine, Table::Meta).len(), 1);
 
-    // Cut short, a flush is there in full or not at all; both happen.
+    // An interrupted flush takes effect completely or not at all. Both outcomes must occur.
     let mut kept = 0;
     for seed in 0..20 {
         let engine = Faulty::new(Memory::new(), seed);
@@ -496,7 +496,7 @@ fn a_faulty_engine_fails_where_it_is_told_to() {
     assert!((1..20).contains(&kept));
 }
 
-/// This test binary again, to run only the ignored test `name` of this directory's tests.
+/// A command that runs only the ignored test `name` of this module, in a child process.
 fn helper(name: &str, kind: Kind, dir: &Path) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
@@ -507,14 +507,14 @@ fn helper(name: &str, kind: Kind, dir: &Path) -> Command {
     command
 }
 
-/// What a helper process was started with; `None` if this is none.
+/// The arguments of a child process started by [`helper`]; `None` in any other process.
 fn helper_arguments() -> Option<(Kind, PathBuf)> {
     let engine = std::env::var("KV_TEST_ENGINE").ok()?;
     let dir = std::env::var_os("KV_TEST_DIR")?;
     Some((engine.parse().unwrap(), dir.into()))
 }
 
-/// Tables over the engine in `dir`, whose log is always ahead.
+/// Opens tables over the engine in `dir`, with a fake log that is always durable.
 fn tables(kind: Kind, dir: &Path, options: buffer::Options) -> Tables {
     Tables::open(
         super::open(kind, dir).unwrap(),

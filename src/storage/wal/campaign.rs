@@ -1,8 +1,8 @@
-//! Power cuts, damage and failing disks, thousands of each, from seeds.
+//! Randomized tests of the log with thousands of power cuts, corruptions and disk failures.
 //!
-//! A run drives a [`Writer`] over a simulated disk with random records beside a model of plain collections.
-//! Whatever a crash leaves must recover to the model at some record at or after the last flush that returned.
-//! A failing assertion prints the seed; `KV_WAL_SEED=n` runs that seed alone, `KV_WAL_RUNS=n` sets how many.
+//! A run adds random records to a [`Writer`] on a simulated disk, and to an in-memory model. After a crash, the
+//! recovered log must equal the model at some record at or after the last successful flush.
+//! A failing assertion prints the seed. `KV_WAL_SEED=n` runs only that seed; `KV_WAL_RUNS=n` sets the number of runs.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ fn dir() -> &'static Path {
     Path::new("/data/wal")
 }
 
-/// Seeds to run: as many as `runs`, unless the environment says otherwise.
+/// The seeds `0..runs`, unless `KV_WAL_SEED` or `KV_WAL_RUNS` is set.
 fn seeds(runs: u64) -> Range<u64> {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     match number("KV_WAL_SEED") {
@@ -30,7 +30,7 @@ fn seeds(runs: u64) -> Range<u64> {
     }
 }
 
-/// What a log must hold.
+/// The expected contents of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Model {
     entries: BTreeMap<u64, Entry>,
@@ -105,7 +105,7 @@ impl Model {
             1..4 => rng.usize(..2000),
             _ => rng.usize(..300),
         };
-        // Values of zeros must not be taken for sectors that were never written.
+        // Some values are all zeros: they must not be mistaken for unwritten sectors.
         let mut data = vec![0; len];
         if rng.u8(..4) > 0 {
             data.fill_with(|| rng.u8(..));
@@ -120,7 +120,7 @@ impl Model {
     }
 }
 
-/// What the open log holds.
+/// Reads the actual contents of an open log.
 fn contents(writer: &Writer, recovered: &Recovered) -> Model {
     let first = recovered.purged.map_or(0, |purged| purged.index + 1);
     let index = writer.published().index.read().first.max(first);
@@ -138,19 +138,19 @@ fn contents(writer: &Writer, recovered: &Recovered) -> Model {
     }
 }
 
-/// A log, the model of it, and what it may hold if the power goes now.
+/// A log, and the states that it may recover to after a power cut.
 struct Run {
     disk: SimDisk,
     options: Options,
     writer: Writer,
-    /// As of the last flush that returned, then after each record since.
+    /// The state at the last successful flush, then the state after each later record.
     possible: Vec<Model>,
 }
 
 fn random_options(rng: &mut Rng) -> Options {
     Options {
         segment_bytes: [2048, 4096, 8192, 16384, 65536][rng.usize(..5)],
-        // One with every flush, or only the first one.
+        // Remove a segment with every flush, or only once.
         removal_pause: [Duration::ZERO, Duration::from_secs(3600)][rng.usize(..2)],
         cluster_id: 7,
         member_id: 9,
@@ -187,7 +187,7 @@ impl Run {
     fn add(&mut self, record: &Record) -> Result<()> {
         let mut next = self.model().clone();
         next.apply(record);
-        // Before it is added: adding may flush, and the power may go in the middle of it.
+        // Update the model first: `add` may flush, and the power may be cut during that flush.
         self.possible.push(next);
         self.writer.add(record)
     }
@@ -198,7 +198,7 @@ impl Run {
         Ok(())
     }
 
-    /// One batch as the thread would write it.
+    /// Writes one random batch, like the log's thread.
     fn batch(&mut self, rng: &mut Rng) -> Result<()> {
         for _ in 0..[1, 1, 1, 2, 5, 20][rng.usize(..6)] {
             let record = self.model().random_record(rng);
@@ -207,12 +207,12 @@ impl Run {
         self.flush()
     }
 
-    /// Batches until the power goes or there were enough.
-    fn go(&mut self, rng: &mut Rng, batches: usize) -> Result<()> {
+    /// Writes `batches` batches, or stops at the first error.
+    fn write_batches(&mut self, rng: &mut Rng, batches: usize) -> Result<()> {
         (0..batches).try_for_each(|_| self.batch(rng))
     }
 
-    /// An explanation if the log cannot honestly have become `found`.
+    /// Fails with an explanation if `found` is not one of the allowed states.
     fn check(&self, found: &Model) -> std::result::Result<(), String> {
         if self.possible.contains(found) {
             return Ok(());
@@ -236,9 +236,9 @@ fn brief(model: &Model) -> String {
     )
 }
 
-/// Lets the power go in some operation, perhaps again while recovering, and goes on with what is left.
-/// Returns how often it recovered, or what went wrong.
-fn survive_cuts(seed: u64, no_sync: bool) -> std::result::Result<u64, String> {
+/// Repeatedly cuts the power, sometimes also during recovery, and continues with the recovered log.
+/// Returns the number of recoveries, or a description of the failure.
+fn survive_power_cuts(seed: u64, no_sync: bool) -> std::result::Result<u64, String> {
     let mut rng = Rng::with_seed(seed);
     let options = Options {
         no_sync,
@@ -246,20 +246,20 @@ fn survive_cuts(seed: u64, no_sync: bool) -> std::result::Result<u64, String> {
     };
     let mut run = Run::with(seed, options);
     let mut recoveries = 0;
-    for life in 0..4 {
+    for round in 0..4 {
         let soon = [4, 30, 120, 400][rng.usize(..4)];
         run.disk.cut_at(rng.u64(..soon));
-        if run.go(&mut rng, 60).is_ok() {
+        if run.write_batches(&mut rng, 60).is_ok() {
             run.disk.cut_power();
         }
         assert!(
             !run.disk.has_power(),
             "seed {seed}: a batch failed with the power on"
         );
-        survive_kill(&run, seed).map_err(|text| format!("seed {seed}, life {life}: {text}"))?;
+        survive_kill(&run, seed).map_err(|text| format!("seed {seed}, life {round}: {text}"))?;
         for outcome in 0..4 {
             let explain =
-                |text: String| format!("seed {seed}, life {life}, outcome {outcome}: {text}");
+                |text: String| format!("seed {seed}, life {round}, outcome {outcome}: {text}");
             let mut disk = run.disk.after_power_cut(rng.u64(..));
             if rng.bool() {
                 disk.cut_at(rng.u64(..6));
@@ -284,7 +284,7 @@ fn survive_cuts(seed: u64, no_sync: bool) -> std::result::Result<u64, String> {
     Ok(recoveries)
 }
 
-/// The process alone dies; the next one opens the log, and what that one found survives a power cut.
+/// Kills only the process and reopens the log. The recovered state must then survive a power cut.
 fn survive_kill(run: &Run, seed: u64) -> std::result::Result<(), String> {
     let explain = |fault: Fault| format!("after a kill: {fault}");
     let killed = run.disk.after_kill();
@@ -300,10 +300,10 @@ fn survive_kill(run: &Run, seed: u64) -> std::result::Result<(), String> {
 }
 
 #[test]
-fn power_cuts_lose_nothing_synced_and_are_never_refused() {
+fn power_cuts_lose_no_synced_record_and_never_fail_recovery() {
     let mut recoveries = 0;
     for seed in seeds(150) {
-        match survive_cuts(seed, false) {
+        match survive_power_cuts(seed, false) {
             Ok(more) => recoveries += more,
             Err(reason) => panic!("{reason}"),
         }
@@ -312,9 +312,9 @@ fn power_cuts_lose_nothing_synced_and_are_never_refused() {
 }
 
 #[test]
-fn a_log_that_does_not_sync_is_caught() {
+fn missing_syncs_are_detected() {
     let caught = (0..40)
-        .filter(|seed| survive_cuts(*seed, true).is_err())
+        .filter(|seed| survive_power_cuts(*seed, true).is_err())
         .count();
     assert!(caught > 20, "only {caught} of 40 runs noticed");
 }
@@ -329,7 +329,7 @@ fn two_attempts_at_one_group_never_mix() {
         };
         let mut run = Run::with(seed, options);
         for attempt in 0..4 {
-            // The same sectors each time if the one before was lost: only the contents differ.
+            // If the previous attempt was lost, this one writes the same sectors with different contents.
             let entry = Entry {
                 index: run.model().next(),
                 term: 1,
@@ -360,17 +360,17 @@ fn two_attempts_at_one_group_never_mix() {
     }
 }
 
-/// A log of a few segments, closed by nothing but the end of the process.
+/// Writes a log of a few segments, without closing it.
 fn written_log(seed: u64) -> (Run, Rng) {
     let mut rng = Rng::with_seed(seed);
     let mut run = Run::new(seed, &mut rng);
     let batches = rng.usize(3..40);
-    run.go(&mut rng, batches).unwrap();
+    run.write_batches(&mut rng, batches).unwrap();
     (run, rng)
 }
 
-/// Files of the log with the part of each that holds records, the last one last.
-fn sound_parts(run: &Run) -> Vec<(PathBuf, usize)> {
+/// The segment files, oldest first, each with the number of bytes that hold records.
+fn used_parts(run: &Run) -> Vec<(PathBuf, usize)> {
     let index = run.writer.published().index.read();
     let files = index.files.iter().map(|file| {
         let bytes = run.disk.contents(&file.path).unwrap();
@@ -379,11 +379,11 @@ fn sound_parts(run: &Run) -> Vec<(PathBuf, usize)> {
     files.collect()
 }
 
-/// Bytes of a segment up to the end of its last group, found by the numbers in the sectors.
+/// The length of a segment up to the end of its last group, according to the sector trailers.
 fn used(bytes: &[u8]) -> usize {
     let mut end = SECTOR;
     let group = |at: usize| match bytes.get(at..at + SECTOR) {
-        Some(sector) => match record::judge(sector, (at / SECTOR) as u64) {
+        Some(sector) => match record::classify(sector, (at / SECTOR) as u64) {
             record::Sector::Written { group, following } => Some((group, following)),
             _ => None,
         },
@@ -414,7 +414,7 @@ fn every_flipped_bit_of_a_record_is_refused_by_file_and_offset() {
     let (mut flips, mut harmless) = (0, 0);
     for seed in seeds(150) {
         let (run, mut rng) = written_log(seed);
-        let parts = sound_parts(&run);
+        let parts = used_parts(&run);
         for _ in 0..8 {
             let (path, used) = &parts[rng.usize(..parts.len())];
             let len = run.disk.contents(path).unwrap().len();
@@ -451,9 +451,9 @@ fn a_lost_or_misplaced_sector_before_the_last_group_is_refused() {
     let mut refused = 0;
     for seed in seeds(250) {
         let (mut run, mut rng) = written_log(seed);
-        let parts = sound_parts(&run);
+        let parts = used_parts(&run);
         let (path, used) = &parts[rng.usize(..parts.len())];
-        // One more group, so that everything above is followed by something synced later.
+        // Write one more group, so that none of the groups above is the last one.
         run.batch(&mut rng).unwrap();
         if run.disk.contents(path).is_none() {
             continue;
@@ -484,15 +484,15 @@ fn a_lost_or_misplaced_sector_before_the_last_group_is_refused() {
 }
 
 #[test]
-fn a_file_cut_at_any_length_keeps_the_records_before() {
-    let mut cuts = 0;
+fn truncated_file_keeps_all_complete_groups() {
+    let mut truncations = 0;
     for seed in seeds(4) {
         let (mut run, mut rng) = written_log(seed);
-        // States by the end of the file after each flush.
-        let (path, start) = sound_parts(&run).pop().unwrap();
+        // The state after each flush, with the file offset at which that flush ended.
+        let (path, start) = used_parts(&run).pop().unwrap();
         let mut states = vec![(start, run.model().clone())];
         while run.batch(&mut rng).is_ok() {
-            let (now, end) = sound_parts(&run).pop().unwrap();
+            let (now, end) = used_parts(&run).pop().unwrap();
             if now != path || states.len() > 6 {
                 break;
             }
@@ -502,7 +502,7 @@ fn a_file_cut_at_any_length_keeps_the_records_before() {
         let Some(mut bytes) = run.disk.contents(&path) else {
             continue;
         };
-        if sound_parts(&run).pop().unwrap().0 != path {
+        if used_parts(&run).pop().unwrap().0 != path {
             continue;
         }
         for len in (start..=end).rev() {
@@ -516,18 +516,18 @@ fn a_file_cut_at_any_length_keeps_the_records_before() {
             let expected = states.iter().rev().find(|(end, _)| *end <= len).unwrap();
             let found = contents(&writer, &recovered);
             assert_eq!(found, expected.1, "seed {seed}: cut to {len}");
-            cuts += 1;
+            truncations += 1;
         }
     }
-    println!("{cuts} lengths");
+    println!("{truncations} lengths");
 }
 
-/// Runs a log on a disk whose `n`-th operation fails; checks that nothing was promised after it.
+/// Fails the `n`-th disk operation, and checks that a power cut afterwards loses no flushed record.
 fn fail_once(seed: u64, n: u64, failure: Failure) {
     let mut rng = Rng::with_seed(seed);
     let mut run = Run::new(seed, &mut rng);
     run.disk.fail_at(n, failure);
-    let _ = run.go(&mut rng, 30);
+    let _ = run.write_batches(&mut rng, 30);
     for outcome in 0..3 {
         let disk = run.disk.after_power_cut(seed + outcome);
         let context = format!("seed {seed}, operation {n}, {failure:?}");
@@ -541,7 +541,7 @@ fn fail_once(seed: u64, n: u64, failure: Failure) {
 }
 
 #[test]
-fn a_failing_operation_breaks_no_promise() {
+fn disk_failure_loses_no_flushed_record() {
     for seed in seeds(150) {
         for failure in [Failure::Io, Failure::NoSpace] {
             fail_once(seed, seed * 7 % 150, failure);
@@ -550,13 +550,13 @@ fn a_failing_operation_breaks_no_promise() {
 }
 
 #[test]
-fn a_full_disk_is_no_matter_until_space_is_needed() {
+fn full_disk_fails_writes_only_when_space_runs_out() {
     let mut rng = Rng::with_seed(1);
     let mut run = Run::new(1, &mut rng);
     run.options.segment_bytes = 65536;
     let disk = SimDisk::new(1);
     let (mut writer, _) = open(&disk, &run.options).unwrap();
-    // Room for the first segment and half of another.
+    // Space for the first segment and half of another.
     disk.set_capacity(Some(65536 + 30_000));
     let entry = |index| {
         let data = Bytes::from(vec![1; 1000]);
@@ -582,14 +582,14 @@ fn a_full_disk_is_no_matter_until_space_is_needed() {
     assert_eq!(recovered.last.map(|last| last.index), Some(index - 1));
 }
 
-/// Threads on a real [`Wal`]: whatever was called back is there after the power went.
-fn cut_under_threads(seed: u64) {
+/// Cuts the power of a [`Wal`] with its real thread. Every acknowledged entry must survive.
+fn power_cut_with_writer_thread(seed: u64) {
     let mut rng = Rng::with_seed(seed);
     let disk = SimDisk::new(seed);
     let options = random_options(&mut rng);
     let fatal = Arc::new(Mutex::new(0));
-    let told = fatal.clone();
-    let fatal_once = Box::new(move |_: &Fault| *told.lock() += 1);
+    let count = fatal.clone();
+    let fatal_once = Box::new(move |_: &Fault| *count.lock() += 1);
     let (wal, _) = Wal::open(Arc::new(disk.clone()), dir(), options.clone(), fatal_once).unwrap();
     disk.cut_at(rng.u64(..120));
     let acked: Arc<Mutex<(BTreeSet<u64>, u64)>> = Arc::default();
@@ -641,8 +641,8 @@ fn cut_under_threads(seed: u64) {
 }
 
 #[test]
-fn callbacks_tell_the_truth_under_threads() {
+fn acknowledged_entries_survive_a_power_cut() {
     for seed in seeds(100) {
-        cut_under_threads(seed);
+        power_cut_with_writer_thread(seed);
     }
 }

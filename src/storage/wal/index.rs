@@ -1,4 +1,4 @@
-//! In which file and at which offset each entry of the log is, and how far the log is durable.
+//! The in-memory index of the log: the file and offset of each entry, and the durable index.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use parking_lot::RwLock;
 
 use super::Entry;
 use super::Position;
-use super::record::Place;
+use super::record::Location;
 use super::record::Record;
 use super::record::decode_frame;
 use super::record::span;
@@ -21,7 +21,7 @@ use super::segment::damaged;
 use crate::storage::Result;
 use crate::storage::disk::Disk;
 
-/// What the records so far amount to, entries aside.
+/// The result of all records so far, without the entries themselves.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     pub(super) vote: Option<Bytes>,
@@ -59,7 +59,7 @@ impl State {
         }
     }
 
-    /// Records that say the same.
+    /// The records that restore this state at the start of a segment.
     pub(super) fn records(&self) -> Vec<Record> {
         let purged = self.purged.map(Record::Purge);
         let vote = self.vote.clone().map(Record::Vote);
@@ -73,7 +73,7 @@ fn own(bytes: &Bytes) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }
 
-/// Where an entry is: 16 bytes for each one in the log.
+/// The location of an entry. Takes 16 bytes of memory for each entry in the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
     /// Low half of the segment's sequence number.
@@ -84,12 +84,12 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    pub(super) fn new(sequence: u64, place: Place) -> Slot {
+    pub(super) fn new(sequence: u64, location: Location) -> Slot {
         Slot {
             segment: sequence as u32,
-            offset: place.offset as u32,
-            len: place.len,
-            chain: place.chain,
+            offset: location.offset as u32,
+            len: location.len,
+            chain: location.chain,
         }
     }
 
@@ -108,16 +108,16 @@ pub(super) struct SegmentFile {
     pub(super) path: PathBuf,
     /// The highest index of an entry ever written to it.
     pub(super) highest: Option<u64>,
-    /// What it takes on disk.
+    /// Size on disk.
     bytes: u64,
 }
 
-/// Where all entries are.
+/// The locations of all entries.
 #[derive(Default)]
 pub(super) struct Index {
-    /// Index of the entry at the front of `places`.
+    /// Index of the entry at the front of `slots`.
     pub(super) first: u64,
-    pub(super) places: VecDeque<Slot>,
+    pub(super) slots: VecDeque<Slot>,
     pub(super) files: VecDeque<SegmentFile>,
 }
 
@@ -140,21 +140,21 @@ impl Index {
         let mut taken = self.files.back()?.bytes;
         self.files.iter().rev().skip(1).find_map(|file| {
             taken += file.bytes;
-            // What is purged already only waits for its file to go.
+            // Skip files that are already purged and only wait to be removed.
             file.highest.filter(|at| taken > bytes && *at >= self.first)
         })
     }
 
     pub(super) fn push(&mut self, index: u64, slot: Slot) {
-        if self.places.is_empty() {
+        if self.slots.is_empty() {
             self.first = index;
         }
         assert_eq!(
             index,
-            self.first + self.places.len() as u64,
+            self.first + self.slots.len() as u64,
             "gap in the log"
         );
-        self.places.push_back(slot);
+        self.slots.push_back(slot);
         let file = self.files.back_mut().expect("the log has a segment");
         file.highest = file.highest.max(Some(index));
         file.bytes = file.bytes.max(slot.end() as u64);
@@ -162,29 +162,29 @@ impl Index {
 
     pub(super) fn follow(&mut self, record: &Record) {
         match record {
-            Record::Truncate(None) => self.places.clear(),
+            Record::Truncate(None) => self.slots.clear(),
             Record::Truncate(Some(last)) => {
                 let kept = (last.index + 1).saturating_sub(self.first);
-                self.places.truncate(kept as usize);
+                self.slots.truncate(kept as usize);
             }
             Record::Purge(upto) => {
-                let gone = (upto.index + 1).saturating_sub(self.first);
-                let gone = (gone as usize).min(self.places.len());
-                self.places.drain(..gone);
-                self.first += gone as u64;
+                let dropped = (upto.index + 1).saturating_sub(self.first);
+                let dropped = (dropped as usize).min(self.slots.len());
+                self.slots.drain(..dropped);
+                self.first += dropped as u64;
             }
             Record::Entry(_) | Record::Vote(_) | Record::Committed(_) => {}
         }
     }
 
-    /// Places of entries from `range.start` on that stand in one segment, within `max_bytes`; the first one
-    /// regardless if `at_least_one`.
+    /// Locates consecutive entries of one segment, from `range.start` and up to `max_bytes`. With `at_least_one`, the
+    /// first entry is included even if it is larger.
     fn run(&self, range: &Range<u64>, max_bytes: usize, at_least_one: bool) -> Option<Run> {
         let at = range.start.checked_sub(self.first)? as usize;
-        let segment = self.places.get(at)?.segment;
+        let segment = self.slots.get(at)?.segment;
         let count = range.end.saturating_sub(range.start) as usize;
         let (mut slots, mut bytes) = (Vec::new(), 0);
-        for slot in self.places.range(at..).take(count) {
+        for slot in self.slots.range(at..).take(count) {
             let fits = bytes + slot.bytes() <= max_bytes || (at_least_one && slots.is_empty());
             if slot.segment != segment || !fits {
                 break;
@@ -234,16 +234,16 @@ impl Run {
 /// How far the log is durable.
 struct Watermark {
     last: u64,
-    /// Last entries left by truncations that are queued but not yet written.
-    cuts: VecDeque<u64>,
+    /// For each truncation that is queued but not yet written, the last index that it keeps.
+    truncations: VecDeque<u64>,
 }
 
 /// What readers see of the log.
 pub(super) struct Published {
     disk: Arc<dyn Disk>,
-    /// Where the entries on disk are: changed by the writer, read by all who read the log.
+    /// Changed by the writer, read by readers of the log.
     pub(super) index: RwLock<Index>,
-    /// Raised by the writer, lowered by who cuts the log, read by all who wait for the disk.
+    /// Raised by the writer after a sync, lowered when a truncation is queued.
     watermark: Mutex<Watermark>,
 }
 
@@ -254,29 +254,29 @@ impl Published {
             index: RwLock::new(index),
             watermark: Mutex::new(Watermark {
                 last: last.map_or(0, |last| last.index),
-                cuts: VecDeque::new(),
+                truncations: VecDeque::new(),
             }),
         }
     }
 
-    /// Counts a truncation as soon as it is queued, which lowers the mark at once. Whoever waits for an index does not
-    /// wait for ever: only entries that are not committed are cut off, and those who wait have applied theirs.
+    /// The durable index. A truncation lowers it as soon as it is queued. This cannot block a waiter forever: only
+    /// uncommitted entries are truncated, and waiters wait for entries that are already applied.
     pub(super) fn durable(&self) -> u64 {
         let watermark = self.watermark.lock();
-        let cut = watermark.cuts.iter().min().copied();
+        let cut = watermark.truncations.iter().min().copied();
         watermark.last.min(cut.unwrap_or(u64::MAX))
     }
 
     pub(super) fn cut(&self, last: u64) {
-        self.watermark.lock().cuts.push_back(last);
+        self.watermark.lock().truncations.push_back(last);
     }
 
-    /// Everything up to `last` is durable, the oldest `cuts` truncations among it.
-    pub(super) fn advance(&self, last: Option<Position>, cuts: usize) {
+    /// Records that the log is durable up to `last`, including the oldest `truncations` queued truncations.
+    pub(super) fn advance(&self, last: Option<Position>, truncations: usize) {
         let mut watermark = self.watermark.lock();
         watermark.last = last.map_or(0, |last| last.index);
-        let written = cuts.min(watermark.cuts.len());
-        watermark.cuts.drain(..written);
+        let written = truncations.min(watermark.truncations.len());
+        watermark.truncations.drain(..written);
     }
 
     pub(super) fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>> {
@@ -291,7 +291,7 @@ impl Published {
             };
             match run.read(&*self.disk) {
                 Ok(found) => entries.extend(found),
-                // A segment that was purged meanwhile is gone, or has become another one under the reader.
+                // The segment was purged during the read, so its file is removed or reused.
                 Err(_) if self.index.read().file(run.slots[0].segment).is_none() => {
                     return Ok(Vec::new());
                 }

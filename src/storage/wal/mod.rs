@@ -1,19 +1,18 @@
-//! The write-ahead log: the truth of a member.
+//! The write-ahead log, the source of truth of a member.
 //!
-//! Entries, votes, the commit mark, truncations and purges are records of one ordered stream in segments of
-//! 4 MiB. One thread writes: what queued up while it synced goes out in one write and one fdatasync, then
-//! the callbacks run in order. There is no timer: a batch is what came in during the last sync. A torn tail
-//! is cut; damage anywhere else refuses to open and names file and offset (`recover.rs`). A failed write or
-//! sync is final.
+//! Entries, votes, the commit mark, truncations and purges are records of one ordered stream in segments of 4 MiB.
+//! One thread writes with group commit: all records that were queued during the last sync take one write and one
+//! fdatasync, and then their callbacks run in order. There is no timer. Recovery truncates a torn tail. Damage anywhere
+//! else fails the open, with the file and offset (`recover.rs`). After a failed write or sync, the log stays failed.
 //!
-//! A lone append, one that finds the queue empty and nobody writing, may be written and synced on the thread
-//! that brings it: that spares two wake-ups. It is done only while syncs are quick (three of four within a
-//! millisecond); otherwise, and when the caller does not ask for it, the thread does it.
+//! If the queue is empty and no write is in progress, an append may be written and synced inline, on the calling
+//! thread. That saves two wake-ups. It happens only if the caller allows it and syncs are fast (three of four within a
+//! millisecond).
 //!
-//! Callbacks run on whichever thread wrote, and must neither block nor wait for the log.
+//! Callbacks run on the thread that did the write. They must not block or wait for the log.
 //!
-//! Only the segment that is written to stays open; the others are opened for as long as they are read. So a long
-//! log takes no more open files than a short one.
+//! Only the active segment stays open; the others are open only while they are read. So the number of open files does
+//! not grow with the log.
 //!
 //! In a simulation there is no such thread: see [`Worker`].
 
@@ -53,7 +52,7 @@ use super::disk::is_missing;
 use crate::error::Fault;
 use crate::util::worker::Worker;
 
-/// One log entry: its position, and bytes that mean nothing here.
+/// One log entry. Its data is opaque to this module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub index: u64,
@@ -61,23 +60,22 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-/// Position of an entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     pub term: u64,
     pub index: u64,
 }
 
-/// Told once the records before it are durable, or why they never will be.
+/// A callback. Called when the preceding records are durable, or with the error that prevents this.
 pub type Done = Box<dyn FnOnce(std::result::Result<(), Arc<Fault>>) + Send>;
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Size of a segment, a multiple of 512 and at most 1 GiB. The smaller, the sooner the log goes on in blocks
-    /// that it has written before.
+    /// Size of a segment, a multiple of 512 and at most 1 GiB. With smaller segments, the log starts to reuse already
+    /// written blocks sooner.
     pub segment_bytes: u64,
-    /// Files that nobody needs go one by one, this far apart: a disk that is told which blocks are free has no
-    /// time for syncs meanwhile.
+    /// The minimum time between two removals of purged segments. A disk that discards freed blocks (TRIM) delays syncs
+    /// meanwhile.
     pub removal_pause: Duration,
     /// Skips every sync. For tests and throw-away data only.
     pub no_sync: bool,
@@ -108,24 +106,24 @@ pub struct Recovered {
     /// The last purged position, if any entry was ever purged.
     pub purged: Option<Position>,
     pub last: Option<Position>,
-    /// True if a torn tail was cut.
+    /// True if a torn tail was truncated.
     pub repaired: bool,
-    /// Files in the directory that are none of the log's.
+    /// Files in the directory that do not belong to the log.
     pub foreign: Vec<PathBuf>,
 }
 
-/// Whom a log was made for.
+/// The member that a log belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner {
     pub cluster_id: u64,
     pub member_id: u64,
     /// There is no entry in the log, and none was purged.
     pub is_empty: bool,
-    /// The same, but for a vote.
+    /// The log is empty, but contains a vote.
     pub has_voted: bool,
 }
 
-/// Tells whose log is in `dir`, as far as one of its files can be read. Changes nothing.
+/// Returns the owner of the log in `dir`, if any segment header is readable. Changes nothing.
 pub fn owner(disk: &dyn Disk, dir: &Path) -> Option<Owner> {
     let paths = disk.list(dir).ok()?;
     let segments: Vec<&PathBuf> = paths.iter().filter(|it| parse_name(it).is_some()).collect();
@@ -133,7 +131,7 @@ pub fn owner(disk: &dyn Disk, dir: &Path) -> Option<Owner> {
         let file = disk.open(path, false).ok()?;
         let (header, _) = Header::read(&*file, path).ok()?;
         let state = match segments.len() {
-            1 => recover::read_alone(disk, path).ok(),
+            1 => recover::read_state(disk, path).ok(),
             _ => None,
         };
         let empty = state.filter(|state| state.last.is_none());
@@ -146,22 +144,22 @@ pub fn owner(disk: &dyn Disk, dir: &Path) -> Option<Owner> {
     })
 }
 
-/// Where the log in `dir` ends; nothing if there is none, or it has never had an entry. Changes nothing.
+/// The last position of the log in `dir`. `None` if there is no log, or it never had an entry. Changes nothing.
 pub fn end(disk: &dyn Disk, dir: &Path) -> Result<Option<Position>> {
     let paths = match disk.list(dir) {
         Err(fault) if is_missing(&fault) => return Ok(None),
         paths => paths?,
     };
     match paths.iter().rfind(|path| parse_name(path).is_some()) {
-        Some(newest) => Ok(recover::read_alone(disk, newest)?.last),
+        Some(newest) => Ok(recover::read_state(disk, newest)?.last),
         None => Ok(None),
     }
 }
 
-/// The log of a member, for one owner at a time: its directory is locked while it is open.
+/// The log of a member. Its directory is locked while it is open.
 pub struct Wal {
     shared: Arc<Shared>,
-    /// Keeps the directory for this log alone until somebody closes it.
+    /// The directory lock, held until [`Wal::close`].
     lock: Mutex<Option<DirLock>>,
 }
 
@@ -196,13 +194,13 @@ impl Wal {
                 ..Queue::default()
             }),
             work: Condvar::new(),
-            room: Condvar::new(),
+            drained: Condvar::new(),
             writer: Mutex::new(writer),
             worker: Worker::new(),
             fatal,
         });
-        let theirs = shared.clone();
-        let started = shared.worker.start("wal", move || theirs.run());
+        let for_worker = shared.clone();
+        let started = shared.worker.start("wal", move || for_worker.run());
         started.map_err(|error| Fault::io("start the write-ahead log thread for", dir, error))?;
         let wal = Wal {
             shared,
@@ -212,14 +210,14 @@ impl Wal {
     }
 
     /// Queues entries; their indexes follow the last one without a gap. `done` is called when they are durable.
-    /// `lone` allows writing and syncing on the calling thread when the queue is empty (see the module text).
+    /// `inline` allows writing and syncing on the calling thread if the queue is empty (see the module comment).
     /// Waits while the queue is full.
-    pub fn append(&self, entries: Vec<Entry>, lone: bool, done: Done) {
+    pub fn append(&self, entries: Vec<Entry>, inline: bool, done: Done) {
         let bytes = entries
             .iter()
             .map(|entry| entry.data.len() + RECORD_BYTES)
             .sum();
-        let mut queue = self.shared.room_for(bytes);
+        let mut queue = self.shared.reserve(bytes);
         for entry in &entries {
             let expected = queue.next.unwrap_or(entry.index);
             assert_eq!(entry.index, expected, "gap in the log");
@@ -227,12 +225,12 @@ impl Wal {
         }
         let records = entries.into_iter().map(Record::Entry).collect();
         let done = Some(done);
-        self.shared.submit(queue, Request { records, done }, lone);
+        self.shared.submit(queue, Request { records, done }, inline);
     }
 
     /// Queues the vote; `done` is called when it is durable.
     pub fn save_vote(&self, vote: Bytes, done: Done) {
-        let queue = self.shared.room_for(vote.len() + RECORD_BYTES);
+        let queue = self.shared.reserve(vote.len() + RECORD_BYTES);
         let request = Request {
             records: vec![Record::Vote(vote)],
             done: Some(done),
@@ -240,7 +238,7 @@ impl Wal {
         self.shared.submit(queue, request, false);
     }
 
-    /// Queues the commit mark; it becomes durable with whatever is synced next.
+    /// Queues the commit mark. It becomes durable with the next sync.
     pub fn save_committed(&self, committed: Bytes) {
         let mut queue = self.shared.queue.lock();
         if queue.failed.is_none() {
@@ -250,7 +248,7 @@ impl Wal {
 
     /// Queues the removal of every entry after `last` (all of them if `None`).
     pub fn truncate_after(&self, last: Option<Position>) {
-        let mut queue = self.shared.room_for(RECORD_BYTES);
+        let mut queue = self.shared.reserve(RECORD_BYTES);
         let next = last.map(|last| last.index + 1).max(queue.after_purge);
         if next.is_some() && next >= queue.next {
             return;
@@ -258,43 +256,41 @@ impl Wal {
         queue.next = next;
         let kept = next.map_or(0, |next| next - 1);
         self.shared.published.cut(kept);
-        let request = Request::silent(Record::Truncate(last));
+        let request = Request::without_callback(Record::Truncate(last));
         self.shared.submit(queue, request, false);
     }
 
     /// Queues the removal of entries up to `upto`; whole segments are recycled once nothing in them is needed.
-    /// If `upto` is beyond the last entry, the log goes on after it.
+    /// If `upto` is beyond the last entry, the log continues after `upto`.
     pub fn purge(&self, upto: Position) {
-        let mut queue = self.shared.room_for(RECORD_BYTES);
+        let mut queue = self.shared.reserve(RECORD_BYTES);
         let after = upto.index + 1;
         queue.after_purge = queue.after_purge.max(Some(after));
         queue.next = queue.next.max(Some(after));
-        let request = Request::silent(Record::Purge(upto));
+        let request = Request::without_callback(Record::Purge(upto));
         self.shared.submit(queue, request, false);
     }
 
-    /// Reads entries of `range` that are on disk, from the first on, until about `max_bytes` (at least one).
+    /// Reads durable entries from the start of `range`, up to about `max_bytes`, but at least one.
     ///
-    /// Shows the log as of the last sync: what is queued is not there yet, be it an entry or a truncation.
-    /// Whatever `durable` covers can be read. Nothing is returned if the first entry of the range is purged or
-    /// not yet there.
+    /// Shows the log as of the last sync, without queued entries and truncations. Every entry up to `durable` can be
+    /// read. Returns nothing if the first entry of the range is purged or not yet written.
     pub fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>> {
         self.shared.published.read(range, max_bytes)
     }
 
-    /// Index up to which entries are durable on this member, or were purged. A truncation counts at once.
+    /// The index up to which entries are durable on this member, or purged. A queued truncation lowers it immediately.
     pub fn durable(&self) -> u64 {
         self.shared.published.durable()
     }
 
-    /// Returns true while anything waits for the disk, be it an entry, a vote or a truncation.
+    /// Returns true while an entry, a vote or a truncation is queued or being written.
     pub fn is_writing(&self) -> bool {
         let queue = self.shared.queue.lock();
         queue.busy || !queue.requests.is_empty()
     }
 
-    /// Index up to which entries would have to go for the rest to take no more than `bytes`, give or take a
-    /// segment; nothing if they do not take more.
+    /// The index up to which the log must be purged to fit in `bytes`, accurate to one segment. `None` if it fits.
     pub fn surplus(&self, bytes: u64) -> Option<u64> {
         self.shared.published.index.read().surplus(bytes)
     }
@@ -304,7 +300,7 @@ impl Wal {
         self.shared.writer.lock().counters()
     }
 
-    /// Writes out and syncs everything queued, then stops the thread and lets go of the directory.
+    /// Writes and syncs all queued records, then stops the thread and unlocks the directory.
     pub fn close(&self) -> Result<()> {
         if std::mem::replace(&mut self.shared.queue.lock().closing, true) {
             return Ok(());

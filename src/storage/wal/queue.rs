@@ -1,4 +1,4 @@
-//! What waits to be written, and who writes it: the log's thread, or whoever brings a lone append.
+//! The queue of records to write, and the choice of the thread that writes them: the log's thread or the caller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,19 +15,19 @@ use super::writer::Writer;
 use crate::error::Fault;
 use crate::util::worker::Worker;
 
-/// Bytes of records that may wait for the thread; whoever brings more waits.
+/// The maximum bytes of queued records. A caller that would exceed it blocks.
 pub(super) const QUEUE_BYTES: usize = 32 << 20;
-/// What a waiting record counts on top of its data.
+/// Bytes charged for each queued record in addition to its data.
 pub(super) const RECORD_BYTES: usize = 64;
 
-/// Records to write in one go, and who wants to know.
+/// Records to write, and an optional callback for when they are durable.
 pub(super) struct Request {
     pub(super) records: Vec<Record>,
     pub(super) done: Option<Done>,
 }
 
 impl Request {
-    pub(super) fn silent(record: Record) -> Request {
+    pub(super) fn without_callback(record: Record) -> Request {
         Request {
             records: vec![record],
             done: None,
@@ -39,20 +39,20 @@ impl Request {
 pub(super) struct Queue {
     pub(super) requests: Vec<Request>,
     pub(super) bytes: usize,
-    /// The newest commit mark; goes out with the next write.
+    /// The newest commit mark. It is added to the next write.
     pub(super) committed: Option<Bytes>,
     /// Index that the next entry must have.
     pub(super) next: Option<u64>,
-    /// Index after the last purged entry, where a log without entries goes on.
+    /// The index after the last purged entry. An empty log continues there.
     pub(super) after_purge: Option<u64>,
-    /// Somebody, the thread or a caller, writes.
+    /// The log's thread or a caller is writing.
     pub(super) busy: bool,
-    /// Recent syncs were short enough for callers to do them.
+    /// Recent syncs were fast enough for inline writes.
     pub(super) quick: bool,
-    /// How long to wait before the next file is removed, if there is one that nobody needs.
+    /// If a purged segment is waiting to be removed, how long to wait before removing it.
     pub(super) removal: Option<Duration>,
-    /// Without a thread: a turn was asked for.
-    pub(super) called: bool,
+    /// Simulation only: a write step is scheduled.
+    pub(super) scheduled: bool,
     pub(super) closing: bool,
     pub(super) failed: Option<Arc<Fault>>,
 }
@@ -63,24 +63,23 @@ impl Queue {
         self.requests.is_empty() && !(self.closing && self.committed.is_some())
     }
 
-    /// Everything that waits, the commit mark last.
+    /// Takes all queued requests, followed by the commit mark.
     fn take(&mut self) -> Vec<Request> {
         self.bytes = 0;
         let mut requests = std::mem::take(&mut self.requests);
         let committed = self.committed.take().map(Record::Committed);
-        requests.extend(committed.map(Request::silent));
+        requests.extend(committed.map(Request::without_callback));
         requests
     }
 }
 
 pub(super) struct Shared {
-    /// Between those who bring something to write and whoever writes.
     pub(super) queue: Mutex<Queue>,
-    /// Told when there is something to write.
+    /// Notified when there is something to write.
     pub(super) work: Condvar,
-    /// Told when the queue was emptied.
-    pub(super) room: Condvar,
-    /// Held by whoever set `busy`.
+    /// Notified when the queue was emptied.
+    pub(super) drained: Condvar,
+    /// Held by the thread that set `busy`.
     pub(super) writer: Mutex<Writer>,
     pub(super) published: Arc<Published>,
     pub(super) worker: Worker,
@@ -88,11 +87,11 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Waits until the queue has room, or holds nothing.
-    pub(super) fn room_for(&self, bytes: usize) -> MutexGuard<'_, Queue> {
+    /// Waits until `bytes` fit in the queue or it is empty, and charges them to the queue.
+    pub(super) fn reserve(&self, bytes: usize) -> MutexGuard<'_, Queue> {
         let mut queue = self.queue.lock();
         while queue.failed.is_none() && queue.bytes > 0 && queue.bytes + bytes > QUEUE_BYTES {
-            self.worker.wait(&mut queue, &self.room, |queue| {
+            self.worker.wait(&mut queue, &self.drained, |queue| {
                 MutexGuard::unlocked(queue, || self.write_queued());
             });
         }
@@ -104,7 +103,7 @@ impl Shared {
         self: &Arc<Self>,
         mut queue: MutexGuard<'_, Queue>,
         request: Request,
-        lone: bool,
+        inline: bool,
     ) {
         if let Some(fault) = queue.failed.clone() {
             drop(queue);
@@ -116,37 +115,37 @@ impl Shared {
         let idle = !queue.busy && queue.requests.is_empty() && !queue.closing;
         let quick = queue.quick && self.worker.is_quick();
         queue.requests.push(request);
-        if !(lone && idle && quick) {
+        if !(inline && idle && quick) {
             drop(queue);
-            self.call();
+            self.wake_writer();
             return;
         }
         queue.busy = true;
         let batch = queue.take();
         drop(queue);
         self.write(batch);
-        // The thread sleeps through all this; it must hear of what came in meanwhile.
+        // The log's thread ignored notifications while `busy` was set. Wake it for requests that arrived meanwhile.
         let queue = self.queue.lock();
         if !queue.requests.is_empty() || queue.closing {
             self.work.notify_all();
         }
     }
 
-    /// Sees to it that somebody writes what is queued.
-    fn call(self: &Arc<Self>) {
+    /// Wakes the log's thread, or schedules a write step in a simulation.
+    fn wake_writer(self: &Arc<Self>) {
         self.worker.call(&self.work, |turns| {
-            if std::mem::replace(&mut self.queue.lock().called, true) {
+            if std::mem::replace(&mut self.queue.lock().scheduled, true) {
                 return;
             }
-            let theirs = self.clone();
+            let for_worker = self.clone();
             turns.take(Duration::ZERO, move || {
-                theirs.queue.lock().called = false;
-                theirs.write_queued();
+                for_worker.queue.lock().scheduled = false;
+                for_worker.write_queued();
             });
         });
     }
 
-    /// The thread: writes whatever there is until the log closes or fails.
+    /// The thread's main loop. Writes queued records until the log is closed.
     pub(super) fn run(&self) {
         let mut queue = self.queue.lock();
         loop {
@@ -160,7 +159,7 @@ impl Shared {
         }
     }
 
-    /// Sleeps until somebody calls, or there is time to tidy up.
+    /// Sleeps until notified. If the log stays idle for the removal pause, removes a purged segment.
     fn wait_for_work(&self, queue: &mut MutexGuard<'_, Queue>) {
         let Some(pause) = queue.removal else {
             return self.work.wait(queue);
@@ -172,7 +171,7 @@ impl Shared {
         }
     }
 
-    /// Writes what waits now, unless somebody else is writing.
+    /// Writes the queued records, unless another thread is writing.
     pub(super) fn write_queued(&self) {
         let mut queue = self.queue.lock();
         if queue.busy || queue.is_idle() {
@@ -180,7 +179,7 @@ impl Shared {
         }
         queue.busy = true;
         let batch = queue.take();
-        self.room.notify_all();
+        self.drained.notify_all();
         drop(queue);
         self.write(batch);
     }
@@ -195,7 +194,10 @@ impl Shared {
                 .records
                 .iter()
                 .try_for_each(|record| writer.add(record));
-            request.done.into_iter().for_each(|done| writer.tell(done));
+            request
+                .done
+                .into_iter()
+                .for_each(|done| writer.on_durable(done));
             if written.is_err() {
                 break;
             }
@@ -214,19 +216,19 @@ impl Shared {
         drop(writer);
         let mut queue = self.queue.lock();
         queue.quick = quick;
-        // After a failure nothing is touched any more: to tidy up would write the same group again.
+        // Remove no segments after a failure: removal flushes, which would write the failed group again.
         queue.removal = removal.filter(|_| queue.failed.is_none());
         let was_busy = std::mem::replace(&mut queue.busy, false);
         assert!(was_busy, "two wrote at once");
     }
 
-    /// Refuses everything that waits or comes, for the first reason given.
+    /// Fails all queued and future requests. The first fault is the one that is reported.
     pub(super) fn fail(&self, fault: Arc<Fault>) {
         let mut queue = self.queue.lock();
         let fault = queue.failed.get_or_insert(fault).clone();
         let waiting = queue.take();
         drop(queue);
-        self.room.notify_all();
+        self.drained.notify_all();
         for done in waiting.into_iter().filter_map(|request| request.done) {
             done(Err(fault.clone()));
         }

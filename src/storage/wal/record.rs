@@ -1,4 +1,4 @@
-//! The bytes of the log: records in frames, frames in sectors, sectors in groups.
+//! The on-disk format of the log: records in frames, frames in sectors, sectors in groups.
 //!
 //! A *group* is what one write and one sync put on disk: whole sectors, numbered without a gap over the life
 //! of the log. A sector of 512 bytes carries 496 bytes of the group's body and a trailer:
@@ -7,8 +7,8 @@
 //! body 496 | group u64 | sectors of the group that follow u32 | crc32c u32
 //! ```
 //!
-//! The checksum starts from the sector's number in its file, so that each sector can be judged alone: blank,
-//! written by this or that group, or spoiled. That is what tells a torn write from damage (see `recover.rs`).
+//! The checksum is seeded with the sector's number in its file. So each sector can be classified on its own: blank,
+//! written by a certain group, or corrupt. Recovery uses this to tell a torn write from damage (see `recover.rs`).
 //!
 //! The body is a sequence of *frames*, the rest of it zero:
 //!
@@ -16,8 +16,8 @@
 //! payload length u32 | kind u8 | flags u8 | 0 u16 | crc32c u32 | payload, padded to 8
 //! ```
 //!
-//! The checksum of a frame continues the one of the frame before it, from a seed that no other use of any
-//! segment has (see `segment.rs`). All numbers are little endian.
+//! The checksum of a frame continues that of the previous frame. The chain's seed differs for every use of every
+//! segment file (see `segment.rs`). All numbers are little endian.
 
 use bytes::Bytes;
 
@@ -26,10 +26,10 @@ use super::Position;
 
 /// The unit that a disk writes whole or not at all.
 pub const SECTOR: usize = 512;
-/// What of a sector belongs to the body of its group.
+/// The bytes of a sector that belong to the body of its group.
 pub const BODY: usize = SECTOR - TRAILER;
 const TRAILER: usize = 16;
-/// Length of a frame's head.
+/// Length of a frame's header.
 pub const HEAD: usize = 12;
 
 const ENTRY: u8 = 1;
@@ -38,7 +38,7 @@ const COMMITTED: u8 = 3;
 const TRUNCATE: u8 = 4;
 const PURGE: u8 = 5;
 
-/// One step of the log's history.
+/// One change of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     Entry(Entry),
@@ -61,7 +61,7 @@ impl Record {
         }
     }
 
-    /// The payload: some numbers, then bytes.
+    /// The payload: up to two numbers, then bytes.
     fn payload(&self) -> (Fixed, &[u8]) {
         match self {
             Record::Entry(entry) => (Fixed::two(entry.index, entry.term), &entry.data),
@@ -127,9 +127,9 @@ fn two(payload: &[u8]) -> Option<(u64, u64)> {
     Some((u64::from_le_bytes(*first), u64::from_le_bytes(*second)))
 }
 
-/// Where a frame stands and what it takes to check it alone.
+/// The location of a frame, with the data needed to verify it without reading other frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct Location {
     /// Byte offset of the frame in its file.
     pub offset: u64,
     /// Length of its payload.
@@ -150,9 +150,9 @@ pub fn span(offset: u64, payload: usize) -> usize {
     body + (body.div_ceil(BODY) - 1) * TRAILER - before
 }
 
-/// Collects frames for one write, in one buffer that is used again for the next.
+/// Collects frames for one write. The buffer is reused for the next write.
 pub struct Group {
-    /// Body and room for trailers; never ends inside a trailer.
+    /// The body, with gaps for the trailers. Never ends inside a trailer.
     bytes: Vec<u8>,
     chain: u32,
     /// File offset of the first sector.
@@ -195,8 +195,8 @@ impl Group {
         (body + frame_len(record.payload_len())).div_ceil(BODY) * SECTOR
     }
 
-    /// Adds a frame and returns its place.
-    pub fn push(&mut self, record: &Record) -> Place {
+    /// Adds a frame and returns its location.
+    pub fn push(&mut self, record: &Record) -> Location {
         let (fixed, bytes) = record.payload();
         let len = fixed.as_slice().len() + bytes.len();
         let mut head = [0; HEAD];
@@ -207,7 +207,7 @@ impl Group {
         let crc = crc32c::crc32c_append(crc, bytes);
         head[8..].copy_from_slice(&crc.to_le_bytes());
 
-        let place = Place {
+        let location = Location {
             offset: self.start + self.position() as u64,
             len: len as u32,
             chain: self.chain,
@@ -218,10 +218,10 @@ impl Group {
         self.put(&[0; 8][..frame_len(len) - HEAD - len]);
         self.chain = crc;
         self.frames += 1;
-        place
+        location
     }
 
-    /// Where the next byte goes.
+    /// The buffer offset of the next body byte, skipping a trailer.
     fn position(&self) -> usize {
         match self.bytes.len() % SECTOR {
             BODY => self.bytes.len() + TRAILER,
@@ -233,8 +233,8 @@ impl Group {
         while !part.is_empty() {
             let position = self.position();
             self.bytes.resize(position, 0);
-            let room = BODY - position % SECTOR;
-            let (now, later) = part.split_at(room.min(part.len()));
+            let remaining = BODY - position % SECTOR;
+            let (now, later) = part.split_at(remaining.min(part.len()));
             self.bytes.extend_from_slice(now);
             part = later;
         }
@@ -256,56 +256,56 @@ impl Group {
 const KEEP_BYTES: usize = 1 << 20;
 
 /// Fills in the trailer of a sector.
-pub fn seal_sector(sector: &mut [u8], place: u64, group: u64, following: u32) {
+pub fn seal_sector(sector: &mut [u8], index: u64, group: u64, following: u32) {
     sector[BODY..BODY + 8].copy_from_slice(&group.to_le_bytes());
     sector[BODY + 8..BODY + 12].copy_from_slice(&following.to_le_bytes());
-    let crc = sector_crc(sector, place, group);
+    let crc = sector_crc(sector, index, group);
     sector[BODY + 12..].copy_from_slice(&crc.to_le_bytes());
 }
 
-fn sector_crc(sector: &[u8], place: u64, group: u64) -> u32 {
-    let crc = crc32c::crc32c_append(place as u32, &sector[..BODY]);
+fn sector_crc(sector: &[u8], index: u64, group: u64) -> u32 {
+    let crc = crc32c::crc32c_append(index as u32, &sector[..BODY]);
     let crc = crc32c::crc32c_append(crc, &group.to_le_bytes());
     crc32c::crc32c_append(crc, &sector[BODY + 8..BODY + 12])
 }
 
-/// What a sector on disk is.
+/// The classification of a sector on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sector {
     /// All zero: nothing was ever written.
     Blank,
-    /// As some group wrote it, and how many sectors of that group follow.
+    /// Valid: the group that wrote it, and how many sectors of that group follow.
     Written { group: u64, following: u32 },
     /// Anything else.
-    Spoiled,
+    Corrupt,
 }
 
 const BLANK: [u8; SECTOR] = [0; SECTOR];
 
-/// Judges a sector, the `place`-th of its file. A short one is spoiled unless it is blank.
-pub fn judge(sector: &[u8], place: u64) -> Sector {
+/// Classifies the sector with number `index` in its file. A short sector is corrupt unless it is blank.
+pub fn classify(sector: &[u8], index: u64) -> Sector {
     if sector == &BLANK[..sector.len()] {
         return Sector::Blank;
     }
     if sector.len() < SECTOR {
-        return Sector::Spoiled;
+        return Sector::Corrupt;
     }
     let group = trailer_group(sector);
-    match sector_crc(sector, place, group) == trailer_crc(sector) {
+    match sector_crc(sector, index, group) == trailer_crc(sector) {
         true => Sector::Written {
             group,
             following: u32::from_le_bytes(sector[BODY + 8..BODY + 12].try_into().expect("4 bytes")),
         },
-        false => Sector::Spoiled,
+        false => Sector::Corrupt,
     }
 }
 
-/// True if a spoiled sector shows that `group` or a later one was written here and damaged since. False if
-/// its trailer is of an earlier group, so that at most the front of a sector of `group` ever reached the disk.
-pub fn was_written(sector: &[u8], place: u64, group: u64) -> bool {
+/// For a corrupt sector: true if `group` or a later group wrote it and it was damaged afterwards. False if the trailer
+/// belongs to an earlier group, which means that at most the front of a new sector reached the disk.
+pub fn was_written(sector: &[u8], index: u64, group: u64) -> bool {
     sector.len() == SECTOR
         && (trailer_group(sector) >= group
-            || sector_crc(sector, place, group) == trailer_crc(sector))
+            || sector_crc(sector, index, group) == trailer_crc(sector))
 }
 
 fn trailer_group(sector: &[u8]) -> u64 {
@@ -316,7 +316,7 @@ fn trailer_crc(sector: &[u8]) -> u32 {
     u32::from_le_bytes(sector[BODY + 12..SECTOR].try_into().expect("4 bytes"))
 }
 
-/// Takes the body out of whole sectors.
+/// Copies the body of whole sectors to `body`, without the trailers.
 pub fn body_of(sectors: &[u8], body: &mut Vec<u8>) {
     body.clear();
     for sector in sectors.chunks_exact(SECTOR) {
@@ -324,15 +324,15 @@ pub fn body_of(sectors: &[u8], body: &mut Vec<u8>) {
     }
 }
 
-/// Takes the body out of a piece of a file that starts at `offset`, inside the body of a sector.
+/// Removes the trailers from a piece of a file. The piece starts at `offset`, inside the body of a sector.
 pub fn strip(piece: &[u8], offset: u64) -> Bytes {
     let mut body = Vec::with_capacity(piece.len());
     let mut rest = piece;
-    let mut room = BODY - offset as usize % SECTOR;
+    let mut remaining = BODY - offset as usize % SECTOR;
     while !rest.is_empty() {
-        body.extend_from_slice(&rest[..room.min(rest.len())]);
-        rest = rest.get(room + TRAILER..).unwrap_or_default();
-        room = BODY;
+        body.extend_from_slice(&rest[..remaining.min(rest.len())]);
+        rest = rest.get(remaining + TRAILER..).unwrap_or_default();
+        remaining = BODY;
     }
     Bytes::from(body)
 }
@@ -363,34 +363,34 @@ impl Frames {
 }
 
 impl Iterator for Frames {
-    type Item = Result<(Record, Place), BadFrame>;
+    type Item = Result<(Record, Location), BadFrame>;
 
-    /// The next record and its place; `None` at the end; an error if the bytes are not a frame that
-    /// continues the chain.
-    fn next(&mut self) -> Option<Result<(Record, Place), BadFrame>> {
+    /// The next record and its location, or `None` at the end. Fails if the next bytes are not a frame that continues
+    /// the checksum chain.
+    fn next(&mut self) -> Option<Result<(Record, Location), BadFrame>> {
         let rest = &self.body[self.at..];
         if rest.iter().take(HEAD).all(|byte| *byte == 0) {
             return None;
         }
-        let place = Place {
+        let location = Location {
             offset: self.offset(),
             len: rest.first_chunk().map_or(0, |len| u32::from_le_bytes(*len)),
             chain: self.chain,
         };
-        let decoded = decode_frame(&self.body.slice(self.at..), place.chain);
+        let decoded = decode_frame(&self.body.slice(self.at..), location.chain);
         Some(decoded.map(|(record, chain)| {
-            self.at += frame_len(place.len as usize);
+            self.at += frame_len(location.len as usize);
             self.chain = chain;
-            (record, place)
+            (record, location)
         }))
     }
 }
 
-/// Bytes that are not the frame that should stand there.
+/// A frame is truncated, has a wrong checksum or cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BadFrame;
 
-/// Decodes the frame at the start of `bytes`, which follows one with checksum `chain`. Returns its own.
+/// Decodes the frame at the start of `bytes`, after a frame with checksum `chain`. Returns the record and its checksum.
 pub fn decode_frame(bytes: &Bytes, chain: u32) -> Result<(Record, u32), BadFrame> {
     let head: &[u8; HEAD] = bytes.first_chunk().ok_or(BadFrame)?;
     let len = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
@@ -435,13 +435,13 @@ mod tests {
     }
 
     #[test]
-    fn records_come_back_from_a_group_and_alone() {
+    fn records_decode_from_a_group_and_individually() {
         let mut group = Group::new();
         group.begin(1536, 77);
-        let mut places = Vec::new();
+        let mut locations = Vec::new();
         for record in records() {
             let expected = group.len_with(&record);
-            places.push(group.push(&record));
+            locations.push(group.push(&record));
             assert_eq!(group.len(), expected);
         }
         let (bytes, chain) = group.seal(9);
@@ -451,19 +451,19 @@ mod tests {
         let mut body = Vec::new();
         body_of(bytes, &mut body);
         let mut frames = Frames::new(Bytes::from(body), 1536, 77);
-        for (record, place) in records().into_iter().zip(&places) {
-            assert_eq!(frames.next(), Some(Ok((record.clone(), *place))));
-            let from = place.offset as usize;
-            let alone = &file[from..from + span(place.offset, place.len as usize)];
-            let alone = strip(alone, place.offset);
-            assert_eq!(decode_frame(&alone, place.chain).unwrap().0, record);
+        for (record, location) in records().into_iter().zip(&locations) {
+            assert_eq!(frames.next(), Some(Ok((record.clone(), *location))));
+            let from = location.offset as usize;
+            let alone = &file[from..from + span(location.offset, location.len as usize)];
+            let alone = strip(alone, location.offset);
+            assert_eq!(decode_frame(&alone, location.chain).unwrap().0, record);
         }
         assert_eq!(frames.next(), None);
         assert_eq!(frames.chain, chain);
     }
 
     #[test]
-    fn sectors_are_judged_alone() {
+    fn sectors_are_classified_independently() {
         let mut group = Group::new();
         group.begin(512, 0);
         for record in records() {
@@ -476,16 +476,16 @@ mod tests {
                 group: 41,
                 following: (count - 1 - i) as u32,
             };
-            assert_eq!(judge(sector, i as u64 + 1), written);
-            assert_eq!(judge(sector, i as u64 + 2), Sector::Spoiled, "misplaced");
+            assert_eq!(classify(sector, i as u64 + 1), written);
+            assert_eq!(classify(sector, i as u64 + 2), Sector::Corrupt, "misplaced");
         }
-        assert_eq!(judge(&[0; SECTOR], 4), Sector::Blank);
-        assert_eq!(judge(&bytes[..100], 1), Sector::Spoiled, "short");
-        assert_eq!(judge(&[], 9), Sector::Blank);
+        assert_eq!(classify(&[0; SECTOR], 4), Sector::Blank);
+        assert_eq!(classify(&bytes[..100], 1), Sector::Corrupt, "short");
+        assert_eq!(classify(&[], 9), Sector::Blank);
     }
 
     #[test]
-    fn every_flipped_bit_of_a_sector_shows() {
+    fn every_bit_flip_in_a_sector_is_detected() {
         let mut group = Group::new();
         group.begin(512, 0);
         group.push(&records()[0]);
@@ -493,7 +493,7 @@ mod tests {
         for bit in 0..SECTOR * 8 {
             let mut flipped = sector.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(judge(&flipped, 1), Sector::Spoiled, "bit {bit}");
+            assert_eq!(classify(&flipped, 1), Sector::Corrupt, "bit {bit}");
             assert!(was_written(&flipped, 1, 41), "bit {bit}");
             assert!(!was_written(&flipped[..300], 1, 41), "cut short");
         }

@@ -1,27 +1,25 @@
-//! What a log holds when it is opened: sound records, a torn tail to cut, or damage to refuse.
+//! Recovery when the log is opened: replays valid records, truncates a torn tail, and rejects a damaged log.
 //!
-//! Each write of the log is one group, and the next group is written only after the sync of the one before.
-//! So after an honest power cut at most the last group is incomplete, and of its sectors any subset may be on
-//! disk, with blank sectors or ones of an earlier use of the file in place of the others. A sector is written
-//! whole or not at all, and says which group wrote it. With `L` the last complete group, found by following
-//! the groups from the header, each sector after it is one of:
+//! Each write of the log is one group, and a group is written only after the previous one is synced. So after a power
+//! cut, at most the last group is incomplete. Any subset of its sectors may be on disk; the others are blank or left
+//! from an earlier use of the file. A sector is written atomically and contains the number of its group. Let `L` be the
+//! last complete group, found by following the groups from the header. Each sector after it is one of these:
 //!
-//! | sector                              | means                                                | then    |
+//! | sector                              | meaning                                              | result  |
 //! |-------------------------------------|------------------------------------------------------|---------|
-//! | blank, or of a group up to `L`      | not written since                                    | fine    |
-//! | of group `L+1`                      | part of a write that was never synced                | cut     |
-//! | of a group after `L+1`              | `L+1` was synced and is gone                         | damage  |
-//! | spoiled, trailer of `L+1` or later  | was written, its bits changed since                  | damage  |
-//! | spoiled, trailer of `L` or earlier  | unused, or only the front of a sector was written    | cut     |
+//! | blank, or of a group up to `L`      | not written since                                    | ignored |
+//! | of group `L+1`                      | part of a write that was never synced                | erased  |
+//! | of a group after `L+1`              | `L+1` was synced and is lost                         | damage  |
+//! | corrupt, trailer of `L+1` or later  | was written, and its bits changed later              | damage  |
+//! | corrupt, trailer of `L` or earlier  | unused, or only the front of a sector was written    | erased  |
 //!
-//! An incomplete group is dropped whole: its callbacks never ran. What is left of it is blanked durably before
-//! `L+1` is written again, so that two attempts at one group never mix. A file that ends early is as if blank
-//! from there on. In segments that have a successor nothing may be missing up to the group before the
-//! successor's header.
+//! An incomplete group is dropped entirely; its callbacks never ran. Its sectors are durably zeroed before `L+1` is
+//! written again, so that two attempts at one group never mix. A truncated file is treated as blank after its end. A
+//! segment that has a successor must contain all groups before the successor's header.
 //!
-//! So no power cut is refused, and no synced group is dropped if a later one was synced; in the very last
-//! group every changed bit is noticed too, and only a sector that was blanked or put back to an earlier
-//! content as a whole looks like a torn write.
+//! So a power cut never makes the open fail, and a synced group is never dropped if a later one was synced. Every bit
+//! flip is also detected in the last group. There, damage looks like a torn write only if a whole sector was zeroed or
+//! reverted to earlier contents.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -35,12 +33,12 @@ use super::index::SegmentFile;
 use super::index::Slot;
 use super::index::State;
 use super::record::Frames;
-use super::record::Place;
+use super::record::Location;
 use super::record::Record;
 use super::record::SECTOR;
 use super::record::Sector;
 use super::record::body_of;
-use super::record::judge;
+use super::record::classify;
 use super::record::was_written;
 use super::segment::Active;
 use super::segment::Header;
@@ -53,7 +51,7 @@ use crate::storage::Result;
 use crate::storage::disk::Disk;
 use crate::storage::disk::File;
 
-/// A log as it was found.
+/// The result of recovery.
 pub struct Found {
     pub cluster_id: u64,
     pub member_id: u64,
@@ -63,7 +61,7 @@ pub struct Found {
     pub repaired: bool,
 }
 
-/// What a directory holds.
+/// The files in a log directory, by kind.
 #[derive(Default)]
 pub struct Listing {
     /// Segments by ascending sequence.
@@ -84,7 +82,7 @@ impl Listing {
                 "0.tmp" | "1.tmp" => listing.leftovers.push(path),
                 _ if parse_name(&path).is_some() => listing.segments.push(path),
                 name if name.ends_with(".wal") => {
-                    // Whatever it is, somebody took it for a part of this log.
+                    // An invalid name with the log's extension may be a renamed segment, so it cannot be ignored.
                     Header::read(&*disk.open(&path, false)?, &path)?;
                     return Err(Fault::Refused(format!(
                         "{} does not have the name of a log segment; restore the name, or move the file to another directory",
@@ -100,7 +98,7 @@ impl Listing {
         Ok(listing)
     }
 
-    /// Reads the log without changing anything, then cuts a torn tail and removes what no one needs.
+    /// Verifies the log without changing anything, then erases a torn tail and removes unused files.
     pub fn recover(&self, disk: &dyn Disk, dir: &Path, options: &Options) -> Result<Option<Found>> {
         let mut files = self.headers(disk, options)?;
         let found = match files.is_empty() {
@@ -109,9 +107,9 @@ impl Listing {
                 let stale = stale_front(&files);
                 let stale: Vec<_> = files.drain(..stale).collect();
                 let (found, end) = replay(disk, &files, options)?;
-                settle(&*found.active.file, &end, options)?;
+                repair_tail(&*found.active.file, &end, options)?;
                 if !options.no_sync {
-                    // The run before may have gone without.
+                    // The previous process may have run with `no_sync`.
                     for before in &files[..files.len() - 1] {
                         disk.open(&before.path, false)?.sync()?;
                     }
@@ -153,8 +151,8 @@ impl Listing {
     }
 }
 
-/// What a log amounts to, by its last segment: each begins with what those before it came to. Changes nothing.
-pub fn read_alone(disk: &dyn Disk, path: &Path) -> Result<State> {
+/// Reads the log's state from its last segment, which starts with the state of all earlier ones. Changes nothing.
+pub fn read_state(disk: &dyn Disk, path: &Path) -> Result<State> {
     let (header, seed) = Header::read(&*disk.open(path, false)?, path)?;
     let mut state = State {
         last: header.last,
@@ -188,7 +186,7 @@ fn check_identity(path: &Path, what: &str, found: u64, expected: u64) -> Result<
     )))
 }
 
-/// How many segments at the front are followed by a gap. They were purged, and a power cut brought them back.
+/// Counts the segments before the last gap in the sequence. They were purged, but a power cut undid their removal.
 fn stale_front(files: &[Segment]) -> usize {
     let gap = files
         .windows(2)
@@ -196,10 +194,10 @@ fn stale_front(files: &[Segment]) -> usize {
     gap.map_or(0, |at| at + 1)
 }
 
-/// Overwrites what is left of a torn group, and makes the rest durable: after a process was killed the last
-/// group may be complete in memory and not on disk, and nobody may rely on it before it is. After a sync that failed the
-/// system takes such pages for written, so they are written once more.
-fn settle(file: &dyn File, end: &End, options: &Options) -> Result<()> {
+/// Zeroes the sectors of a torn group, and makes the last complete group durable. After a process was killed, that
+/// group may exist only in the page cache. It is written again before the sync, because after a failed sync the kernel
+/// treats its pages as clean.
+fn repair_tail(file: &dyn File, end: &End, options: &Options) -> Result<()> {
     for at in &end.erase {
         file.write_at(&[0; SECTOR], *at)?;
     }
@@ -212,7 +210,7 @@ fn settle(file: &dyn File, end: &End, options: &Options) -> Result<()> {
     file.sync()
 }
 
-/// Reads all segments; returns the log, and how the last one ends.
+/// Reads all segments. Returns the log and the end of its last segment.
 fn replay(disk: &dyn Disk, files: &[Segment], options: &Options) -> Result<(Found, End)> {
     let mut replay = Replay::default();
     replay.state.last = files[0].header.last;
@@ -227,8 +225,8 @@ fn replay(disk: &dyn Disk, files: &[Segment], options: &Options) -> Result<(Foun
         let (sequence, bytes) = (header.sequence, options.segment_bytes);
         replay.index.add_file(sequence, &segment.path, bytes);
         let successor = files.get(i + 1).map(|next| &next.header);
-        end = scan(disk, segment, successor, &mut |record, place| {
-            replay.apply(record, place, &segment.path)
+        end = scan(disk, segment, successor, &mut |record, location| {
+            replay.apply(record, location, &segment.path)
         })?;
     }
     replay.check_complete(&files[0])?;
@@ -254,7 +252,7 @@ fn replay(disk: &dyn Disk, files: &[Segment], options: &Options) -> Result<(Foun
     Ok((found, end))
 }
 
-/// The log while its records are read one after the other.
+/// The state of the log during replay.
 #[derive(Default)]
 struct Replay {
     state: State,
@@ -262,16 +260,16 @@ struct Replay {
 }
 
 impl Replay {
-    fn apply(&mut self, record: Record, place: Place, path: &Path) -> Result<()> {
+    fn apply(&mut self, record: Record, location: Location, path: &Path) -> Result<()> {
         if let Record::Entry(entry) = &record {
             if let Some(last) = self.state.last
                 && entry.index != last.index + 1
             {
                 let reason = format!("entry {} follows entry {}", entry.index, last.index);
-                return Err(damaged(path, place.offset, reason));
+                return Err(damaged(path, location.offset, reason));
             }
             let file = self.index.files.back().expect("a segment was begun");
-            let slot = Slot::new(file.sequence, place);
+            let slot = Slot::new(file.sequence, location);
             self.index.push(entry.index, slot);
         }
         self.state.note(&record);
@@ -284,7 +282,7 @@ impl Replay {
         let Some(last) = self.state.last else {
             return Ok(());
         };
-        let have_from = match self.index.places.is_empty() {
+        let have_from = match self.index.slots.is_empty() {
             true => last.index + 1,
             false => self.index.first,
         };
@@ -304,7 +302,7 @@ impl Replay {
     }
 }
 
-/// Where the sound part of a segment ends.
+/// The end of the valid part of a segment.
 #[derive(Default)]
 struct End {
     offset: u64,
@@ -312,13 +310,13 @@ struct End {
     last: u64,
     group: u64,
     chain: u32,
-    /// Something of a torn group was found.
+    /// Part of a torn group was found.
     torn: bool,
-    /// Offsets of its sectors.
+    /// Offsets of the torn group's sectors.
     erase: Vec<u64>,
 }
 
-type Visit<'a> = &'a mut dyn FnMut(Record, Place) -> Result<()>;
+type Visit<'a> = &'a mut dyn FnMut(Record, Location) -> Result<()>;
 
 /// Reads the groups of a segment, up to the header of its successor or to the end of the log.
 fn scan(
@@ -344,9 +342,9 @@ fn scan(
         body_of(sectors, &mut body);
         let mut frames = Frames::new(Bytes::from(body), end.offset, end.chain);
         while let Some(frame) = frames.next() {
-            let (record, place) = frame
+            let (record, location) = frame
                 .map_err(|_| damaged(&segment.path, frames.offset(), "crc mismatch in a record"))?;
-            visit(record, place)?;
+            visit(record, location)?;
         }
         end.last = end.offset;
         end.offset += sectors.len() as u64;
@@ -360,14 +358,14 @@ fn scan(
     }
 }
 
-/// The sectors of a group, if all of them are there and sound.
+/// Returns the sectors of a group, if all of them are present and valid.
 fn whole_group<'a>(
     window: &'a mut Window<'_>,
     offset: u64,
     number: u64,
 ) -> Result<Option<&'a [u8]>> {
-    let place = offset / SECTOR as u64;
-    let first = judge(window.get(offset, SECTOR)?, place);
+    let index = offset / SECTOR as u64;
+    let first = classify(window.get(offset, SECTOR)?, index);
     let following = match first {
         Sector::Written { group, following } if group == number => following,
         _ => return Ok(None),
@@ -380,29 +378,29 @@ fn whole_group<'a>(
             group: number,
             following: left as u32,
         };
-        if judge(sector, place + i as u64) != expected {
+        if classify(sector, index + i as u64) != expected {
             return Ok(None);
         }
     }
     Ok((left == 0).then_some(sectors))
 }
 
-/// Judges everything after the last complete group, by the table at the head of this file.
+/// Classifies the sectors after the last complete group, by the table in the module comment.
 fn tail(segment: &Segment, window: &mut Window<'_>, mut end: End) -> Result<End> {
     let expected = end.group + 1;
     let mut at = end.offset;
     while at < window.len {
         let sector = window.get(at, SECTOR)?;
-        let place = at / SECTOR as u64;
-        match judge(sector, place) {
+        let index = at / SECTOR as u64;
+        match classify(sector, index) {
             Sector::Blank => {}
             Sector::Written { group, .. } if group < expected => {}
             Sector::Written { group, .. } if group == expected => end.erase.push(at),
             Sector::Written { .. } => return Err(first_bad(segment, window, &end)?),
-            Sector::Spoiled if was_written(sector, place, expected) => {
+            Sector::Corrupt if was_written(sector, index, expected) => {
                 return Err(damaged(&segment.path, at, "crc mismatch"));
             }
-            Sector::Spoiled => end.erase.push(at),
+            Sector::Corrupt => end.erase.push(at),
         }
         at += SECTOR as u64;
     }
@@ -410,17 +408,17 @@ fn tail(segment: &Segment, window: &mut Window<'_>, mut end: End) -> Result<End>
     Ok(end)
 }
 
-/// Names the place where a group is incomplete that must not be.
+/// Returns a fault that names the first bad sector of a group that must be complete.
 fn first_bad(segment: &Segment, window: &mut Window<'_>, end: &End) -> Result<Fault> {
     let number = end.group + 1;
     let mut at = end.offset;
     loop {
-        let place = at / SECTOR as u64;
-        match judge(window.get(at, SECTOR)?, place) {
+        let index = at / SECTOR as u64;
+        match classify(window.get(at, SECTOR)?, index) {
             Sector::Written { group, following } if group == number && following > 0 => {
                 at += SECTOR as u64;
             }
-            Sector::Spoiled => return Ok(damaged(&segment.path, at, "crc mismatch")),
+            Sector::Corrupt => return Ok(damaged(&segment.path, at, "crc mismatch")),
             _ => {
                 let reason = "records are missing, but later records exist";
                 return Ok(damaged(&segment.path, at, reason));
@@ -474,11 +472,11 @@ pub fn is_droppable(files: &VecDeque<SegmentFile>, purged: u64) -> bool {
     files.len() > 1 && files.front().is_some_and(unneeded)
 }
 
-/// Takes up to `most` such files out of the front.
-pub fn droppable(files: &mut VecDeque<SegmentFile>, purged: u64, most: usize) -> Vec<SegmentFile> {
-    let mut gone = Vec::new();
-    while gone.len() < most && is_droppable(files, purged) {
-        gone.extend(files.pop_front());
+/// Removes up to `limit` droppable files from the front and returns them. See [`is_droppable`].
+pub fn droppable(files: &mut VecDeque<SegmentFile>, purged: u64, limit: usize) -> Vec<SegmentFile> {
+    let mut dropped = Vec::new();
+    while dropped.len() < limit && is_droppable(files, purged) {
+        dropped.extend(files.pop_front());
     }
-    gone
+    dropped
 }

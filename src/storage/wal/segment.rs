@@ -1,13 +1,13 @@
-//! The files of the log: what they are called, how each begins, and where the next one comes from.
+//! Segment files: their names, their header, and their creation and reuse.
 //!
-//! A segment is named `%016x-%016x.wal` after its sequence number and the index of the entry expected next
-//! when it was begun. Its first sector is the header; a group with the vote, the commit mark and the purge
-//! point follows, so that every older segment can go. Both are durable under a temporary name before the
-//! file gets its own: a file with a segment's name always has a sound header.
+//! A segment is named `%016x-%016x.wal`, after its sequence number and the next entry index at its creation. Its first
+//! sector is the header. A group with the vote, the commit mark and the purge point follows, so that older segments can
+//! be removed. Both are synced under a temporary name before the file is renamed, so a file with a segment's name
+//! always has a valid header.
 //!
-//! A purged segment is renamed to `0.tmp` or `1.tmp` and becomes the next one, so that in steady state the
-//! log overwrites blocks it already has and a sync has no metadata to commit. Until there is one to recycle,
-//! space is set aside for each when it begins.
+//! A purged segment is renamed to `0.tmp` or `1.tmp` and reused as the next segment. In steady state the log therefore
+//! overwrites existing blocks, and a sync has no metadata to commit. If there is no file to reuse, a new one is
+//! preallocated.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -22,7 +22,7 @@ use super::record::Group;
 use super::record::Record;
 use super::record::SECTOR;
 use super::record::Sector;
-use super::record::judge;
+use super::record::classify;
 use super::record::seal_sector;
 use crate::error::Fault;
 use crate::storage::Result;
@@ -30,7 +30,7 @@ use crate::storage::disk::Disk;
 use crate::storage::disk::File;
 
 const MAGIC: &[u8; 8] = b"kv-wal\r\n";
-/// The format this program writes. Magic, version and the form of a sector stay where they are in later ones.
+/// The format version that is written. Later versions must keep the magic, the version field and the sector layout.
 const VERSION: u32 = 1;
 
 pub fn name(sequence: u64, first_index: u64) -> String {
@@ -51,13 +51,13 @@ pub fn parse_name(path: &Path) -> Option<(u64, u64)> {
     Some((number(sequence)?, number(first)?))
 }
 
-/// Beside the log, and beside the engine that it belongs to: what says that they do.
+/// A file in both the log's and the engine's directory that shows they belong together. See `raft/start/pair.rs`.
 pub const PAIR: &str = "pair";
 
-/// Beside the log: how often its member has started.
+/// A file in the log's directory that counts the member's starts. See `raft/start/starts.rs`.
 pub const STARTS: &str = "starts";
 
-/// Returns true if a file of this name is a log's, or holds a part of one.
+/// Returns true if a file with this name belongs to the log.
 pub fn is_own(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
     name.ends_with(".wal") || matches!(&*name, "0.tmp" | "1.tmp" | PAIR | STARTS)
@@ -67,21 +67,21 @@ pub fn is_own(name: &OsStr) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Header {
     pub sequence: u64,
-    /// Index of the entry expected next when the segment was begun.
+    /// The next entry index when the segment was created.
     pub first_index: u64,
     pub cluster_id: u64,
     pub member_id: u64,
-    /// Number of the header itself, in the row of all groups.
+    /// The header's own group number.
     pub group: u64,
     /// Checksum of the last frame of the segment before.
     pub previous_chain: u32,
-    /// The last entry when the segment was begun.
+    /// The last entry when the segment was created.
     pub last: Option<Position>,
 }
 
 impl Header {
-    /// The sector, and the checksum its first frame continues. No other use of this or any file of the log
-    /// has the same one, so frames left over from an earlier use never continue the chain.
+    /// Returns the sector and the seed of the frames' checksum chain. The seed differs for every use of every file, so
+    /// frames left over from an earlier use never continue the chain.
     pub fn encode(&self) -> ([u8; SECTOR], u32) {
         let mut sector = [0; SECTOR];
         let last = self.last.unwrap_or_default();
@@ -108,8 +108,8 @@ impl Header {
     pub fn read(file: &dyn File, path: &Path) -> Result<(Header, u32)> {
         let mut sector = [0; SECTOR];
         let found = file.read_at(&mut sector, 0)?;
-        let judged = judge(&sector[..found], 0);
-        if judged == Sector::Blank {
+        let class = classify(&sector[..found], 0);
+        if class == Sector::Blank {
             return Err(damaged(path, 0, "the header is blank"));
         }
         let ours = sector.starts_with(MAGIC);
@@ -119,7 +119,7 @@ impl Header {
                 path.display()
             )));
         }
-        let Sector::Written { group, .. } = judged else {
+        let Sector::Written { group, .. } = class else {
             return Err(damaged(path, 0, "crc mismatch in the header"));
         };
         if !ours {
@@ -168,20 +168,20 @@ impl Header {
     }
 }
 
-/// The checksum that the first frame after a header continues. Not one of the whole sector: a checksum over
-/// bytes and their own checksum is the same for all bytes.
+/// The seed of the checksum chain after a header. It excludes the sector's own checksum, because a CRC over data
+/// followed by its CRC is a constant.
 fn seed(header: &[u8; SECTOR]) -> u32 {
     crc32c::crc32c(&header[..BODY + 8])
 }
 
 const _: () = assert!(16 + 8 * 8 <= BODY);
 
-/// Returns true for the start of a log that etcd wrote: the length of a record that holds only a checksum.
+/// Detects a log written by etcd. It starts with the length of a record that holds only a checksum.
 fn is_etcds(sector: &[u8; SECTOR]) -> bool {
     matches!(sector[0], 4..=8) && sector[1..7] == [0; 6]
 }
 
-/// Damage at a byte of a file.
+/// Creates a fault for damage at a file offset.
 pub fn damaged(path: &Path, offset: u64, reason: impl Into<String>) -> Fault {
     Fault::damaged(format!("{} at byte {offset}", path.display()), reason)
 }
@@ -191,11 +191,11 @@ pub struct Active {
     pub sequence: u64,
     pub path: PathBuf,
     pub file: Arc<dyn File>,
-    /// Where the next group goes.
+    /// The offset of the next group.
     pub end: u64,
-    /// Where groups after the header's begin.
+    /// The offset after the header and the state group.
     pub start: u64,
-    /// Up to here blocks are allocated and written, so that overwriting them is cheap.
+    /// Blocks up to this offset are already written, so overwriting them is cheap.
     pub filled: u64,
     /// Number and last checksum of the last group.
     pub group: u64,
@@ -203,7 +203,7 @@ pub struct Active {
 }
 
 impl Active {
-    /// Begins a segment with `header` and the records that repeat the state of the log, durably.
+    /// Durably creates a segment with `header`, followed by the records in `state`.
     pub fn begin(spares: &Spares, header: &Header, state: &[Record]) -> Result<Active> {
         let (slot, tmp, file, filled) = spares.take()?;
         let (sector, seed) = header.encode();
@@ -236,29 +236,29 @@ impl Active {
         spares.disk.rename(&tmp, &active.path)?;
         spares.sync_dir()?;
         spares.release(slot);
-        // A handle that knows the new name, for the messages of the errors to come.
+        // Reopen the file, so that later error messages contain its new name.
         active.file = spares.disk.open(&active.path, false)?;
         Ok(active)
     }
 }
 
-/// Whether `N.tmp` is there and what it is good for.
+/// The state of the file `N.tmp`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Slot {
     Free,
-    /// Somebody works on the file.
+    /// The file is being prepared or renamed.
     Taken,
     /// Full size, every block written.
     Ready,
 }
 
-/// Files that wait to become segments.
+/// Spare files, which are reused as new segments.
 pub struct Spares {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
     pub segment_bytes: u64,
     pub no_sync: bool,
-    /// What the two names are used for. Only the log's writer asks, so nobody ever waits here.
+    /// The states of `0.tmp` and `1.tmp`. Only the log's writer locks this, so it is never contended.
     slots: Mutex<[Slot; 2]>,
 }
 
@@ -292,7 +292,7 @@ impl Spares {
         self.set(slot, Slot::Free);
     }
 
-    /// A file for the next segment: its slot, name, handle, and how much of it is filled.
+    /// Takes a file for the next segment. Returns its slot, path and handle, and the value for [`Active::filled`].
     fn take(&self) -> Result<(usize, PathBuf, Arc<dyn File>, u64)> {
         if let Some(slot) = self.find(Slot::Ready, Slot::Taken) {
             let path = self.path(slot);
@@ -306,7 +306,7 @@ impl Spares {
         let file = self.disk.open(&path, true)?;
         match file.allocate(self.segment_bytes) {
             Ok(()) => Ok((slot, path, file, 0)),
-            // What is left of the disk may do for a while: the member goes on until a write fails.
+            // The remaining space may be enough for a while, so continue until a write fails.
             Err(fault) => {
                 tracing::warn!(error = %fault, "cannot preallocate a segment of the write-ahead log; free disk space before writes fail");
                 Ok((slot, path, file, u64::MAX))
@@ -314,16 +314,16 @@ impl Spares {
         }
     }
 
-    /// How many more segments would make spares.
+    /// The number of free slots for spares.
     pub fn wanted(&self) -> usize {
         let slots = self.slots.lock();
         slots.iter().filter(|slot| **slot == Slot::Free).count()
     }
 
-    /// Takes segments out of the log, oldest first: the first fitting ones become spares, others go away.
+    /// Retires purged segments, oldest first. Those of the standard size fill the free slots; the others are removed.
     ///
-    /// The names of spares are durable on return. Only then may one be overwritten, or a power cut could leave
-    /// the old name on new contents. A removed file that comes back is no harm.
+    /// The renames are durable on return. A spare must not be overwritten earlier, or a power cut could leave new
+    /// contents under the old name. Removals need no sync, because recovery handles a removed file that reappears.
     pub fn retire(&self, segments: &[PathBuf]) -> Result<()> {
         let mut kept = Vec::new();
         for path in segments {
@@ -383,7 +383,7 @@ mod tests {
         }
     }
 
-    /// What reading says of a file with this name and this first sector.
+    /// Reads the header of a file with this name and this first sector.
     fn read(name: &str, sector: &[u8]) -> Result<(Header, u32)> {
         let disk = SimDisk::new(0);
         disk.create_dir(Path::new("/w"))?;
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn names_say_sequence_and_first_index() {
+    fn names_encode_sequence_and_first_index() {
         let cases = [
             ("0000000000000003-000000000000001f.wal", Some((3, 0x1f))),
             ("0000000000000003-000000000000001F.wal", None),
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn header_comes_back() {
+    fn header_round_trips() {
         let (sector, seed) = header().encode();
         assert_eq!(read(&name(3, 0x1f), &sector).unwrap(), (header(), seed));
         let later = Header {
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_segment_of_ours_is_told_apart() {
+    fn foreign_and_corrupt_headers_get_distinct_errors() {
         let (sound, _) = header().encode();
         let mut newer = sound;
         newer[8] = 2;

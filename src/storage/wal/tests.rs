@@ -1,4 +1,4 @@
-//! The log on a real directory, through its public face.
+//! Tests of the log's public interface, on real and simulated disks.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ use crate::storage::disk::RealDisk;
 use crate::storage::disk::sim::Failure;
 use crate::storage::disk::sim::SimDisk;
 
-/// A directory that goes away with the test.
+/// A temporary directory, removed on drop.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -29,7 +29,7 @@ impl Scratch {
         names_in(&self.0)
     }
 
-    /// Segments of the log, and files that wait to become some.
+    /// The names of the segments and spares.
     fn segments(&self) -> Vec<String> {
         names_in(&self.0.join("wal"))
     }
@@ -70,26 +70,26 @@ fn entry(index: u64, term: u64, len: usize) -> Entry {
     Entry { index, term, data }
 }
 
-/// A callback, and the place where its result arrives.
+/// A callback, and a channel that receives its result.
 fn done() -> (Done, mpsc::Receiver<std::result::Result<(), Arc<Fault>>>) {
     let (sender, receiver) = mpsc::channel();
     (Box::new(move |result| drop(sender.send(result))), receiver)
 }
 
-fn append(wal: &Wal, entries: Vec<Entry>, lone: bool) {
-    let (done, told) = done();
-    wal.append(entries, lone, done);
-    told.recv().unwrap().unwrap();
+fn append(wal: &Wal, entries: Vec<Entry>, inline: bool) {
+    let (done, outcome) = done();
+    wal.append(entries, inline, done);
+    outcome.recv().unwrap().unwrap();
 }
 
 #[test]
-fn everything_is_there_after_reopening() {
+fn all_records_survive_reopening() {
     let dir = Scratch::new("reopen");
     let (wal, found) = open(&dir);
     assert_eq!((found.last, found.repaired), (None, false));
     append(&wal, (1..=10).map(|i| entry(i, 1, 100)).collect(), false);
-    let (told, vote) = done();
-    wal.save_vote(Bytes::from_static(b"vote"), told);
+    let (callback, vote) = done();
+    wal.save_vote(Bytes::from_static(b"vote"), callback);
     vote.recv().unwrap().unwrap();
     wal.truncate_after(Some(Position { term: 1, index: 8 }));
     assert_eq!(wal.durable(), 8);
@@ -117,43 +117,43 @@ fn everything_is_there_after_reopening() {
 }
 
 #[test]
-fn whose_log_it_is_and_whether_it_has_entries_is_known_without_opening_it() {
+fn owner_and_emptiness_are_readable_without_opening_the_log() {
     let dir = Scratch::new("owner");
     let (wal, _) = open(&dir);
-    let look = || {
+    let read = || {
         let owner = owner(&RealDisk, &dir.0.join("wal")).expect("a log");
         assert_eq!((owner.cluster_id, owner.member_id), (0xc1, 0xa1));
         (owner.is_empty, owner.has_voted)
     };
-    assert_eq!(look(), (true, false));
-    let (done, told) = done();
+    assert_eq!(read(), (true, false));
+    let (done, outcome) = done();
     wal.save_vote(Bytes::from_static(b"vote"), done);
-    told.recv().unwrap().unwrap();
-    assert_eq!(look(), (true, true));
+    outcome.recv().unwrap().unwrap();
+    assert_eq!(read(), (true, true));
     append(&wal, vec![entry(1, 1, 100)], false);
-    assert_eq!(look(), (false, false));
+    assert_eq!(read(), (false, false));
 }
 
 #[test]
-fn where_a_log_ends_is_known_without_opening_it() {
+fn last_position_is_readable_without_opening_the_log() {
     let dir = Scratch::new("end");
-    let look = || end(&RealDisk, &dir.0.join("wal")).unwrap();
+    let read = || end(&RealDisk, &dir.0.join("wal")).unwrap();
     let position = |term, index| Some(Position { term, index });
-    assert_eq!(look(), None);
+    assert_eq!(read(), None);
     let (wal, _) = open(&dir);
-    assert_eq!(look(), None);
+    assert_eq!(read(), None);
     for index in 1..=200 {
         append(&wal, vec![entry(index, 1, 1000)], true);
     }
     assert!(wal.counters().segments > 1, "{:?}", wal.counters());
-    assert_eq!(look(), position(1, 200));
+    assert_eq!(read(), position(1, 200));
     wal.truncate_after(position(1, 8));
     append(&wal, vec![entry(9, 2, 100)], false);
-    assert_eq!(look(), position(2, 9));
+    assert_eq!(read(), position(2, 9));
 }
 
 #[test]
-fn purged_segments_come_back_as_new_ones() {
+fn purged_segments_are_reused() {
     let dir = Scratch::new("recycle");
     let (wal, _) = open(&dir);
     for index in 1..=600 {
@@ -186,7 +186,7 @@ fn purged_segments_come_back_as_new_ones() {
     );
 }
 
-/// A log of about a dozen segments of which only the last one is needed.
+/// Writes about a dozen segments, then purges all but the last one.
 fn purged_at_once(dir: &Scratch, removal_pause: Duration) -> Wal {
     let options = Options {
         segment_bytes: 64 << 10,
@@ -207,7 +207,7 @@ fn purged_at_once(dir: &Scratch, removal_pause: Duration) -> Wal {
 }
 
 #[test]
-fn segments_that_were_purged_at_once_are_used_up_or_go_one_by_one() {
+fn bulk_purged_segments_are_reused_or_removed_one_by_one() {
     let dir = Scratch::new("never");
     let wal = purged_at_once(&dir, Duration::from_secs(3600));
     let before = dir.segments().len();
@@ -221,7 +221,7 @@ fn segments_that_were_purged_at_once_are_used_up_or_go_one_by_one() {
 
     let dir = Scratch::new("soon");
     let _wal = purged_at_once(&dir, Duration::from_millis(1));
-    // What is written to, and two to go on with.
+    // The active segment and two spares remain.
     let deadline = Instant::now() + Duration::from_secs(60);
     while dir.segments().len() > 3 {
         assert!(Instant::now() < deadline, "{:?}", dir.segments());
@@ -256,13 +256,13 @@ fn a_long_log_takes_no_more_open_files_than_a_short_one() {
 
     let wal = open();
     assert_eq!(wal.read(1..101, usize::MAX).unwrap(), expected);
-    // The one that is written to, the next one under both its names, and one that is read.
-    let most = gate.references.load(Ordering::Relaxed) - 2;
-    assert!(most <= 4, "{most} open files");
+    // The active segment, the next one under both its names, and one that is being read.
+    let peak = gate.references.load(Ordering::Relaxed) - 2;
+    assert!(peak <= 4, "{peak} open files");
 }
 
 #[test]
-fn it_is_known_what_makes_the_log_too_long() {
+fn surplus_returns_the_purge_point_for_a_size_limit() {
     let dir = Scratch::new("surplus");
     let (wal, _) = open(&dir);
     for index in 1..=600 {
@@ -270,15 +270,15 @@ fn it_is_known_what_makes_the_log_too_long() {
     }
     assert_eq!(wal.surplus(1 << 20), None);
     let upto = wal.surplus(300_000).unwrap();
-    // Each takes three sectors. Four segments of 64 KiB are less, the last of them not yet full.
+    // Each entry takes three sectors. Four segments of 64 KiB fit in the limit, and the last one is not full.
     let kept = (600 - upto) * 3 * 512;
     assert!(kept <= 4 << 16 && kept > 3 * 42 * 3 * 512, "{kept}");
     wal.purge(Position {
         term: 1,
         index: upto,
     });
-    let (told, saved) = done();
-    wal.save_vote(Bytes::from_static(b"vote"), told);
+    let (callback, saved) = done();
+    wal.save_vote(Bytes::from_static(b"vote"), callback);
     saved.recv().unwrap().unwrap();
     assert_eq!(wal.surplus(300_000), None);
 }
@@ -309,9 +309,9 @@ struct Gated {
 struct Gate {
     shut: Mutex<bool>,
     opened: Condvar,
-    /// Told when a sync arrives.
+    /// Notified when a sync reaches the gate.
     arrivals: Mutex<Option<mpsc::Sender<()>>>,
-    /// The most references to the gate: open files, the disk, and whoever made them.
+    /// The peak number of references to the gate: one for each open file, one for the disk and one for the test.
     references: AtomicUsize,
 }
 
@@ -398,7 +398,7 @@ impl File for GatedFile {
     }
 }
 
-/// A log whose next sync is under way and does not return before the gate opens.
+/// Returns a log that is blocked in a sync until the gate opens.
 fn stuck_log() -> (Arc<Wal>, Arc<Gate>) {
     let gate = Arc::new(Gate::default());
     let disk = Gated {
@@ -418,10 +418,10 @@ fn stuck_log() -> (Arc<Wal>, Arc<Gate>) {
 }
 
 #[test]
-fn what_queues_up_during_a_sync_goes_out_in_one_write() {
+fn appends_queued_during_a_sync_share_one_write() {
     let (wal, gate) = stuck_log();
     let order = Arc::new(Mutex::new(Vec::new()));
-    let (last, told) = done();
+    let (last, outcome) = done();
     let mut last = Some(last);
     for index in 2..=200 {
         let (order, last) = (order.clone(), last.take_if(|_| index == 200));
@@ -429,13 +429,13 @@ fn what_queues_up_during_a_sync_goes_out_in_one_write() {
             order.lock().push(index);
             last.into_iter().for_each(|done| done(result.clone()));
         });
-        // A lone write is not possible now, asked for or not.
+        // An inline write is not possible now, even if the caller allows it.
         wal.append(vec![entry(index, 1, 10)], index % 2 == 0, done);
     }
     assert_eq!(wal.durable(), 0);
     assert!(wal.read(1..2, 100).unwrap().is_empty());
     gate.open();
-    told.recv().unwrap().unwrap();
+    outcome.recv().unwrap().unwrap();
     assert_eq!(*order.lock(), (2..=200).collect::<Vec<_>>());
     let counters = wal.counters();
     assert_eq!((counters.writes, counters.syncs), (2, 2));
@@ -465,7 +465,7 @@ fn a_full_queue_makes_the_next_append_wait() {
 }
 
 #[test]
-fn a_queued_truncation_counts_at_once() {
+fn queued_truncation_limits_the_durable_index() {
     let (wal, gate) = stuck_log();
     wal.append(
         (2..=9).map(|i| entry(i, 1, 10)).collect(),
@@ -485,10 +485,10 @@ fn a_queued_truncation_counts_at_once() {
 }
 
 #[test]
-fn a_failed_sync_is_final_and_told_once() {
+fn failed_sync_is_permanent_and_reported_once() {
     let disk = SimDisk::new(6);
-    let told = Arc::new(Mutex::new(Vec::new()));
-    let fatal = told.clone();
+    let reports = Arc::new(Mutex::new(Vec::new()));
+    let fatal = reports.clone();
     let fatal = Box::new(move |fault: &Fault| fatal.lock().push(fault.to_string()));
     let dir = Path::new("/data/wal");
     let options = Options {
@@ -497,11 +497,11 @@ fn a_failed_sync_is_final_and_told_once() {
     };
     let (wal, _) = Wal::open(Arc::new(disk.clone()), dir, options, fatal).unwrap();
     append(&wal, vec![entry(1, 1, 10)], true);
-    // The group and the zeros ahead of it are written already; so this is the sync.
+    // The zeros ahead of the log are already written, so operation 0 writes the group and operation 1 is the sync.
     disk.fail_at(1, Failure::Io);
-    for (index, lone) in [(2, true), (3, true), (4, false)] {
+    for (index, inline) in [(2, true), (3, true), (4, false)] {
         let (done, result) = done();
-        wal.append(vec![entry(index, 1, 10)], lone, done);
+        wal.append(vec![entry(index, 1, 10)], inline, done);
         let fault = result.recv().unwrap().unwrap_err().to_string();
         assert!(fault.starts_with("cannot sync /data/wal/"), "{fault}");
     }
@@ -514,11 +514,11 @@ fn a_failed_sync_is_final_and_told_once() {
         "{closed}"
     );
     assert_eq!(disk.operations(), syncs, "wrote after the failure");
-    assert_eq!(told.lock().len(), 1);
+    assert_eq!(reports.lock().len(), 1);
 }
 
 #[test]
-fn a_log_that_has_failed_does_not_tidy_up() {
+fn failed_log_removes_no_segments() {
     let disk = SimDisk::new(8);
     let options = Options {
         segment_bytes: 4096,
@@ -542,7 +542,7 @@ fn a_log_that_has_failed_does_not_tidy_up() {
 }
 
 #[test]
-fn a_group_whose_sync_failed_is_written_again_before_anybody_relies_on_it() {
+fn recovery_rewrites_a_group_whose_sync_failed() {
     for seed in 0..20 {
         let disk = SimDisk::new(seed);
         let dir = Path::new("/data/wal");
@@ -569,7 +569,7 @@ fn a_group_whose_sync_failed_is_written_again_before_anybody_relies_on_it() {
 }
 
 #[test]
-fn readers_of_purged_entries_get_nothing_or_the_truth() {
+fn reads_during_a_purge_return_correct_entries_or_nothing() {
     let dir = Scratch::new("readers");
     let (wal, _) = open(&dir);
     let wal = Arc::new(wal);
@@ -599,8 +599,8 @@ fn readers_of_purged_entries_get_nothing_or_the_truth() {
     reading.join().unwrap();
 }
 
-/// A directory with segments of one log, by number; `spoil` is let loose on it before it is opened again.
-fn refusal(spoil: impl Fn(&SimDisk, &[PathBuf])) -> String {
+/// Writes a log, lets `corrupt` change its segments, and reopens it. Returns the error, or the last index as text.
+fn refusal(corrupt: impl Fn(&SimDisk, &[PathBuf])) -> String {
     let disk = SimDisk::new(7);
     let dir = Path::new("/data/wal");
     let options = Options {
@@ -617,7 +617,7 @@ fn refusal(spoil: impl Fn(&SimDisk, &[PathBuf])) -> String {
         writer.add(&Record::Entry(entry(index, 1, 1000))).unwrap();
         writer.flush().unwrap();
     }
-    spoil(&disk, &disk.files());
+    corrupt(&disk, &disk.files());
     match Writer::open(Arc::new(disk), dir, options) {
         Ok((_, recovered)) => format!("last {:?}", recovered.last.map(|last| last.index)),
         Err(fault) => fault.to_string(),
@@ -625,7 +625,7 @@ fn refusal(spoil: impl Fn(&SimDisk, &[PathBuf])) -> String {
 }
 
 #[test]
-fn directories_that_are_not_one_sound_log_are_refused() {
+fn inconsistent_log_directories_are_rejected() {
     let rewrite_header = |disk: &SimDisk, path: &PathBuf, at: usize, to: u8| {
         let mut bytes = disk.contents(path).unwrap();
         bytes[at] = to;

@@ -1,6 +1,6 @@
-//! Writes the log: gathers records into a group, writes and syncs the group, then tells those who wait for it.
+//! Writes the log: collects records into a group, writes and syncs the group, then runs the callbacks.
 //!
-//! Nothing here waits or starts a thread; whoever holds the writer decides when to flush.
+//! This file has no threads and no waiting. The owner of the writer decides when to flush.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,18 +34,18 @@ use crate::util::text;
 const GROUP_BYTES: usize = 4 << 20;
 /// How far ahead of the log a segment without written blocks is filled with zeros.
 const AHEAD_BYTES: u64 = 128 << 10;
-/// Larger groups are written where no block was written before: what the file system then notes about the
-/// blocks is less than the zeros would be.
+/// Zeros are written ahead only of groups up to this size. For larger groups, the file system's metadata updates cost
+/// less than writing the zeros.
 const FILLED_GROUP: usize = 4 << 10;
 const _: () = assert!(FILLED_GROUP < GROUP_BYTES);
-/// Of the last 128 syncs, those that may take longer than a quick one: a busy machine delays some.
-const MAX_SLOW: u32 = 32;
-/// A sync this long is too long for a thread that has other things to do.
-const LONE_SYNC: Duration = Duration::from_millis(1);
-/// A sync that takes longer is told, as in etcd.
+/// Inline writes stop when more than this many of the last 128 syncs were slow. A busy machine always delays some.
+const MAX_SLOW_SYNCS: u32 = 32;
+/// A longer sync counts as slow: it would block the caller of an inline write for too long.
+const SLOW_SYNC: Duration = Duration::from_millis(1);
+/// A longer sync is logged as a warning, as in etcd.
 const WARN_SYNC: Duration = Duration::from_secs(1);
 
-/// What was done since the log was opened.
+/// Statistics since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Groups written.
@@ -53,7 +53,7 @@ pub struct Counters {
     pub syncs: u64,
     /// Bytes of those groups.
     pub bytes: u64,
-    /// Segments begun.
+    /// Segments created.
     pub segments: u64,
 }
 
@@ -61,23 +61,23 @@ pub struct Writer {
     options: Options,
     spares: Spares,
     published: Arc<Published>,
-    /// What the header of the next segment repeats; includes what is in `group`.
+    /// The state to write at the start of the next segment. Includes the records in `group`.
     state: State,
     active: Active,
     group: Group,
     /// What the records in `group` do to the index.
     changes: Vec<Change>,
-    /// Told when `group` is durable.
+    /// Callbacks to run when `group` is durable.
     waiting: Vec<Done>,
     counters: Counters,
-    /// One bit for each of the last syncs, set if it took longer than [`LONE_SYNC`].
+    /// One bit for each of the last syncs, set if it took longer than [`SLOW_SYNC`].
     slow: u128,
     /// When a segment was last removed.
     removed: Option<Instant>,
 }
 
 impl Writer {
-    /// Recovers the log in `dir` or begins one.
+    /// Recovers the log in `dir`, or creates one.
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -131,19 +131,19 @@ impl Writer {
         self.counters
     }
 
-    /// True while nearly all of the recent syncs were short.
+    /// True while at least three quarters of the recent syncs were fast.
     pub fn is_quick(&self) -> bool {
-        self.slow.count_ones() <= MAX_SLOW
+        self.slow.count_ones() <= MAX_SLOW_SYNCS
     }
 
-    /// How long to wait before a segment is removed, if there is one that holds nothing but purged entries.
+    /// If a segment holds only purged entries, how long to wait before removing it.
     pub fn next_removal(&self) -> Option<Duration> {
         let purged = self.state.purged?.index;
-        let littered = is_droppable(&self.published.index.read().files, purged);
-        littered.then_some(self.options.removal_pause)
+        let has_purged_segment = is_droppable(&self.published.index.read().files, purged);
+        has_purged_segment.then_some(self.options.removal_pause)
     }
 
-    /// Adds a record to the group. Writes out the one before if there is no room for both.
+    /// Adds a record to the group. Flushes first if the group or the segment is full.
     pub fn add(&mut self, record: &Record) -> Result<()> {
         let full = |writer: &Writer| {
             writer.active.end + writer.group.len_with(record) as u64 > writer.options.segment_bytes
@@ -153,25 +153,25 @@ impl Writer {
         }
         if self.group.is_empty() {
             self.group.begin(self.active.end, self.active.chain);
-            // A record larger than a segment gets a segment of its own, as large as it takes.
+            // A record larger than a segment gets an oversized segment of its own.
             if full(self) && self.active.end > self.active.start {
                 self.roll()?;
                 self.group.begin(self.active.end, self.active.chain);
             }
         }
-        let place = self.group.push(record);
+        let location = self.group.push(record);
         self.state.note(record);
         self.changes.push(match record {
             Record::Entry(entry) => {
-                Change::Entry(entry.index, Slot::new(self.active.sequence, place))
+                Change::Entry(entry.index, Slot::new(self.active.sequence, location))
             }
             other => Change::Other(other.clone()),
         });
         Ok(())
     }
 
-    /// Has `done` called once everything added so far is durable.
-    pub fn tell(&mut self, done: Done) {
+    /// Registers `done` to be called once all records added so far are durable.
+    pub fn on_durable(&mut self, done: Done) {
         self.waiting.push(done);
     }
 
@@ -180,7 +180,7 @@ impl Writer {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Makes everything added so far durable, then readable, then known; then tidies up.
+    /// Syncs all added records, makes them readable, runs the callbacks and retires purged segments, in this order.
     pub fn flush(&mut self) -> Result<()> {
         if !self.group.is_empty() {
             self.write_group()?;
@@ -212,7 +212,7 @@ impl Writer {
             active.file.sync()?;
             let took = started.elapsed();
             self.counters.syncs += 1;
-            self.slow = self.slow << 1 | u128::from(took > LONE_SYNC);
+            self.slow = self.slow << 1 | u128::from(took > SLOW_SYNC);
             metrics::WAL_FSYNC.observe(took.as_secs_f64());
             if took > WARN_SYNC {
                 tracing::warn!(
@@ -229,41 +229,41 @@ impl Writer {
         Ok(())
     }
 
-    /// Tells readers what the group changed.
+    /// Applies the group's changes to the index, which makes them visible to readers.
     fn publish(&mut self) {
         let mut index = self.published.index.write();
-        let mut cuts = 0;
+        let mut truncations = 0;
         for change in self.changes.drain(..) {
             match change {
                 Change::Entry(at, slot) => index.push(at, slot),
                 Change::Other(record) => {
                     index.follow(&record);
-                    cuts += usize::from(matches!(record, Record::Truncate(_)));
+                    truncations += usize::from(matches!(record, Record::Truncate(_)));
                 }
             }
         }
         drop(index);
-        self.published.advance(self.state.last, cuts);
+        self.published.advance(self.state.last, truncations);
     }
 
-    /// Turns segments that hold nothing but purged entries into spares, or removes one if there are enough of
-    /// those. The purge point is durable by now.
+    /// Turns fully purged segments into spares, or removes one if there are enough spares. The purge point must be
+    /// durable.
     fn retire(&mut self) -> Result<()> {
         let (Some(purged), Some(pause)) = (self.state.purged, self.next_removal()) else {
             return Ok(());
         };
         let wanted = self.spares.wanted();
         let removes = self.removed.is_none_or(|at| at.elapsed() >= pause);
-        let most = wanted + usize::from(removes);
-        if most == 0 {
+        let limit = wanted + usize::from(removes);
+        if limit == 0 {
             return Ok(());
         }
-        let gone = droppable(&mut self.published.index.write().files, purged.index, most);
-        if gone.len() > wanted {
+        let dropped = droppable(&mut self.published.index.write().files, purged.index, limit);
+        if dropped.len() > wanted {
             self.removed = Some(Instant::now());
         }
-        let gone: Vec<_> = gone.into_iter().map(|old| old.path).collect();
-        self.spares.retire(&gone)
+        let dropped: Vec<_> = dropped.into_iter().map(|old| old.path).collect();
+        self.spares.retire(&dropped)
     }
 
     fn roll(&mut self) -> Result<()> {
@@ -278,10 +278,10 @@ impl Writer {
         };
         let next = Active::begin(&self.spares, &header, &self.state.records())?;
         let before = std::mem::replace(&mut self.active, next);
-        let has_room = before.end + SECTOR as u64 <= self.options.segment_bytes;
-        if has_room && !self.options.no_sync {
-            // A sector of the group after next: whoever finds this segment to be the last one misses the others. They are
-            // durable by now.
+        let has_space = before.end + SECTOR as u64 <= self.options.segment_bytes;
+        if has_space && !self.options.no_sync {
+            // Mark the old segment's end with a sector of the group after next. If the later segments are lost,
+            // recovery then reports damage instead of accepting a shorter log. The new segment is already durable.
             let mut sector = [0; SECTOR];
             seal_sector(&mut sector, before.end / SECTOR as u64, header.group + 1, 0);
             before.file.write_at(&sector, before.end)?;

@@ -1,7 +1,7 @@
-//! What a power cut leaves of files and names that were changed and not synced.
+//! Decides which unsynced writes and directory changes survive a simulated power cut.
 //!
-//! Of each sector it is the old content or one of the newer ones, never half of one. Changes of names happen as a whole or
-//! not at all, and none of them without the one before it.
+//! Each sector keeps its old contents or one of its newer versions; it is never torn. A directory change is atomic,
+//! and survives only if all earlier changes of the same paths do.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -14,29 +14,29 @@ const SECTOR: usize = 512;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Name {
     Dir,
-    /// A file, by its place in `nodes`.
+    /// A file, by its index in `nodes`.
     File(usize),
 }
 
-/// A change of names that happens as a whole: these go, those come.
+/// An atomic directory change: paths that are removed, and paths that are added.
 #[derive(Clone, Default)]
 pub struct Rename {
-    pub gone: Vec<PathBuf>,
-    pub come: Vec<(PathBuf, Name)>,
+    pub removed: Vec<PathBuf>,
+    pub added: Vec<(PathBuf, Name)>,
 }
 
 impl Rename {
     pub fn paths(&self) -> impl Iterator<Item = &PathBuf> {
-        self.gone
+        self.removed
             .iter()
-            .chain(self.come.iter().map(|(path, _)| path))
+            .chain(self.added.iter().map(|(path, _)| path))
     }
 
     pub fn apply(&self, names: &mut BTreeMap<PathBuf, Name>) {
-        for path in &self.gone {
+        for path in &self.removed {
             names.remove(path);
         }
-        names.extend(self.come.iter().cloned());
+        names.extend(self.added.iter().cloned());
     }
 }
 
@@ -94,21 +94,21 @@ impl Node {
         self.lengths.clear();
     }
 
-    /// Lets readers see what is on the disk, if nothing is still to be written there.
+    /// Simulates eviction from the page cache: reads return the durable contents. Does nothing if the file is dirty.
     pub fn drop_cached(&mut self) {
         if self.dirty.is_empty() && self.lengths.is_empty() {
             self.bytes.clone_from(&self.durable);
         }
     }
 
-    /// A sync that failed: some of it is on disk, and nobody will write the rest.
+    /// Simulates a failed sync: some writes become durable, and no later sync writes the others.
     pub fn sync_in_part(&mut self, fate: &mut Fate<'_>) {
         self.durable = self.survive(fate);
         self.dirty.clear();
         self.lengths.clear();
     }
 
-    /// What may be on disk although it was not synced.
+    /// Returns one possible content of the file after a power cut.
     pub fn survive(&self, fate: &mut Fate<'_>) -> Vec<u8> {
         let mut bytes = self.durable.clone();
         if let Some(len) = fate.choose(&self.lengths) {
@@ -127,16 +127,16 @@ impl Node {
     }
 }
 
-/// Decides what of the things that were not synced survives.
+/// Randomly decides which unsynced changes survive.
 pub struct Fate<'a> {
     rng: &'a mut Rng,
-    /// Chance in 16 that one thing does.
+    /// The probability that a change survives, in sixteenths.
     odds: u8,
 }
 
 impl Fate<'_> {
     pub fn new(rng: &mut Rng) -> Fate<'_> {
-        // Nothing, nearly nothing, half, nearly everything and everything are all worth seeing.
+        // Cover the cases in which none, few, half, most and all of the changes survive.
         let odds = [0, 1, 4, 8, 12, 15, 16][rng.usize(..7)];
         Fate { rng, odds }
     }
@@ -145,14 +145,13 @@ impl Fate<'_> {
         self.rng.u8(..16) < self.odds
     }
 
-    /// The newest one, an older one, or none.
-    fn choose<'t, T>(&mut self, things: &'t [T]) -> Option<&'t T> {
-        things.iter().rev().find(|_| self.survives())
+    /// Chooses the version that survives: the newest, an older one, or none.
+    fn choose<'t, T>(&mut self, versions: &'t [T]) -> Option<&'t T> {
+        versions.iter().rev().find(|_| self.survives())
     }
 }
 
-/// Applies some of the changes that were not synced; one that did not happen takes with it the later ones of
-/// the same names.
+/// Applies a random subset of the unsynced changes. If a change is lost, later changes of the same paths are lost too.
 pub fn surviving_names(
     durable: &BTreeMap<PathBuf, Name>,
     pending: &[Rename],

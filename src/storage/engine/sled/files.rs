@@ -1,12 +1,11 @@
-//! What sled does not check itself: its metadata files, looked at before sled opens them.
+//! Verifies sled's metadata files before sled opens them, because sled does not check them itself.
 //!
-//! sled ends a log at the first frame that is not whole, wherever that is, and applies the logs after it all
-//! the same. What it then finds is no state that ever was: leaves point at slots that others took over, and
-//! reading one of them never ends. It opens an empty tree when its snapshot is missing, and deletes the
-//! snapshot it has just written when there is no log after it.
+//! sled stops reading a log at its first invalid frame, but still applies the later logs. The result is a state that
+//! never existed: leaves point to slots that other leaves have reused, and reading one of them loops forever. sled also
+//! opens an empty tree if its snapshot is missing, and deletes the snapshot it has just written if no log follows it.
 //!
-//! So: every file must be whole up to what the last flush left, the numbers must have no gap, and there must
-//! be a log. Only what a flush that never returned wrote to the last log may be torn.
+//! So every file must be valid up to the last flush, the log numbers must have no gap, and a log must exist. Only the
+//! tail of the last log may be torn, by a flush that never returned.
 //!
 //! A frame is `length u48 | CRC of the length u16 | zstd bytes | CRC32 of all before it, XOR 0xAF`.
 
@@ -22,11 +21,11 @@ use crate::storage::Result;
 /// Where sled keeps its fanout.
 const SETTINGS: &str = "durability_cookie";
 
-/// What stands around the content of a frame of sled's: its length with a checksum, and a checksum over all.
+/// The bytes before and after a frame's content: the length with its checksum, and a checksum of the whole frame.
 const HEAD: usize = 8;
 const TAIL: usize = 4;
 
-/// Verifies the metadata of the sled directory `db`, as far as `flush` left it and beyond.
+/// Verifies the metadata of the sled directory `db`. It must be complete at least up to `flush`.
 pub(super) fn verify(db: &Path, flush: Flush) -> Result<()> {
     let dir = db.join("metadata");
     let (snapshots, logs) = list(&dir)?;
@@ -77,7 +76,7 @@ pub(super) fn newest_snapshot(db: &Path) -> Result<Option<Vec<u8>>> {
         .transpose()
 }
 
-/// Reads a snapshot, which is one whole frame, and returns what is in the frame.
+/// Reads a snapshot, which is a single frame, and returns the frame's content.
 fn read_snapshot(dir: &Path, snapshot: u64) -> Result<Vec<u8>> {
     let path = snapshot_path(dir, snapshot);
     let mut bytes = read(&path)?;
@@ -88,7 +87,7 @@ fn read_snapshot(dir: &Path, snapshot: u64) -> Result<Vec<u8>> {
     Ok(bytes.split_off(HEAD))
 }
 
-/// Makes sure that there is a log behind the newest snapshot, and no other snapshot.
+/// Creates a log after the newest snapshot if there is none, and removes older snapshots.
 pub(super) fn prepare(db: &Path) -> Result<()> {
     let dir = db.join("metadata");
     let (mut snapshots, logs) = list(&dir)?;
@@ -118,7 +117,7 @@ pub(super) fn sync(db: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Every frame up to `whole` (all if `None`) must be sound; behind that, one that was cut short may be the last.
+/// The log must be valid up to offset `whole`, or entirely if that is `None`. After that, only its end may be torn.
 fn verify_log(path: &Path, whole: Option<u64>) -> Result<()> {
     let bytes = read(path)?;
     let mut offset = 0;
@@ -134,7 +133,7 @@ fn verify_log(path: &Path, whole: Option<u64>) -> Result<()> {
     Ok(())
 }
 
-/// Whether a sound frame stands anywhere behind the first byte.
+/// Whether a valid frame starts anywhere after the first byte.
 fn frame_follows(bytes: &[u8]) -> bool {
     (1..bytes.len()).any(|offset| frame_length(&bytes[offset..]).is_some())
 }
@@ -147,7 +146,7 @@ fn log_path(dir: &Path, log: u64) -> PathBuf {
     dir.join(format!("log_{log:016x}"))
 }
 
-/// Length of the whole and sound frame that `bytes` begins with.
+/// The length of the frame at the start of `bytes`, if it is complete and valid.
 fn frame_length(bytes: &[u8]) -> Option<usize> {
     let head = bytes.get(..HEAD)?;
     let sum = u16::from_le_bytes([head[6], head[7]]);
@@ -163,7 +162,7 @@ fn frame_length(bytes: &[u8]) -> Option<usize> {
     (tail == (crc32fast::hash(&bytes[..end]) ^ 0xAF).to_le_bytes()).then_some(end + TAIL)
 }
 
-/// Numbers of the snapshots and logs in `dir`. An unfinished snapshot (`.tmp`) is none.
+/// The numbers of the snapshots and logs in `dir`. Ignores unfinished snapshots (`.tmp`).
 fn list(dir: &Path) -> Result<(BTreeSet<u64>, BTreeSet<u64>)> {
     let (mut snapshots, mut logs) = (BTreeSet::new(), BTreeSet::new());
     let entries = match fs::read_dir(dir) {

@@ -1,9 +1,9 @@
-//! sled keeps its leaves in a file for each class of sizes, and never shortens one whose leaves have all gone to
-//! other classes before it was opened. So we do.
+//! Truncates sled's slab files. sled stores its leaves in one file per size class. It never shortens a file whose
+//! leaves all moved to other classes before the directory was opened.
 //!
-//! A snapshot of sled's metadata names every leaf: `id u64 | tree u64 | place u64 | length u64 | lowest key`, all
-//! little-endian. The highest byte of the place is the class and one more, the rest is the slot. The classes are
-//! numbered by their size, which is the name of their file.
+//! A snapshot of sled's metadata lists every leaf: `id u64 | tree u64 | location u64 | length u64 | lowest key`, all
+//! little-endian. The highest byte of the location is the class plus one, the rest is the slot. Classes are numbered
+//! in order of their slot size, which is also their file name.
 
 use std::fs;
 use std::path::Path;
@@ -16,11 +16,11 @@ use crate::storage::Result;
 
 const DIR: &str = "slabs";
 
-/// sled makes the files of all its classes at every opening.
+/// The number of size classes. sled creates a file for each of them whenever it opens.
 const CLASSES: usize = 78;
 
-/// Cuts every file behind its last leaf. Only for a directory that was just opened and synced, when the newest
-/// snapshot is all there is.
+/// Truncates every slab file after its last leaf. Call this only right after opening and syncing the directory, when
+/// the newest snapshot lists all leaves.
 pub(super) fn trim(db: &Path) -> Result<()> {
     let Some(snapshot) = files::newest_snapshot(db)? else {
         return Ok(());
@@ -28,7 +28,7 @@ pub(super) fn trim(db: &Path) -> Result<()> {
     let dir = db.join(DIR);
     let classes = classes(&dir)?;
     if classes.len() != CLASSES {
-        // With a strange file among them, the numbers would name the wrong ones.
+        // With an unknown file in the directory, class numbers would map to the wrong files.
         return Ok(());
     }
     let used = slots(&snapshot).ok_or_else(|| {
@@ -63,20 +63,20 @@ fn classes(dir: &Path) -> Result<Vec<u64>> {
     Ok(sizes)
 }
 
-/// How many slots of each class are in use, or have one behind them that is.
+/// For each class, the number of slots up to and including the last used one.
 fn slots(snapshot: &[u8]) -> Option<Vec<u64>> {
     let mut used = vec![0; usize::from(u8::MAX)];
     let decoded = zstd::decode_all(snapshot).ok()?;
     let mut rest = &decoded[..];
     while !rest.is_empty() {
         rest = rest.get(16..)?;
-        let place = rest.try_get_u64_le().ok()?;
+        let location = rest.try_get_u64_le().ok()?;
         let length = rest.try_get_u64_le().ok()?;
         rest = rest.get(usize::try_from(length).ok()?..)?;
-        let class = (place >> 56).checked_sub(1)?;
-        let slot = place & (u64::MAX >> 8);
-        let most: &mut u64 = used.get_mut(class as usize)?;
-        *most = (*most).max(slot + 1);
+        let class = (location >> 56).checked_sub(1)?;
+        let slot = location & (u64::MAX >> 8);
+        let end: &mut u64 = used.get_mut(class as usize)?;
+        *end = (*end).max(slot + 1);
     }
     Some(used)
 }

@@ -1,4 +1,4 @@
-//! Whose files these are: what is refused, and with which words.
+//! Opening a directory with foreign or inconsistent files: what is rejected, and the error messages.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn refusal(kind: Kind, dir: &Path) -> String {
 }
 
 #[test]
-fn files_of_others_are_refused_by_name() {
+fn foreign_files_are_rejected_with_their_origin() {
     let dir = TempDir::new();
     drop(super::super::open(Kind::Sled, dir.path()).unwrap());
     assert_eq!(
@@ -40,13 +40,13 @@ fn files_of_others_are_refused_by_name() {
             "<dir>/db has format 4, but this version of kv reads only format 3; use a newer version",
         ),
     ];
-    for (format, told) in formats {
+    for (format, expected) in formats {
         let mut other = bytes.clone();
         other[8] = format;
         let sum = crc32c::crc32c(&other[..16]);
         other[16..20].copy_from_slice(&sum.to_le_bytes());
         std::fs::write(&marker, other).unwrap();
-        assert_eq!(refusal(Kind::Sled, dir.path()), told);
+        assert_eq!(refusal(Kind::Sled, dir.path()), expected);
     }
     std::fs::remove_file(&marker).unwrap();
     assert_eq!(
@@ -91,7 +91,7 @@ fn a_database_of_etcd_is_refused_by_name() {
 }
 
 #[test]
-fn a_place_that_takes_no_files_is_named() {
+fn error_names_the_directory_that_is_not_writable() {
     for kind in Kind::ON_DISK {
         let dir = TempDir::new();
         let file = dir.path().join("file");
@@ -101,7 +101,7 @@ fn a_place_that_takes_no_files_is_named() {
             message.starts_with("cannot create directory <dir>: "),
             "{message}"
         );
-        // Where nobody may create a file, root included.
+        // Not even root can create a file here.
         let message = refusal(kind, Path::new("/proc/self"));
         assert!(
             message.starts_with("cannot create <dir>/db.format: "),
@@ -110,9 +110,9 @@ fn a_place_that_takes_no_files_is_named() {
     }
 }
 
-/// What a creation that was cut short left is no data: it is made anew.
+/// The files of an interrupted creation hold no data, so the engine is created again.
 #[test]
-fn a_creation_cut_short_is_made_anew() {
+fn interrupted_creation_is_restarted() {
     for kind in Kind::ON_DISK {
         let dir = TempDir::new();
         drop(super::super::open(kind, dir.path()).unwrap());
@@ -130,9 +130,9 @@ fn a_creation_cut_short_is_made_anew() {
     }
 }
 
-/// An older copy of the engine under the marker of a newer one: durable writes would be gone.
+/// An older copy of the engine with a newer marker file has lost durable writes.
 #[test]
-fn an_engine_that_went_back_is_refused() {
+fn engine_older_than_its_marker_is_rejected() {
     for kind in Kind::ON_DISK {
         let (dir, older) = (TempDir::new(), TempDir::new());
         let engine = super::super::open(kind, dir.path()).unwrap();
@@ -160,7 +160,7 @@ fn an_engine_that_went_back_is_refused() {
 }
 
 #[test]
-fn a_strange_file_among_sleds_costs_no_data() {
+fn unknown_file_among_sled_slabs_loses_no_data() {
     let dir = TempDir::new();
     let key = |number: u32| number.to_be_bytes().to_vec();
     let engine = super::super::open(Kind::Sled, dir.path()).unwrap();

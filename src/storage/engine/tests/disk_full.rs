@@ -1,16 +1,16 @@
-//! A disk that takes no more: the writer ends with one clear error, and what was flushed is there.
+//! On a full disk, the writer stops with one clear error, and flushed data is kept.
 //!
-//! A limit on the length of files stands in for the full disk: writes fail in the same places.
+//! A file size limit simulates the full disk: writes fail at the same points.
 
 use std::time::Duration;
 
 use super::*;
 use crate::storage::Write;
 
-/// In blocks of the shell's `ulimit`, half a KiB or a whole one.
+/// In blocks of the shell's `ulimit`, which have 512 or 1,024 bytes.
 const LIMIT: &str = "8192";
 
-/// Writes that only add.
+/// A batch without deletions.
 fn write(index: u64) -> Batch {
     let mut batch = kill::write(5, index);
     batch

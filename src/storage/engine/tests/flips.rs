@@ -1,4 +1,4 @@
-//! Damaged files: whatever is changed in them, a read answers with what was written or with an error.
+//! Corrupts the engines' files. Every read must return either the written value or an error.
 
 use std::io::Write as _;
 use std::panic::AssertUnwindSafe;
@@ -9,19 +9,19 @@ use std::time::Duration;
 use super::*;
 use crate::storage::Result;
 
-/// Single bits flipped in a file of this size; beside them a sector zeroed, the file cut and removed.
+/// The number of bit flips to try in a file of this size. Each file is also partly zeroed, truncated and removed.
 fn flips(bytes: usize) -> usize {
     (bytes / 10_000).clamp(2, 40)
 }
 
-/// What damage did.
+/// The effect of a corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
-    /// Everything still reads as written: the bytes meant nothing.
+    /// All reads are correct: the changed bytes were unused.
     Harmless,
     RefusedToOpen,
     FailedToRead,
-    /// Not an answer, but not a wrong one: the process would have stopped.
+    /// No wrong value was returned, but the process would have stopped.
     Panicked,
     Hung,
     Silent,
@@ -81,7 +81,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Opens what is in `dir` and compares every answer with what was written.
+/// Opens the engine in `dir` and compares every read with the written data.
 fn examine(kind: Kind, dir: &Path, expected: &Contents) -> Outcome {
     let log = Box::new(|| u64::MAX);
     let fatal = Box::new(|_| ());
@@ -108,15 +108,15 @@ fn examine(kind: Kind, dir: &Path, expected: &Contents) -> Outcome {
     }
 }
 
-/// The same with a limit of time, and with panics caught.
+/// Runs [`examine`] with a timeout, and catches panics.
 fn judge(kind: Kind, dir: PathBuf, expected: Contents) -> Outcome {
     let (answer, wait) = mpsc::channel();
     std::thread::spawn(move || {
         let examined = catch_unwind(AssertUnwindSafe(|| examine(kind, &dir, &expected)));
         let _ = answer.send(examined.unwrap_or(Outcome::Panicked));
     });
-    let patience = Duration::from_secs(30);
-    wait.recv_timeout(patience).unwrap_or(Outcome::Hung)
+    let timeout = Duration::from_secs(30);
+    wait.recv_timeout(timeout).unwrap_or(Outcome::Hung)
 }
 
 fn flip(bytes: &mut [u8], bit: usize) {

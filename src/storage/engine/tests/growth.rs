@@ -1,5 +1,5 @@
-//! A hot set that is overwritten for long, with old revisions deleted behind it, as compaction does: memory
-//! and disk stay bounded.
+//! Overwrites a set of hot keys for a long time and deletes old revisions, as compaction does. Memory and disk use must
+//! stay bounded.
 
 use std::time::Instant;
 
@@ -50,7 +50,7 @@ fn grow() {
     let start = Instant::now();
     let mut newest = vec![0; HOT_KEYS as usize];
     let mut old = Vec::new();
-    let (mut most_memory, mut most_disk) = (0, 0);
+    let (mut peak_memory, mut peak_disk) = (0, 0);
     for revision in 1..=WRITES {
         let value: Vec<u8> = (0..VALUE_BYTES).map(|_| random.u8(..)).collect();
         let mut batch = Batch::default();
@@ -68,8 +68,8 @@ fn grow() {
                 tables.write(batch, revision);
             }
             old.clear();
-            most_memory = most_memory.max(resident());
-            most_disk = most_disk.max(tables.size().unwrap().0);
+            peak_memory = peak_memory.max(resident());
+            peak_disk = peak_disk.max(tables.size().unwrap().0);
         }
     }
     tables.flush().unwrap();
@@ -79,10 +79,10 @@ fn grow() {
     tables.compact().unwrap();
     let (compacted, _) = tables.size().unwrap();
     println!(
-        "{kind}: {WRITES} writes in {seconds:.1} s ({:.1} of CPU), RSS {base} to at most {most_memory} MiB, disk at most \
+        "{kind}: {WRITES} writes in {seconds:.1} s ({:.1} of CPU), RSS {base} to at most {peak_memory} MiB, disk at most \
          {} KiB, {} KiB at the end, {} KiB compacted, {} KiB live",
         cpu(),
-        most_disk >> 10,
+        peak_disk >> 10,
         disk >> 10,
         compacted >> 10,
         live >> 10,
@@ -92,14 +92,14 @@ fn grow() {
         .unwrap();
     assert_eq!(found.len() as u64, HOT_KEYS);
     // The data written is 80 MiB; what is live is 300 KiB.
-    assert!(most_memory - base < 200, "RSS grew");
-    assert!(most_disk < 64 << 20, "the disk fills up");
+    assert!(peak_memory - base < 200, "RSS grew");
+    assert!(peak_disk < 64 << 20, "the disk fills up");
     assert!(compacted < 4 << 20, "space is not given back");
     tables.close().unwrap();
 }
 
 #[test]
-#[ignore = "run by memory_does_not_follow_the_data, in a process of its own"]
+#[ignore = "run by memory_does_not_grow_with_the_data, in a process of its own"]
 fn fill() {
     let Some((kind, dir)) = helper_arguments() else {
         return;
@@ -107,14 +107,14 @@ fn fill() {
     let mut random = fastrand::Rng::with_seed(1);
     let open = || tables(kind, &dir, buffer::Options::default());
     let (store, base, start) = (open(), resident(), Instant::now());
-    let mut most_memory = 0;
+    let mut peak_memory = 0;
     for revision in 1..=FILLED {
         let value: Vec<u8> = (0..VALUE_BYTES).map(|_| random.u8(..)).collect();
         let mut batch = Batch::default();
         batch.put(Table::Revisions, revision_key(revision), value);
         store.write(batch, revision);
         if revision % COMPACT_EVERY == 0 {
-            most_memory = most_memory.max(resident());
+            peak_memory = peak_memory.max(resident());
         }
     }
     store.flush().unwrap();
@@ -133,17 +133,17 @@ fn fill() {
         assert!(store.get(Table::Revisions, &key).unwrap().is_some());
     }
     let read = start.elapsed() / READS;
-    most_memory = most_memory.max(resident());
+    peak_memory = peak_memory.max(resident());
     let start = Instant::now();
     store.check().unwrap();
     println!(
-        "{kind}: {FILLED} keys in {seconds:.1} s ({used:.1} of CPU), RSS {base} to at most {most_memory} MiB, disk {} MiB, \
+        "{kind}: {FILLED} keys in {seconds:.1} s ({used:.1} of CPU), RSS {base} to at most {peak_memory} MiB, disk {} MiB, \
          live {} MiB, reopened in {reopened:.0?}, a cold read {read:.0?}, all checked in {:.0?}",
         disk >> 20,
         live >> 20,
         start.elapsed(),
     );
-    assert!(most_memory - base < 200, "RSS grew");
+    assert!(peak_memory - base < 200, "RSS grew");
 }
 
 fn in_a_process_of_its_own(name: &str) {
@@ -167,6 +167,6 @@ fn memory_and_disk_stay_bounded() {
 }
 
 #[test]
-fn memory_does_not_follow_the_data() {
+fn memory_does_not_grow_with_the_data() {
     in_a_process_of_its_own("growth::fill");
 }

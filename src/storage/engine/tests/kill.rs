@@ -1,5 +1,5 @@
-//! A writer that is killed at any moment: its directory reopens at the end of some write, never before one
-//! whose flush returned, and holds exactly what was written up to there.
+//! Kills a writer at random moments. Its directory must reopen with exactly a prefix of the writes, which includes
+//! every write whose flush returned.
 
 use std::io::BufRead;
 use std::io::BufReader;
@@ -10,7 +10,7 @@ use super::*;
 
 const ROUNDS: u32 = 10;
 
-/// What write `index` does; the same whoever asks.
+/// The batch of write `index`. It is deterministic, so that parent and child compute the same one.
 pub(super) fn write(seed: u64, index: u64) -> Batch {
     let mut random = fastrand::Rng::with_seed(seed ^ index.wrapping_mul(0x9E37_79B9_7F4A_7C15));
     let mut batch = Batch::default();
@@ -24,7 +24,7 @@ pub(super) fn write(seed: u64, index: u64) -> Batch {
         let key = (index * 4 + random.u64(..4)).to_be_bytes();
         batch.put(Table::Revisions, key.to_vec(), value);
     }
-    // A hot set, and old revisions that go.
+    // Overwrite a small set of hot keys, and delete old revisions.
     let hot = vec![random.u8(..20)];
     batch.put(Table::Leases, hot, vec![index as u8; random.usize(..90)]);
     if index.is_multiple_of(64) && index >= 256 {
@@ -89,7 +89,7 @@ fn run_and_kill(kind: Kind, dir: &Path, seed: u64, random: &mut fastrand::Rng) -
         }
     };
     lines.by_ref().take(random.usize(..12)).for_each(&mut note);
-    // Not a wait for something: the moment of death is what varies.
+    // This sleep only varies the moment of the kill.
     std::thread::sleep(Duration::from_micros(random.u64(..20_000)));
     child.kill().unwrap();
     let status = child.wait().unwrap();

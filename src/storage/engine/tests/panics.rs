@@ -1,7 +1,7 @@
-//! What is left to say when an engine's library panics: one line that names the files.
+//! A panic in an engine's library is reported as one line that names the engine's files.
 
 use super::*;
-use crate::storage::engine::marker::Place;
+use crate::storage::engine::marker::EngineFiles;
 
 #[test]
 #[ignore = "run by a_panic_of_an_engine_names_its_files, in a process of its own"]
@@ -13,13 +13,13 @@ fn panic() {
         let line = super::super::describe_panic(info);
         println!("said: {}", line.map_or(String::new(), |it| it.to_string()));
     }));
-    let place = Place::claim(kind, &dir).unwrap();
-    let metadata = place.db.join("metadata");
+    let engine_files = EngineFiles::claim(kind, &dir).unwrap();
+    let metadata = engine_files.db.join("metadata");
     std::fs::create_dir_all(&metadata).unwrap();
-    // A name that sled has no answer to, and that `files` would have refused.
+    // sled panics on this name. Normally, `sled/files.rs` rejects it first.
     std::fs::write(metadata.join("log_zzzzzzzzzzzzzzzz"), "").unwrap();
     let opened = std::panic::catch_unwind(|| {
-        let config = ::sled::Config::new().path(&place.db);
+        let config = ::sled::Config::new().path(&engine_files.db);
         config.open::<128>().is_ok()
     });
     assert!(opened.is_err());

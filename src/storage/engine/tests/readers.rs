@@ -1,5 +1,5 @@
-//! Readers that never rest beside a writer, and a copy of the files after each of its commits, as a kill would leave
-//! them: what comes back is the end of a generation.
+//! Runs continuous readers next to a writer, and copies the files after each commit, as a kill would leave them. Each
+//! copy must reopen at the end of a generation.
 
 use std::sync::atomic::AtomicBool;
 use std::thread;
@@ -11,7 +11,7 @@ use crate::storage::Result;
 
 const READERS: u32 = 2;
 
-/// What is only read: more than sled keeps in memory. It compresses to nothing.
+/// The read-only data: more than sled keeps in memory. It is all zeros, so it takes almost no disk space.
 const KEYS: u32 = 2400;
 const VALUE_BYTES: usize = 30_000;
 
@@ -19,12 +19,12 @@ const VALUE_BYTES: usize = 30_000;
 const PARTS: u8 = 5;
 const PART_BYTES: usize = 300_000;
 
-/// An engine that is looked at after each commit.
+/// An engine that runs a callback after each commit.
 struct Watched {
     engine: Arc<dyn Engine>,
     committed: Box<dyn Fn() + Send + Sync>,
-    /// Set once memory was given back because of what was read.
-    relieved: Arc<AtomicBool>,
+    /// Set once a refresh has freed memory that reads had used.
+    refreshed: Arc<AtomicBool>,
 }
 
 impl View for Watched {
@@ -62,7 +62,7 @@ impl Engine for Watched {
         let bloated = self.engine.is_bloated();
         self.engine.refresh()?;
         if bloated && !self.engine.is_bloated() {
-            self.relieved.store(true, Ordering::SeqCst);
+            self.refreshed.store(true, Ordering::SeqCst);
         }
         Ok(())
     }
@@ -111,7 +111,7 @@ fn generation(number: u8) -> Batch {
     batch
 }
 
-/// The generation that the engine in `dir` holds, all of it.
+/// Returns the generation that the engine in `dir` holds, and checks that it is complete.
 fn found(kind: Kind, dir: &Path) -> u8 {
     let tables = tables(kind, dir, buffer::Options::default());
     let number = tables.flushed() as u8;
@@ -124,18 +124,18 @@ fn found(kind: Kind, dir: &Path) -> u8 {
 }
 
 #[test]
-fn readers_are_told_that_they_will_have_to_wait() {
+fn reopen_is_announced_to_readers() {
     let dir = TempDir::new();
     let tables = tables(Kind::Sled, dir.path(), buffer::Options::default());
-    let told = AtomicBool::new(false);
+    let announced = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
-            while !told.load(Ordering::SeqCst) {
+            while !announced.load(Ordering::SeqCst) {
                 tables.compact().unwrap();
             }
         });
         until(|| tables.keeps_readers_out());
-        told.store(true, Ordering::SeqCst);
+        announced.store(true, Ordering::SeqCst);
     });
     assert!(!tables.keeps_readers_out());
     tables.close().unwrap();
@@ -149,7 +149,7 @@ fn readers_make_nothing_durable() {
         let engine: Arc<dyn Engine> = super::super::open(kind, dir.path()).unwrap().into();
         let (scans, stop) = (Arc::new(AtomicU32::new(0)), AtomicBool::new(false));
         let copies = Arc::new(parking_lot::Mutex::new(None));
-        let relieved = Arc::new(AtomicBool::new(kind != Kind::Sled));
+        let refreshed = Arc::new(AtomicBool::new(kind != Kind::Sled));
         let committed = {
             let (engine, scans, copies) = (engine.clone(), scans.clone(), copies.clone());
             let path = dir.path().to_path_buf();
@@ -157,7 +157,7 @@ fn readers_make_nothing_durable() {
                 if copies.lock().is_none() {
                     return;
                 }
-                // So much was read by now that memory should be given back.
+                // Wait until the reads have used enough memory to make a refresh due.
                 until(|| engine.is_bloated() || kind != Kind::Sled);
                 let seen = scans.load(Ordering::SeqCst);
                 until(|| scans.load(Ordering::SeqCst) > seen + READERS);
@@ -170,7 +170,7 @@ fn readers_make_nothing_durable() {
             Box::new(Watched {
                 engine,
                 committed: Box::new(committed),
-                relieved: relieved.clone(),
+                refreshed: refreshed.clone(),
             }),
             buffer::Options {
                 interval: Duration::from_millis(10),
@@ -194,8 +194,8 @@ fn readers_make_nothing_durable() {
                     }
                 });
             }
-            // Nothing is written, and yet memory is given back.
-            until(|| relieved.load(Ordering::SeqCst));
+            // Memory is freed even without writes.
+            until(|| refreshed.load(Ordering::SeqCst));
             *copies.lock() = Some(Vec::new());
             tables.write(generation(2), 2);
             tables.flush().unwrap();

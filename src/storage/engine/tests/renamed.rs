@@ -1,4 +1,4 @@
-//! Space is given back, and then there is no descriptor left to make the new file's name durable with.
+//! A redb compaction that runs out of file descriptors after it renamed the new file, before the directory sync.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -12,7 +12,7 @@ use super::super::redb::Redb;
 use super::*;
 
 #[test]
-#[ignore = "run by what_is_written_after_a_failed_compaction_stays, under a limit"]
+#[ignore = "run by writes_after_a_failed_compaction_are_durable, under a limit"]
 fn compact_and_write() {
     let Some((_, dir)) = helper_arguments() else {
         return;
@@ -20,7 +20,7 @@ fn compact_and_write() {
     let engine = Redb::open(&dir).unwrap();
     engine.commit(&put(Table::Meta, b"a", b"1")).unwrap();
     engine.flush().unwrap();
-    // The lowest one that is free is for the new file; its directory finds none.
+    // Allow one more descriptor. The new file takes it, so opening the directory fails.
     let next = File::open("/dev/null").unwrap().as_raw_fd();
     let usual = getrlimit(Resource::Nofile);
     let scarce = Rlimit {
@@ -38,7 +38,7 @@ fn compact_and_write() {
 }
 
 #[test]
-fn what_is_written_after_a_failed_compaction_stays() {
+fn writes_after_a_failed_compaction_are_durable() {
     let dir = TempDir::new();
     let mut writer = helper("renamed::compact_and_write", Kind::Redb, dir.path());
     let output = writer.output().unwrap();

@@ -1,4 +1,4 @@
-//! The place of an engine, which another one may take.
+//! Holds the current storage engine. Installing a snapshot replaces it.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -16,37 +16,37 @@ use crate::storage::Result;
 use crate::storage::Table;
 use crate::storage::View;
 
-pub struct Seat {
+pub struct EngineSlot {
     path: PathBuf,
     /// `None` once it is closed, or after a replacement that failed.
-    taken: RwLock<Option<Box<dyn Engine>>>,
+    current: RwLock<Option<Box<dyn Engine>>>,
 }
 
-impl Seat {
-    pub fn new(engine: Box<dyn Engine>) -> Seat {
-        Seat {
+impl EngineSlot {
+    pub fn new(engine: Box<dyn Engine>) -> EngineSlot {
+        EngineSlot {
             path: engine.path().to_path_buf(),
-            taken: RwLock::new(Some(engine)),
+            current: RwLock::new(Some(engine)),
         }
     }
 
-    /// Closes the engine, then seats the one that `open` returns. Readers wait. What `open` returns beside the engine
-    /// is passed on.
+    /// Closes the engine, then installs the one that `open` returns. Readers block meanwhile. Returns the second value
+    /// from `open`.
     pub fn replace<T>(&self, open: impl FnOnce() -> Result<(Box<dyn Engine>, T)>) -> Result<T> {
-        let mut taken = self.taken.write();
-        drop(taken.take());
+        let mut current = self.current.write();
+        drop(current.take());
         let (engine, rest) = open()?;
-        *taken = Some(engine);
+        *current = Some(engine);
         Ok(rest)
     }
 
-    /// Closes the engine, whoever still knows this seat.
+    /// Closes the engine, even if other references to this slot remain.
     pub fn close(&self) {
-        drop(self.taken.write().take());
+        drop(self.current.write().take());
     }
 
     fn with<T>(&self, call: impl FnOnce(&dyn Engine) -> Result<T>) -> Result<T> {
-        match &*self.taken.read() {
+        match &*self.current.read() {
             Some(engine) => call(&**engine),
             None => Err(Fault::Refused(format!(
                 "the storage engine in {} is closed",
@@ -56,7 +56,7 @@ impl Seat {
     }
 }
 
-impl View for Seat {
+impl View for EngineSlot {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         self.with(|engine| engine.get(table, key))
     }
@@ -72,7 +72,7 @@ impl View for Seat {
     }
 }
 
-impl Engine for Seat {
+impl Engine for EngineSlot {
     fn path(&self) -> &Path {
         &self.path
     }
@@ -90,16 +90,16 @@ impl Engine for Seat {
     }
 
     fn is_bloated(&self) -> bool {
-        let taken = self.taken.read();
-        taken.as_ref().is_some_and(|engine| engine.is_bloated())
+        let current = self.current.read();
+        current.as_ref().is_some_and(|engine| engine.is_bloated())
     }
 
     fn keeps_readers_out(&self) -> bool {
-        // Locked, it is being given to another engine.
-        let Some(taken) = self.taken.try_read() else {
+        // The write lock is held while the engine is being replaced.
+        let Some(current) = self.current.try_read() else {
             return true;
         };
-        let engine = taken.as_ref();
+        let engine = current.as_ref();
         engine.is_some_and(|engine| engine.keeps_readers_out())
     }
 

@@ -1,0 +1,130 @@
+//! A watchdog that exits the process if a read in sled never returns.
+//!
+//! If a slot holds a different leaf than the metadata says, sled retries forever. This can happen in a copy of a
+//! directory that was in use. Without the watchdog, the member would report nothing and not react to shutdown signals.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicI32;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::Duration;
+
+use super::READERS;
+use crate::error::Fault;
+
+/// A read is stuck if 12 checks, 5 seconds apart, find its thread running. Checks are counted instead of time, so a
+/// suspended process causes no false alarm. A read that is blocked on a hanging disk does not count as running.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECKS_UNTIL_STUCK: u32 = 12;
+
+thread_local! {
+    /// The kernel's ID of this thread.
+    static THREAD: i32 = rustix::thread::gettid().as_raw_pid();
+}
+
+/// Tracks the number of the read in progress for each reader handle; 0 means none.
+#[derive(Default)]
+pub(super) struct Watchdog {
+    count: AtomicU64,
+    in_progress: [AtomicU64; READERS],
+    /// The ID of the thread that uses each handle.
+    threads: [AtomicI32; READERS],
+}
+
+impl Watchdog {
+    /// Starts a thread that checks the engine's reads until the watchdog is dropped.
+    pub fn start(db: &Path) -> Arc<Watchdog> {
+        let watchdog = Arc::new(Watchdog::default());
+        let (watched, db) = (Arc::downgrade(&watchdog), db.display().to_string());
+        let check = move || {
+            let mut seen = [(0, 0); READERS];
+            while let Some(watchdog) = watched.upgrade() {
+                if watchdog.is_stuck(&mut seen) {
+                    let reason = "a read does not finish: the directory contains files from different points in time";
+                    let fault = Fault::damaged(db, reason);
+                    tracing::error!(error = %fault, "stopping: this member cannot continue");
+                    std::process::exit(1);
+                }
+                drop(watchdog);
+                thread::sleep(CHECK_INTERVAL);
+            }
+        };
+        let thread = thread::Builder::new().name("sled-watch".into());
+        // The thread exits when the engine is dropped.
+        if let Err(error) = thread.spawn(check) {
+            tracing::warn!(%error, "cannot start the thread that detects endless reads in sled");
+        }
+        watchdog
+    }
+
+    /// Runs and tracks a read that uses the `reader`-th handle.
+    pub fn during<T>(&self, reader: usize, read: impl FnOnce() -> T) -> T {
+        let number = self.count.fetch_add(1, Ordering::Relaxed) + 1;
+        self.threads[reader].store(THREAD.with(|thread| *thread), Ordering::Relaxed);
+        self.in_progress[reader].store(number, Ordering::Relaxed);
+        let done = read();
+        self.in_progress[reader].store(0, Ordering::Relaxed);
+        done
+    }
+
+    fn is_running(&self, reader: usize) -> bool {
+        let thread = self.threads[reader].load(Ordering::Relaxed);
+        let stat = fs::read_to_string(format!("/proc/self/task/{thread}/stat"));
+        // The thread's state follows its name, which is in parentheses.
+        stat.is_ok_and(|stat| stat.contains(") R "))
+    }
+
+    /// Checks once. `seen` holds each handle's read at the previous check, and how often it was found running.
+    fn is_stuck(&self, seen: &mut [(u64, u32); READERS]) -> bool {
+        for (reader, seen) in seen.iter_mut().enumerate() {
+            let now = self.in_progress[reader].load(Ordering::Relaxed);
+            *seen = match now != 0 && now == seen.0 {
+                true => (now, seen.1 + u32::from(self.is_running(reader))),
+                false => (now, 0),
+            };
+        }
+        seen.iter().any(|(_, times)| *times >= CHECKS_UNTIL_STUCK)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[test]
+    fn only_a_long_running_read_is_stuck() {
+        let watchdog = Watchdog::default();
+        let mut seen = [(0, 0); READERS];
+        for _ in 0..2 * CHECKS_UNTIL_STUCK {
+            assert!(!watchdog.during(0, || watchdog.is_stuck(&mut seen)));
+        }
+        watchdog.during(1, || {
+            for check in 0..=CHECKS_UNTIL_STUCK {
+                assert_eq!(watchdog.is_stuck(&mut seen), check == CHECKS_UNTIL_STUCK);
+            }
+        });
+        assert!(!watchdog.is_stuck(&mut seen));
+    }
+
+    #[test]
+    fn blocked_read_is_not_stuck() {
+        let (watchdog, disk) = (Watchdog::default(), Barrier::new(2));
+        let mut seen = [(0, 0); READERS];
+        let stuck = thread::scope(|scope| {
+            scope.spawn(|| watchdog.during(2, || disk.wait()));
+            let has_begun = || watchdog.in_progress[2].load(Ordering::Relaxed) != 0;
+            while !has_begun() || watchdog.is_running(2) {
+                thread::yield_now();
+            }
+            let stuck = (0..2 * CHECKS_UNTIL_STUCK).any(|_| watchdog.is_stuck(&mut seen));
+            disk.wait();
+            stuck
+        });
+        assert!(!stuck);
+    }
+}
