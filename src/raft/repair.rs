@@ -1,6 +1,6 @@
-//! Finds out under which identity a member starts, and replaces data that must not be used.
+//! Determines the identity under which a member starts, and replaces data that must not be used.
 //!
-//! A member with sound data starts under the identity in its log. [`Repair::identify`] asks the other members for an
+//! A member with valid data starts under the identity in its log. [`Repair::identify`] asks the other members for an
 //! identity if this member
 //!
 //! * has no data: it is new, or its disk was lost,
@@ -8,18 +8,18 @@
 //! * was removed, and the cluster has another member at its address. That happens if it was started while its disk was
 //!   not mounted, and was replaced.
 //!
-//! In all three cases it joins as a [`Newcomer`], and receives all data from the others. Old files are moved aside, but
-//! only after the others have agreed.
+//! In all three cases it joins as a [`Newcomer`], and receives all data from the others. Old files are moved to a
+//! subdirectory, but only after the others have agreed.
 //!
-//! Damage must be found twice before a member gives up its identity: after the first sign it starts again and reads all
-//! data from the disk. Each sign ends the process, and the next start acts on the note in the data directory. It can be
-//! interrupted anywhere, and continues with the next start:
+//! Damage must be found twice before a member gives up its identity: after the first sign it restarts and reads all
+//! data from the disk. Each sign ends the process, and the next start acts on the note in the data directory. A repair
+//! can be interrupted at any point, and continues at the next start:
 //!
 //! | note               | the next start                                                                           |
 //! |--------------------|------------------------------------------------------------------------------------------|
 //! | none               | is a normal one                                                                          |
-//! | suspected          | reads all data, and deletes the note if it is sound                                      |
-//! | damaged, outdated, | asks the others for a new identity, moves the old files aside, creates an empty log, and |
+//! | suspected          | reads all data, and deletes the note if it is valid                                      |
+//! | damaged, outdated, | asks the others for a new identity, moves the old files away, creates an empty log, and  |
 //! | or removed         | deletes the note                                                                         |
 
 use std::ffi::OsStr;
@@ -60,7 +60,7 @@ use crate::util::turns::blocking;
 /// File in the data directory with the [`Note`] for the next start.
 const NOTE: &str = "damaged";
 
-/// File beside it: the times at which damaged data was replaced, in milliseconds, one per line.
+/// File in the data directory with the times at which damaged data was replaced, in milliseconds, one per line.
 const REPLACED: &str = "replaced";
 
 /// Damaged data is replaced at most this often in a day. After that, the disk itself is probably failing.
@@ -69,11 +69,11 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Prefix of the directories that old files are moved to. They are in the same directory as the files, because that may
 /// be a file system of its own.
-const ASIDE: &str = "old.";
+const OLD_PREFIX: &str = "old.";
 
-/// How long to look for another member that answers, and the pause between two attempts.
-const ASKING: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(500);
+/// How long to try to reach another member, and the pause between two attempts.
+const FIND_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// How often to ask again whether the cluster has replaced a removed member: the member that answers may lag.
 const LAG_ATTEMPTS: usize = 10;
@@ -81,7 +81,7 @@ const LAG_ATTEMPTS: usize = 10;
 /// The outcome of a newcomer's negotiation with the other members.
 pub type Decision<'a> = BoxFuture<'a, Result<InitialState, String>>;
 
-/// Lets a newcomer answer the other members on this one's peer addresses until the decision is made.
+/// Serves a newcomer on this member's peer addresses until the decision is made.
 pub type Receive<'a> = dyn Fn(Arc<Newcomer>, Decision<'a>) -> Decision<'a> + Send + Sync + 'a;
 
 fn identity(owner: wal::Owner) -> Identity {
@@ -96,10 +96,10 @@ fn identity(owner: wal::Owner) -> Identity {
 enum Note {
     /// There was one sign of damage.
     Suspected(String),
-    /// There were two.
+    /// There were two signs of damage.
     Damaged(String),
-    /// The data was replaced by an older copy, or by nothing. It reads as sound, so this note stays until the others have
-    /// replaced the data.
+    /// The data was replaced by an older copy, or lost. Reading it again would find no error, so this note stays until
+    /// the other members have replaced the data.
     Outdated(String),
     /// The cluster has another member in place of this one.
     Removed,
@@ -125,7 +125,7 @@ impl Note {
     }
 }
 
-/// The files of a member, as far as they can be replaced.
+/// Checks and replaces the files of a member.
 #[derive(Clone)]
 pub struct Repair {
     disk: Arc<dyn Disk>,
@@ -143,16 +143,16 @@ pub async fn start(options: Options, environment: Environment) -> Result<Node, F
     let repair = Repair::new(disk, &options.data_dir, options.wal_dir.as_deref());
     match (repair.note()?, options.initial.state) {
         (Some(_), _) if options.force_new_cluster => {
-            // The other members are given up, so this data is all there is.
+            // The other members are abandoned, so this data is the only copy.
             let node = Node::start(options, environment).await?;
             repair.clear()?;
             Ok(node)
         }
         (Some(Note::Suspected(reason)), _) => {
             let files = repair.clone();
-            blocking(move || files.forget_what_was_read()).await?;
+            blocking(move || files.drop_caches()).await?;
             let node = Node::start(options, environment).await?;
-            node.spawn_until_stopped(repair.acquit(node.clone(), reason));
+            node.spawn_until_stopped(repair.clear_suspicion(node.clone(), reason));
             Ok(node)
         }
         (Some(note), InitialState::Existing(Some(identity))) => {
@@ -161,7 +161,7 @@ pub async fn start(options: Options, environment: Environment) -> Result<Node, F
             repair.begin_as(identity, &options, now)?;
             Node::start(options, environment).await
         }
-        // It knows no others: `Repair::identify` would have asked them.
+        // No other members are known. Otherwise, `Repair::identify` would have asked them.
         (Some(Note::Outdated(reason)), _) => Err(Fault::Refused(format!(
             "{reason}. Start this member with an --initial-cluster that lists the other members, to get their data"
         ))),
@@ -181,11 +181,11 @@ impl Repair {
         }
     }
 
-    /// Finds out how this member starts: with its data, as a founder, or under an identity that the others have given
-    /// it. Nothing in the data directory is changed yet, except for the note.
+    /// Determines how this member starts: with its data, as a founder, or under an identity from the other members.
+    /// Changes nothing in the data directory except the note.
     ///
-    /// `find` asks the others how they know this member. Before a member is replaced, it waits for `wait`: its disk may be
-    /// mounted late, over a directory that is empty or has an older copy of the data. `now` is the wall clock in milliseconds.
+    /// `find` asks the others how they know this member. Waits for `wait` before the member is replaced, because its
+    /// disk may be mounted late, over an empty directory or an older copy. `now` is the wall clock in milliseconds.
     pub async fn identify<'a>(
         &self,
         initial: &Initial,
@@ -213,15 +213,15 @@ impl Repair {
                     if is_damaged {
                         self.check_rate(now)?;
                     }
-                    let known = find_patiently(find).await?;
+                    let known = find_with_retries(find).await?;
                     match known.dispensable {
                         true => join(known).await,
                         false => Err("the other members have no quorum without it".into()),
                     }
                 };
                 let joined = joined.await;
-                // This may be the last copy, so the next start reads it again. Without a log, the files may have been moved
-                // aside already. Then the next start continues the repair.
+                // This may be the last copy, so the next start reads it again. Without a log, the files may have been
+                // moved already. Then the next start continues the repair.
                 if joined.is_err() && is_damaged && data_dir::has_log(&*self.disk, &self.wal)? {
                     self.write(&Note::Suspected(reason.clone()))?;
                 }
@@ -229,7 +229,7 @@ impl Repair {
                     format!("{reason}; and the other members cannot replace it: {error}")
                 })
             }
-            Some(Note::Removed) => match find_patiently(find).await {
+            Some(Note::Removed) => match find_with_retries(find).await {
                 Ok(known) => join(known).await,
                 Err(reason) => Err(format!("{}: {reason}", newcomer::gone())),
             },
@@ -279,8 +279,8 @@ impl Repair {
         joined.map_err(Fault::Refused)
     }
 
-    /// Returns the identity of a member that was let in and has not received any data yet. It may have been removed
-    /// since, and would never find out: its log does not contain the other members.
+    /// Returns the identity of a member that was admitted but has not received any data yet. It would never notice a
+    /// removal, because its log does not list the other members.
     fn waiting_member(&self, initial: &Initial) -> Option<Identity> {
         let owner = wal::owner(&*self.disk, &self.wal).filter(|owner| owner.is_empty)?;
         let own = identity(owner);
@@ -291,13 +291,13 @@ impl Repair {
     }
 
     /// Called when the cluster has removed this member. Returns true if the cluster has another member at its address,
-    /// and that address leads here. Then the next start joins in place of that member.
+    /// and that address leads to this process. The next start then joins as that member.
     pub async fn can_rejoin(&self, node: &Node, find: &Find<'_>) -> bool {
         let own = node.identity();
         for _ in 0..LAG_ATTEMPTS {
             match find().await {
                 // The member that answered has not applied the removal yet.
-                Ok(known) if known.own == own => tokio::time::sleep(PAUSE).await,
+                Ok(known) if known.own == own => tokio::time::sleep(RETRY_PAUSE).await,
                 Ok(known) => {
                     return leads_here(node, &known).await && self.write(&Note::Removed).is_ok();
                 }
@@ -307,11 +307,11 @@ impl Repair {
         false
     }
 
-    /// What is in `dir` and belongs to a member: the log may share its directory with others.
+    /// The member's files in `dir`. The log's directory may also contain files of other programs.
     fn files(&self, dir: &Path) -> storage::Result<Vec<PathBuf>> {
         let is_own = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default();
-            let foreign = dir == self.wal && !wal::is_own(name) && !is_aside(name);
+            let foreign = dir == self.wal && !wal::is_own(name) && !is_old_dir(name);
             name != LOST_AND_FOUND && !foreign
         };
         let mut files = self.disk.list(dir)?;
@@ -319,8 +319,8 @@ impl Repair {
         Ok(files)
     }
 
-    /// Notes a sign of damage. With the second one, before all data was read and found sound, the next start asks for a
-    /// new identity. One sign is enough if the data is outdated: reading it again would show nothing.
+    /// Records a sign of damage. If a second one comes before all data was verified, the next start asks for a new
+    /// identity. For outdated data one sign is enough, because reading it again would show nothing.
     pub fn suspect(&self, fault: &Fault) -> storage::Result<()> {
         let reason = fault.to_string();
         let note = match self.note()? {
@@ -340,12 +340,12 @@ impl Repair {
         self.replace_file(NOTE, &note.text())
     }
 
-    /// What a file of the data directory says, if it is there.
+    /// Reads a text file in the data directory, if it exists.
     fn read(&self, name: &str) -> storage::Result<Option<String>> {
         disk::read_text(&*self.disk, &self.data_dir.join(name))
     }
 
-    /// Has a file of the data directory say something else, durably and at once.
+    /// Atomically and durably replaces a text file in the data directory.
     fn replace_file(&self, name: &str, text: &str) -> storage::Result<()> {
         disk::replace_text(&*self.disk, &self.data_dir, name, text)
     }
@@ -364,7 +364,7 @@ impl Repair {
         }
     }
 
-    /// The times within a day of `now` at which damaged data was replaced. The clock may have been wrong.
+    /// The times at which damaged data was replaced, within a day before or after `now`: the clock may have been wrong.
     fn replaced(&self, now: i64) -> storage::Result<Vec<i64>> {
         let text = self.read(REPLACED)?.unwrap_or_default();
         let times = text.lines().filter_map(|line| line.parse().ok());
@@ -373,7 +373,7 @@ impl Repair {
             .collect())
     }
 
-    /// Forgets what was noted, if anything was.
+    /// Deletes the note, if there is one.
     pub fn clear(&self) -> storage::Result<()> {
         if self.note()?.is_none() {
             return Ok(());
@@ -382,8 +382,8 @@ impl Repair {
         self.disk.sync_dir(&self.data_dir)
     }
 
-    /// Ends a suspicion once the log was applied as well: the rest of the data was read by the start.
-    async fn acquit(self, node: Node, suspicion: String) {
+    /// Deletes the "suspected" note once the log has been applied. The start has already verified all other data.
+    async fn clear_suspicion(self, node: Node, suspicion: String) {
         let last = node.status().last_index;
         let mut applied = node.applied();
         if applied.wait_for(|it| it.index >= last).await.is_err() {
@@ -398,8 +398,8 @@ impl Repair {
         }
     }
 
-    /// Has this start read every record, and from the disk: what is wrong in memory alone would be wrong again.
-    fn forget_what_was_read(&self) -> storage::Result<()> {
+    /// Forces this start to read every record from the disk, so that corruption in the page cache is not found again.
+    fn drop_caches(&self) -> storage::Result<()> {
         self.disk.create_dir(&self.snap)?;
         let _lock = self.disk.lock(&self.member)?;
         for dir in [&self.wal, &self.snap] {
@@ -409,8 +409,8 @@ impl Repair {
         checkpoint::discard(&*self.disk, &self.snap)
     }
 
-    /// Moves all files aside and creates an empty log for a new identity. Can be repeated after a crash.
-    /// `damaged_at` is the time if the files are damaged.
+    /// Moves all files to a subdirectory and creates an empty log for a new identity. Can be repeated after a crash.
+    /// `damaged_at` is the current time if the files are damaged.
     fn begin_as(
         &self,
         identity: Identity,
@@ -421,9 +421,9 @@ impl Repair {
         let _lock = self.disk.lock(&self.member)?;
         for dir in [&self.wal, &self.snap] {
             self.disk.create_dir(dir)?;
-            self.set_aside(dir, identity.member_id)?;
+            self.move_old_files(dir, identity.member_id)?;
         }
-        self.make_log(identity, options)?;
+        self.create_log(identity, options)?;
         if let Some(now) = damaged_at {
             let mut times = self.replaced(now)?;
             times.push(now);
@@ -435,32 +435,32 @@ impl Repair {
     }
 
     /// Moves the files in `dir` to a directory that is named after member `new_id`.
-    fn set_aside(&self, dir: &Path, new_id: u64) -> storage::Result<()> {
+    fn move_old_files(&self, dir: &Path, new_id: u64) -> storage::Result<()> {
         let disk = &*self.disk;
-        let aside = aside(dir, new_id);
-        disk.create_dir(&aside)?;
-        let there = disk.list(&aside)?;
+        let old_dir = old_dir(dir, new_id);
+        disk.create_dir(&old_dir)?;
+        let there = disk.list(&old_dir)?;
         let mut found = self.files(dir)?;
-        found.retain(|path| *path != aside);
+        found.retain(|path| *path != old_dir);
         if !found.is_empty() {
-            info!(path = %aside.display(), "moving old files to another directory; you can delete them");
+            info!(path = %old_dir.display(), "moving old files to another directory; you can delete them");
         }
         for path in found {
             let name = path.file_name().unwrap_or_default();
-            let place = aside.join(name);
-            // Files of an earlier repair are deleted. So is a file whose name is taken: before a crash, it was created for
-            // the new member, which has not started yet.
-            match is_aside(name) || there.contains(&place) {
+            let target = old_dir.join(name);
+            // Delete the files of an earlier repair. Also delete a file whose name is taken: it was created before a
+            // crash for the new member, which has not started yet.
+            match is_old_dir(name) || there.contains(&target) {
                 true => disk.remove(&path)?,
-                false => disk.rename(&path, &place)?,
+                false => disk.rename(&path, &target)?,
             }
         }
-        disk.sync_dir(&aside)?;
+        disk.sync_dir(&old_dir)?;
         disk.sync_dir(dir)
     }
 
     /// Creates an empty log with the new identity.
-    fn make_log(&self, identity: Identity, options: &Options) -> storage::Result<()> {
+    fn create_log(&self, identity: Identity, options: &Options) -> storage::Result<()> {
         let options = wal::Options {
             segment_bytes: options.segment_bytes,
             no_sync: options.no_sync,
@@ -475,7 +475,7 @@ impl Repair {
     }
 }
 
-/// Returns false if the address of the member that is `known` leads to another process than this one.
+/// Returns false if the address of the `known` member leads to another process.
 async fn leads_here(node: &Node, known: &Known) -> bool {
     let (own, id) = (node.identity().member_id, known.own.member_id);
     for (member, urls) in &known.members {
@@ -487,8 +487,8 @@ async fn leads_here(node: &Node, known: &Known) -> bool {
     there.is_none_or(|there| there == own)
 }
 
-/// Returns true if `own` was removed. It is not enough that another member is `known` at its address, or none: the member
-/// that answered may not know `own` yet.
+/// Returns true if `own` was removed. It is not enough that another member, or none, is `known` at its address: the
+/// member that responded may not know `own` yet.
 async fn is_gone(
     own: Identity,
     known: &Result<Known, String>,
@@ -517,19 +517,19 @@ async fn is_gone(
 }
 
 /// The directory in `dir` for the old files when member `new_id` starts.
-fn aside(dir: &Path, new_id: u64) -> PathBuf {
-    dir.join(format!("{ASIDE}{new_id:x}"))
+fn old_dir(dir: &Path, new_id: u64) -> PathBuf {
+    dir.join(format!("{OLD_PREFIX}{new_id:x}"))
 }
 
-/// Returns true for the name of such a directory.
-fn is_aside(name: &OsStr) -> bool {
-    let id = name.to_str().and_then(|name| name.strip_prefix(ASIDE));
+/// Returns true for the name of a directory with old files.
+fn is_old_dir(name: &OsStr) -> bool {
+    let id = name.to_str().and_then(|name| name.strip_prefix(OLD_PREFIX));
     id.is_some_and(|id| u64::from_str_radix(id, 16).is_ok())
 }
 
 /// Waits until another member answers.
-async fn find_patiently(find: &Find<'_>) -> Result<Known, String> {
-    let until = Instant::now() + ASKING;
+async fn find_with_retries(find: &Find<'_>) -> Result<Known, String> {
+    let until = Instant::now() + FIND_TIMEOUT;
     let mut reason = "the other members do not answer".to_string();
     loop {
         match tokio::time::timeout_at(until, find()).await {
@@ -537,10 +537,10 @@ async fn find_patiently(find: &Find<'_>) -> Result<Known, String> {
             Ok(Err(error)) => reason = error,
             Err(_) => {}
         }
-        if Instant::now() + PAUSE >= until {
+        if Instant::now() + RETRY_PAUSE >= until {
             return Err(reason);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 

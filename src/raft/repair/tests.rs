@@ -1,4 +1,4 @@
-//! Damaged and lost data on a simulated disk, with other members that answer or do not.
+//! Tests of repair with damaged and lost data on a simulated disk, against fake members.
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
@@ -28,8 +28,8 @@ const SILENT: u64 = 2;
 const FOLLOWER: u64 = 3;
 const LEADER: u64 = 4;
 
-/// The member that the others have at the address of this one.
-struct Place {
+/// The member that the cluster has at this process's address.
+struct Registered {
     id: u64,
     /// True if it has run.
     has_run: bool,
@@ -39,7 +39,7 @@ struct Place {
 
 #[derive(Clone)]
 struct Others {
-    place: Arc<Mutex<Place>>,
+    registered: Arc<Mutex<Registered>>,
     /// The member that leads, if any.
     leader: Option<u64>,
 }
@@ -47,7 +47,7 @@ struct Others {
 impl Others {
     fn new() -> Others {
         Others {
-            place: Arc::new(Mutex::new(Place {
+            registered: Arc::new(Mutex::new(Registered {
                 id: 1,
                 has_run: true,
                 replaced: Vec::new(),
@@ -59,7 +59,7 @@ impl Others {
     fn identity(&self) -> Identity {
         Identity {
             cluster_id: 7,
-            member_id: self.place.lock().id,
+            member_id: self.registered.lock().id,
         }
     }
 
@@ -71,15 +71,17 @@ impl Others {
         })
     }
 
-    /// What they decide about the member in their place.
+    /// The leader's decision about a request to start as, or to replace, that member.
     fn change(&self, change: &Change, new_id: u64) -> Result<(), ApiError> {
-        let place = &mut *self.place.lock();
+        let registered = &mut *self.registered.lock();
         match change {
-            Change::Begin(id) if *id == place.id && place.has_run => Err(ApiError::MemberExist),
-            Change::Begin(id) if *id == place.id => Ok(()),
-            Change::Replace(id) if *id == place.id => {
-                (place.id, place.has_run) = (new_id, false);
-                place.replaced.push(Instant::now());
+            Change::Begin(id) if *id == registered.id && registered.has_run => {
+                Err(ApiError::MemberExist)
+            }
+            Change::Begin(id) if *id == registered.id => Ok(()),
+            Change::Replace(id) if *id == registered.id => {
+                (registered.id, registered.has_run) = (new_id, false);
+                registered.replaced.push(Instant::now());
                 Ok(())
             }
             _ => Err(ApiError::MemberNotFound),
@@ -128,7 +130,7 @@ impl Connect for Others {
         to: u64,
         _: Lane,
     ) -> BoxFuture<'static, std::io::Result<Box<dyn Wire>>> {
-        if to == self.place.lock().id {
+        if to == self.registered.lock().id {
             return Box::pin(async { Err(std::io::ErrorKind::ConnectionRefused.into()) });
         }
         let (near, far) = tokio::io::duplex(1 << 10);
@@ -159,7 +161,7 @@ const FILES: [&str; 4] = [
     "/log/lost+found/inode",
 ];
 
-/// A member whose files make no sense. The log has a file system of its own.
+/// A member whose files are all garbage. The log is on its own file system.
 fn damaged() -> SimDisk {
     let disk = SimDisk::new(1);
     for path in FILES.map(Path::new) {
@@ -173,7 +175,7 @@ fn damaged() -> SimDisk {
     disk
 }
 
-/// Who the log says this is.
+/// The member ID in the log.
 fn owner(disk: &SimDisk) -> Option<u64> {
     let options = wal::Options {
         segment_bytes: options().segment_bytes,
@@ -187,7 +189,7 @@ fn owner(disk: &SimDisk) -> Option<u64> {
 
 const WAIT: Duration = Duration::from_secs(30);
 
-/// Has a member find out who it is, at `now` on the wall clock.
+/// Runs [`Repair::identify`], at `now` on the wall clock.
 async fn identify<'a>(
     disk: &SimDisk,
     others: &Others,
@@ -224,8 +226,8 @@ fn damage() -> Note {
     Note::Damaged("nonsense".into())
 }
 
-/// One life of the process. True if the member can run at the end of it.
-async fn live(disk: &SimDisk, others: &Others) -> Result<bool, Fault> {
+/// Simulates one start of the process. Returns true if the member can run afterwards.
+async fn start_once(disk: &SimDisk, others: &Others) -> Result<bool, Fault> {
     let repair = repair(disk);
     match repair.note()? {
         Some(Note::Damaged(_)) => Ok(replace(disk, others, 0).await? == others.identity()),
@@ -238,36 +240,39 @@ async fn live(disk: &SimDisk, others: &Others) -> Result<bool, Fault> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repair_that_is_cut_short_goes_on_with_the_next_start() {
+async fn repair_survives_a_crash_at_any_point() {
     let (mut cut, mut finished) = (0, false);
     while !finished {
         for seed in 0..4 {
             let (disk, others) = (damaged(), Others::new());
             disk.cut_at(cut);
-            while let Ok(false) = live(&disk, &others).await {}
+            while let Ok(false) = start_once(&disk, &others).await {}
             finished = disk.has_power();
             let disk = match seed {
                 0 => disk.after_kill(),
                 _ => disk.after_power_cut(seed),
             };
-            while !live(&disk, &others).await.expect("nothing is in the way") {}
+            while !start_once(&disk, &others)
+                .await
+                .expect("nothing is in the way")
+            {}
             let own = others.identity().member_id;
             assert_eq!(owner(&disk), Some(own), "cut at {cut}, seed {seed}");
-            let times = others.place.lock().replaced.len();
+            let times = others.registered.lock().replaced.len();
             assert_eq!(times, 1, "identities for one damage; cut at {cut}");
             let mut old = disk.files();
             old.retain(|path| disk.contents(path) == Some(vec![7; 600]));
             let kept = old.iter().position(|path| path == Path::new(FILES[3]));
             old.remove(kept.expect("it is not the member's"));
-            let is_aside = |path: &PathBuf| path.display().to_string().contains(ASIDE);
-            assert!(old.len() == 3 && old.iter().all(is_aside), "{old:?}");
+            let is_old_dir = |path: &PathBuf| path.display().to_string().contains(OLD_PREFIX);
+            assert!(old.len() == 3 && old.iter().all(is_old_dir), "{old:?}");
         }
         cut += 1;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_help_nothing_is_touched() {
+async fn files_are_kept_if_the_others_cannot_replace_them() {
     let (disk, mut others) = (damaged(), Others::new());
     others.leader = None;
     let outdated = Note::Outdated("nonsense".into());
@@ -280,7 +285,7 @@ async fn without_help_nothing_is_touched() {
             "do not answer",
         ),
         (damage(), Note::Suspected("nonsense".into()), "no leader"),
-        // Another look at the data would find it sound.
+        // Reading outdated data again would find no error, so the note stays.
         (outdated.clone(), outdated, "no leader"),
     ] {
         repair(&disk).write(&before).expect("noted");
@@ -308,26 +313,26 @@ async fn without_help_nothing_is_touched() {
         assert_eq!(note, Some(after));
         assert!(FILES.iter().all(|file| disk.files().contains(&file.into())));
     }
-    assert!(others.place.lock().replaced.is_empty());
+    assert!(others.registered.lock().replaced.is_empty());
 }
 
-/// The power fails after the files were moved aside. Then this member starts before the others.
+/// The power fails after the old files were moved. Then this member starts before the others.
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_repair_continues_once_the_others_answer() {
     let (disk, others) = (damaged(), Others::new());
     repair(&disk).write(&damage()).expect("noted");
     for dir in ["/log", "/data/member/snap"] {
-        let aside = repair(&disk).set_aside(Path::new(dir), others.identity().member_id);
-        aside.expect("moved");
-        let nobody = || async { Err("nobody answers".into()) }.boxed();
+        let moved = repair(&disk).move_old_files(Path::new(dir), others.identity().member_id);
+        moved.expect("moved");
+        let unreachable = || async { Err("no member responds".into()) }.boxed();
         let existing = InitialState::Existing(None);
-        let refused = identify(&disk, &others, existing, 0, &nobody).await;
-        refused.expect_err("nobody answers");
+        let refused = identify(&disk, &others, existing, 0, &unreachable).await;
+        refused.expect_err("no member responds");
     }
     assert_eq!(repair(&disk).note().expect("readable"), Some(damage()));
 }
 
-/// With `new` as with `existing`: the others know this member.
+/// This holds for both `new` and `existing`, because the others know this member.
 #[tokio::test(start_paused = true)]
 async fn member_without_data_waits_for_its_disk_before_it_is_replaced() {
     for state in [InitialState::New, InitialState::Existing(None)] {
@@ -335,16 +340,16 @@ async fn member_without_data_waits_for_its_disk_before_it_is_replaced() {
         let find = || async { others.find() }.boxed();
         let start = Instant::now();
         let identity = identify(&disk, &others, state, 0, &find).await;
-        assert_eq!(identity.expect("a place"), others.identity());
-        let replaced = others.place.lock().replaced[0] - start;
+        assert_eq!(identity.expect("admitted"), others.identity());
+        let replaced = others.registered.lock().replaced[0] - start;
         assert!(replaced >= WAIT, "replaced after {replaced:?}");
 
-        // Its process ended before it had a log. The new member has never run, so there is nothing to wait for.
+        // The process exited before it had a log. The new member has never run, so there is nothing to wait for.
         let start = Instant::now();
         let again = identify(&disk, &others, state, 0, &find).await;
-        assert_eq!(again.expect("a place"), others.identity());
+        assert_eq!(again.expect("admitted"), others.identity());
         assert!(start.elapsed() < WAIT / 2);
-        assert_eq!(others.place.lock().replaced.len(), 1);
+        assert_eq!(others.registered.lock().replaced.len(), 1);
     }
 }
 
@@ -354,7 +359,7 @@ async fn data_is_replaced_only_a_few_times_a_day() {
     let hour = DAY_MS as i64 / 24;
     let replaced = async |at| {
         repair(&disk).write(&damage()).expect("noted");
-        others.place.lock().has_run = true;
+        others.registered.lock().has_run = true;
         let replaced = replace(&disk, &others, at).await;
         replaced.map_err(|fault| fault.to_string())
     };
@@ -367,7 +372,7 @@ async fn data_is_replaced_only_a_few_times_a_day() {
 }
 
 #[tokio::test]
-async fn one_sign_of_damage_is_not_enough() {
+async fn damage_must_be_found_twice_before_data_is_replaced() {
     let disk = SimDisk::new(1);
     let environment = Environment {
         clock: Arc::new(RealClock::new()),
@@ -390,21 +395,21 @@ async fn one_sign_of_damage_is_not_enough() {
     repair(&disk).suspect(&fault).expect("noted");
     let node = start().await.expect("sound data");
     assert_eq!(node.identity(), identity);
-    let acquitted = async {
+    let cleared = async {
         while repair(&disk).note().expect("readable").is_some() {
-            tokio::time::sleep(PAUSE / 100).await;
+            tokio::time::sleep(RETRY_PAUSE / 100).await;
         }
     };
-    let acquitted = tokio::time::timeout(PAUSE * 60, acquitted).await;
-    acquitted.expect("the note is gone in time");
+    let cleared = tokio::time::timeout(RETRY_PAUSE * 60, cleared).await;
+    cleared.expect("the note is gone in time");
     node.shutdown().await;
 
     disk.flip(&log(), 99);
-    for condemned in [false, true] {
+    for is_confirmed in [false, true] {
         let fault = start().await.err().expect("damage");
         assert!(fault.is_damage(), "{fault}");
         repair(&disk).suspect(&fault).expect("noted");
         let note = repair(&disk).note().expect("readable");
-        assert_eq!(matches!(note, Some(Note::Damaged(_))), condemned);
+        assert_eq!(matches!(note, Some(Note::Damaged(_))), is_confirmed);
     }
 }

@@ -1,7 +1,7 @@
-//! The data directory: what is in it, and whose it is.
+//! The data directory: its layout, its lock, and checks of its contents.
 //!
-//! A directory that somebody else wrote is refused by the name of the file that shows it, before anything in it is
-//! touched. An engine and a log that cannot belong together are damage.
+//! A directory that another program wrote is rejected before anything in it is changed. The error names the file that
+//! shows this. An engine and a log that cannot belong together are reported as damage.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -21,34 +21,35 @@ use crate::storage::disk::Disk;
 use crate::storage::disk::is_missing;
 use crate::storage::successor;
 
-/// A data directory that is ours, held while this value lives.
+/// A checked data directory, locked while this value lives.
 pub struct DataDir {
-    /// Where the other two are, unless the log has a directory of its own.
+    /// The parent of `snap`, and of `wal` unless the log has its own directory.
     pub member: PathBuf,
     pub wal: PathBuf,
     pub snap: PathBuf,
     /// True if there is a log already.
     pub has_log: bool,
-    /// True if there is an engine already; it is made after the log.
+    /// True if there is an engine already. The engine is created after the log.
     pub has_data: bool,
     pub lock: Arc<DirLock>,
 }
 
-/// The file beside the engine that says whose it is. It is read when the log no longer can tell.
+/// A file in the engine's directory with the cluster ID and member ID. It shows that kv wrote the directory, without
+/// reading the log.
 const OWNER: &str = "owner";
 
-/// First bytes of a page of etcd's database file that tell what it is, and where they stand.
+/// The magic number of etcd's database file, and its offset.
 const BBOLT_MAGIC: ([u8; 4], u64) = (0xED0C_DAED_u32.to_le_bytes(), 16);
 
 impl DataDir {
-    /// Looks at `path`, refuses what is not ours, makes what is missing, and takes the lock. The log may
-    /// have a directory of its own elsewhere.
+    /// Rejects another program's data in `path`, creates missing directories, and takes the lock. `wal` is the log's
+    /// directory, if that is elsewhere.
     pub fn open(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<DataDir, Fault> {
         let (member, wal, snap) = places(path, wal);
         let names = names(disk, path)?;
         classify(path, &names)?;
         refuse_foreign(disk, &snap)?;
-        // The log's first: where it may not be, nothing has been made.
+        // Create the log's directory first: if that fails, nothing else has been created.
         for dir in [&wal, &member, &snap] {
             disk.create_dir(dir)?;
         }
@@ -68,8 +69,8 @@ impl DataDir {
     }
 }
 
-/// Notes whose data is in `snap`. That may fail, as on a full disk: it is seldom needed, and none is better than a
-/// wrong one.
+/// Writes the [`OWNER`] file in `snap`. If that fails, for example on a full disk, removes the file: it is rarely
+/// needed, and a missing file is better than a wrong one.
 pub fn note_owner(disk: &dyn Disk, snap: &Path, identity: Identity) {
     let text = format!("{:x} {:x}", identity.cluster_id, identity.member_id);
     if noted_owner(disk, snap) != Some(identity)
@@ -79,7 +80,7 @@ pub fn note_owner(disk: &dyn Disk, snap: &Path, identity: Identity) {
     }
 }
 
-/// Who was noted there.
+/// Reads the [`OWNER`] file.
 fn noted_owner(disk: &dyn Disk, snap: &Path) -> Option<Identity> {
     let text = disk::read_text(disk, &snap.join(OWNER)).ok()??;
     let (cluster_id, member_id) = text.split_once(' ')?;
@@ -90,8 +91,8 @@ fn noted_owner(disk: &dyn Disk, snap: &Path) -> Option<Identity> {
     })
 }
 
-/// Removes files that a former process of a member did not finish. Does nothing in the directory of another program, or of a
-/// process that runs.
+/// Removes unfinished files of an earlier process. Does nothing if the directory belongs to another program, and fails
+/// if it is in use.
 pub fn remove_unfinished(disk: &dyn Disk, data_dir: &Path) -> Result<(), Fault> {
     let (member, _, snap) = places(data_dir, None);
     let _lock = disk.lock(&member)?;
@@ -101,10 +102,10 @@ pub fn remove_unfinished(disk: &dyn Disk, data_dir: &Path) -> Result<(), Fault> 
     }
 }
 
-/// What a file system keeps for itself, in a directory that is its root.
+/// A directory that a file system creates in its root.
 pub const LOST_AND_FOUND: &str = "lost+found";
 
-/// Where a member has its files: all of them, the log, and the engine.
+/// Returns the member's directory, the log's directory and the engine's directory.
 pub fn places(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBuf) {
     let member = path.join("member");
     let wal = wal.map_or_else(|| member.join("wal"), Path::to_path_buf);
@@ -123,7 +124,7 @@ fn has_data(disk: &dyn Disk, snap: &Path) -> storage::Result<bool> {
     Ok(names.iter().any(|name| name != LOST_AND_FOUND))
 }
 
-/// Returns true if there is neither a log nor data that had one: what such a member was, only others can know.
+/// Returns true if there is neither a log nor an engine. Only the other members can then know this member's past.
 pub fn is_blank(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<bool, Fault> {
     let (_, wal, snap) = places(path, wal);
     Ok(!has_log(disk, &wal)? && !has_data(disk, &snap)?)
@@ -171,7 +172,7 @@ fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Refuses a directory in which etcd has kept its data: the formats have nothing in common.
+/// Rejects a directory with etcd's data, whose format is incompatible.
 fn refuse_foreign(disk: &dyn Disk, snap: &Path) -> Result<(), Fault> {
     let refuse = |path: &Path| {
         Err(Fault::Refused(format!(
@@ -191,7 +192,7 @@ fn refuse_foreign(disk: &dyn Disk, snap: &Path) -> Result<(), Fault> {
     Ok(())
 }
 
-/// An engine of ours may be a directory here, or a file of its own kind.
+/// The name `db` is not enough to detect etcd: kv's engines use it too.
 fn starts_like_bbolt(disk: &dyn Disk, path: &Path) -> bool {
     let (magic, offset) = BBOLT_MAGIC;
     let mut found = [0; 4];
@@ -201,9 +202,9 @@ fn starts_like_bbolt(disk: &dyn Disk, path: &Path) -> bool {
     matches!(read, Ok(4)) && found == magic
 }
 
-/// Refuses an engine and a log in `dir` that cannot belong together. `last` and `purged` are the log's, `applied` is
-/// the engine's; `term_at` reads the term of an entry the log still has. An engine that was `replaced` from a
-/// snapshot may be ahead of a log that had no time to follow.
+/// Rejects an engine and a log in `dir` that cannot belong together. `last` and `purged` come from the log, `applied`
+/// from the engine. `term_at` reads the term of an entry that is still in the log. If the engine was `replaced` from a
+/// snapshot, it may be ahead of the log.
 pub fn check_order(
     dir: &Path,
     applied: Option<LogId>,
@@ -277,7 +278,7 @@ mod tests {
             member_id: 2,
         };
         note_owner(&disk, &snap, identity);
-        let lock = disk.lock(&member).expect("nobody uses it");
+        let lock = disk.lock(&member).expect("not locked");
         assert!(remove_unfinished(&disk, dir).is_err());
         assert_eq!(left(), [true; 4], "another process uses them");
         drop(lock);
@@ -289,7 +290,7 @@ mod tests {
     fn an_engine_and_a_log_that_do_not_belong_together_are_damage() {
         let id = |index| Some(log_id(2, index));
         let cases = [
-            // applied, last, purged, term of the entry in the log, refused because
+            // applied, last, purged, term of the entry in the log, expected error
             (None, None, None, 0, ""),
             (None, id(9), None, 0, ""),
             (id(5), id(9), None, 2, ""),

@@ -1,8 +1,8 @@
-//! Who the founders are, where no flag says it.
+//! Remembers the initial members of a cluster if they come from discovery and not from flags.
 //!
-//! Founders that have found each other were told once who they all are. One that ends after its log was made, and before
-//! there is an entry in it, has to begin with the same members, and nobody may be there to tell it again. So what was
-//! found is noted before there is a log, and counts only while that is empty.
+//! Discovery returns the list of founders only once. A founder that stops after creating its log, but before the first
+//! entry, must restart with the same list, and the discovery service may be gone by then. So the list is saved before
+//! the log is created. It is used only while the log is empty.
 
 use super::data_dir::DataDir;
 use super::initial::Initial;
@@ -10,10 +10,10 @@ use crate::storage;
 use crate::storage::disk;
 use crate::storage::disk::Disk;
 
-/// The file, beside the directories of the log and the engine.
+/// The file, in the member's directory.
 const NAME: &str = "founders";
 
-/// What the member begins with: what was found now, which is noted, or what was noted before there was a log.
+/// Returns the initial configuration to use. Saves a discovered one if there is no log yet, and loads it otherwise.
 pub fn settle(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> storage::Result<Initial> {
     if !initial.is_found {
         return Ok(initial.clone());
@@ -23,7 +23,7 @@ pub fn settle(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> storage::Res
         disk::replace_text(disk, &dir.member, NAME, &text)?;
         return Ok(initial.clone());
     }
-    // Without a note the flags stand as they are. They matter only if the log is empty, and are refused then.
+    // Without the file, use the flags unchanged. They only matter if the log is empty, and are then rejected.
     let text = disk::read_text(disk, &dir.member.join(NAME)).unwrap_or_default();
     let noted = text.and_then(|text| serde_json::from_str(&text).ok());
     Ok(match noted {

@@ -1,5 +1,5 @@
-//! Who a member is that has no log yet: identity and members follow from the initial flags, exactly as in etcd.
-//! With a log, the flags are ignored, and the log says who this is.
+//! Computes the identity and the initial members from the `--initial-*` flags, exactly as etcd does.
+//! This applies only to a member without a log. Otherwise, the identity comes from the log.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -13,10 +13,10 @@ use crate::raft::log::entry::Peer;
 /// `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InitialState {
-    /// The cluster begins with this member and the others in `--initial-cluster`.
+    /// This member founds the cluster with the others in `--initial-cluster`.
     #[default]
     New,
-    /// It runs already, and knows this member under an identity. `None` if the log tells which.
+    /// The cluster exists and knows this member under this identity. `None` if the identity comes from the log.
     Existing(Option<Identity>),
 }
 
@@ -28,9 +28,9 @@ pub struct Initial {
     pub cluster: String,
     pub token: String,
     pub state: InitialState,
-    /// A server has compared them with `cluster` itself, and knows when two names stand for one address.
+    /// The server has already compared these with `cluster`, including names that resolve to the same address.
     pub advertise_peer_urls: Vec<String>,
-    /// `cluster` and `token` were found, and the flags of the next start do not have them.
+    /// `cluster` and `token` come from discovery, so the flags of the next start do not contain them.
     pub is_found: bool,
 }
 
@@ -47,7 +47,7 @@ impl Default for Initial {
     }
 }
 
-/// The first configuration of a cluster, and who of it we are. Without members, others tell who there is.
+/// This member's identity and the cluster's first configuration. `members` is empty if it joins an existing cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     pub identity: Identity,
@@ -65,13 +65,13 @@ pub fn parse_initial_cluster(text: &str) -> Result<Members, Fault> {
     Ok(members.collect())
 }
 
-/// Refuses what is no address, in etcd's words.
+/// Rejects an invalid URL with etcd's error message.
 pub fn check_url(url: &str) -> Result<(), Fault> {
     Url::parse(url).map(drop).map_err(Fault::Refused)
 }
 
 impl Initial {
-    /// Returns true if no other machine reaches this member.
+    /// Returns true if no other machine can reach this member.
     pub fn is_local(&self) -> bool {
         let is_local = |url: &String| Url::parse(url).is_ok_and(|url| url.is_local());
         self.advertise_peer_urls.iter().all(is_local)
@@ -96,7 +96,8 @@ impl Initial {
         }
         let members = parse_initial_cluster(&self.cluster)?;
         self.check(&members)?;
-        // All founders begin with the same, and each may have names of its own for the others. They say theirs later.
+        // The first entry must be identical on all founders, but their flags may name each other differently.
+        // So names are left empty, and each member publishes its own later.
         let is_alone = members.len() == 1;
         let mut by_id = BTreeMap::new();
         let mut own = 0;
@@ -127,7 +128,7 @@ impl Initial {
         })
     }
 
-    /// This member must be one of the cluster, and no two may have the same URL.
+    /// This member must be listed, and no two members may share a URL.
     fn check(&self, members: &Members) -> Result<(), Fault> {
         let refuse = |text: String| Err(Fault::Refused(text));
         if !members.contains_key(&self.name) {
@@ -146,7 +147,7 @@ impl Initial {
         Ok(())
     }
 
-    /// The URLs of `--initial-cluster` and of `--initial-advertise-peer-urls` must say the same, letter by letter.
+    /// This member's URLs in `--initial-cluster` and `--initial-advertise-peer-urls` must match exactly.
     pub fn check_advertised(&self) -> Result<(), Fault> {
         let refuse = |text: String| Err(Fault::Refused(text));
         let members = parse_initial_cluster(&self.cluster)?;
@@ -283,12 +284,14 @@ mod tests {
             cluster_id: 1,
             member_id: 2,
         };
-        let plan = existing(Some(identity)).plan().expect("it was told");
+        let plan = existing(Some(identity))
+            .plan()
+            .expect("the identity is given");
         assert_eq!((plan.identity, plan.members.len()), (identity, 0));
     }
 
     #[test]
-    fn founders_begin_with_the_same_whatever_they_call_each_other() {
+    fn founders_get_the_same_members_even_with_different_names() {
         let one = initial("a", "a=http://h:1,b=http://h:2", "http://h:1").plan();
         let other = initial("c", "x=http://h:1,c=http://h:2", "http://h:2").plan();
         let (one, other) = (one.expect("a plan"), other.expect("a plan"));

@@ -1,4 +1,4 @@
-//! How a member begins: who it is, what it has on its disk, and whether the others let it.
+//! Starting a member: its identity, its data directory, and its admission by the other members.
 
 pub mod data_dir;
 mod founders;

@@ -1,36 +1,38 @@
 //! How a member without data starts: it may be new, or it may have lost its disk.
 //!
-//! A member's promises are in its log: its votes, and the entries that it acknowledged. A member that lost its log may
-//! have made promises that the others still rely on. So a member without a log is a [`Newcomer`]: openraft does not
-//! run, and it neither votes nor acknowledges anything. It asks the other members first:
+//! A member's log holds its promises: its votes, and the entries that it acknowledged. The other members may still rely
+//! on the promises of a member that lost its log. So a member without a log is a [`Newcomer`]: openraft does not run,
+//! and it neither votes nor acknowledges anything. It asks the other members first:
 //!
-//! * The cluster runs already if any member has an entry that a leader wrote. Then the leader decides, and
+//! * If any member has an entry that a leader wrote, the cluster exists. Then the leader decides, and
 //!   `--initial-cluster-state` makes no difference. The leader first removes the newcomer's vote, with a log entry that
-//!   needs a majority without the newcomer. Any majority that the former self was part of has a member in common with
-//!   this one. So every member that can still win an election has all acknowledged entries, whatever the newcomer
-//!   promises from then on. The newcomer gets its vote back when it has caught up, like every added member.
-//! * This is enough for a member that the leader has never heard of. Any other member needs a new identity, because the
-//!   leader still counts the entries that its former self had. The leader replaces it with a new member at the same
-//!   address, after it has checked that this address leads to the newcomer.
-//! * The disk of the former self may only be mounted late. So before a member is replaced, the newcomer waits. If the
-//!   data appears, the server starts with it.
-//! * If no member knows of such an entry, `new` founds the cluster: at once if all founders are there, or after a few
-//!   seconds with a majority, if the addresses of the others accept no connection. Where a majority has not begun, an acknowledged write is on none of their disks. Founders
-//!   that have voted count only if all are there, because the missing one may know of a running cluster.
-//! * The founders may not be the members of today. If a founder gets a connection from a member that is not in
-//!   `--initial-cluster`, the cluster exists, and no founder that hears of this founds another one: see
+//!   needs a quorum without the newcomer. That quorum overlaps every quorum that the member was part of before. So
+//!   every member that can still win an election has all acknowledged entries, whatever the newcomer promises later.
+//!   The newcomer gets its vote back when it has caught up, like every added member.
+//! * This is enough for a member that has never contacted the leader. Any other member needs a new identity, because
+//!   the leader still counts the entries that it had before. The leader replaces it with a new member at the same
+//!   address, after checking that this address leads to the newcomer.
+//! * The member's disk may just be mounted late. So the newcomer waits before it asks to be replaced. If the data
+//!   appears, the server starts with it.
+//! * If no member knows of an entry from a leader, `new` founds the cluster. This happens immediately if all founders
+//!   respond. A majority is enough after a few seconds, if the other addresses accept no connection: no write can have
+//!   been acknowledged if a majority has not started. Founders that have voted count only if all founders respond,
+//!   because the missing one may know of a running cluster.
+//! * The membership may have changed since the cluster was founded. If a member that is not in `--initial-cluster`
+//!   connects to a founder, the cluster exists. No founder that learns of this founds another cluster: see
 //!   [`Newcomer::serve`], and [`Node::serve`] for a member that founded its cluster alone.
-//! * A founder that knows neither waits. After a power failure, the members with data may take minutes to start.
-//! * Flags are sometimes copied from one machine to the next without being changed. So every answer contains the
-//!   sender's ID and counts only if it is the expected one. A founder that finds its own ID at the address of another
-//!   member, or another process at its own address, stops: two processes would vote as one member.
+//! * A founder that cannot tell whether the cluster exists waits. After a power failure, the members with data may take
+//!   minutes to start.
+//! * Flags are sometimes copied unchanged from one machine to the next. So every response contains the sender's ID and
+//!   counts only if that is the expected one. A founder stops if it finds its own ID at another member's address, or
+//!   another process at its own address: two processes would vote as one member.
 //!
-//! One case cannot be detected: founders that never heard from a leader look the same as founders that lost their
+//! One case cannot be detected: founders that no leader ever reached look the same as founders that lost their
 //! disks. Assume that two of three founded a cluster, one of them loses its disk, the other one is down, and the third
 //! is started for the first time. Then only the member that is down knows that there was a cluster.
 //!
-//! The log is created when the member has been let in, and contains its identity. A log without any promise needs no
-//! second permission.
+//! The log is created after the member has been admitted, and contains its identity. A member whose log has no promise
+//! yet does not need to be admitted again.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -77,31 +79,31 @@ use crate::raft::peers::wire::Wire;
 use crate::raft::peers::wire::send;
 use crate::raft::peers::wire::write_frame;
 
-/// Time for one answer, then the shortest and the longest pause before the others are asked again.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// The timeout for one response, and the shortest and longest pause between attempts.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a founder looks for itself at its own address: longer than a member takes to answer there that has just
-/// decided to begin. One that does not get there tries for a shorter while.
-const HOME_PATIENCE: Duration = Duration::from_secs(3);
-const HOME_TRIES: Duration = Duration::from_secs(1);
+/// The timeout for a founder's check of its own address. It is longer than the response time of a process there that
+/// has just decided to start. Failed connections are retried only for the second, shorter duration.
+const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+const SELF_CHECK_RETRY_TIME: Duration = Duration::from_secs(1);
 
-/// How long a majority of founders waits for the rest. It waits longer for a process that accepts connections and does
-/// not answer: that one is still starting, and may have the data of the cluster.
+/// How long a majority of founders waits for the rest. It waits longer for a process that accepts connections but does
+/// not respond: that process is still starting, and may have the cluster's data.
 ///
-/// A founder without others listens for as long. If its cluster runs, it has lost its data, and the others connect: twice a
-/// second, but an attempt that began before this host was up takes two seconds.
-const FOUNDERS_PATIENCE: Duration = Duration::from_secs(3);
+/// A sole founder waits this long for connections. If its cluster exists and it has lost its data, the other members
+/// connect. They try twice a second, but an attempt that began before this host was up takes two seconds.
+const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a founder that was visited by a later member waits for the other founders to tell what it is.
-const STRANGER_PATIENCE: Duration = Duration::from_secs(10);
+/// After an unknown member has connected, how long a founder waits for the other founders to say if they know it.
+const STRANGER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often it is told what is waited for.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+/// The interval between log messages while waiting.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a running cluster may take to let a member in.
-const PLACE_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a running cluster may take to admit a member.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The usual cause of two processes with the same identity.
 const COPIED_FLAGS: &str =
@@ -110,20 +112,20 @@ const COPIED_FLAGS: &str =
 /// A member without a log.
 pub struct Newcomer {
     own: Identity,
-    /// Tells this process from another one with the same id.
+    /// A random number that distinguishes this process from another one with the same member ID.
     process: u64,
-    /// The others, as far as they are known by id.
+    /// The IDs of the other known members.
     others: BTreeSet<u64>,
     /// The peer URLs of each member, for messages.
     urls: BTreeMap<u64, String>,
     connect: Arc<dyn Connect>,
-    /// Founders that have not begun either.
+    /// Founders that have not started either.
     waiting: Mutex<BTreeSet<u64>>,
-    /// A member that no founder knows has come, to this one or another founder.
+    /// A member that is not a founder has connected to this or another founder, so the cluster exists.
     met_stranger: AtomicBool,
-    /// Told when there is another one.
-    news: Notify,
-    /// Cancelled when it is known how this one begins.
+    /// Notified when `waiting` or `met_stranger` changes.
+    changed: Notify,
+    /// Cancelled once it is decided how this member starts.
     decided: CancellationToken,
 }
 
@@ -131,7 +133,7 @@ pub struct Newcomer {
 #[derive(Clone, Debug)]
 pub struct Known {
     pub own: Identity,
-    /// All members, this one among them, and where they are reached.
+    /// The IDs and peer URLs of all members, including this one.
     pub members: Vec<(u64, Vec<String>)>,
     /// True if the others are a majority of the voters without this member.
     pub dispensable: bool,
@@ -140,16 +142,16 @@ pub struct Known {
 /// Asks the others how they know this member.
 pub type Find<'a> = dyn Fn() -> BoxFuture<'a, Result<Known, String>> + Send + Sync + 'a;
 
-/// What a cluster says to one who wants to begin.
+/// The cluster's response to a member that asks to start.
 pub enum Verdict {
     Granted,
-    /// It was a member already.
+    /// The member has run before.
     Known,
-    /// There is no such member, or none any more.
+    /// The member does not exist, or was removed.
     Gone,
-    /// Nobody could decide.
+    /// No member could decide.
     Open(String),
-    /// The same, but there is something that speaks against another beginning.
+    /// No member could decide, and there is a sign that the cluster exists. A mere majority must not found it.
     Doubt(String),
 }
 
@@ -162,8 +164,8 @@ impl Newcomer {
         Ok(Newcomer::new(plan.identity, others, connect))
     }
 
-    /// One that is to join a running cluster. It answers under an id that nobody else has, and goes on under it if the
-    /// one that the others know was used before.
+    /// A member that joins a running cluster. It responds under a random ID, and keeps that ID if the member that the
+    /// others know at its address has run before.
     pub fn joiner(known: &Known, connect: Arc<dyn Connect>) -> Newcomer {
         let own = Identity {
             member_id: fastrand::u64(1..),
@@ -172,7 +174,7 @@ impl Newcomer {
         Newcomer::new(own, known.members.clone(), connect)
     }
 
-    /// A member of a cluster that runs, and where its members are.
+    /// A newcomer with the given identity, and the IDs and peer URLs of the cluster's members.
     pub fn new(
         own: Identity,
         members: impl IntoIterator<Item = (u64, Vec<String>)>,
@@ -194,7 +196,7 @@ impl Newcomer {
             connect,
             waiting: Mutex::default(),
             met_stranger: AtomicBool::new(false),
-            news: Notify::new(),
+            changed: Notify::new(),
             decided: CancellationToken::new(),
         }
     }
@@ -208,8 +210,8 @@ impl Newcomer {
         self.others.is_empty()
     }
 
-    /// Answers another member until the connection ends, or this one begins: other founders that it has not
-    /// begun, and everybody else not at all.
+    /// Serves another member's connection until it ends or this member starts. Replies to a greeting that this member
+    /// has not started yet, and rejects all other requests.
     pub async fn serve(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
         let answered = self.answer(from, wire);
         let answered = self.decided.run_until_cancelled(answered).await;
@@ -217,15 +219,15 @@ impl Newcomer {
     }
 
     async fn answer(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
-        // With its own id comes a process that has the same flags, or this very one.
-        self.hear_of_stranger(from != self.own.member_id && !self.others.contains(&from));
+        // This member's own ID is no stranger: the sender is this process, or one with the same flags.
+        self.note_stranger(from != self.own.member_id && !self.others.contains(&from));
         let (read, mut write) = tokio::io::split(wire);
         let mut frames = Frames::new(read);
         let mut out = BytesMut::new();
         while let Some((number, request)) = frames.next::<PeerRequest>().await? {
             let greets = match request.ask {
                 Some(Ask::Hello(hello)) => {
-                    self.hear_of_stranger(hello.stranger);
+                    self.note_stranger(hello.stranger);
                     true
                 }
                 _ => false,
@@ -253,23 +255,23 @@ impl Newcomer {
         Ok(())
     }
 
-    /// A running cluster has another member at this one's address. If it `has_id` of this one's cluster, it is the same, and
-    /// has replaced this member. If not, and this one founds its cluster alone, it is probably the same as well, and was
-    /// restored from a backup since.
+    /// Called when a running cluster has another member at this one's address. With `has_id`, that cluster has this
+    /// member's cluster ID, so it has replaced this member. Otherwise, if this member is a sole founder, it is probably
+    /// also the same cluster, restored from a backup.
     pub fn meet_running_cluster(&self, has_id: bool) {
-        self.hear_of_stranger(has_id || self.is_alone());
+        self.note_stranger(has_id || self.is_alone());
     }
 
-    /// One founder that met a stranger is enough: none of them may begin.
-    fn hear_of_stranger(&self, met: bool) {
+    /// Records that a member other than the founders has connected. Then no founder may found the cluster.
+    fn note_stranger(&self, met: bool) {
         if met && !self.met_stranger.swap(true, Ordering::Relaxed) {
-            self.news.notify_one();
+            self.changed.notify_one();
         }
     }
 
     fn note_waiting(&self, id: u64) {
         if self.others.contains(&id) && self.waiting.lock().insert(id) {
-            self.news.notify_one();
+            self.changed.notify_one();
         }
     }
 
@@ -284,7 +286,7 @@ impl Newcomer {
 
     async fn decide(&self, find: &Find<'_>) -> Result<InitialState, String> {
         let start = Instant::now();
-        let mut tell = start + TELL_EVERY;
+        let mut log_at = start + LOG_INTERVAL;
         let greetings = self.others.iter().map(|id| self.greet(*id, Duration::ZERO));
         let mut greetings: FuturesUnordered<_> = greetings.collect();
         let mut reason = String::new();
@@ -296,16 +298,17 @@ impl Newcomer {
             let waited = start.elapsed();
             let is_majority = missing.len() * 2 < self.others.len() + 1;
             let is_enough = is_majority && missing.is_subset(&absent) && doubts.is_empty();
-            // This member may also be late, and one that was added may come before the other founders have answered.
+            // A stranger may also mean that this founder is just late: an added member can connect before the other
+            // founders have responded. So wait for them before giving up this identity.
             match self.met_stranger.load(Ordering::Relaxed) {
-                true if missing.is_empty() || waited >= STRANGER_PATIENCE => {
+                true if missing.is_empty() || waited >= STRANGER_TIMEOUT => {
                     return Ok(InitialState::Existing(None));
                 }
                 true => {}
-                false if self.is_alone() && waited < FOUNDERS_PATIENCE => {}
+                false if self.is_alone() && waited < FOUNDERS_TIMEOUT => {}
                 false if missing.is_empty() || is_enough => {
-                    self.look_home().await?;
-                    // One may have come meanwhile.
+                    self.check_own_address().await?;
+                    // A stranger may have connected during the check.
                     if !self.met_stranger.load(Ordering::Relaxed) {
                         return Ok(InitialState::New);
                     }
@@ -318,12 +321,12 @@ impl Newcomer {
                     let kind = answer.as_ref().map_err(io::Error::kind).err();
                     met_other_cluster |= kind == Some(io::ErrorKind::PermissionDenied);
                     let is_absent = kind != Some(io::ErrorKind::TimedOut)
-                        && start.elapsed() >= FOUNDERS_PATIENCE;
+                        && start.elapsed() >= FOUNDERS_TIMEOUT;
                     match is_absent {
                         true => absent.insert(id),
                         false => absent.remove(&id),
                     };
-                    match self.heed(id, answer).await {
+                    match self.handle_greeting(id, answer).await {
                         Verdict::Granted => return Ok(InitialState::Existing(Some(self.own))),
                         Verdict::Known | Verdict::Gone => return Ok(InitialState::Existing(None)),
                         Verdict::Open(why) => reason = why,
@@ -332,13 +335,13 @@ impl Newcomer {
                             reason = why;
                         }
                     }
-                    greetings.push(self.greet(id, (waited / 10).clamp(FIRST_PAUSE, LONGEST_PAUSE)));
+                    greetings.push(self.greet(id, (waited / 10).clamp(MIN_PAUSE, MAX_PAUSE)));
                 }
-                () = self.news.notified() => {}
-                () = sleep_until(start + FOUNDERS_PATIENCE), if waited < FOUNDERS_PATIENCE => {}
-                () = sleep_until(start + STRANGER_PATIENCE), if waited < STRANGER_PATIENCE => {}
-                () = sleep_until(tell) => {
-                    tell += TELL_EVERY;
+                () = self.changed.notified() => {}
+                () = sleep_until(start + FOUNDERS_TIMEOUT), if waited < FOUNDERS_TIMEOUT => {}
+                () = sleep_until(start + STRANGER_TIMEOUT), if waited < STRANGER_TIMEOUT => {}
+                () = sleep_until(log_at) => {
+                    log_at += LOG_INTERVAL;
                     // A restored cluster does not have the ID that follows from the flags.
                     if met_other_cluster && find().await.is_ok() {
                         return Ok(InitialState::Existing(None));
@@ -355,12 +358,13 @@ impl Newcomer {
         }
     }
 
-    /// Fails if this member's own address leads to another process that has its id. Whoever does not get there at all
-    /// may still be there for the others. But where somebody listens and says nothing, another one may be about to begin.
-    async fn look_home(&self) -> Result<(), String> {
+    /// Fails if this member's own address leads to another process with the same ID. An unreachable address is no
+    /// error, because the other members may still reach it. A listener that does not respond is given more time,
+    /// because it may be another process that is about to start.
+    async fn check_own_address(&self) -> Result<(), String> {
         let own = self.own.member_id;
         let start = Instant::now();
-        let looked = async {
+        let checked = async {
             let mut pause = Duration::ZERO;
             loop {
                 let (_, answer) = self.greet(own, pause).await;
@@ -368,22 +372,23 @@ impl Newcomer {
                     Ok(_) => true,
                     Err(error) => error.kind() == io::ErrorKind::ConnectionRefused,
                 };
-                if is_settled || start.elapsed() >= HOME_TRIES {
+                if is_settled || start.elapsed() >= SELF_CHECK_RETRY_TIME {
                     return self.check_unique(own, &answer);
                 }
-                pause = FIRST_PAUSE;
+                pause = MIN_PAUSE;
             }
         };
-        let looked = tokio::time::timeout(HOME_PATIENCE, looked).await;
-        looked.unwrap_or(Ok(()))
+        let checked = tokio::time::timeout(SELF_CHECK_TIMEOUT, checked).await;
+        checked.unwrap_or(Ok(()))
     }
 
-    /// Fails if whoever is at the address of a founder has the id of this one, and is not this process at its own.
+    /// Fails if the process at founder `id`'s address has this member's ID, unless it is this process at its own
+    /// address.
     fn check_unique(&self, id: u64, answer: &io::Result<Answer>) -> Result<(), String> {
         let own = self.own.member_id;
-        let is_home = |there: &Greeting| id == own && there.process == self.process;
+        let is_this_process = |there: &Greeting| id == own && there.process == self.process;
         match answer {
-            Ok(Answer::Greeting(there)) if there.member_id == own && !is_home(there) => {
+            Ok(Answer::Greeting(there)) if there.member_id == own && !is_this_process(there) => {
                 Err(format!(
                     "the process at the address of member {id:x} has the same ID as this one, {own:x}. {COPIED_FLAGS}"
                 ))
@@ -392,8 +397,8 @@ impl Newcomer {
         }
     }
 
-    /// Takes over what one of the others says to a founder.
-    async fn heed(&self, id: u64, answer: io::Result<Answer>) -> Verdict {
+    /// Handles another member's response to this founder's greeting.
+    async fn handle_greeting(&self, id: u64, answer: io::Result<Answer>) -> Verdict {
         match answer {
             Ok(Answer::Greeting(greeting)) if greeting.known => Verdict::Known,
             Ok(Answer::Greeting(greeting)) if greeting.begun => {
@@ -407,8 +412,8 @@ impl Newcomer {
                 }
             }
             Ok(Answer::Greeting(greeting)) => {
-                self.hear_of_stranger(greeting.stranger);
-                // Founders that were here together may go ahead of this one and vote.
+                self.note_stranger(greeting.stranger);
+                // A founder that was waiting together with this one may have started first and voted. That is no doubt.
                 let ahead = self.waiting.lock().contains(&id);
                 let there = greeting.member_id;
                 let why = if there == id {
@@ -441,11 +446,11 @@ impl Newcomer {
 
     async fn ask(&self, own: Identity, to: u64, lane: Lane, ask: Ask) -> io::Result<Answer> {
         let asked = async { ask_once(self.connect.open(own, to, lane).await?, ask).await };
-        let answered = tokio::time::timeout(ANSWER_PATIENCE, asked).await;
+        let answered = tokio::time::timeout(RESPONSE_TIMEOUT, asked).await;
         answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Joins the running cluster as the member that has this one's address, or in place of it.
+    /// Joins the running cluster as the member that has this one's address, or as its replacement.
     ///
     /// `known` is what `find` returned. It may be outdated, so `find` is called again before each further attempt.
     /// Waits for `wait` before another member is replaced.
@@ -455,20 +460,20 @@ impl Newcomer {
         find: &Find<'_>,
         wait: Duration,
     ) -> Result<InitialState, String> {
-        let state = self.take_place(known, find, wait).await;
+        let state = self.join_with_retries(known, find, wait).await;
         self.decided.cancel();
         state
     }
 
-    async fn take_place(
+    async fn join_with_retries(
         &self,
         known: Known,
         find: &Find<'_>,
         mut wait: Duration,
     ) -> Result<InitialState, String> {
         let start = Instant::now();
-        let until = start + wait + PLACE_PATIENCE;
-        let mut log_at = start + TELL_EVERY;
+        let until = start + wait + JOIN_TIMEOUT;
+        let mut log_at = start + LOG_INTERVAL;
         let mut known = Ok(known);
         loop {
             let reason = match known {
@@ -509,10 +514,10 @@ impl Newcomer {
                 ));
             }
             if Instant::now() >= log_at {
-                log_at += TELL_EVERY;
+                log_at += LOG_INTERVAL;
                 warn!(reason, "cannot join the cluster yet; trying again");
             }
-            sleep((start.elapsed() / 10).clamp(FIRST_PAUSE, LONGEST_PAUSE)).await;
+            sleep((start.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE)).await;
             known = find().await;
         }
     }
@@ -522,8 +527,8 @@ impl Newcomer {
         let id = former.own.member_id;
         let verdict = former.ask_for_place(former.own, Change::Begin(id)).await;
         let found = match verdict {
-            // The leader may be the member in question, which is not asked. Greet it under its own ID: a founder that
-            // waits there would take any other ID for a sign of a running cluster.
+            // The member at that address may be the leader, which was not asked. Greet it under its own ID: a founder
+            // that waits there would treat any other ID as a sign of a running cluster.
             Verdict::Open(_) | Verdict::Doubt(_) => {
                 let (_, answer) = former.greet(id, Duration::ZERO).await;
                 matches!(answer, Ok(Answer::Greeting(there)) if there.member_id == id)
@@ -558,12 +563,12 @@ impl Newcomer {
         }
     }
 
-    /// Has the leader decide about this member, whichever of the others that is.
+    /// Asks the leader to admit this member. Sends the request to all other members, because the leader is unknown.
     pub async fn ask_for_place(&self, own: Identity, change: Change) -> Verdict {
         self.ask_leader(own, change, false).await
     }
 
-    /// The same. With `at_address`, the leader also looks whether this member is at the address of the one it replaces.
+    /// With `at_address`, the leader also checks that this process is at the address of the member that it replaces.
     async fn ask_leader(&self, own: Identity, change: Change, at_address: bool) -> Verdict {
         let change = MemberChange {
             change: Some(change),
@@ -585,9 +590,9 @@ impl Newcomer {
                 Ok(Answer::Refusal(refusal)) => match refusal.error() {
                     Some(ApiError::MemberExist) => return Verdict::Known,
                     Some(ApiError::MemberNotFound) => return Verdict::Gone,
-                    // So says the leader: there is nobody else to wait for.
+                    // Only the leader sends this error, so the other responses do not matter.
                     Some(ApiError::Unhealthy) => return Verdict::Open(refusal.reason),
-                    // It says more than that another member cannot be reached.
+                    // A refusal is more informative than a connection error, so keep it as the reason.
                     _ => (reason, is_refused) = (refusal.reason, true),
                 },
                 Ok(_) => reason = "unexpected response".into(),
@@ -598,10 +603,9 @@ impl Newcomer {
         Verdict::Open(reason)
     }
 
-    /// Returns true if one of the others says that `member` is none of theirs: it was removed, or their cluster is
-    /// another one.
+    /// Returns true if another member rejects `member`, because it was removed or belongs to a different cluster.
     pub async fn disown(&self, member: Identity) -> bool {
-        // A founder that waits would take a greeting for that of another one.
+        // Send a ping: a waiting founder would treat a greeting as coming from another founder.
         let asked = self.others.iter().map(|id| {
             let ping = Ask::Ping(Ping {});
             self.ask(member, *id, Lane::Hello, ping)

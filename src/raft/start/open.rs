@@ -1,4 +1,4 @@
-//! The storage of a member, opened and checked: log, engine and machine, and whether they belong together.
+//! Opens a member's log, engine and state machine, and checks that they belong together.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,16 +40,16 @@ pub struct Opened {
     pub identity: Identity,
     /// The number of this start.
     pub start: u64,
-    /// Set if the cluster is to be started.
+    /// Set if this member must found the cluster.
     pub plan: Option<Plan>,
     pub log: Arc<Log>,
     pub state: Arc<State>,
     /// Absent if the engine does not outlive the process.
     pub checkpoint: Option<CheckpointPlace>,
-    /// The last entry in an engine that took another one's place, if the log has not followed yet; else 0.
+    /// If a snapshot replaced the engine and the log has not caught up, the engine's last applied index; otherwise 0.
     pub ahead_of_log: u64,
     pub free_space: Arc<FreeSpace>,
-    /// Last, so that all else is closed when the next one may come in.
+    /// Declared last, so that everything else is closed before the directory is unlocked.
     pub dir: DataDir,
 }
 
@@ -83,7 +83,7 @@ impl Opened {
         }
         let was_replaced = successor::settle(&**disk, &dir.snap)?;
         let free_space = Arc::new(FreeSpace::new(disk.clone(), &dir.member, &dir.wal, true));
-        // The reserve exists before anything else takes disk space.
+        // Allocate the reserve before anything else takes disk space.
         free_space.measure(0);
         let tables = open_tables(options, environment, &dir, &log, &free_space)?;
         let checkpoint = (options.engine != engine::Kind::Memory).then(|| CheckpointPlace {
@@ -102,7 +102,7 @@ impl Opened {
             None => Machine::restore(&*tables, &options.machine)?,
         };
         let applied = machine.applied().as_ref().map(entry::log_id_from);
-        check_whole(&dir.snap, applied, tables.flushed())?;
+        check_complete_flush(&dir.snap, applied, tables.flushed())?;
         let (last, purged) = log.bounds();
         let place = &options.data_dir;
         let term_at = |at| log.term_at(at);
@@ -132,8 +132,8 @@ impl Opened {
         })
     }
 
-    /// Begins the log of a cluster of one, as if its member had lost the election of term 1. As in etcd, where nobody
-    /// can win that one, the first leader is then that of term 2.
+    /// Initializes the log of a single-member cluster as if the member had lost the election of term 1. The first
+    /// leader then has term 2, as in etcd.
     pub fn found_alone(&self) -> Result<(), Fault> {
         let members = self.plan.as_ref().map(|plan| &plan.members);
         let alone = members.filter(|members| members.len() == 1);
@@ -143,11 +143,11 @@ impl Opened {
         }
     }
 
-    /// Fails if the other members have a leader: if this one went on without them, it would answer differently.
+    /// Fails if the other members have a leader: continuing without them would create a second, diverging cluster.
     pub async fn check_others(
         &self,
         connect: &Arc<dyn Connect>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(), Fault> {
         let members: Vec<_> = {
             let machine = self.state.machine.read();
@@ -155,7 +155,7 @@ impl Opened {
             members.map(|it| (it.id, it.peer_ur_ls.clone())).collect()
         };
         let others = Newcomer::new(self.identity, members, connect.clone());
-        match tokio::time::timeout(patience, others.have_leader()).await {
+        match tokio::time::timeout(timeout, others.have_leader()).await {
             Ok(true) => Err(Fault::Refused(
                 "--force-new-cluster: the other members have a leader, and this one would become a second cluster with \
                  the same clients. Start it without the flag, or stop the others first"
@@ -165,11 +165,11 @@ impl Opened {
         }
     }
 
-    /// Makes this member the only one, from the end of its log on. Whatever stands there counts as committed: some
-    /// of it may have been answered.
+    /// Makes this member the only one, by appending a membership entry. All entries in the log count as committed,
+    /// because some of them may have been acknowledged to clients.
     ///
-    /// This entry reuses the last term, so another member may have a different entry with the same term and index. The two
-    /// logs never meet: the entry also gives the cluster another incarnation, and the former members are refused.
+    /// This entry reuses the last term, so another member may have a different entry with the same term and index. The
+    /// logs never conflict: the entry also gives the cluster a new incarnation, and the former members are rejected.
     pub fn force_sole_member(&self) -> Result<(), Fault> {
         let own = self.identity.member_id;
         let machine = self.state.machine.read();
@@ -198,7 +198,7 @@ impl Opened {
     }
 }
 
-/// Opens the engine. What it is given never goes further than what the log has on its disk.
+/// Opens the engine and its write buffer, which flushes only what is durable in the log.
 fn open_tables(
     options: &Options,
     environment: &Environment,
@@ -207,9 +207,10 @@ fn open_tables(
     free_space: &Arc<FreeSpace>,
 ) -> Result<Arc<Tables>, Fault> {
     let disk = &environment.disk;
-    // With a checkpoint it is known which pairs there must be; `CheckpointPlace::restore` and the audit see to it.
-    let is_counted = !storage::checkpoint::exists(&**disk, &dir.snap)?;
-    let engine = disk.open_engine(options.engine, &dir.snap, is_counted)?;
+    // A checkpoint lists the pairs that must exist, so the engine can skip its own full check.
+    // `CheckpointPlace::restore` and the audit verify them.
+    let verify_engine = !storage::checkpoint::exists(&**disk, &dir.snap)?;
+    let engine = disk.open_engine(options.engine, &dir.snap, verify_engine)?;
     let (log, fatal) = (log.clone(), environment.fatal.clone());
     let tables = Tables::open(
         engine,
@@ -248,8 +249,13 @@ fn open_wal(
     Ok(opened)
 }
 
-/// The machine's mark and the engine's own record are at the two ends of what is written together.
-fn check_whole(engine: &Path, applied: Option<entry::LogId>, recorded: u64) -> Result<(), Fault> {
+/// Detects a partial flush. The state machine's applied index is written first and the engine's count record last, so
+/// both must name the same entry.
+fn check_complete_flush(
+    engine: &Path,
+    applied: Option<entry::LogId>,
+    recorded: u64,
+) -> Result<(), Fault> {
     let applied = applied.map_or(0, |id| id.index());
     match applied == recorded {
         true => Ok(()),
@@ -260,8 +266,8 @@ fn check_whole(engine: &Path, applied: Option<entry::LogId>, recorded: u64) -> R
     }
 }
 
-/// Data without a log. The log is gone if the file that was beside it is still there. If that is missing as well, the
-/// disk may only not be mounted yet.
+/// The error for data without a log. If the `pair` file is still in the log's directory, the log is lost. Otherwise,
+/// its disk may just not be mounted yet.
 fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
     let place = dir.wal.display();
     let left = disk.list(&dir.wal).unwrap_or_default();
@@ -276,7 +282,7 @@ fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
     ))
 }
 
-/// A log that goes on where data ended which is not there. It may come back like the other.
+/// The error for a non-empty log without data. The data's disk may just not be mounted yet.
 fn lost_data(options: &Options, dir: &DataDir) -> Fault {
     Fault::Refused(format!(
         "there is a log in {}, but no data in {}: is its disk mounted? If the data is lost and other members have it, \
@@ -286,9 +292,9 @@ fn lost_data(options: &Options, dir: &DataDir) -> Fault {
     ))
 }
 
-/// A log that holds nothing yet is one whose member stopped early. A founder begins now, if the flags still
-/// describe it, or what it has noted of the others. Whoever was added, or was put in another one's place, goes on
-/// waiting to hear from the others. So does who has voted: there is a cluster then, whatever the flags describe.
+/// Decides whether this member founds the cluster. That requires an empty log, which is new or left from a start that
+/// stopped early, and flags or a saved list of founders that still describe this member. An added or replacement member
+/// waits for the others instead. So does a member that has voted, because a cluster then exists.
 fn plan_for(
     options: &Options,
     recovered: &Recovered,
@@ -305,7 +311,7 @@ fn plan_for(
     }
     let plan = match (planned, options.initial.state) {
         (Some(plan), _) => plan,
-        // It was added to a running cluster and has heard nothing yet.
+        // The member was added to a running cluster and has received nothing yet.
         (None, InitialState::Existing(_)) => return Ok(None),
         (None, InitialState::New) => options.initial.plan()?,
     };

@@ -1,8 +1,8 @@
-//! Tells whether a log and an engine belong together.
+//! Checks that a log and an engine belong together.
 //!
-//! Clusters that were made with the same flags have the same numbers, and entries at the same places. Once a disk or a
-//! copy was taken for another's, nothing else would tell whose log stands beside an engine. So both directories have the
-//! same random number; where one of them has none, it gets the other's.
+//! Clusters created with the same flags have the same IDs, and entries with the same terms and indexes. If disks or
+//! copies are mixed up, nothing else would show that a log belongs to another engine. So both directories store the
+//! same random number. If one of them has no number, it gets that of the other.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ use crate::storage::wal::PAIR;
 /// The length of the file: the number and its checksum, in hexadecimal digits.
 const BYTES: usize = 16 + 1 + 8 + 1;
 
-/// Refuses a log and an engine that both are there, and belong to others.
+/// Rejects a log and an engine with different numbers. Writes the number where it is missing.
 pub fn check(disk: &dyn Disk, dir: &DataDir) -> Result<(), Fault> {
     let dirs = [&*dir.wal, &*dir.snap];
     let known = [read(disk, dirs[0])?, read(disk, dirs[1])?];
@@ -36,7 +36,7 @@ pub fn check(disk: &dyn Disk, dir: &DataDir) -> Result<(), Fault> {
     };
     for (place, _) in dirs.iter().zip(known).filter(|(_, known)| known.is_none()) {
         if let Err(fault) = write(disk, place, number) {
-            // All else is as it was, and the next start tries again.
+            // Not fatal: nothing else has changed, and the next start tries again.
             warn!(error = %fault, "cannot save which data the log belongs to; the next start tries again");
         }
     }
@@ -49,7 +49,7 @@ fn text(number: u64) -> String {
     format!("{digits} {sum:08x}\n")
 }
 
-/// The number in a directory. One that a crash or the disk has spoiled is none.
+/// Reads the number in a directory. A torn or corrupt file counts as missing.
 fn read(disk: &dyn Disk, dir: &Path) -> storage::Result<Option<u64>> {
     let file = match disk.open(&dir.join(PAIR), false) {
         Err(fault) if is_missing(&fault) => return Ok(None),
@@ -77,14 +77,14 @@ mod tests {
     use crate::storage::disk::sim::SimDisk;
 
     #[test]
-    fn a_log_and_an_engine_of_others_are_refused_and_what_is_spoiled_is_mended() {
+    fn mismatched_log_and_engine_are_rejected_and_a_corrupt_file_is_rewritten() {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
         let open = |name: &str| DataDir::open(&*disk, Path::new(name), None).expect("a directory");
         let (one, other) = (open("/one"), open("/other"));
         for dir in [&one, &other, &one] {
             check(&*disk, dir).expect("they began together");
         }
-        let spoil = |dir: &Path| {
+        let corrupt = |dir: &Path| {
             let file = disk.open(&dir.join(PAIR), false).expect("it is there");
             file.write_at(b"x", 3).expect("written");
         };
@@ -92,7 +92,7 @@ mod tests {
             let before = read(&*disk, &one.wal)
                 .expect("read")
                 .or(read(&*disk, &one.snap).expect("read"));
-            spoil(place);
+            corrupt(place);
             check(&*disk, &one).expect("the other one is whole");
             assert_eq!(read(&*disk, place).expect("read"), before);
         }

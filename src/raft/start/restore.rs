@@ -1,14 +1,12 @@
-//! A data directory made from a snapshot: the first one of a member of a new cluster.
+//! Restores a snapshot into a data directory, for a member of a new cluster.
 //!
-//! The member looks as if its log had been purged right behind its first entry, which named the members, with
-//! everything applied. Each member of the cluster is made from the same snapshot, and then has the same tables;
-//! they elect a leader and go on.
+//! The member looks as if it had applied its initial membership entries and then purged its log. All members are
+//! restored from the same snapshot, so they have the same tables. They elect a leader and continue from there.
 //!
-//! The ID of the new cluster depends on what was restored. Members of the cluster from which the snapshot was taken have
-//! another one, and so do members that are restored from other data: they refuse each other's connections.
+//! The ID of the new cluster depends on the restored data. It differs from that of the snapshot's source cluster, and
+//! from that of members restored from other data. So those members reject each other's connections.
 //!
-//! The log is written first, and that anything is applied last: a directory that was left half filled is
-//! refused when a server is started on it.
+//! The log is written first and the applied index last, so a server rejects a directory from an interrupted restore.
 
 use std::fs;
 use std::io::Read;
@@ -46,13 +44,13 @@ use crate::storage::wal;
 use crate::storage::wal::Position;
 use crate::storage::wal::Wal;
 
-/// The term in which the members were named.
+/// The term of the initial membership.
 const TERM: u64 = 1;
 
-/// Batches, of about a megabyte each, after which it is seen whether the engine still takes them.
+/// Flush after this many batches of about a megabyte each, to detect a failed engine early.
 const FLUSH_BATCHES: usize = 64;
 
-/// What to make of a snapshot.
+/// The options of a restore.
 #[derive(Clone, Debug)]
 pub struct Restore {
     pub data_dir: PathBuf,
@@ -60,12 +58,12 @@ pub struct Restore {
     pub wal_dir: Option<PathBuf>,
     pub initial: Initial,
     pub engine: engine::Kind,
-    /// Revisions to leave out after the snapshot's last. If any, everything before is compacted.
+    /// Revisions to skip after the snapshot's last one. If not zero, all earlier revisions are marked as compacted.
     pub skipped: u64,
 }
 
 impl Restore {
-    /// Finds out who the member is, and that nothing is in its way. Changes nothing.
+    /// Computes the member's identity and checks that the target directories are unused. Changes nothing.
     pub fn plan(self) -> Result<Planned, Fault> {
         for url in &self.initial.advertise_peer_urls {
             initial::check_url(url)?;
@@ -91,7 +89,7 @@ impl Restore {
     }
 }
 
-/// Returns true if `dir` holds nothing, or is not there.
+/// Returns true if `dir` is empty or missing.
 fn is_vacant(dir: &Path) -> bool {
     match fs::read_dir(dir) {
         Ok(mut entries) => entries.next().is_none(),
@@ -99,14 +97,14 @@ fn is_vacant(dir: &Path) -> bool {
     }
 }
 
-/// Returns true if `dir` holds what a file system keeps for itself, and nothing else: it cannot be made, nor removed.
+/// Returns true if `dir` contains only `lost+found`. It is then a mount point, which cannot be created or removed.
 fn is_new_disk(dir: &Path) -> bool {
     let names = fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<_> = names.map(|entry| entry.file_name()).collect();
     names == [LOST_AND_FOUND]
 }
 
-/// Takes away what was made in a directory, and the directory itself if that was made as well.
+/// Removes the contents of `dir`, and also `dir` itself unless it `existed` before the restore.
 fn undo(dir: &Path, existed: bool) -> std::io::Result<()> {
     if !existed {
         return fs::remove_dir_all(dir);
@@ -122,7 +120,7 @@ fn undo(dir: &Path, existed: bool) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A member that can be made.
+/// A restore that has passed its checks.
 pub struct Planned {
     restore: Restore,
     plan: Plan,
@@ -134,19 +132,19 @@ impl Planned {
     pub fn run(&self, status: &Status, snapshot: &mut dyn Read) -> Result<(), ReadError> {
         let dirs = [Some(&self.restore.data_dir), self.restore.wal_dir.as_ref()];
         let dirs = dirs.map(|dir| dir.map(|dir| (dir, dir.exists())));
-        // If this fails, what is there is not ours to take away.
+        // No cleanup if this fails: the files may belong to another process.
         let dir = self.open()?;
         let done = self.fill(&dir, status, snapshot);
         if done.is_err() {
             for (dir, existed) in dirs.into_iter().flatten() {
-                // The failure is the one to report; what cannot be removed does not pass for a member.
+                // Report the original error. A server rejects any files that remain.
                 let _ = undo(dir, existed);
             }
         }
         done
     }
 
-    /// Takes the directory. Another process may have been quicker since nothing was in the way.
+    /// Locks the directory and checks it again: another process may have used it since [`Restore::plan`].
     pub(in crate::raft) fn open(&self) -> Result<DataDir, Fault> {
         let Restore {
             data_dir, wal_dir, ..
@@ -156,7 +154,7 @@ impl Planned {
         missing.retain(|dir| !dir.exists());
         let opened = DataDir::open(&RealDisk, data_dir, wal_dir.as_deref());
         if let Err(Fault::Io { .. }) = &opened {
-            // What was made until then would be in the way of the next attempt. Only empty ones go.
+            // Directories created so far would block the next attempt. `remove_dir` only removes empty ones.
             for dir in missing {
                 fs::remove_dir(dir).ok();
             }
@@ -187,7 +185,7 @@ impl Planned {
             engine::open(self.restore.engine, &dir.snap)?,
             buffer::Options::default(),
             Box::new(|| u64::MAX),
-            // The next flush tells as well.
+            // The next flush returns the same fault.
             Box::new(|_| {}),
         )?;
         info!("Trimming membership information from the backend...");
@@ -214,11 +212,11 @@ impl Planned {
         let record = entry::membership_record(&membership);
         let skipped = self.restore.skipped;
         let last = founding::found(&tables, status, context, &record, skipped)?;
-        self.tell(identity, status.revision);
+        self.log_result(identity, status.revision);
         tables.write(last, start.index);
         tables.flush()?;
         tables.close()?;
-        // An older log elsewhere would go on where the snapshot ends, if it could.
+        // Pair the log with the engine, so that an older log from elsewhere is never applied to this snapshot.
         pair::check(&RealDisk, dir)?;
         Ok(())
     }
@@ -233,17 +231,17 @@ impl Planned {
         }
     }
 
-    /// A log that holds nothing and goes on behind `start`.
+    /// Creates an empty log that continues after `start`.
     fn write_log(&self, dir: &Path, identity: Identity, start: Position) -> Result<(), Fault> {
         let options = wal::Options {
             cluster_id: identity.cluster_id,
             member_id: identity.member_id,
             ..wal::Options::default()
         };
-        // The close tells as well.
+        // `close` returns the same fault.
         let (log, _) = Wal::open(Arc::new(RealDisk), dir, options, Box::new(|_| {}))?;
         log.purge(start);
-        // Nobody can be elected in this term any more: it has a leader, whoever that was.
+        // Save a vote for an arbitrary member, so that no election can succeed in this term.
         let first = self.plan.members.keys().next();
         let leader = RaftLeaderId::new(start.term, first.copied().unwrap_or_default());
         let vote = Vote::from_leader_id(leader, false);
@@ -253,8 +251,8 @@ impl Planned {
         log.close()
     }
 
-    /// Logs what became of the cluster whose last revision was `latest`, as etcdutl does.
-    fn tell(&self, identity: Identity, latest: i64) {
+    /// Logs the revision bump and the new members, as etcdutl does. `latest` is the snapshot's last revision.
+    fn log_result(&self, identity: Identity, latest: i64) {
         let skipped = self.restore.skipped;
         if skipped > 0 {
             let first = latest.saturating_add_unsigned(skipped);

@@ -1,13 +1,12 @@
-//! Numbers the starts of a member, so that older data is noticed.
+//! Numbers the starts of a member, to detect a start with outdated data.
 //!
-//! A member may start with an older copy of its data: the one of yesterday's image, or the one below a mount point. It has
-//! then forgotten entries that it acknowledged, and votes. So each start gets a higher number, which is saved before the
-//! member sends anything, and which the member publishes to the cluster. A copy that was made before the last start
-//! continues with a number that was used already.
+//! A member may start with an older copy of its data, such as yesterday's disk image or the files below a mount point.
+//! It has then forgotten votes and acknowledged entries. So each start gets a higher number, which is saved before the
+//! member sends anything and is published to the cluster. A copy from before the last start reuses a number.
 //!
-//! The count is saved beside the log, which it protects: a data directory without the log may be lost or older.
+//! The count is saved in the log's directory, because it protects the log. The data directory may be on another disk.
 //!
-//! The upper half of a number is the count, and the lower half is random: two starts with one count are not the same.
+//! The upper half of a number is the count. The lower half is random, to distinguish two starts with the same count.
 
 use std::path::Path;
 
