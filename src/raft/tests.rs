@@ -1,5 +1,4 @@
-//! Whole members in this process: on real directories, with the memory engine or sled, and several of
-//! them connected by pipes.
+//! Tests of complete members in one process. They use real directories, and in-memory pipes to reach each other.
 
 mod cluster;
 mod exchange;
@@ -90,7 +89,7 @@ use crate::storage::engine::Kind;
 use crate::storage::engine::memory::Memory;
 use crate::util::clock::RealClock;
 
-/// A directory that goes away with the test.
+/// A temporary directory, removed on drop.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -126,7 +125,7 @@ impl Drop for Scratch {
     }
 }
 
-/// What was said to be fatal.
+/// The fatal errors that a member has reported.
 type Reasons = Arc<Mutex<Vec<String>>>;
 
 fn environment() -> (Environment, Reasons) {
@@ -206,7 +205,7 @@ fn removal(node: &Node) -> MemberChange {
     }
 }
 
-/// Value of a key, or nothing.
+/// The value of a key, or an empty string if it is missing.
 fn get(node: &Node, key: &str) -> String {
     let request = RangeRequest {
         key: key.into(),
@@ -219,7 +218,7 @@ fn get(node: &Node, key: &str) -> String {
     })
 }
 
-/// Runs `work` on a runtime that ends with it, as in a crash: nothing is shut down.
+/// Runs `work` and then drops its runtime without a shutdown, which simulates a crash.
 fn until_crash<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -232,11 +231,11 @@ fn live_keys(node: &Node) -> u64 {
     node.machine().store.live_keys()
 }
 
-/// A disk whose engine does nothing of what is held. It tells which thread has opened that.
+/// A disk whose engine blocks flushes or reads while their flag is set. Records the thread that opened the engine.
 #[derive(Clone, Default)]
 pub struct Held {
     flushes: Arc<AtomicBool>,
-    /// Whether the last flush was held.
+    /// Whether the last flush was blocked.
     is_stuck: Arc<AtomicBool>,
     pub reads: Arc<AtomicBool>,
     opener: Arc<OnceLock<ThreadId>>,
@@ -279,7 +278,8 @@ impl Disk for Held {
 
 struct HeldEngine(Memory, Held);
 
-/// Returns true once `held` is let go. Not never: a member that waits for it on its only thread could not let it go.
+/// Waits until `held` is cleared. Returns false after 20 seconds: a member that blocks its only thread here would
+/// otherwise deadlock the test.
 fn is_let_go(held: &AtomicBool) -> bool {
     let start = Instant::now();
     while held.load(Ordering::SeqCst) && start.elapsed() < Duration::from_secs(20) {
@@ -345,7 +345,7 @@ impl Engine for HeldEngine {
 }
 
 #[tokio::test]
-async fn an_engine_that_is_behind_keeps_writes_waiting_and_nobody_else() {
+async fn slow_engine_blocks_writes_but_not_other_tasks() {
     let scratch = Scratch::new();
     let held = Arc::new(AtomicBool::new(true));
     let (mut environment, _) = environment();
@@ -354,7 +354,7 @@ async fn an_engine_that_is_behind_keeps_writes_waiting_and_nobody_else() {
         ..Held::default()
     });
     let mut options = scratch.options(Kind::Memory);
-    // The puts begin together, and the last one waits for all others.
+    // The puts start together, so the last one needs a long timeout: it waits for all others.
     options.timing.election = Duration::from_secs(10);
     let node = Node::start(options, environment).await;
     let node = node.expect("a sound member");
@@ -373,7 +373,7 @@ async fn an_engine_that_is_behind_keeps_writes_waiting_and_nobody_else() {
     node.shutdown().await;
 }
 
-/// Has a leader with lease 7 do `work` while its engine is stuck: more is committed than it has applied.
+/// Runs `work` on a leader with lease 7 while its engine is blocked, so that it has committed more than it has applied.
 async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&Node)) {
     let scratch = Scratch::new();
     let (mut environment, _) = environment();
@@ -383,7 +383,7 @@ async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&Node)) {
     };
     environment.disk = Arc::new(disk.clone());
     let mut options = scratch.options(Kind::Memory);
-    // The puts that fill the engine have the more time.
+    // This also lengthens the request timeout for the puts that fill the write buffer.
     options.timing.election = Duration::from_secs(2);
     let node = Node::start(options, environment).await;
     let node = node.expect("a sound member");
@@ -394,7 +394,7 @@ async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&Node)) {
     let value = "v".repeat(1 << 20);
     let puts = (0..40).map(|key| node.propose(put(&key.to_string(), &value), Caller::default()));
     let worked = async {
-        // Until the engine is stuck, it makes room again.
+        // Until the engine is blocked, it keeps draining the write buffer.
         let is_stuck = || disk.is_stuck.load(Ordering::SeqCst);
         until("it is full", || is_stuck() && !node.tables().has_room()).await;
         let behind = || node.status().committed > node.status().applied;
@@ -407,7 +407,7 @@ async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&Node)) {
     node.shutdown().await;
 }
 
-/// A stream may have many leases to renew, and all must have their turn in time.
+/// One stream may renew many leases, and each renewal must be handled in time.
 #[tokio::test]
 async fn a_leader_that_is_behind_renews_many_leases() {
     let held = Arc::new(AtomicBool::new(false));
@@ -435,7 +435,7 @@ async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
         let committed = node.status().committed;
         let mut later = std::pin::pin!(node.propose(put("later", ""), Caller::default()));
         assert!((&mut later).now_or_never().is_none());
-        // A lease does not wait for so long.
+        // Unlike a watch, a lease renewal does not wait until everything is applied.
         node.renew(LeaseId(7), None).await.expect("it leads");
         let mut start = std::pin::pin!(node.watch_start(request));
         let longer_than_a_lease = node.timing().election * 3 / 4;
@@ -452,7 +452,7 @@ async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
 }
 
 #[tokio::test]
-async fn a_lease_is_not_renewed_behind_its_end() {
+async fn lease_is_not_renewed_after_its_revocation() {
     let held = Arc::new(AtomicBool::new(false));
     while_behind(&held, async |node| {
         let epoch = node.machine().auth.epoch();
@@ -484,7 +484,7 @@ async fn the_log_is_purged_behind_snapshots() {
     for number in 0..800 {
         put_at(&node, "k", &number.to_string()).await;
     }
-    // Kept below a snapshot, between two snapshots, and what openraft waits for before it purges.
+    // The catch-up entries, the entries between two snapshots, and those that openraft collects before it purges.
     let bound = 20 + 50 + 256 + 50;
     until("purged", || {
         let (last, purged) = purged(&node);
@@ -504,7 +504,7 @@ async fn the_log_is_purged_behind_snapshots() {
 }
 
 #[test]
-fn a_start_lets_nothing_go_that_the_engine_does_not_have() {
+fn restart_purges_no_entries_that_the_engine_has_not_flushed() {
     let scratch = Scratch::new();
     let mut options = scratch.options(Kind::Redb);
     options.tables.interval = Duration::from_secs(3600);
@@ -531,11 +531,11 @@ fn a_start_lets_nothing_go_that_the_engine_does_not_have() {
 }
 
 #[tokio::test]
-async fn a_sole_voter_reads_nothing_older_than_what_is_committed() {
+async fn linearizable_read_on_a_sole_voter_waits_for_committed_entries() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     node.read_index().await.expect("it leads by itself");
-    // So it is when another voter was removed a moment ago: that one may have answered what is not applied here yet.
+    // This happens just after another voter was removed: it may have acknowledged writes that are not applied here yet.
     let next = entry::log_id(node.term(), node.status().applied + 1);
     let mut log = LogStore {
         log: node.log().clone(),
@@ -549,9 +549,9 @@ async fn a_sole_voter_reads_nothing_older_than_what_is_committed() {
     node.shutdown().await;
 }
 
-/// The short cut of a sole voter is none if openraft's own work comes first.
+/// The sole voter's fast path is useless if openraft's own work runs first.
 #[tokio::test]
-async fn a_lone_write_is_answered_before_openraft_goes_on() {
+async fn sole_voter_replies_before_openraft_continues() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     node.read_index().await.expect("it leads by itself");
@@ -563,13 +563,13 @@ async fn a_lone_write_is_answered_before_openraft_goes_on() {
         let known = known.map_or(0, |last| last.index());
         quick += u32::from(known < node.status().applied);
     }
-    // A disk that was slow for a moment has the log's thread write.
+    // Not every write is fast: after a few slow syncs, the log's thread writes instead of the caller.
     assert!(quick > 0, "each answer waited for openraft");
     node.shutdown().await;
 }
 
 #[tokio::test]
-async fn many_proposals_travel_in_few_entries_and_each_is_answered() {
+async fn concurrent_proposals_are_batched_and_each_gets_a_reply() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let mut cursor = node.history().tip();
@@ -620,7 +620,7 @@ async fn requests_are_measured_as_etcd_measures_them() {
 }
 
 #[tokio::test]
-async fn reads_wait_for_a_leader_that_has_applied_its_own_entry() {
+async fn linearizable_reads_wait_until_the_leader_has_applied_its_own_entry() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let reads: Vec<_> = (0..100)
@@ -658,7 +658,7 @@ async fn an_entry_that_cannot_be_applied_is_fatal() {
 }
 
 #[tokio::test]
-async fn a_long_proposal_takes_room_until_its_turn_and_its_answer() {
+async fn large_proposal_holds_capacity_until_it_is_dequeued_and_answered() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let before = put_at(&node, "k", "v").await;
@@ -684,9 +684,9 @@ async fn a_long_proposal_takes_room_until_its_turn_and_its_answer() {
     assert!(!node.has_long_proposals());
 }
 
-/// What it writes again can be much longer than the request, but has a limit of its own.
+/// The values that `ignore_value` rewrites can be much larger than the request, but they have their own limit.
 #[tokio::test]
-async fn a_transaction_that_keeps_many_values_leaves_capacity_to_others() {
+async fn transaction_with_many_ignore_value_puts_leaves_capacity_for_others() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let keep = |number: usize| RequestOp {
@@ -763,7 +763,7 @@ async fn only_long_responses_to_writes_wait_for_each_other() {
 }
 
 #[tokio::test]
-async fn the_end_of_consensus_is_fatal_unless_it_was_asked_for() {
+async fn raft_stopping_is_fatal_except_during_shutdown() {
     let scratch = Scratch::new();
     let (environment, reasons) = environment();
     let options = scratch.options(Kind::Memory);
@@ -817,18 +817,18 @@ fn refusal(result: Result<Node, Fault>) -> String {
     }
 }
 
-/// Members that reach each other through pipes in this process, but for those whose token is cancelled: they
-/// reach the others, and nobody reaches them. The last ones have not begun.
+/// A network of in-process pipes. Holds the running members, a token for each member, and the newcomers, all by ID.
+/// Cancelling a member's token cuts its incoming connections; it can still reach the others.
 #[derive(Clone, Default)]
 struct Net(
     Arc<Mutex<HashMap<u64, Node>>>,
     Arc<Mutex<HashMap<u64, CancellationToken>>>,
     Arc<Mutex<HashMap<u64, Arc<Newcomer>>>>,
-    /// How long anything takes from one member to another.
+    /// The one-way latency between members.
     Duration,
 );
 
-/// The ends of a pipe that is `way` long.
+/// The two ends of a pipe with the one-way latency `way`.
 fn pipe(way: Duration) -> (DuplexStream, DuplexStream) {
     let (near, far) = tokio::io::duplex(1 << 16);
     if way.is_zero() {
@@ -892,7 +892,7 @@ impl Connect for Net {
 }
 
 impl Net {
-    /// Starts a member that the others reach from now on.
+    /// Starts a member and makes it reachable.
     async fn start(&self, options: Options) -> Node {
         self.start_on(Arc::new(RealDisk), options).await
     }
@@ -917,7 +917,7 @@ impl Net {
         self.found_with(scratch, members, |_| {}).await
     }
 
-    /// The same, with other options.
+    /// Starts the founders of a cluster, with options changed by `adapt`.
     async fn found_with(
         &self,
         scratch: &Scratch,
@@ -935,7 +935,7 @@ impl Net {
     }
 }
 
-/// One of the founders, with a directory of its own.
+/// The options of one founder, with its own directory.
 fn founder(scratch: &Scratch, number: usize, members: usize) -> Options {
     let name = |number| format!("m{number}=http://m{number}:1");
     let cluster: Vec<String> = (1..=members).map(name).collect();
@@ -950,19 +950,19 @@ fn founder(scratch: &Scratch, number: usize, members: usize) -> Options {
     options
 }
 
-/// For members whose leader is to stay, though all of them stand still for a moment.
+/// Sets a long election timeout, so that a short pause of the process does not change the leader.
 fn steady(options: &mut Options) {
     options.timing.election = Duration::from_secs(2);
 }
 
-/// Position of the leader, which is none while nobody answers it.
+/// Waits for a leader that has a quorum, and returns its index in `nodes`.
 async fn leader(nodes: &[Node]) -> usize {
     let leads = || nodes.iter().position(Node::is_leader);
     until("a leader", || leads().is_some()).await;
     leads().expect("a leader")
 }
 
-/// Waits until all have applied the same, and compares what they have come to.
+/// Waits until all members have the same applied index, and asserts that their state hashes are equal.
 async fn until_equal(nodes: &[Node]) {
     let applied = |node: &Node| node.status().applied;
     let is_equal = || {
@@ -1016,7 +1016,7 @@ async fn other_tasks_run_while_values_are_loaded() {
     };
     assert_eq!(reply.prev_kv.expect("there was one").value, "old");
 
-    // The transaction cannot be applied without the value. It was not loaded before, as in an entry of another member.
+    // Applying the transaction needs the value. It is not preloaded, like in an entry proposed by another member.
     hold().await;
     let txn = txn_if("k", "new", put_op("done", "yes"));
     let committed = async {
@@ -1030,7 +1030,7 @@ async fn other_tasks_run_while_values_are_loaded() {
     node.shutdown().await;
 }
 
-/// The transaction compares the values of a range, so that it is heavy.
+/// The transaction compares the values of a range, which makes it a heavy write.
 #[tokio::test]
 async fn a_canceled_transaction_keeps_its_permit_until_it_is_applied() {
     let scratch = Scratch::new();

@@ -1,4 +1,4 @@
-//! openraft's own suite, and what the log promises beyond it.
+//! Runs openraft's storage test suite, and tests the log's additional guarantees.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -33,7 +33,7 @@ use crate::storage::disk::RealDisk;
 use crate::storage::disk::sim::SimDisk;
 use crate::storage::wal;
 
-/// A directory that goes away with the test.
+/// A temporary directory, removed on drop.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -80,7 +80,7 @@ impl Drop for Scratch {
     }
 }
 
-/// The least that the suite takes for a state machine.
+/// The minimal state machine that openraft's suite needs.
 #[derive(Clone, Default)]
 struct Reference {
     applied: Option<LogId>,
@@ -209,7 +209,7 @@ async fn memory_is_bounded_and_old_entries_come_from_the_disk() {
 }
 
 #[tokio::test]
-async fn what_waits_to_be_applied_leaves_the_memory_unless_somebody_waits_for_it() {
+async fn unapplied_entries_are_evicted_from_memory_unless_they_have_a_waiter() {
     let scratch = Scratch::new();
     let mut store = scratch.open(15_000);
     let left = |store: &LogStore| store.log.state.lock().tail.len();
@@ -246,7 +246,7 @@ async fn a_message_is_bounded_in_bytes_and_never_empty() {
 }
 
 #[tokio::test]
-async fn what_was_written_is_there_after_a_restart() {
+async fn entries_vote_and_commit_index_survive_a_restart() {
     let scratch = Scratch::new();
     let mut store = scratch.open(1 << 20);
     fill(&mut store, 0..20).await;
@@ -298,7 +298,7 @@ async fn a_file_that_cannot_be_opened_is_not_damaged() {
 }
 
 #[tokio::test]
-async fn what_was_cut_off_is_gone_for_good_once_the_log_is_settled() {
+async fn truncation_is_durable_once_the_log_is_settled() {
     let (disk, dir) = (SimDisk::new(1), Path::new("/wal"));
     let mut store = open(Arc::new(disk.clone()), dir, options(), 1 << 20);
     fill(&mut store, 0..20).await;
@@ -317,7 +317,7 @@ async fn what_was_cut_off_is_gone_for_good_once_the_log_is_settled() {
 }
 
 #[tokio::test]
-async fn the_log_goes_on_after_a_snapshot_that_ends_in_an_earlier_term() {
+async fn log_continues_after_a_snapshot_that_ends_in_an_earlier_term() {
     let scratch = Scratch::new();
     let mut store = scratch.open(1 << 20);
     fill(&mut store, 0..10).await;
@@ -359,7 +359,7 @@ async fn a_forced_membership_comes_after_all_that_is_applied() {
 }
 
 #[tokio::test]
-async fn it_knows_from_the_append_on_whether_it_is_alone() {
+async fn sole_voter_status_follows_appends_and_truncations() {
     let scratch = Scratch::new();
     let mut store = scratch.open(1 << 20);
     let membership = |ids: &[u64]| {

@@ -1,4 +1,4 @@
-//! Several members: they agree, lose a leader, take in new ones, and help those that are behind.
+//! Tests with several members: replication, leader failure, membership changes and snapshots for lagging members.
 
 use futures_util::StreamExt;
 use openraft::RaftNetworkFactory;
@@ -20,7 +20,7 @@ use crate::storage::wal::Wal;
 async fn three_members_agree_and_one_may_fail() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found(&scratch, 3).await;
-    // Whoever is asked: what is proposed elsewhere comes back through the log.
+    // Every member accepts writes, and a linearizable read on every member sees them.
     for (number, node) in nodes.iter().enumerate() {
         put_at(node, &format!("k{number}"), "v").await;
         assert_eq!(get(node, &format!("k{number}")), "v");
@@ -82,7 +82,7 @@ async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
         until("it is loaded", || loads.available_permits() < most).await;
         put_at(leader, "other", "v").await;
         assert_eq!(get(follower, "done"), "");
-        // The follower would give up the request if the leader did not propose the transaction in time.
+        // The follower would time out if the leader did not propose the transaction in time.
         let before = leader.status().committed;
         until("it is proposed", || leader.status().committed > before).await;
         held.reads.store(false, Ordering::SeqCst);
@@ -94,9 +94,9 @@ async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
     }
 }
 
-/// A heartbeat takes longer than the time between two of them, and nothing else is sent.
+/// The round trip is longer than the heartbeat interval, and there is no other traffic.
 #[tokio::test]
-async fn members_may_be_far_apart() {
+async fn linearizable_reads_work_with_high_latency() {
     let scratch = Scratch::new();
     let net = Net {
         3: Duration::from_millis(100),
@@ -119,7 +119,7 @@ async fn members_may_be_far_apart() {
 }
 
 #[tokio::test]
-async fn proposals_survive_their_leader_and_happen_once() {
+async fn proposals_survive_leader_failure_and_apply_exactly_once() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found(&scratch, 3).await;
     let failed = nodes.remove(leader(&nodes).await);
@@ -145,7 +145,7 @@ async fn proposals_survive_their_leader_and_happen_once() {
 }
 
 #[tokio::test]
-async fn a_dead_leader_is_replaced_without_waiting_for_silence() {
+async fn stopped_leader_is_replaced_before_the_election_timeout() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = Vec::new();
     for number in 1..=3 {
@@ -174,7 +174,7 @@ async fn a_dead_leader_is_replaced_without_waiting_for_silence() {
 }
 
 #[tokio::test]
-async fn a_leader_that_nobody_reaches_hands_over() {
+async fn unreachable_leader_transfers_leadership() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found_with(&scratch, 3, steady).await;
     let unheard = nodes.remove(leader(&nodes).await);
@@ -184,7 +184,7 @@ async fn a_leader_that_nobody_reaches_hands_over() {
         put_at(node, "k", "v").await;
     }
     assert!(nodes.iter().any(Node::is_leader));
-    // It hears of that as soon as it is reached again.
+    // The old leader learns of the new one as soon as it is reachable again.
     net.1.lock().remove(&id);
     nodes.push(unheard);
     until_equal(&nodes).await;
@@ -194,7 +194,7 @@ async fn a_leader_that_nobody_reaches_hands_over() {
     }
 }
 
-/// A transaction that changes nothing, whatever its size: no quota ever sees it.
+/// A large transaction that changes nothing, so the quota never rejects it.
 fn vain(bytes: usize) -> Command {
     let compare = Compare {
         key: "missing".into(),
@@ -217,7 +217,7 @@ fn vain(bytes: usize) -> Command {
 }
 
 #[tokio::test]
-async fn large_entries_do_not_fill_the_log_while_a_member_is_away() {
+async fn large_entries_do_not_fill_the_log_while_a_member_is_partitioned() {
     const ENTRY: usize = 16 << 10;
     let (scratch, net) = (Scratch::new(), Net::default());
     let small = |options: &mut Options| {
@@ -249,9 +249,9 @@ async fn large_entries_do_not_fill_the_log_while_a_member_is_away() {
     }
 }
 
-/// The engine of a snapshot is in place, and the log has not followed yet.
+/// The crash happens after a snapshot has replaced the engine, but before the log has caught up.
 #[tokio::test]
-async fn a_member_is_forced_to_be_alone_after_a_crash_inside_an_installation() {
+async fn force_new_cluster_works_after_a_crash_during_snapshot_installation() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let lasting = |options: &mut Options| options.engine = Kind::Sled;
     let member = scratch.0.join("1/member");
@@ -276,7 +276,7 @@ async fn a_member_is_forced_to_be_alone_after_a_crash_inside_an_installation() {
     std::fs::remove_dir_all(&log).expect("a log");
     std::fs::rename(&old, &log).expect("a copy");
     std::fs::create_dir(member.join("snap/ready")).expect("a mark");
-    // It had heard of the leader that sent the snapshot.
+    // The member had saved the vote of the leader that sent the snapshot.
     let ignored = Box::new(|_: &Fault| {});
     let opened = Wal::open(Arc::new(RealDisk), &log, wal::Options::default(), ignored);
     opened.expect("sound").0.save_vote(vote, Box::new(|_| {}));
@@ -292,7 +292,7 @@ async fn a_member_is_forced_to_be_alone_after_a_crash_inside_an_installation() {
 }
 
 #[tokio::test]
-async fn entries_that_have_to_go_are_sent_to_nobody() {
+async fn entries_due_for_purging_are_not_replicated() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let nodes = net.found(&scratch, 2).await;
     put_at(&nodes[0], "k", "v").await;
@@ -345,7 +345,7 @@ async fn entries_that_have_to_go_are_sent_to_nobody() {
 }
 
 #[tokio::test]
-async fn a_member_joins_learns_votes_and_leaves() {
+async fn added_member_catches_up_becomes_voter_and_removes_the_founder() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found_with(&scratch, 1, steady).await;
     for number in 0..50 {
@@ -465,7 +465,7 @@ async fn the_member_that_receives_a_change_decides_whether_to_be_strict() {
 }
 
 #[tokio::test]
-async fn a_member_that_removes_itself_hears_that_it_worked() {
+async fn member_that_removes_itself_gets_a_success_response() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let rash = |options: &mut Options| options.rules.strict = false;
     let nodes = net.found_with(&scratch, 3, rash).await;
@@ -479,7 +479,7 @@ async fn a_member_that_removes_itself_hears_that_it_worked() {
 }
 
 #[tokio::test]
-async fn what_a_removed_member_is_asked_ends_with_it() {
+async fn requests_to_a_removed_member_fail_as_stopped() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let rash = |options: &mut Options| options.rules.strict = false;
     let nodes = net.found_with(&scratch, 3, rash).await;
@@ -506,7 +506,7 @@ async fn what_a_removed_member_is_asked_ends_with_it() {
 }
 
 #[tokio::test]
-async fn who_is_removed_before_it_has_applied_anything_hears_of_it() {
+async fn member_removed_before_its_first_entry_learns_of_its_removal() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = Vec::new();
     for number in 1..=2 {
@@ -532,7 +532,7 @@ async fn who_is_removed_before_it_has_applied_anything_hears_of_it() {
 }
 
 #[tokio::test]
-async fn a_new_leader_is_known_from_its_first_moment() {
+async fn status_shows_the_new_leader_immediately_after_a_transfer() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let nodes = net.found_with(&scratch, 3, steady).await;
     for _ in 0..5 {
@@ -558,7 +558,7 @@ async fn a_new_leader_is_known_from_its_first_moment() {
 }
 
 #[tokio::test]
-async fn who_is_too_far_behind_gets_everything_at_once() {
+async fn member_behind_the_purged_log_gets_a_snapshot() {
     let (scratch, net) = (Scratch::new(), Net::default());
     for engine in [Kind::Redb, Kind::Sled] {
         let mut options = scratch.options(engine);
@@ -599,7 +599,7 @@ async fn who_is_too_far_behind_gets_everything_at_once() {
         until_equal(&[node.clone(), second.clone()]).await;
         assert_eq!(get(&second, "99"), "599", "{engine}");
         assert!(second.history().read(&mut seen, 9).is_err(), "it is behind");
-        // Nothing else is written: it must know by itself that all is applied.
+        // No other write follows, so the member must find out by itself that everything is applied.
         assert_eq!(put_at(&second, "through it", "v").await, 603, "{engine}");
 
         let ready = joining.data_dir.join("member/snap/ready");

@@ -1,4 +1,4 @@
-//! The whole state of a member is exchanged for that of another one, while it is being read.
+//! Sending and installing snapshots, which replace a member's whole state, also during reads.
 
 use bytes::BytesMut;
 use openraft::storage::RaftStateMachine;
@@ -69,7 +69,7 @@ async fn compact(node: &Node) {
 }
 
 #[tokio::test]
-async fn who_reads_meanwhile_gets_all_or_an_error() {
+async fn reads_in_progress_fail_when_a_snapshot_is_installed() {
     let scratch = Scratch::new();
     let member = |name| {
         let mut options = scratch.options(Kind::Memory);
@@ -119,9 +119,9 @@ async fn who_reads_meanwhile_gets_all_or_an_error() {
     assert_eq!(get(&old, "00000"), "n".repeat(1000));
 }
 
-/// What is queued there may cut off entries that contradict the new state.
+/// A queued truncation may remove log entries that conflict with the snapshot.
 #[tokio::test]
-async fn nothing_is_exchanged_before_the_log_is_on_its_disk() {
+async fn snapshot_is_not_installed_before_the_log_is_durable() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     put_at(&node, "k", "sent").await;
@@ -131,7 +131,7 @@ async fn nothing_is_exchanged_before_the_log_is_on_its_disk() {
     let (meta, received) = receiver.finish().expect("all of it");
     put_at(&node, "k", "own").await;
 
-    // Nobody hears from it any more that something is durable.
+    // A closed log never reports anything as durable.
     node.log().close().expect("a sound disk");
     let mut adapter = Adapter::new(installer.applier.clone(), installer.clone());
     let content = Content::Received(Box::new(received));
@@ -141,9 +141,9 @@ async fn nothing_is_exchanged_before_the_log_is_on_its_disk() {
     node.shutdown().await;
 }
 
-/// A member that stops does not wait for what a thread does with a snapshot.
+/// A shutdown does not wait for the thread that writes a snapshot, so that thread must hold the directory lock.
 #[tokio::test]
-async fn nobody_gets_the_directory_while_a_snapshot_is_written_there() {
+async fn directory_stays_locked_while_a_snapshot_is_written() {
     let scratch = Scratch::new();
     let options = scratch.options(Kind::Redb);
     let node = start(options.clone()).await;
@@ -158,16 +158,16 @@ async fn nobody_gets_the_directory_while_a_snapshot_is_written_there() {
     start(options).await.shutdown().await;
 }
 
-/// On a full disk the member itself could not go on.
+/// If the snapshot filled the disk, the member itself could not continue.
 #[tokio::test]
-async fn a_snapshot_without_room_is_given_up_and_not_begun_again_at_once() {
+async fn snapshot_is_aborted_on_a_full_disk_and_retried_with_backoff() {
     let (disk, clock) = (SimDisk::new(1), Arc::new(ManualClock::default()));
     let (mut environment, _) = environment();
     environment.disk = Arc::new(disk.clone());
     environment.clock = clock.clone();
     let node = Node::start(Scratch::new().options(Kind::Sled), environment).await;
     let node = node.expect("a sound member");
-    // More than is made durable at a time.
+    // More data than one flush writes.
     for value in [b'a', b'b', b'c'] {
         fill(&node, value).await;
     }
@@ -196,7 +196,7 @@ async fn a_snapshot_without_room_is_given_up_and_not_begun_again_at_once() {
 }
 
 #[tokio::test]
-async fn half_a_snapshot_stays_until_another_one_begins_or_its_leader_is_none() {
+async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let lasting = |options: &mut Options| {
         options.engine = Kind::Redb;
@@ -257,7 +257,7 @@ async fn half_a_snapshot_stays_until_another_one_begins_or_its_leader_is_none() 
     }
 }
 
-/// Connects once, to the test.
+/// Provides a single connection, whose other end the test holds.
 struct Once(Mutex<Option<DuplexStream>>);
 
 impl Connect for Once {
@@ -272,7 +272,7 @@ impl Connect for Once {
     }
 }
 
-/// What sends all that `node` has to member 2, the connection for it, and the other end of that.
+/// Returns a sender of a snapshot of `node` to member 2, its link, and the far end of the connection.
 fn transfer(node: &Node) -> (Sender, Link, DuplexStream) {
     transfer_with(node, &Arc::default())
 }
@@ -292,7 +292,7 @@ fn transfer_with(node: &Node, retention: &Arc<Retention>) -> (Sender, Link, Dupl
     (sender, links.to(2, Lane::Snapshot), far)
 }
 
-/// The log is kept for a member as soon as a snapshot for it begins.
+/// Starting a snapshot would keep the log from being purged for that member.
 #[tokio::test]
 async fn no_snapshot_begins_for_a_member_that_does_not_answer() {
     let scratch = Scratch::new();
@@ -307,7 +307,7 @@ async fn no_snapshot_begins_for_a_member_that_does_not_answer() {
 }
 
 #[tokio::test]
-async fn a_member_without_room_is_not_asked_again_at_once() {
+async fn snapshot_sender_backs_off_if_the_receivers_disk_is_full() {
     let disk = SimDisk::new(1);
     let (mut environment, _) = environment();
     environment.disk = Arc::new(disk.clone());
@@ -317,7 +317,7 @@ async fn a_member_without_room_is_not_asked_again_at_once() {
     disk.set_others(1 << 30);
     disk.set_capacity(Some((1 << 30) + (50 << 20)));
 
-    // It sends to itself.
+    // The member sends the snapshot to itself.
     let (sender, link, far) = transfer(&node);
     let receiver = node.clone();
     tokio::spawn(async move { receiver.answer_all(2, Box::new(far)).await });

@@ -1,4 +1,4 @@
-//! Members without a log: who founds, who waits, who gets a place, and under which id.
+//! Members without a log: when they found a cluster, wait or are admitted, and under which ID.
 
 use tokio_util::task::TaskTracker;
 
@@ -11,7 +11,7 @@ use crate::storage::wal;
 use crate::storage::wal::Wal;
 
 impl Net {
-    /// A founder that has not begun, and is reached by the others.
+    /// Creates a founder that has not started yet, and makes it reachable.
     fn newcomer(&self, options: &Options) -> Arc<Newcomer> {
         let newcomer = Newcomer::founder(&options.initial, Arc::new(self.clone()));
         let newcomer = Arc::new(newcomer.expect("sound flags"));
@@ -20,7 +20,7 @@ impl Net {
         newcomer
     }
 
-    /// Lets a founder begin as it may.
+    /// Lets a founder negotiate with the others, then starts it.
     async fn begin(&self, mut options: Options) -> Node {
         let newcomer = self.newcomer(&options);
         options.initial.state = newcomer.found(&nobody).await.expect("it may begin");
@@ -28,7 +28,7 @@ impl Net {
         self.start(options).await
     }
 
-    /// The same members, as a machine reaches them that knows nothing of the newcomers elsewhere.
+    /// The same network, as seen from a machine that cannot reach the existing newcomers.
     fn apart(&self) -> Net {
         Net {
             2: Arc::default(),
@@ -36,7 +36,7 @@ impl Net {
         }
     }
 
-    /// Has a member join that the others reach at its own address, though it finds nobody there.
+    /// Lets a newcomer join. The others reach it at the member's address, but it cannot reach that address itself.
     async fn join(&self, find: &Find<'_>) -> Result<InitialState, String> {
         let known = find().await.expect("they answer");
         let id = known.own.member_id;
@@ -49,8 +49,8 @@ impl Net {
 }
 
 impl Net {
-    /// Starts a member as the server does: it finds out who it is, then uses the data directory. Until it runs, the others
-    /// reach it at the address of the member that `find` returns; from then on they do not.
+    /// Starts a member as the server does: determines its identity, then opens the data directory. The others can reach
+    /// it only during that negotiation, at the address of the member that `find` returns.
     async fn start_again<'a>(
         &self,
         mut options: Options,
@@ -77,19 +77,19 @@ impl Net {
         repair::start(options, environment).await
     }
 
-    /// Lets the others reach a member.
+    /// Makes a member reachable.
     fn admit(&self, node: &Node) {
         let id = node.identity().member_id;
         self.0.lock().insert(id, node.clone());
     }
 }
 
-/// The answer where no member knows this one.
+/// A `find` that reaches no member.
 fn nobody() -> BoxFuture<'static, Result<Known, String>> {
     async { Err("nobody is there".into()) }.boxed()
 }
 
-/// What a member tells to the one that has the address of `own`.
+/// The response of `node` to a newcomer at the address of `own`.
 fn known(node: &Node, own: Identity) -> Known {
     let members = node.machine().member_list().into_iter();
     Known {
@@ -99,7 +99,7 @@ fn known(node: &Node, own: Identity) -> Known {
     }
 }
 
-/// How long it takes founder 1 of `members` to decide while others wait as well, if it does within an hour.
+/// How long `here` of `members` founders take to found the cluster; `None` if they still wait after an hour.
 async fn founded(here: usize, members: usize) -> Option<Duration> {
     let (scratch, net) = (Scratch::new(), Net::default());
     let options = (1..=here).map(|number| founder(&scratch, number, members));
@@ -114,10 +114,10 @@ async fn founded(here: usize, members: usize) -> Option<Duration> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn founders_begin_together_or_as_a_majority_after_a_while() {
+async fn founders_start_together_or_as_a_majority_after_a_timeout() {
     for members in 1..=5 {
         let took = founded(members, members).await.expect("all are there");
-        // Alone, a founder listens for three seconds: its cluster may run already.
+        // A sole founder listens for three seconds, because its cluster may already exist.
         let limit = if members == 1 { 3_100 } else { 100 };
         assert!(took < Duration::from_millis(limit), "{members}: {took:?}");
         for here in 1..members {
@@ -129,7 +129,7 @@ async fn founders_begin_together_or_as_a_majority_after_a_while() {
     }
 }
 
-/// Reaches one member that accepts connections and never answers, as while it reads its data.
+/// A network in which one member accepts connections but never responds, as if it were still reading its data.
 struct Starting {
     net: Net,
     id: u64,
@@ -186,7 +186,7 @@ async fn a_late_founder_gets_its_vote_from_the_others() {
     let planned = options.initial.plan().expect("sound flags").identity;
     let late = net.begin(options.clone()).await;
     assert_eq!(late.identity(), planned);
-    // Stopped before it has heard anything, perhaps, and started with the same flags.
+    // Stop it, possibly before it has received anything, and restart it with the same flags.
     net.stop(late).await;
     nodes.push(net.start(options).await);
     until("it votes", || nodes[0].raft().voter_ids().count() == 3).await;
@@ -200,13 +200,13 @@ async fn a_late_founder_gets_its_vote_from_the_others() {
 }
 
 #[tokio::test]
-async fn who_has_lost_its_log_does_not_go_on_under_its_id() {
+async fn member_that_lost_its_log_gets_a_new_id() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found(&scratch, 3).await;
     put_at(&nodes[2], "k", "v").await;
     let lost = nodes.remove((leader(&nodes).await + 1) % 3);
     let own = lost.identity();
-    // Whoever leads next must have heard of it.
+    // Every possible next leader must know that the member has run.
     until("all know it", || {
         let mut others = nodes.iter().map(|node| node.peers());
         others.all(|peers| peers.version(own.member_id).is_some())
@@ -233,7 +233,7 @@ async fn who_has_lost_its_log_does_not_go_on_under_its_id() {
     assert_eq!(identity.cluster_id, own.cluster_id);
     assert_ne!(identity.member_id, own.member_id);
 
-    // It ended before it had a log, and whoever is asked first has not heard of the new identity yet.
+    // The process exited before it had a log, and the first responses do not know the new identity yet.
     let asked = AtomicU64::new(0);
     let find = || {
         let late = asked.fetch_add(1, Ordering::Relaxed) < 3;
@@ -242,7 +242,7 @@ async fn who_has_lost_its_log_does_not_go_on_under_its_id() {
     };
     assert_eq!(net.join(&find).await, Ok(state));
 
-    // Nobody reaches it, so that it hears nothing before it stops.
+    // The member is unreachable, so it receives nothing before it stops.
     let mut environment = environment().0;
     environment.connect = Arc::new(net.clone());
     let founding = options.initial.state;
@@ -253,7 +253,7 @@ async fn who_has_lost_its_log_does_not_go_on_under_its_id() {
     assert_eq!(node.log_bounds().0, None);
     node.shutdown().await;
     drop(node);
-    // A founder's flags do not make it the founder again.
+    // Starting it with a founder's flags does not restore the founder's identity.
     options.initial.state = founding;
     nodes.push(net.start(options).await);
     assert_eq!(nodes[2].identity(), identity);
@@ -270,9 +270,9 @@ async fn who_has_lost_its_log_does_not_go_on_under_its_id() {
     }
 }
 
-/// Those who are there at first would be a majority with its vote.
+/// The members that run at first would be a quorum with the newcomer's vote.
 #[tokio::test]
-async fn who_has_lost_its_log_votes_again_by_leave_of_a_majority_without_it() {
+async fn member_that_lost_its_log_needs_a_quorum_of_the_others_to_rejoin() {
     for members in [2, 5] {
         let (scratch, net) = (Scratch::new(), Net::default());
         let mut nodes = net.found(&scratch, members).await;
@@ -314,9 +314,9 @@ async fn who_has_lost_its_log_votes_again_by_leave_of_a_majority_without_it() {
     }
 }
 
-/// Its flags were copied to another machine, or all of its machine: there its name stands for the copy.
+/// The member's flags, or its whole machine, were copied. In the latter case, its host name leads to the copy there.
 #[tokio::test]
-async fn a_member_loses_its_place_to_nobody_who_is_not_at_its_address() {
+async fn member_is_not_replaced_by_a_process_at_another_address() {
     for finds_itself in [false, true] {
         let (scratch, net) = (Scratch::new(), Net::default());
         let mut nodes = net.found(&scratch, 3).await;
@@ -342,7 +342,7 @@ async fn a_member_loses_its_place_to_nobody_who_is_not_at_its_address() {
             assert!(reason.contains("belongs to another process"), "{reason}");
         }
 
-        // It is away for a moment.
+        // The real member is down for a moment.
         net.stop(meant).await;
         until("it is missed", || !is_active()).await;
         let again = || asked.load(Ordering::Relaxed) > 5;
@@ -358,9 +358,9 @@ async fn a_member_loses_its_place_to_nobody_who_is_not_at_its_address() {
     }
 }
 
-/// Otherwise two of three would be there, and found another cluster.
+/// Otherwise it would look as if two of three founders were waiting, and a second cluster would be founded.
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_looks_who_is_there_is_no_founder_that_waits() {
+async fn address_check_by_a_leader_does_not_count_as_a_waiting_founder() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let plan = founder(&scratch, 1, 3).initial.plan();
     let links = Links::new(
@@ -379,7 +379,7 @@ async fn a_leader_that_looks_who_is_there_is_no_founder_that_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_founds_once_one_of_them_was_visited_by_a_later_member() {
+async fn no_cluster_is_founded_after_an_unlisted_member_connects() {
     for members in [1, 3] {
         let (scratch, net) = (Scratch::new(), Net::default());
         let founders = (1..members.max(2)).map(|number| founder(&scratch, number, members));
@@ -394,9 +394,9 @@ async fn nobody_founds_once_one_of_them_was_visited_by_a_later_member() {
     }
 }
 
-/// The third machine has got the flags of the second.
+/// The third machine has the flags of the second.
 #[tokio::test(start_paused = true)]
-async fn nobody_founds_with_two_processes_that_are_one_member() {
+async fn no_cluster_is_founded_with_two_processes_that_share_an_id() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let third = founder(&scratch, 3, 3).initial.plan();
     let third = third.expect("sound flags").identity.member_id;
@@ -413,9 +413,9 @@ async fn nobody_founds_with_two_processes_that_are_one_member() {
     }
 }
 
-/// A machine that nobody has listed has got the flags of the second, and the others take it for that one.
+/// An unlisted machine has the flags of the second founder, and the others mistake it for that founder.
 #[tokio::test(start_paused = true)]
-async fn a_copy_of_a_founder_ends_before_it_founds() {
+async fn duplicate_of_a_founder_stops_before_founding() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let founders = [1, 2].map(|number| net.newcomer(&founder(&scratch, number, 2)));
     let copy = Newcomer::founder(&founder(&scratch, 2, 2).initial, Arc::new(net.clone()));
@@ -428,9 +428,9 @@ async fn a_copy_of_a_founder_ends_before_it_founds() {
     }
 }
 
-/// The second has decided, and does not answer until it has begun.
+/// The second founder has decided to start, and does not respond until it has started.
 #[tokio::test]
-async fn a_copy_of_a_founder_that_is_about_to_begin_ends_as_well() {
+async fn duplicate_of_a_starting_founder_stops_too() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let options = founder(&scratch, 2, 2);
     let _first = net.newcomer(&founder(&scratch, 1, 2));
@@ -438,12 +438,12 @@ async fn a_copy_of_a_founder_that_is_about_to_begin_ends_as_well() {
     assert_eq!(second.found(&nobody).await, Ok(InitialState::New));
     let copy = Newcomer::founder(&options.initial, Arc::new(net.clone()));
     let copy = copy.expect("sound flags");
-    // Nobody reaches it while the newcomer is at its address.
+    // The node is unreachable while the newcomer is still registered at its address.
     let node = net.start(options).await;
     let id = second.identity().member_id;
     net.1.lock().remove(&id);
     let begins = async {
-        // Whoever connects to a member makes its token.
+        // Connecting to a member creates its token.
         until("the copy looks", || net.1.lock().contains_key(&id)).await;
         net.2.lock().remove(&id);
     };
@@ -453,9 +453,9 @@ async fn a_copy_of_a_founder_that_is_about_to_begin_ends_as_well() {
     net.stop(node).await;
 }
 
-/// It was let in after the backup was made, and has no data yet.
+/// The asking member was admitted after the backup was taken, and has no data yet.
 #[tokio::test]
-async fn who_asks_whether_it_was_removed_does_not_end_the_one_that_was_restored() {
+async fn removal_check_by_an_unknown_member_does_not_stop_a_restored_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (environment, reasons) = environment();
     let node = Node::start(scratch.options(Kind::Memory), environment).await;
@@ -490,7 +490,7 @@ async fn add(node: &Node, new_id: u64) {
     change(node, add, new_id).await;
 }
 
-/// The log of a member that does not run.
+/// Opens the log of a stopped member.
 fn log_of(options: &Options) -> (Wal, wal::Recovered) {
     let (disk, place) = (Arc::new(RealDisk), options.data_dir.join("member/wal"));
     let ignored = Box::new(|_: &Fault| {});
@@ -498,7 +498,8 @@ fn log_of(options: &Options) -> (Wal, wal::Recovered) {
     opened.expect("a sound log")
 }
 
-/// Has a cluster of one let member 77 in, whose log has no entry yet. If it has voted, its data was on the way.
+/// Adds member 77 to a single-member cluster, and creates its empty log. With `has_voted`, the log contains a vote, as
+/// if the member had stopped while it received its data.
 async fn let_in(scratch: &Scratch, node: &Node, has_voted: bool) -> Options {
     add(node, 77).await;
     let mut options = scratch.options(Kind::Redb);
@@ -521,12 +522,12 @@ async fn let_in(scratch: &Scratch, node: &Node, has_voted: bool) -> Options {
 }
 
 #[tokio::test]
-async fn who_was_let_in_and_has_no_entry_looks_who_it_is_now() {
+async fn admitted_member_without_entries_rechecks_its_identity() {
     for has_voted in [false, true] {
         let (scratch, net) = (Scratch::new(), Net::default());
         let mut nodes = net.found(&scratch, 1).await;
         let mut options = let_in(&scratch, &nodes[0], has_voted).await;
-        // The flags of a founder say nothing of this cluster.
+        // A founder's flags do not describe this cluster.
         for (state, id) in [(InitialState::New, 77), (InitialState::Existing(None), 78)] {
             if id == 78 {
                 let removal = Change::Remove(MemberRemoveRequest { id: 77 });
@@ -557,7 +558,7 @@ async fn who_was_let_in_and_has_no_entry_looks_who_it_is_now() {
     }
 }
 
-/// Starts member 77, which was added. It follows when this returns.
+/// Starts member 77, which was already added. It is a follower when this returns.
 async fn join(scratch: &Scratch, net: &Net, leader: &Node) -> Node {
     let mut options = scratch.options(Kind::Memory);
     options.data_dir.push("new");
@@ -571,16 +572,16 @@ async fn join(scratch: &Scratch, net: &Net, leader: &Node) -> Node {
 }
 
 #[tokio::test]
-async fn who_does_not_vote_yet_takes_over_from_nobody() {
+async fn member_without_a_vote_does_not_take_over_leadership() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let nodes = net.found(&scratch, 1).await;
     let leader = &nodes[0];
     add(leader, 77).await;
-    // Until this is dropped, nobody gets a vote.
+    // While this lock is held, no member is promoted to voter.
     let changing = leader.changing().lock().await;
     let joining = join(&scratch, &net, leader).await;
     let id = leader.identity().member_id;
-    // Its address refuses connections from now on, as if its process had ended.
+    // The leader's address refuses connections from now on, as if its process had exited.
     net.0.lock().remove(&id);
     joining.note_gone(id);
     drop(changing);
@@ -685,7 +686,7 @@ async fn replaced_member_joins_again_with_its_old_data_directory() {
 }
 
 #[tokio::test]
-async fn who_was_let_in_and_has_no_entry_hears_that_it_was_removed() {
+async fn admitted_member_without_entries_learns_of_its_removal() {
     for has_voted in [false, true] {
         let (scratch, net) = (Scratch::new(), Net::default());
         let nodes = net.found(&scratch, 1).await;

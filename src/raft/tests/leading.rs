@@ -1,4 +1,4 @@
-//! What members owe each other: a leader that goes, a member that is full, and one that is said to be gone.
+//! Leadership transfer, slow and full disks, removed members, `--force-new-cluster`, and leases without a quorum.
 
 use tonic::Code;
 use tonic::Status;
@@ -19,9 +19,9 @@ fn id(node: &Node) -> u64 {
     node.identity().member_id
 }
 
-/// It was lost while the question waited for what is committed.
+/// The leadership is lost while the request waits for committed entries to be applied.
 #[tokio::test]
-async fn a_lead_that_is_lost_tells_no_time_of_leases() {
+async fn deposed_leader_does_not_report_lease_ttls() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     until("it leads", || node.is_leader()).await;
@@ -40,7 +40,7 @@ async fn a_lead_that_is_lost_tells_no_time_of_leases() {
     node.shutdown().await;
 }
 
-/// The leader of three, and the others.
+/// Starts three members. Returns the leader and the followers.
 async fn three(scratch: &Scratch, net: &Net, adapt: impl Fn(&mut Options)) -> (Node, Vec<Node>) {
     let mut nodes = net.found_with(scratch, 3, adapt).await;
     let leader = nodes.remove(leader(&nodes).await);
@@ -49,7 +49,7 @@ async fn three(scratch: &Scratch, net: &Net, adapt: impl Fn(&mut Options)) -> (N
 }
 
 #[tokio::test]
-async fn the_leadership_goes_to_nobody_who_is_not_there() {
+async fn leadership_is_not_transferred_to_a_stopped_or_unknown_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (leader, mut others) = three(&scratch, &net, steady).await;
     let gone = others.remove(0);
@@ -69,9 +69,9 @@ async fn the_leadership_goes_to_nobody_who_is_not_there() {
     net.stop(leader).await;
 }
 
-/// It answers, and takes no entries any more.
+/// The target responds, but no longer accepts entries.
 #[tokio::test]
-async fn the_leadership_goes_to_nobody_who_lacks_much_of_the_log() {
+async fn leadership_is_not_transferred_to_a_lagging_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let patient = |options: &mut Options| options.timing.election = Duration::from_secs(5);
     let mut nodes = net.found_with(&scratch, 3, patient).await;
@@ -91,12 +91,12 @@ async fn the_leadership_goes_to_nobody_who_lacks_much_of_the_log() {
     }
 }
 
-/// Whoever was to lead has ended, and the other follower would not stand for election by itself.
+/// The transfer's target has stopped, and the other follower would not start an election by itself.
 #[tokio::test]
-async fn a_leader_that_cannot_hand_over_insists() {
+async fn failed_leadership_transfer_falls_back_to_another_follower() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found_with(&scratch, 3, steady).await;
-    // Of equals the one with the smallest id stands, and nothing comes of that while it leads.
+    // Among members with equal logs, the smallest ID starts elections. Make that one the leader, so that none does.
     nodes.sort_by_key(id);
     let first = id(&nodes[0]);
     let present = &nodes[leader(&nodes).await];
@@ -120,11 +120,11 @@ async fn a_leader_that_cannot_hand_over_insists() {
     }
 }
 
-/// A disk that takes so many milliseconds for whatever it is asked, and what waits for it.
+/// A disk's delay per operation in milliseconds, and the scheduler of the work that waits for the disk.
 struct SlowDisk(Arc<AtomicU64>, Turns);
 
 impl SlowDisk {
-    /// The disk of whoever is started from now on. At first it is quick.
+    /// Creates the disk for all members that are started from now on. It has no delay at first.
     fn new() -> SlowDisk {
         let millis = Arc::new(AtomicU64::new(0));
         let delay = millis.clone();
@@ -137,7 +137,7 @@ impl SlowDisk {
         self.0.store(millis, Ordering::Relaxed);
     }
 
-    /// Is quick again, and has written the log of `node` on return.
+    /// Removes the delay, and returns once the log of `node` is written.
     fn recover(&self, node: &Node) {
         self.slow_down(0);
         while node.log().is_writing() {
@@ -158,7 +158,7 @@ async fn with_disks(scratch: &Scratch, net: &Net) -> (Vec<Node>, Vec<SlowDisk>) 
 }
 
 #[tokio::test]
-async fn a_leader_whose_disk_hangs_hands_over() {
+async fn leader_whose_disk_hangs_transfers_leadership() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (mut nodes, mut disks) = with_disks(&scratch, &net).await;
     let leads = leader(&nodes).await;
@@ -176,9 +176,9 @@ async fn a_leader_whose_disk_hangs_hands_over() {
     }
 }
 
-/// It has nothing to write but a vote, for which openraft waits.
+/// The member only has to write a vote, and openraft waits for that write.
 #[tokio::test]
-async fn a_member_whose_disk_hangs_takes_no_entries() {
+async fn member_whose_disk_hangs_rejects_entries() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (nodes, mut disks) = with_disks(&scratch, &net).await;
     let leads = leader(&nodes).await;
@@ -214,7 +214,7 @@ async fn a_member_whose_disk_hangs_takes_no_entries() {
     }
 }
 
-/// A vote is saved by who stands and then by who grants it. Here that takes longer than half an election time-out.
+/// The candidate saves its vote, and then the voter does. Here that takes longer than half an election timeout.
 #[tokio::test]
 async fn members_with_slow_disks_elect_a_leader() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -229,11 +229,11 @@ async fn members_with_slow_disks_elect_a_leader() {
     };
     let knows = |node: &Node, of: &Node| node.peers().active().contains(&(id(of), of.log_end()));
     until("they are equal", || knows(one, other) && knows(other, one)).await;
-    // openraft's own time-outs are drawn, and a short one ends such an election as well.
+    // Disable openraft's own timeouts. They are random, and a short one would abort such a slow election.
     for node in &nodes {
         node.raft().runtime_config().elect(false);
     }
-    // As if its computer was gone: nobody hears that the process has ended.
+    // Simulate a lost machine: the others are not notified that the process has exited.
     net.1.lock().entry(id(&former)).or_default().cancel();
     former.shutdown().await;
     disk.slow_down(300);
@@ -245,7 +245,7 @@ async fn members_with_slow_disks_elect_a_leader() {
 }
 
 #[tokio::test]
-async fn a_watch_on_a_leader_that_was_replaced_unnoticed_reports_nothing_old() {
+async fn watch_on_a_deposed_leader_reports_no_stale_events() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let patient = |options: &mut Options| options.timing.election = Duration::from_secs(5);
     let mut nodes = net.found_with(&scratch, 3, patient).await;
@@ -265,9 +265,9 @@ async fn a_watch_on_a_leader_that_was_replaced_unnoticed_reports_nothing_old() {
     }
 }
 
-/// The others may replace it at once, and its own time has not run out.
+/// The others can elect a new leader immediately, before this leader's own timeout expires.
 #[tokio::test]
-async fn a_leader_whose_connections_have_ended_is_not_sure_of_its_lead() {
+async fn leader_without_peer_connections_does_not_assume_a_quorum() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let patient = |options: &mut Options| options.timing.election = Duration::from_secs(5);
     let mut nodes = net.found_with(&scratch, 3, patient).await;
@@ -282,9 +282,9 @@ async fn a_leader_whose_connections_have_ended_is_not_sure_of_its_lead() {
     net.stop(leader).await;
 }
 
-/// For a part of the election time-out it does not know that another one leads.
+/// For part of the election timeout, the removed leader does not know that another member leads.
 #[tokio::test]
-async fn a_removed_leader_says_of_no_lease_that_it_is_gone() {
+async fn removed_leader_rejects_lease_renewals() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let rash = |options: &mut Options| {
         options.rules.strict = false;
@@ -307,7 +307,7 @@ async fn a_removed_leader_says_of_no_lease_that_it_is_gone() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_full_says_so_though_nobody_writes_through_it() {
+async fn member_over_its_quota_raises_the_alarm_without_local_writes() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = Vec::new();
     for number in 1..=3 {
@@ -325,7 +325,7 @@ async fn a_member_that_is_full_says_so_though_nobody_writes_through_it() {
     }
 }
 
-/// What a member answers whose cluster was made anew without `gone`, by mistake.
+/// Makes `node` wrongly believe that `gone` was removed, as after a mistaken `--force-new-cluster`.
 fn disown(node: &Node, gone: u64) {
     let mut machine = node.machine_mut();
     let members = machine.cluster.members().filter(|it| it.id != gone);
@@ -346,7 +346,7 @@ fn disown(node: &Node, gone: u64) {
 }
 
 #[tokio::test]
-async fn one_mistaken_member_does_not_end_another() {
+async fn false_removal_report_from_one_member_does_not_stop_another() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (leader, others) = three(&scratch, &net, steady).await;
     let (one, mistaken) = (&others[0], &others[1]);
@@ -365,25 +365,25 @@ async fn one_mistaken_member_does_not_end_another() {
     }
 }
 
-/// For members that are started again with their data.
+/// Uses a persistent engine, for members that are restarted.
 fn lasting(options: &mut Options) {
     options.engine = Kind::Sled;
     options.timing.election = Duration::from_secs(2);
 }
 
-/// Starts a founder of three again, with its data.
+/// Restarts one of three founders with its data.
 async fn again(scratch: &Scratch, net: &Net, number: usize, forced: bool) -> Node {
     let mut options = founder(scratch, number, 3);
     lasting(&mut options);
     options.force_new_cluster = forced;
     if forced {
-        // It asks the others for two election time-outs whether they have a leader.
+        // A forced start asks the others for two election timeouts whether they have a leader.
         options.timing.election = Duration::from_millis(200);
     }
     net.start(options).await
 }
 
-/// The leader of three members with the same data, and the numbers of all, with its own first. The others have ended.
+/// Starts three members and stops the followers. Returns the leader and the members' numbers, the leader's first.
 async fn one_left(scratch: &Scratch, net: &Net) -> (Node, [usize; 3]) {
     let mut nodes = net.found_with(scratch, 3, lasting).await;
     let leads = leader(&nodes).await;
@@ -397,7 +397,7 @@ async fn one_left(scratch: &Scratch, net: &Net) -> (Node, [usize; 3]) {
 }
 
 #[tokio::test]
-async fn a_member_is_not_forced_to_be_alone_while_the_others_have_a_leader() {
+async fn force_new_cluster_is_rejected_while_the_others_have_a_leader() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found_with(&scratch, 3, lasting).await;
     until_equal(&nodes).await;
@@ -418,9 +418,9 @@ async fn a_member_is_not_forced_to_be_alone_while_the_others_have_a_leader() {
     }
 }
 
-/// Otherwise there would be two clusters, and clients that know all addresses would ask both.
+/// Otherwise there would be two clusters, and clients that know all addresses would use both.
 #[tokio::test]
-async fn members_that_were_given_up_elect_no_leader() {
+async fn members_abandoned_by_force_new_cluster_elect_no_leader() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (last, [forced, one, other]) = one_left(&scratch, &net).await;
     net.stop(last).await;
@@ -446,7 +446,7 @@ async fn members_that_were_given_up_elect_no_leader() {
 }
 
 #[tokio::test]
-async fn who_comes_back_to_a_leader_does_not_heed_one_that_was_forced() {
+async fn member_that_returns_to_a_leader_ignores_a_forced_new_cluster() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (leader, [_, mistaken, other]) = one_left(&scratch, &net).await;
     let mistaken = again(&scratch, &net, mistaken, true).await;
@@ -464,14 +464,14 @@ async fn who_comes_back_to_a_leader_does_not_heed_one_that_was_forced() {
     }
 }
 
-/// As in etcd, where a proposal is not even begun while there is no leader.
+/// The errors differ as in etcd, which does not start a proposal while there is no leader.
 #[tokio::test]
-async fn a_proposal_that_a_leader_had_is_not_one_without_a_leader() {
+async fn proposals_before_and_after_quorum_loss_get_different_errors() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    // What is proposed without a quorum waits for five seconds and two elections.
+    // A proposal without a quorum times out after five seconds plus two election timeouts.
     let quick = |options: &mut Options| options.timing.election = Duration::from_secs(1);
     let (leader, others) = three(&scratch, &net, quick).await;
-    // From now on nobody reaches anybody.
+    // Partition all members from each other.
     for node in others.iter().chain([&leader]) {
         net.1.lock().entry(id(node)).or_default().cancel();
     }
@@ -501,7 +501,7 @@ async fn a_proposal_that_a_leader_had_is_not_one_without_a_leader() {
 }
 
 #[tokio::test]
-async fn leases_that_nobody_could_renew_begin_anew() {
+async fn lease_ttls_restart_when_the_quorum_returns() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let nodes = net.found(&scratch, 2).await;
     let leads = leader(&nodes).await;
@@ -524,10 +524,10 @@ async fn leases_that_nobody_could_renew_begin_anew() {
     }
 }
 
-/// An entry that ends a lease waits in the log of a leader that nobody answers. Once they do, the lease may not be renewed
-/// before that entry is applied.
+/// An entry that expires a lease is in the log of a leader without a quorum. When the quorum returns, the lease must
+/// not be renewed before that entry is applied.
 #[tokio::test]
-async fn a_lease_whose_end_is_in_the_log_does_not_begin_anew() {
+async fn lease_with_a_logged_expiry_is_not_restarted_when_the_quorum_returns() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let nodes = net.found(&scratch, 2).await;
     let leads = leader(&nodes).await;

@@ -1,4 +1,4 @@
-//! Directories that no member starts on, and who may look into its own.
+//! Data directories that a member rejects, and the permissions of its own directories.
 
 use super::*;
 
@@ -52,7 +52,7 @@ async fn a_log_of_etcd_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn an_engine_and_a_log_that_have_lost_each_other_are_refused() {
+async fn missing_engine_or_log_fails_the_start() {
     let scratch = Scratch::new();
     let mut options = scratch.options(Kind::Sled);
     options.snapshot_count = 10;
@@ -70,7 +70,7 @@ async fn an_engine_and_a_log_that_have_lost_each_other_are_refused() {
         let started = Node::start(options.clone(), environment().0).await;
         started.err().expect("a refusal")
     };
-    // A disk that is not there yet is no reason to give anything up.
+    // A disk that is not mounted yet must not be reported as damage.
     for dir in [&scratch.0.join("member/snap"), &wal] {
         std::fs::rename(dir, &aside).expect("a directory");
         let fault = refused().await;

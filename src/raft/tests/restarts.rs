@@ -1,4 +1,4 @@
-//! A member that starts again, after a crash or a shutdown: what was answered is there, and damage is noticed.
+//! Restarts after a crash or a shutdown: acknowledged writes survive, and damage is detected.
 
 use super::*;
 use crate::raft::start::open::Opened;
@@ -6,7 +6,7 @@ use crate::storage::checkpoint::Owner;
 use crate::storage::checkpoint::Writer;
 
 #[tokio::test]
-async fn what_was_answered_is_there_after_a_restart() {
+async fn acknowledged_writes_survive_a_restart() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let mut leadership = node.leadership();
@@ -41,7 +41,7 @@ async fn what_was_answered_is_there_after_a_restart() {
     node.shutdown().await;
     drop(node);
 
-    // Nothing but the log outlives this engine, so all of it has to stay.
+    // With the memory engine only the log survives a restart, so none of it may be purged.
     let node = start(scratch.options(Kind::Memory)).await;
     node.read_index().await.expect("it leads by itself");
     assert_eq!(get(&node, "k"), "49");
@@ -49,7 +49,7 @@ async fn what_was_answered_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn founders_that_were_found_are_known_after_a_crash_before_the_first_entry() {
+async fn discovered_founders_survive_a_crash_before_the_first_entry() {
     let scratch = Scratch::new();
     let mut options = founder(&scratch, 1, 1);
     options.initial.token = "found".into();
@@ -67,7 +67,7 @@ async fn founders_that_were_found_are_known_after_a_crash_before_the_first_entry
     node.shutdown().await;
     drop(node);
 
-    // The log says it all from now on.
+    // The log has entries now, so the list of founders is no longer needed.
     std::fs::remove_file(options.data_dir.join("member/founders")).expect("a note");
     let node = start(options).await;
     node.read_index().await.expect("it leads by itself");
@@ -76,7 +76,7 @@ async fn founders_that_were_found_are_known_after_a_crash_before_the_first_entry
 }
 
 #[tokio::test]
-async fn who_has_voted_belongs_to_a_cluster_whatever_the_flags_describe() {
+async fn member_that_has_voted_ignores_the_initial_flags() {
     let scratch = Scratch::new();
     let options = scratch.options(Kind::Memory);
     let opened = Opened::open(&options, &environment().0).expect("a new directory");
@@ -84,7 +84,7 @@ async fn who_has_voted_belongs_to_a_cluster_whatever_the_flags_describe() {
     opened.log.close().expect("closed");
     drop(opened);
 
-    // It stopped before it heard of anything else, as one may that takes a damaged member's place.
+    // The member stopped before it received any entry, as a damaged member's replacement may.
     let mut others = options.clone();
     others.initial.token = "another".into();
     let refused = Opened::open(&others, &environment().0).err();
@@ -106,9 +106,9 @@ async fn who_has_voted_belongs_to_a_cluster_whatever_the_flags_describe() {
     assert!(opened.plan.is_none(), "it waits for the others");
 }
 
-/// Otherwise nobody would be answered while much is read, nor could the process be told to end.
+/// Otherwise, the process could neither respond nor handle a shutdown signal while it reads a lot of data.
 #[tokio::test]
-async fn storage_is_opened_where_it_holds_nobody_up() {
+async fn storage_is_opened_on_a_blocking_thread() {
     let scratch = Scratch::new();
     let held = Held::default();
     let (mut environment, _) = environment();
@@ -120,7 +120,7 @@ async fn storage_is_opened_where_it_holds_nobody_up() {
 }
 
 #[tokio::test]
-async fn a_start_that_is_given_up_leaves_the_directory_to_the_next() {
+async fn canceled_start_releases_the_directory() {
     let scratch = Scratch::new();
     let options = scratch.options(Kind::Redb);
     let given_up = Node::start(options.clone(), environment().0);
@@ -136,7 +136,7 @@ async fn a_start_that_is_given_up_leaves_the_directory_to_the_next() {
 }
 
 #[test]
-fn a_crash_loses_nothing_that_was_answered() {
+fn acknowledged_writes_survive_a_crash() {
     let scratch = Scratch::new();
     for engine in [Kind::Sled, Kind::Redb] {
         let mut expected = 1;
@@ -203,12 +203,12 @@ fn a_crash_is_followed_by_a_start_from_the_checkpoint() {
 }
 
 #[tokio::test]
-async fn a_compaction_without_end_does_not_keep_checkpoints_away() {
+async fn unfinished_compaction_does_not_block_checkpoints() {
     let scratch = Scratch::new();
     let mut options = scratch.options(Kind::Redb);
     options.checkpoint_records = 10;
     let node = start(options).await;
-    // Nobody reclaims here.
+    // No task reclaims the compacted revisions in this test, so the compaction never finishes.
     let revision = put_at(&node, "first", "v").await;
     let compaction = Command::Compaction(CompactionRequest {
         revision,
@@ -226,7 +226,7 @@ async fn a_compaction_without_end_does_not_keep_checkpoints_away() {
     .await;
 }
 
-/// A member with a checkpoint, shut down.
+/// Runs a member until it has a checkpoint, and shuts it down.
 async fn with_checkpoint(options: &Options) -> Owner {
     let mut options = options.clone();
     options.checkpoint_records = 10;
@@ -247,7 +247,7 @@ async fn with_checkpoint(options: &Options) -> Owner {
 }
 
 #[tokio::test]
-async fn a_checkpoint_that_cannot_be_used_is_removed_and_not_missed() {
+async fn unusable_checkpoint_is_removed_without_data_loss() {
     let scratch = Scratch::new();
     let options = scratch.options(Kind::Redb);
     let snap = scratch.0.join("member/snap");
@@ -301,12 +301,12 @@ async fn a_checkpoint_that_cannot_be_used_is_removed_and_not_missed() {
 /// The key whose record [`spoil_record`] damages.
 const SPOILED: &str = "20";
 
-/// Puts `key` if the value of the key with the damaged record is what it was.
+/// A transaction that puts `key` if the damaged key has its original value.
 fn put_if_unspoiled(key: &str) -> Command {
     txn_if(SPOILED, "v", put_op(key, "v"))
 }
 
-/// Damages one of the older records of a member that does not run.
+/// Damages one of the older records of a stopped member.
 fn spoil_record(options: &Options) {
     let snap = options.data_dir.join("member/snap");
     let engine = engine::open(options.engine, &snap).expect("opened");
@@ -320,7 +320,7 @@ fn spoil_record(options: &Options) {
     engine.flush().expect("flushed");
 }
 
-/// A transaction is in the log, and its record is damaged before a crash lets it be applied again.
+/// A transaction in the log compares a record. After a crash, that record is damaged and the transaction is replayed.
 #[test]
 fn a_sole_member_runs_with_a_damaged_record() {
     for engine in [Kind::Sled, Kind::Redb] {
@@ -374,7 +374,7 @@ fn a_sole_member_runs_with_a_damaged_record() {
     }
 }
 
-/// A start without a checkpoint reads all records, and would be refused.
+/// Without a checkpoint, the next start would read all records and fail on the damaged one.
 #[tokio::test]
 async fn the_index_is_saved_when_damage_is_found() {
     let scratch = Scratch::new();
@@ -416,7 +416,7 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
     });
     let id = node.identity().member_id;
     net.0.lock().insert(id, node.clone());
-    // Nobody looks again after a look that has stopped the member.
+    // A check that stops the member is the last one, so a second check shows that the first did not stop it.
     until("a second look", || met.load(Ordering::Relaxed) > 1).await;
     let done = nodes[0].propose(put_if_unspoiled("then"), Caller::default());
     assert!(matches!(done.await, Ok(Reply::Txn(reply)) if reply.succeeded));
@@ -435,7 +435,7 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
         net.stop(node).await;
     }
 
-    // Without the others, nobody can apply that entry.
+    // Without the other members, that entry cannot be applied with the right value.
     let mut options = founder(&scratch, 2, 3);
     lasting(&mut options);
     options.force_new_cluster = true;
@@ -451,13 +451,13 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
 }
 
 #[tokio::test]
-async fn a_pair_that_is_missing_is_a_refused_start() {
+async fn missing_engine_pair_fails_the_start() {
     for engine in [Kind::Sled, Kind::Redb] {
         let scratch = Scratch::new();
         let options = scratch.options(engine);
         with_checkpoint(&options).await;
         let snap = scratch.0.join("member/snap");
-        // Few tables are read whole, and the records only without a checkpoint.
+        // The small tables are always read completely, the revisions only if there is no checkpoint.
         for (table, reason) in [
             (Table::Members, "pairs, expected"),
             (Table::Revisions, "records, expected"),
@@ -485,7 +485,7 @@ async fn a_pair_that_is_missing_is_a_refused_start() {
 }
 
 #[tokio::test]
-async fn half_of_a_generation_is_a_refused_start() {
+async fn partial_flush_fails_the_start() {
     for engine in [Kind::Sled, Kind::Redb] {
         let scratch = Scratch::new();
         let options = scratch.options(engine);
@@ -496,7 +496,7 @@ async fn half_of_a_generation_is_a_refused_start() {
         put_at(&node, "1", "w").await;
         node.shutdown().await;
         drop(node);
-        // It is written last.
+        // Restore the old count record. A flush writes it last, so this looks like a partial flush.
         let mut batch = Writes::default();
         batch.put(Table::Storage, "live", older.expect("a record"));
         let written = open();

@@ -1,4 +1,4 @@
-//! Members with the data of another time: made from a snapshot, put back from an image, or copied.
+//! Members with data from another time: restored from a snapshot, reverted to a disk image, or copied.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub(super) fn export(node: &Node) -> Vec<u8> {
     bytes
 }
 
-/// Makes member `number` of three from a snapshot; returns what to start it with.
+/// Restores member `number` of three from a snapshot. Returns the options to start it with.
 fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {
     let url = |number| format!("http://m{number}:1");
     let cluster: Vec<String> = (1..=3).map(|it| format!("m{it}={}", url(it))).collect();
@@ -51,7 +51,7 @@ fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {
 }
 
 #[tokio::test]
-async fn members_made_from_one_snapshot_are_a_cluster() {
+async fn members_restored_from_one_snapshot_form_a_cluster() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut options = scratch.options(Kind::Memory);
     options.data_dir.push("old");
@@ -110,7 +110,7 @@ async fn publish(node: &Node) {
     published.expect("there is a leader");
 }
 
-/// Two of three founders have lost their data while the third was away. They are a new cluster with the same IDs.
+/// Two of three founders lose their data while the third is down. They found a new cluster with the same IDs.
 #[tokio::test]
 async fn two_clusters_that_were_founded_with_the_same_flags_do_not_mix() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -138,7 +138,7 @@ async fn two_clusters_that_were_founded_with_the_same_flags_do_not_mix() {
         let elected = third.raft().trigger().elect(false).await;
         elected.expect("it runs");
     }
-    // Each time an hour later, because they are returned at most once a minute.
+    // Advance the time by an hour for each call, because foreign members are reported at most once a minute.
     let hours = AtomicU64::new(1);
     let later = || {
         Uptime(Duration::from_secs(
@@ -166,7 +166,7 @@ async fn two_clusters_that_were_founded_with_the_same_flags_do_not_mix() {
     }
 }
 
-/// Copies what a member has. It must not run.
+/// Copies the directory of a stopped member.
 fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a directory");
     for entry in std::fs::read_dir(from).expect("a directory") {
@@ -180,7 +180,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn a_member_that_gets_older_data_back_ends_before_it_votes() {
+async fn member_with_outdated_data_stops_before_it_votes() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found(&scratch, 3).await;
     put_at(&nodes[0], "k", "v").await;
@@ -222,9 +222,9 @@ async fn a_member_that_gets_older_data_back_ends_before_it_votes() {
     }
 }
 
-/// They only know what is in their data.
+/// After their restart, the others know only what is stored in their data.
 #[tokio::test]
-async fn a_member_with_older_data_ends_though_all_others_were_restarted() {
+async fn member_with_outdated_data_stops_even_if_all_others_restarted() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found(&scratch, 3).await;
     join_all(nodes.iter().map(publish)).await;
@@ -260,7 +260,7 @@ async fn a_member_with_older_data_ends_though_all_others_were_restarted() {
 
 /// With the memory engine, only the log has to be kept.
 #[tokio::test]
-async fn a_member_with_its_log_and_an_empty_data_directory_is_sound() {
+async fn member_with_its_log_and_an_empty_data_directory_is_not_outdated() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let with_log = |options: &mut Options| {
         options.wal_dir = Some(options.data_dir.with_extension("log"));
@@ -280,9 +280,9 @@ async fn a_member_with_its_log_and_an_empty_data_directory_is_sound() {
     }
 }
 
-/// Nobody reaches it at the address of the member, but it reaches the others.
+/// The second process reaches the others, but the member's address leads to the first process.
 #[tokio::test]
-async fn a_second_process_with_the_same_data_gets_no_vote_and_ends() {
+async fn second_process_with_the_same_data_gets_no_vote_and_stops() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found(&scratch, 3).await;
     until_equal(&nodes).await;
@@ -311,7 +311,7 @@ async fn a_second_process_with_the_same_data_gets_no_vote_and_ends() {
     }
 }
 
-/// The copy reaches the others, and nobody answers at the address of the member.
+/// The copy reaches the others, but no process responds at the member's address.
 #[tokio::test]
 async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -371,7 +371,7 @@ async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_member_that_was_made_in_part_does_not_start() {
+async fn partly_restored_member_does_not_start() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     put_at(&node, "k", "v").await;
@@ -406,11 +406,11 @@ async fn a_member_that_was_made_in_part_does_not_start() {
 }
 
 #[test]
-fn a_restore_that_could_not_begin_is_not_in_the_way_of_the_next() {
+fn failed_restore_does_not_block_the_next_attempt() {
     let scratch = Scratch::new();
     let data_dir = scratch.0.join("data");
     std::fs::create_dir(&scratch.0).expect("a directory");
-    // No directory can be made there.
+    // A dangling symlink makes creating the directory fail.
     std::os::unix::fs::symlink("nowhere", &data_dir).expect("a link");
     let restore = Restore {
         data_dir,

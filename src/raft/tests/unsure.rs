@@ -1,4 +1,4 @@
-//! When a member is taken for damaged, and when the others believe it.
+//! When a member considers itself damaged, and when the others agree to replace it.
 
 use tonic::Status;
 
@@ -8,7 +8,7 @@ use crate::mvcc::Audit;
 use crate::mvcc::audit::Next;
 
 #[tokio::test]
-async fn what_a_snapshot_has_replaced_is_no_damage() {
+async fn audit_does_not_report_data_replaced_by_a_snapshot_as_damage() {
     let scratch = Scratch::new();
     let mut options = scratch.options(Kind::Memory);
     options.data_dir.push("other");
@@ -36,7 +36,7 @@ async fn what_a_snapshot_has_replaced_is_no_damage() {
 }
 
 #[tokio::test]
-async fn only_who_is_silent_is_replaced_and_only_by_a_majority() {
+async fn only_an_inactive_member_is_replaced_and_only_with_a_quorum() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found_with(&scratch, 3, steady).await;
     let first = nodes.remove(leader(&nodes).await);

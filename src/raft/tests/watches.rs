@@ -1,4 +1,4 @@
-//! Where a watch starts whose request names no revision.
+//! The start revision of a watch whose request has none.
 
 use super::*;
 
@@ -11,7 +11,7 @@ async fn a_new_watch_reports_what_is_written_after_its_request() {
     until_equal(&nodes).await;
     let requests: Vec<Arrival> = nodes.iter().map(Node::arrival).collect();
     let written = put_at(&nodes[leads], "k", "new").await;
-    // The answer comes late, and all members have applied the write by then.
+    // The watch is created late, when all members have already applied the write.
     until_equal(&nodes).await;
     for (node, request) in nodes.iter().zip(requests) {
         assert!(node.watch_start(request).await < written);
@@ -22,9 +22,9 @@ async fn a_new_watch_reports_what_is_written_after_its_request() {
 }
 
 #[tokio::test]
-async fn a_new_watch_on_a_member_that_lags_reports_nothing_old() {
+async fn new_watch_on_a_lagging_member_reports_no_stale_events() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    // So that the member does not stand for election meanwhile.
+    // A long timeout, so that the lagging member does not start an election.
     let patient = |options: &mut Options| options.timing.election = Duration::from_secs(10);
     let mut nodes = net.found_with(&scratch, 3, patient).await;
     let leads = leader(&nodes).await;
