@@ -1,10 +1,9 @@
-//! Members and their attributes, alarms, cluster version and downgrade. Pure.
+//! The cluster's state: members and their attributes, alarms, cluster version and downgrade. Does no I/O of its own.
 //!
-//! Who is a member, and who of them votes, follows from the consensus membership alone
-//! ([`Cluster::set_membership`]); names and client URLs are what the members publish. Nobody is added under
-//! the ID of a member that was removed. Such an ID returns in one case: `--force-new-cluster` at a member that has its
-//! own removal in the log, but has not applied it yet. Identifiers are computed exactly as etcd does, so that a cluster
-//! keeps its own.
+//! The set of members and voters comes only from the Raft membership ([`Cluster::set_membership`]). Each member
+//! publishes its own name and client URLs. The ID of a removed member cannot be added again. It returns in only one
+//! case: `--force-new-cluster` on a member whose own removal is in its log but not yet applied. IDs are computed
+//! exactly as in etcd, so that the same flags give the same IDs.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -35,7 +34,7 @@ use crate::storage::View;
 const CLUSTER: &[u8] = b"cluster";
 
 /// How many former clusters are kept on record. If `--force-new-cluster` stays in a unit file, each start adds one.
-const MOST_GIVEN_UP: usize = 16;
+const MAX_GIVEN_UP: usize = 16;
 
 /// The ID of a member that is part of the first configuration.
 pub fn member_id(peer_urls: &[String], token: &str) -> u64 {
@@ -62,7 +61,7 @@ pub fn cluster_id(member_ids: &[u64]) -> u64 {
 }
 
 /// The ID of the cluster that starts with these members and with restored data, which `data` identifies. Members with
-/// other data cannot take part in it: the log goes on from that data.
+/// other data must not join, because the log continues from that data.
 pub fn restored_cluster_id(member_ids: &[u64], data: &[u64]) -> u64 {
     let mut ids = member_ids.to_vec();
     ids.sort_unstable();
@@ -80,7 +79,7 @@ fn first_eight(hash: digest::Context) -> u64 {
         .fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
-/// Everything the cluster knows of itself.
+/// The replicated state that describes the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
     members: BTreeMap<u64, Member>,
@@ -124,33 +123,32 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// A random number that tells this cluster from others with the same IDs. It is 0 until the first entry of the first
-    /// leader is applied.
+    /// A random number that distinguishes this cluster from others with the same IDs. It is 0 until the first leader's
+    /// first entry is applied.
     pub fn incarnation(&self) -> u64 {
         self.incarnation
     }
 
-    /// Returns true if `--force-new-cluster` has given up a cluster with this incarnation for the present one.
+    /// Returns true if `--force-new-cluster` created this cluster from one with this incarnation.
     pub fn has_given_up(&self, incarnation: u64) -> bool {
         self.given_up.contains(&incarnation)
     }
 
-    /// Sets the incarnation. One that is already set only changes if the new one `replaces` it: then the former cluster is
-    /// given up.
+    /// Sets the incarnation. An existing one changes only with `replaces`, and is then recorded as given up.
     pub fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
         if self.incarnation != 0 && !replaces {
             return;
         }
         if self.incarnation != 0 {
             self.given_up.push(self.incarnation);
-            let surplus = self.given_up.len().saturating_sub(MOST_GIVEN_UP);
+            let surplus = self.given_up.len().saturating_sub(MAX_GIVEN_UP);
             self.given_up.drain(..surplus);
         }
         self.incarnation = number;
         self.put_record(batch);
     }
 
-    /// Forgets the incarnation, because the data becomes that of another cluster.
+    /// Clears the incarnation, because the data is being restored into a new cluster.
     pub fn forget_incarnation(&mut self, batch: &mut Batch) {
         if self.incarnation != 0 {
             self.incarnation = 0;
@@ -170,7 +168,7 @@ impl Cluster {
         self.members.get(&id)
     }
 
-    /// Returns true if a member has ever published a start. It then knows the cluster's incarnation, also after a crash.
+    /// Returns true if the member has ever published a start. It then knows the cluster's incarnation durably.
     pub fn has_started(&self, id: u64) -> bool {
         self.last_start(id) != 0
     }
@@ -187,7 +185,7 @@ impl Cluster {
         }
     }
 
-    /// Returns true if `id` was a member and was removed: nobody can be added under it.
+    /// Returns true if `id` belonged to a removed member. Such an ID cannot be added again.
     pub fn is_removed(&self, id: u64) -> bool {
         self.removed.contains(&id)
     }
@@ -195,7 +193,7 @@ impl Cluster {
         self.members.values().filter(|member| !member.is_learner)
     }
 
-    /// Takes over who is a member, where it listens and whether it votes, or is about to.
+    /// Applies a Raft membership: the members, their peer URLs, and which of them vote or are about to.
     pub fn set_membership(&mut self, batch: &mut Batch, membership: &Membership) {
         let votes = |id: u64| {
             let mut configs = membership.configs.iter();
@@ -226,7 +224,7 @@ impl Cluster {
         debug_assert!(self.removed.iter().all(|id| self.member(*id).is_none()));
     }
 
-    /// Takes over what a member publishes of itself. One that is not there any more is not missed.
+    /// Stores the attributes that a member has published. Ignores an unknown member.
     pub fn set_attributes(
         &mut self,
         batch: &mut Batch,
@@ -248,7 +246,7 @@ impl Cluster {
         }
         let id = member.id;
         self.members.insert(id, member);
-        // See the module text: who goes on alone may have been removed a moment ago.
+        // With `--force-new-cluster`, a member that was just removed can return: see the module comment.
         self.removed.remove(&id);
         self.write_member(batch, id);
     }
@@ -279,7 +277,7 @@ impl Cluster {
 
     // Checks before a change of members is proposed
 
-    /// May `id` be added under these URLs?
+    /// Checks that `id` can be added with these URLs.
     pub fn check_add(
         &self,
         id: u64,
@@ -295,7 +293,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Was there never a member with this ID?
+    /// Checks that no member has ever had this ID.
     pub fn check_new(&self, id: u64) -> Result<(), ApiError> {
         if self.is_removed(id) {
             return Err(ApiError::MemberNotFound);
@@ -306,18 +304,18 @@ impl Cluster {
         }
     }
 
-    /// Is there such a member to change or remove?
+    /// Returns the member, or the error for an unknown ID.
     pub fn check_member(&self, id: u64) -> Result<&Member, ApiError> {
         self.members.get(&id).ok_or(ApiError::MemberNotFound)
     }
 
-    /// May member `id` move to these URLs?
+    /// Checks that member `id` can move to these URLs.
     pub fn check_update(&self, id: u64, peer_urls: &[String]) -> Result<(), ApiError> {
         self.check_member(id)?;
         self.check_urls(id, peer_urls)
     }
 
-    /// May member `id` be made a voter, its log aside?
+    /// Checks that member `id` is a learner. Does not check whether it has caught up.
     pub fn check_promote(&self, id: u64) -> Result<(), ApiError> {
         if self.check_member(id)?.is_learner {
             Ok(())
@@ -341,8 +339,8 @@ impl Cluster {
         self.voters().filter(started).count()
     }
 
-    /// The strict check of an addition. `connected` counts this member and the voters it has been linked to
-    /// without a break.
+    /// The `--strict-reconfig-check` of an addition. `connected` counts this member and the voters that it has been
+    /// continuously connected to.
     pub fn strict_add(&self, learner: bool, connected: usize) -> Result<(), ApiError> {
         let (voters, started) = (self.voters().count(), self.started());
         let quorum = quorum(voters + 1);
@@ -356,7 +354,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The strict check of a removal. `linked` tells whether `id` is this member or has a live link to it.
+    /// The strict check of a removal. `linked` is true if `id` is this member or is connected to it.
     pub fn strict_remove(&self, id: u64, linked: bool, connected: usize) -> Result<(), ApiError> {
         let member = self.check_member(id)?;
         if member.is_learner {

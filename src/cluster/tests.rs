@@ -1,4 +1,4 @@
-//! Members, what may be changed about them, and alarms.
+//! Tests of member IDs, checks of membership changes, and alarms.
 
 use super::*;
 use crate::proto::kvpb::membership::Config;
@@ -56,7 +56,7 @@ fn change(engine: &Memory, cluster: &mut Cluster, apply: impl FnOnce(&mut Cluste
 }
 
 #[test]
-fn members_follow_the_membership_and_publish_the_rest() {
+fn members_follow_the_raft_membership_and_keep_published_attributes() {
     let engine = Memory::default();
     let mut cluster = Cluster::default();
     let shape = |cluster: &Cluster| -> Vec<(u64, String, bool)> {
@@ -68,7 +68,7 @@ fn members_follow_the_membership_and_publish_the_rest() {
     change(&engine, &mut cluster, |cluster, batch| {
         cluster.set_membership(batch, &membership(&[3, 1], &[1]));
         cluster.set_attributes(batch, 1, "one", &urls(&["http://10.0.0.1:2379"]));
-        cluster.set_attributes(batch, 9, "nobody", &[]);
+        cluster.set_attributes(batch, 9, "unknown", &[]);
     });
     assert_eq!(
         shape(&cluster),
@@ -196,8 +196,8 @@ fn alarms_are_a_set_of_members_and_types() {
     assert_eq!(ask(Activate, 1, 77), [(1, 77)], "a type of the future");
     assert_eq!(ask(Get, 99, 0), [(1, 2), (1, 77), (2, 1)]);
     assert_eq!(ask(Get, 99, 1), [(2, 1)]);
-    assert_eq!(ask(Deactivate, 0, 1), [], "0 is nobody");
-    assert_eq!(ask(Deactivate, 2, 0), [], "and NONE no type");
+    assert_eq!(ask(Deactivate, 0, 1), [], "ID 0 matches no member");
+    assert_eq!(ask(Deactivate, 2, 0), [], "NONE matches no type");
     assert_eq!(ask(Deactivate, 2, 1), [(2, 1)]);
     assert_eq!(ask(Get, 0, 1), []);
     assert!(cluster.has_alarm(AlarmType::Corrupt) && !cluster.has_alarm(AlarmType::Nospace));
