@@ -1,4 +1,4 @@
-//! Dials servers, and asks them for pages by plain HTTP/1.1.
+//! Opens connections to servers, and sends simple HTTP/1.1 requests.
 
 use std::io;
 use std::net::IpAddr;
@@ -28,28 +28,28 @@ use super::url::Address;
 use super::url::Target;
 use crate::util::task;
 
-/// No page that programs show each other is longer.
-const PAGE_BYTES: usize = 4 << 20;
+/// The size limit for a response body. It is enough for everything that members and tools exchange this way.
+const MAX_PAGE_BYTES: usize = 4 << 20;
 
-/// What a server answered.
+/// A complete HTTP response.
 pub struct Page {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
-/// Makes connections. Clones share what they know.
+/// Opens connections. Clones share the TLS configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Dialer {
     tls: Arc<Connector>,
-    /// The address of this machine to connect from, if it matters.
+    /// The local address to connect from, if any.
     from: Option<IpAddr>,
-    /// How long a host may take to accept a connection, if that is limited.
+    /// The timeout for establishing a connection, if any.
     limit: Option<Duration>,
 }
 
 impl Dialer {
-    /// What holds for the addresses that ask for TLS.
+    /// `options` applies to targets that use TLS.
     pub fn new(options: Options) -> Dialer {
         Dialer {
             tls: Arc::new(Connector::new(options)),
@@ -57,18 +57,18 @@ impl Dialer {
         }
     }
 
-    /// The same, but connecting from a certain address of this machine.
+    /// Sets the local address to connect from.
     pub fn from_address(self, from: Option<IpAddr>) -> Dialer {
         Dialer { from, ..self }
     }
 
-    /// The same, but a host that accepts no connection within `limit` is unreachable. Servers may take longer to answer.
+    /// Sets a connect timeout, after which the host counts as unreachable. It does not limit the time for responses.
     pub fn connecting_within(self, limit: Duration) -> Dialer {
         let limit = Some(limit);
         Dialer { limit, ..self }
     }
 
-    /// With what a user has given for TLS, and whether that asks for it where no address does.
+    /// Creates a dialer from a user's TLS flags. Also returns whether they imply TLS for addresses without a scheme.
     pub fn of_user(options: Options) -> Result<(Dialer, bool), String> {
         let given = !options.is_empty() || !options.trusted_ca.is_empty();
         let asks = given || options.skip_verify;
@@ -79,18 +79,18 @@ impl Dialer {
         Ok((dialer, asks))
     }
 
-    /// Reads the files for TLS and tells what is wrong with them.
+    /// Reads the TLS files, and fails if they are invalid.
     pub fn check(&self) -> Result<(), String> {
         self.tls.check()
     }
 
-    /// The file of the certificate that servers are shown, and when that ends.
+    /// The path and expiry time of the client certificate.
     pub fn certificate(&self) -> Option<(String, SystemTime)> {
         self.tls.certificate()
     }
 
-    /// Returns the certificate that a server presents, valid or not. Fails if the server allows no TLS 1.3 and requires a
-    /// client certificate that this side does not have.
+    /// Returns the certificate that a server presents, valid or not. Fails if the server allows no TLS 1.3 and requires
+    /// a client certificate that this side does not have.
     pub async fn inspect(&self, to: &Target) -> io::Result<Summary> {
         let stream = Stream::connect(&to.address, self.from).await?;
         let (unverified, host) = (Arc::new(self.tls.unverified()), to.address.host());
@@ -101,7 +101,7 @@ impl Dialer {
         presented.map_err(io::Error::other)
     }
 
-    /// Opens a connection for HTTP, of the second version or the first.
+    /// Opens a connection for HTTP/2 or HTTP/1.1.
     pub async fn connect(&self, to: &Target, http2: bool) -> io::Result<Stream> {
         let connecting = Stream::connect(&to.address, self.from);
         let connected = tokio::time::timeout(self.limit.unwrap_or(Duration::MAX), connecting).await;
@@ -112,25 +112,25 @@ impl Dialer {
         }
     }
 
-    /// Fetches the page at `path`, within `patience`.
-    pub async fn get(&self, to: &Target, path: &str, patience: Duration) -> io::Result<Page> {
+    /// Fetches the page at `path`, within `timeout`.
+    pub async fn get(&self, to: &Target, path: &str, timeout: Duration) -> io::Result<Page> {
         let request = Dialer::request(to, path, Bytes::new())?;
-        self.fetch(to, request, patience).await
+        self.fetch(to, request, timeout).await
     }
 
-    /// Sends a request and reads the whole answer, within `patience`.
+    /// Sends a request and reads the whole response, within `timeout`.
     pub async fn fetch(
         &self,
         to: &Target,
         request: Request<Full<Bytes>>,
-        patience: Duration,
+        timeout: Duration,
     ) -> io::Result<Page> {
         let fetch = async { Page::read(self.send(to, request).await?).await };
-        let fetched = tokio::time::timeout(patience, fetch).await;
+        let fetched = tokio::time::timeout(timeout, fetch).await;
         fetched.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// A request for `path`. Members ask with a body, where that says more, but always by GET.
+    /// Builds a request for `path`. The method is always GET, even with a body.
     pub fn request(to: &Target, path: &str, body: Bytes) -> io::Result<Request<Full<Bytes>>> {
         let host = match &to.address {
             Address::Tcp(host) => host,
@@ -140,7 +140,7 @@ impl Dialer {
         request.body(Full::new(body)).map_err(io::Error::other)
     }
 
-    /// Sends a request on a connection of its own. The answer may be that HTTP is left behind.
+    /// Sends a request on a new connection. The response may upgrade it to another protocol.
     pub async fn send<B>(&self, to: &Target, request: Request<B>) -> io::Result<Response<Incoming>>
     where
         B: Body<Data: Send, Error: std::error::Error + Send + Sync> + Send + 'static,
@@ -148,14 +148,14 @@ impl Dialer {
         Dialer::send_on(self.connect(to, false).await?, request).await
     }
 
-    /// The same on a connection that was made for this request.
+    /// Sends a request on a connection that was opened for it.
     pub async fn send_on<B>(stream: Stream, request: Request<B>) -> io::Result<Response<Incoming>>
     where
         B: Body<Data: Send, Error: std::error::Error + Send + Sync> + Send + 'static,
     {
         let stream = TokioIo::new(stream);
         let (mut sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
-        // Ends with the response or the upgraded stream, whoever holds it.
+        // The task ends when the response is finished or dropped, or the connection is upgraded.
         task::spawn(connection.with_upgrades());
         sender.send_request(request).await.map_err(io::Error::other)
     }
@@ -164,7 +164,7 @@ impl Dialer {
 impl Page {
     pub async fn read(response: Response<Incoming>) -> io::Result<Page> {
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, PAGE_BYTES).collect();
+        let body = Limited::new(body, MAX_PAGE_BYTES).collect();
         Ok(Page {
             status: head.status,
             headers: head.headers,
@@ -172,7 +172,7 @@ impl Page {
         })
     }
 
-    /// What the body says, for people.
+    /// The trimmed body as text, for messages.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).trim().to_string()
     }
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_comes_from_the_address_that_is_asked_for() {
+    async fn connection_uses_the_configured_source_address() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
         let listener = listener.expect("a port");
         let port = listener.local_addr().expect("an address").port();

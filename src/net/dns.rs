@@ -1,7 +1,7 @@
-//! What the domain name system is asked: the address of a host, the names of an address, and where a service is.
+//! DNS lookups: the address of a host, reverse lookups (PTR), and services (SRV).
 //!
-//! The standard library finds addresses, and the file of hosts knows the names of some. For all else the name servers
-//! are asked, one after the other.
+//! The standard library resolves host names, and `/etc/hosts` answers some reverse lookups. All other queries are sent
+//! to the name servers, one server after the other.
 
 use std::fs;
 use std::io;
@@ -12,25 +12,25 @@ use std::time::Duration;
 
 use tokio::net::UdpSocket;
 
-/// Names servers to ask instead of those of the system, as `address:port,…`. Some, as Consul's, have ports of their own.
-const VARIABLE: &str = "KV_NAME_SERVERS";
+/// Overrides the system's name servers, as `address:port,…`. Some servers, such as Consul, use another port.
+const SERVERS_VARIABLE: &str = "KV_NAME_SERVERS";
 
-/// How long a name server may take before the next one is asked. A lost answer never comes, and others take moments.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Name servers that are asked before it is given up.
-const SERVERS: usize = 3;
+/// How long to wait before querying the next name server. Responses are fast unless the packet was lost.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of name servers to query.
+const MAX_SERVERS: usize = 3;
 const PORT: u16 = 53;
 const PTR: u16 = 12;
 const SRV: u16 = 33;
-const OPTIONS: u16 = 41;
-const INTERNET: u16 = 1;
+const OPT: u16 = 41;
+const CLASS_IN: u16 = 1;
 const HEADER_BYTES: usize = 12;
-/// The longest answer, which servers are told that they may send.
-const ANSWER_BYTES: usize = 4096;
-/// No name is longer, nor has it more parts.
-const NAME_BYTES: usize = 255;
+/// The maximum response size, which is announced to the server with EDNS.
+const MAX_RESPONSE_BYTES: usize = 4096;
+/// The maximum length of a name. Also limits the number of labels.
+const MAX_NAME_BYTES: usize = 255;
 
-/// Where a service is.
+/// The contents of an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub priority: u16,
@@ -39,7 +39,7 @@ pub struct Place {
     pub target: String,
 }
 
-/// An address of a host; of several, one that etcd would take too: the first of the old kind. Blocks.
+/// Resolves a host name. Like etcd, prefers the first IPv4 address. Blocks.
 pub fn resolve(host: &str) -> Option<String> {
     let addresses: Vec<_> = (host, 0).to_socket_addrs().ok()?.collect();
     let old = addresses.iter().find(|address| address.is_ipv4());
@@ -47,14 +47,14 @@ pub fn resolve(host: &str) -> Option<String> {
     Some(address.ip().to_string())
 }
 
-/// The names of `address`, if anybody knows them.
+/// Reverse lookup: the names of `address`.
 pub async fn names_of(address: IpAddr) -> io::Result<Vec<String>> {
     let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
     let known = in_hosts(&hosts, address);
     if !known.is_empty() {
         return Ok(known);
     }
-    let answer = ask_all(&servers(), &reverse(address), PTR).await?;
+    let answer = query_servers(&servers(), &reverse(address), PTR).await?;
     let names = read(&answer).into_iter().flatten();
     let names = names.filter(|record| record.kind == PTR);
     Ok(names
@@ -62,20 +62,20 @@ pub async fn names_of(address: IpAddr) -> io::Result<Vec<String>> {
         .collect())
 }
 
-/// The places of a service such as `_etcd-server._tcp.example.com`, in the order in which they are to be tried.
+/// The SRV records of a service such as `_etcd-server._tcp.example.com`, in the order in which to try them.
 pub async fn places_of(service: &str) -> io::Result<Vec<Place>> {
     let mut places = places_from(&servers(), service).await?;
     arrange(&mut places);
     Ok(places)
 }
 
-/// Puts places in the order in which they are to be tried this time.
+/// Sorts SRV records into the order in which to try them. The order is partly random.
 pub fn arrange(places: &mut [Place]) {
     in_order(places, &mut |limit| fastrand::u32(..=limit));
 }
 
 async fn places_from(servers: &[SocketAddr], service: &str) -> io::Result<Vec<Place>> {
-    let answer = ask_all(servers, service, SRV).await?;
+    let answer = query_servers(servers, service, SRV).await?;
     let records = read(&answer).into_iter().flatten();
     let records = records.filter(|record| record.kind == SRV);
     let places: Vec<Place> = records
@@ -87,7 +87,7 @@ async fn places_from(servers: &[SocketAddr], service: &str) -> io::Result<Vec<Pl
     }
 }
 
-/// The least priority first. Among equals chance decides, and the weights say how.
+/// Sorts by ascending priority, and randomly by weight within a priority (RFC 2782).
 fn in_order(places: &mut [Place], chance: &mut dyn FnMut(u32) -> u32) {
     places.sort();
     for at in 0..places.len() {
@@ -106,22 +106,22 @@ fn in_order(places: &mut [Place], chance: &mut dyn FnMut(u32) -> u32) {
 }
 
 fn servers() -> Vec<SocketAddr> {
-    if let Ok(given) = std::env::var(VARIABLE) {
+    if let Ok(given) = std::env::var(SERVERS_VARIABLE) {
         let given = given.split(',').filter_map(|it| it.trim().parse().ok());
-        return given.take(SERVERS).collect();
+        return given.take(MAX_SERVERS).collect();
     }
     let settings = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let found = servers_in(&settings).take(SERVERS);
+    let found = servers_in(&settings).take(MAX_SERVERS);
     found.map(|server| SocketAddr::new(server, PORT)).collect()
 }
 
-async fn ask_all(servers: &[SocketAddr], name: &str, kind: u16) -> io::Result<Vec<u8>> {
+async fn query_servers(servers: &[SocketAddr], name: &str, kind: u16) -> io::Result<Vec<u8>> {
     let question = question(fastrand::u16(..), name, kind);
     let bad = || io::Error::new(io::ErrorKind::InvalidInput, "no name of a host");
     let question = question.ok_or_else(bad)?;
     let mut failed = io::Error::new(io::ErrorKind::NotFound, "no name server is known");
     for server in servers {
-        let asked = tokio::time::timeout(PATIENCE, ask(*server, &question)).await;
+        let asked = tokio::time::timeout(QUERY_TIMEOUT, query(*server, &question)).await;
         match asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(answer) => return Ok(answer),
             Err(error) => failed = error,
@@ -146,16 +146,16 @@ fn servers_in(settings: &str) -> impl Iterator<Item = IpAddr> {
     })
 }
 
-async fn ask(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn query(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let own: IpAddr = match server {
         SocketAddr::V4(_) => [0; 4].into(),
         SocketAddr::V6(_) => [0; 16].into(),
     };
-    // A port of its own for each question, and answers from nobody else.
+    // Use a new port for each query, and connect it so that only this server's responses arrive.
     let socket = UdpSocket::bind(SocketAddr::new(own, 0)).await?;
     socket.connect(server).await?;
     socket.send(question).await?;
-    let mut answer = vec![0; ANSWER_BYTES];
+    let mut answer = vec![0; MAX_RESPONSE_BYTES];
     loop {
         let length = socket.recv(&mut answer).await?;
         if answer[..length].starts_with(&question[..2]) {
@@ -166,7 +166,7 @@ async fn ask(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     }
 }
 
-/// The name under which the names of an address are found.
+/// The name to query for a reverse lookup.
 fn reverse(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => {
@@ -181,10 +181,10 @@ fn reverse(address: IpAddr) -> String {
     }
 }
 
-/// A question; nothing if there can be no such name.
+/// Encodes a query; `None` if the name is invalid.
 fn question(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
     let mut bytes = id.to_be_bytes().to_vec();
-    // A standard question that the server is to follow up, one of it, and one remark.
+    // Header: a standard query with recursion desired, one question, and one additional record.
     bytes.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 1]);
     for part in name.trim_end_matches('.').split('.') {
         let length = u8::try_from(part.len()).ok();
@@ -193,16 +193,16 @@ fn question(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
     }
     bytes.push(0);
     bytes.extend(kind.to_be_bytes());
-    bytes.extend(INTERNET.to_be_bytes());
-    // The remark is about the root: how long an answer may be.
+    bytes.extend(CLASS_IN.to_be_bytes());
+    // The additional record is EDNS (OPT, with the root name). It announces the maximum response size.
     bytes.push(0);
-    bytes.extend(OPTIONS.to_be_bytes());
-    bytes.extend((ANSWER_BYTES as u16).to_be_bytes());
+    bytes.extend(OPT.to_be_bytes());
+    bytes.extend((MAX_RESPONSE_BYTES as u16).to_be_bytes());
     bytes.extend([0; 6]);
-    (name.len() <= NAME_BYTES).then_some(bytes)
+    (name.len() <= MAX_NAME_BYTES).then_some(bytes)
 }
 
-/// An answer's record: what it is about, and where its content begins.
+/// A record in a response: its type, and the offset of its data.
 struct Record {
     kind: u16,
     at: usize,
@@ -212,7 +212,7 @@ fn number(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_be_bytes([*bytes.get(at)?, *bytes.get(at + 1)?]))
 }
 
-/// The records of an answer; nothing if it makes no sense.
+/// The answer records of a response; `None` if it is malformed.
 fn read(bytes: &[u8]) -> Option<Vec<Record>> {
     let (questions, answers) = (number(bytes, 4)?, number(bytes, 6)?);
     let mut at = HEADER_BYTES;
@@ -240,10 +240,10 @@ fn place(bytes: &[u8], at: usize) -> Option<Place> {
     })
 }
 
-/// A name, and where it ends. Its last parts may stand earlier in the message.
+/// Decodes a name, following compression pointers. Returns it with the offset after it.
 fn name(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
     let (mut text, mut end) = (String::new(), None);
-    for _ in 0..NAME_BYTES {
+    for _ in 0..MAX_NAME_BYTES {
         let length = usize::from(*bytes.get(at)?);
         match length {
             0 => return Some((text, end.unwrap_or(at + 1))),
@@ -267,12 +267,12 @@ fn name(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
 mod tests {
     use super::*;
 
-    /// An answer to `question` with records of one kind, whose names end as the question does.
+    /// A response to `question` with records of one type. Their data may contain pointers to the queried name.
     fn answer(question: &[u8], kind: u16, contents: &[&[u8]]) -> Vec<u8> {
         let mut answer = question[..question.len() - 11].to_vec();
         (answer[7], answer[11]) = (contents.len() as u8, 0);
         for content in contents {
-            // The name asked for, the kind, an hour.
+            // A pointer to the queried name, the type, the class, and a TTL of one hour.
             answer.extend([192, 12]);
             answer.extend(kind.to_be_bytes());
             answer.extend([0, 1, 0, 0, 14, 16]);
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn the_names_of_an_address_are_read_from_an_answer() {
+    fn ptr_records_are_decoded() {
         let asked = question(7, &reverse([10, 0, 0, 1].into()), PTR).expect("a question");
         let names: [&[u8]; 2] = [b"\x02m1\x04etcd\xc0\x15", b"\x02m2\x04etcd\xc0\x15"];
         let answer = answer(&asked, PTR, &names);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_places_of_a_service_come_from_the_first_server_that_answers() {
+    async fn srv_records_come_from_the_first_server_that_responds() {
         let server = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let gone = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let addresses = [&gone, &server].map(|it| it.local_addr().expect("bound"));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_decide_among_equals() {
+    fn weights_order_records_of_equal_priority() {
         let place = |priority, weight, port| Place {
             priority,
             weight,

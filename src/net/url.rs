@@ -1,7 +1,7 @@
-//! Addresses as people write them: http, https, unix and unixs, with etcd's complaints.
+//! Parses http, https, unix and unixs URLs, with etcd's error messages.
 //!
-//! Where a server listens is a whole [`Url`], and everything wrong with it is told. A client may leave out the scheme,
-//! and hears what is wrong when it dials: [`Address::read`].
+//! A listener needs a complete [`Url`], which is validated strictly. A client endpoint may omit the scheme, and its
+//! errors only appear when it is dialed: see [`Address::read`].
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ impl Scheme {
         })
     }
 
-    /// What an endpoint with this scheme asks for. A socket leaves it to the other settings of the client.
+    /// Whether this scheme requires TLS. `None` for `unix`, where the client's other settings decide.
     pub fn says_tls(self) -> Option<bool> {
         match self {
             Scheme::Http => Some(false),
@@ -50,7 +50,7 @@ impl Scheme {
     }
 }
 
-/// What a stream leads to.
+/// A TCP or Unix socket address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
     /// `host:port`.
@@ -63,7 +63,7 @@ impl Address {
     pub fn read(text: &str) -> (Option<Scheme>, Address) {
         let split = text.split_once(':');
         let scheme = split.and_then(|(name, rest)| Some((Scheme::of(name)?, rest)));
-        // A host may be called like a scheme.
+        // A host may have the same name as a scheme, as in `http:2379`.
         let scheme = scheme.filter(|(scheme, rest)| scheme.is_unix() || rest.starts_with("//"));
         let rest = match (scheme, text.split_once("://")) {
             (Some((_, rest)), _) => rest.strip_prefix("//").unwrap_or(rest),
@@ -80,14 +80,14 @@ impl Address {
         }
     }
 
-    /// The name that the server's certificate has to be for.
+    /// The name that the server's certificate must match.
     pub fn host(&self) -> String {
         let authority = self.authority();
         let host = split_host_port(&authority).map_or(&*authority, |(host, _)| host);
         host.to_string()
     }
 
-    /// The name by which requests call the server; that of a socket is its file's.
+    /// The HTTP authority for requests. For a Unix socket, it is the file name.
     pub fn authority(&self) -> Cow<'_, str> {
         match self {
             Address::Tcp(host) => host.into(),
@@ -95,12 +95,12 @@ impl Address {
         }
     }
 
-    /// Why no connection was made, in the words of Go's library. What a handshake says is in them already.
+    /// Describes a failed connection with the text of Go's library. Handshake errors already have that text.
     pub fn unreached(&self, error: &io::Error) -> String {
         let text = error.to_string();
         if let Some(why) = text.strip_prefix("failed to lookup address information: ") {
             let why = match why {
-                // There may be one all the same.
+                // The host may exist, so do not report "no such host".
                 "Temporary failure in name resolution" => why,
                 _ => "no such host",
             };
@@ -117,14 +117,14 @@ impl Address {
     }
 }
 
-/// Whom to dial, and how.
+/// An address to dial, and whether to use TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub address: Address,
     pub is_secure: bool,
 }
 
-/// One address. Sorted by its text.
+/// A validated URL. Sorted by its text.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     text: String,
@@ -236,7 +236,7 @@ impl Url {
         PathBuf::from(format!("{}{}", self.host, self.path))
     }
 
-    /// Returns true if only processes on this machine reach it.
+    /// Returns true if only processes on this machine can reach the URL.
     pub fn is_local(&self) -> bool {
         let host = self.host().trim_start_matches('[').trim_end_matches(']');
         let is_loopback = || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
@@ -266,7 +266,7 @@ fn split_host_port(address: &str) -> Option<(&str, &str)> {
     (!host.contains(':')).then_some((host, port))
 }
 
-/// The refusals of Go's own URL parser that users meet.
+/// Rejects what Go's URL parser rejects, for the cases that users run into.
 fn check_as_go_does(text: &str) -> Result<(), String> {
     let refuse = |reason: &str| Err(format!("parse {}: {reason}", go::quote(text.as_bytes())));
     if text.chars().any(|c| c.is_ascii_control()) {
@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_refused_in_the_words_of_etcd() {
+    fn invalid_urls_get_etcds_error_messages() {
         let cases = [
             ("bad", "URL scheme must be http, https, unix, or unixs: bad"),
             (
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_may_write_less() {
+    fn client_endpoints_may_omit_the_scheme() {
         use Scheme::*;
         let tcp = |text: &str| Address::Tcp(text.into());
         let unix = |text: &str| Address::Unix(text.into());
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn why_nobody_was_reached_is_told_as_in_go() {
+    fn dial_errors_have_gos_text() {
         let lookup =
             |why: &str| io::Error::other(format!("failed to lookup address information: {why}"));
         let cases = [

@@ -1,4 +1,4 @@
-//! The server's part of handshakes.
+//! The server side of TLS handshakes.
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
@@ -23,58 +23,58 @@ use super::HTTP_2;
 use super::Options;
 use super::Settings;
 use super::address;
+use super::errors;
 use super::files;
 use super::files::Pair;
 use super::files::Revoked;
-use super::fresh::Fresh;
+use super::reloading::Reloading;
 use super::threads;
 use super::verify;
-use super::verify::Clients;
+use super::verify::ClientVerifier;
 use super::verify::Trusted;
-use super::words;
 use crate::net::stream::Stream;
 
 /// The shortest time between two log lines about connections that one host lost for the same reason. Members retry many
 /// times a second.
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// Log lines to remember for this. Beyond it, rejections are logged each time.
-const MOST_REMEMBERED: usize = 1000;
+/// The maximum number of remembered rejections. Further ones are logged every time.
+const MAX_REMEMBERED: usize = 1000;
 
 const PEER_ADVICE: &str = "the --peer-cert-file of every member must be valid, name the member's host, and be signed by \
                            a CA in the --peer-trusted-ca-file of the others";
 
-/// Answers handshakes.
+/// Accepts TLS connections.
 #[derive(Debug)]
 pub struct Acceptor {
-    made: Fresh<Answering>,
+    loaded: Reloading<LoadedServer>,
     options: Options,
     endpoint: Endpoint,
     /// When rejections were logged, by a hash of the host and the reason.
     logged: Mutex<HashMap<u64, Instant>>,
 }
 
-/// Whom an acceptor is for.
+/// The kind of listener that an acceptor serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Endpoint {
     Client,
-    /// Speaks HTTP/1 alone, and wants the hosts in a certificate to be where it comes from.
+    /// Only HTTP/1. A client certificate must name the host that the connection comes from.
     Peer,
-    /// For clients, and wants the same.
+    /// Like `Client`, but checks the certificate's hosts like `Peer`.
     Metrics,
 }
 
-struct Answering {
+struct LoadedServer {
     config: Arc<ServerConfig>,
     until: Option<SystemTime>,
 }
 
-/// What a handshake has come to.
+/// The result of a successful handshake.
 pub struct Accepted {
     pub stream: Stream,
-    /// Whether HTTP/2 was agreed on; nothing if the client has left it open.
+    /// Whether ALPN selected HTTP/2; `None` if the client did not use ALPN.
     pub http2: Option<bool>,
-    /// Of the client's certificate, if names count.
+    /// The common name of the client's certificate, if client certificate authentication is on.
     pub common_name: Option<String>,
 }
 
@@ -93,7 +93,7 @@ impl Acceptor {
         };
         let given = options.clone();
         Ok(Acceptor {
-            made: Fresh::new(paths, move || Answering::new(&given, protocols))?,
+            loaded: Reloading::new(paths, move || LoadedServer::new(&given, protocols))?,
             options: options.clone(),
             endpoint,
             logged: Mutex::default(),
@@ -104,17 +104,17 @@ impl Acceptor {
         &self.options
     }
 
-    /// When the certificate that was shown last ends.
+    /// When the most recently loaded certificate expires.
     pub fn until(&self) -> Option<SystemTime> {
-        self.made.last().until
+        self.loaded.last().until
     }
 
-    /// Looks whether the files have changed. May take a while.
+    /// Reloads the files if they have changed. Blocks.
     pub fn refresh(&self) {
-        self.made.get();
+        self.loaded.get();
     }
 
-    /// Does the server's part of a handshake. Says in the log why nothing came of it.
+    /// Performs the server side of a handshake. Logs the reason if it fails.
     pub async fn accept(
         self: &Arc<Acceptor>,
         stream: Stream,
@@ -127,8 +127,8 @@ impl Acceptor {
             Ok(accepted) => return Some(accepted),
             Err(error) => error,
         };
-        match words::of(&error) {
-            // Clients try several members at once, and keep the first that answers.
+        match errors::of(&error) {
+            // Not worth a warning: clients try several members at once, and keep the first that responds.
             reason if reason == "EOF" || reason.ends_with("connection reset by peer") => {
                 debug!(
                     "remote-addr" = from,
@@ -142,7 +142,7 @@ impl Acceptor {
 
     /// Logs a rejected connection, unless the same was logged less than a minute ago.
     pub fn reject(&self, from: &str, server_name: &str, reason: &str) {
-        if !self.is_news(from, reason) {
+        if !self.should_log(from, reason) {
             return;
         }
         let (endpoint, advice) = match self.endpoint {
@@ -161,9 +161,9 @@ impl Acceptor {
         );
     }
 
-    fn is_news(&self, from: &str, reason: &str) -> bool {
+    fn should_log(&self, from: &str, reason: &str) -> bool {
         let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
-        // The rest is the time of the attempt.
+        // Ignore the time of the attempt, which differs for every rejection.
         let reason = reason.split(": current time").next().unwrap_or_default();
         let (now, mut logged) = (Instant::now(), self.logged.lock());
         logged.retain(|_, at| now - *at < LOG_AGAIN_AFTER);
@@ -171,7 +171,7 @@ impl Acceptor {
         if logged.contains_key(&key) {
             return false;
         }
-        if logged.len() < MOST_REMEMBERED {
+        if logged.len() < MAX_REMEMBERED {
             logged.insert(key, now);
         }
         true
@@ -184,14 +184,14 @@ impl Acceptor {
     ) -> io::Result<Accepted> {
         let remote = stream.remote();
         let own = self.clone();
-        let (asked, stream) = threads::run(async move {
+        let (sni, stream) = threads::run(async move {
             let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
-            let asked = hello.client_hello().server_name().map(str::to_string);
-            let config = own.made.get().config.clone();
-            Ok((asked, hello.into_stream(config).await))
+            let sni = hello.client_hello().server_name().map(str::to_string);
+            let config = own.loaded.get().config.clone();
+            Ok((sni, hello.into_stream(config).await))
         })
         .await?;
-        *server_name = asked.unwrap_or_default();
+        *server_name = sni.unwrap_or_default();
         let stream = stream?;
         let session = stream.get_ref().1;
         let http2 = session.alpn_protocol().map(|protocol| protocol == HTTP_2);
@@ -199,7 +199,7 @@ impl Acceptor {
         if let Some(leaf) = session.peer_certificates().and_then(|chain| chain.first()) {
             let parsed = files::parse(leaf).map_err(io::Error::other)?;
             if session.handshake_kind() == Some(HandshakeKind::Resumed) {
-                // Nobody has looked at the certificate this time.
+                // A resumed session skips verification, and the certificate may have expired since.
                 verify::check_time(&parsed, UnixTime::now()).map_err(io::Error::other)?;
             }
             if self.options.client_cert_auth {
@@ -224,32 +224,32 @@ impl Acceptor {
     }
 }
 
-impl Answering {
-    fn new(options: &Options, protocols: &[&[u8]]) -> Result<Answering, String> {
+impl LoadedServer {
+    fn new(options: &Options, protocols: &[&[u8]]) -> Result<LoadedServer, String> {
         let Settings { versions, provider } = &options.settings;
         let pair = Pair::read(&options.cert, &options.key, provider)?;
         let until = pair.until();
-        let asks = options.client_cert_auth || !options.trusted_ca.is_empty();
+        let requires_cert = options.client_cert_auth || !options.trusted_ca.is_empty();
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?;
-        let builder = match asks {
+        let builder = match requires_cert {
             true => {
                 let mut rules = options.rules();
                 if !options.crl.is_empty() {
                     rules.revoked = Some(Revoked::read(&options.crl)?);
                 }
                 let trusted = Trusted::read(&options.trusted_ca)?;
-                let clients = Clients::new(trusted, rules, provider.clone())?;
+                let clients = ClientVerifier::new(trusted, rules, provider.clone())?;
                 builder.with_client_cert_verifier(Arc::new(clients))
             }
             false => builder.with_no_client_auth(),
         };
-        let mut config = builder.with_cert_resolver(pair.shown());
+        let mut config = builder.with_cert_resolver(pair.into_resolver());
         config.alpn_protocols = protocols.iter().map(|it| it.to_vec()).collect();
-        // Its keys go with it: what was agreed on by older files is not resumed.
+        // New ticket keys for each reload, so that sessions verified with older files cannot be resumed.
         config.ticketer = Ticketer::new().map_err(|error| error.to_string())?;
-        Ok(Answering {
+        Ok(LoadedServer {
             config: Arc::new(config),
             until,
         })

@@ -1,4 +1,4 @@
-//! Whether a certificate is that of the host it comes from, as members want it of each other.
+//! Checks that a peer's certificate names the host that its connection comes from.
 
 use std::io;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ struct Names {
     hosts: Vec<String>,
 }
 
-/// Refuses a certificate that names hosts, and not the one at `remote`. The complaint is Go's.
+/// Rejects a certificate that names hosts, but not the one at `remote`. The error text is that of Go.
 pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Result<()> {
     let names = Names::of(certificate).map_err(io::Error::other)?;
     let remote = remote.to_canonical();
@@ -71,7 +71,7 @@ impl Names {
         Ok(found)
     }
 
-    /// True if nobody has to be asked.
+    /// True if `remote` is allowed without a DNS lookup.
     fn allow(&self, remote: IpAddr) -> bool {
         let is_for_all = self.addresses.is_empty() && self.hosts.is_empty();
         is_for_all || self.addresses.contains(&remote)
@@ -82,7 +82,7 @@ impl Names {
         self.hosts.iter().any(|host| {
             let host = host.trim_end_matches('.').to_ascii_lowercase();
             match host.strip_prefix('*') {
-                // One label, and not none.
+                // A wildcard matches exactly one non-empty label.
                 Some(domain) => name
                     .strip_suffix(domain)
                     .is_some_and(|label| !label.is_empty() && !label.contains('.')),

@@ -1,4 +1,4 @@
-//! The client's part of handshakes.
+//! The client side of TLS handshakes.
 
 use std::io;
 use std::sync::Arc;
@@ -16,24 +16,24 @@ use super::HTTP_2;
 use super::Options;
 use super::PATIENCE;
 use super::Settings;
+use super::errors;
 use super::files;
 use super::files::Pair;
-use super::fresh::Fresh;
+use super::reloading::Reloading;
 use super::threads;
 use super::verify;
-use super::verify::Servers;
+use super::verify::ServerVerifier;
 use super::verify::Trusted;
-use super::words;
 use crate::net::stream::Stream;
 
-/// Begins handshakes. Its files are read when somebody asks for the first time: most programs need none.
+/// Opens TLS connections. Reads its files on first use, because most programs never need them.
 #[derive(Debug, Default)]
 pub struct Connector {
     options: Options,
-    made: OnceLock<Result<Fresh<Asking>, String>>,
+    loaded: OnceLock<Result<Reloading<LoadedClient>, String>>,
 }
 
-struct Asking {
+struct LoadedClient {
     http1: Arc<ClientConfig>,
     http2: Arc<ClientConfig>,
     until: Option<SystemTime>,
@@ -43,11 +43,11 @@ impl Connector {
     pub fn new(options: Options) -> Connector {
         Connector {
             options,
-            made: OnceLock::new(),
+            loaded: OnceLock::new(),
         }
     }
 
-    /// The same, but accepts any certificate of a server.
+    /// Returns a copy that accepts any server certificate.
     pub fn unverified(&self) -> Connector {
         Connector::new(Options {
             skip_verify: true,
@@ -55,29 +55,29 @@ impl Connector {
         })
     }
 
-    fn made(&self) -> Result<Arc<Asking>, String> {
-        let made = self.made.get_or_init(|| {
+    fn loaded(&self) -> Result<Arc<LoadedClient>, String> {
+        let loaded = self.loaded.get_or_init(|| {
             self.options.check()?;
-            let (cert, key) = self.options.shown();
+            let (cert, key) = self.options.client_pair();
             let paths = [cert.into(), key.into(), self.options.trusted_ca.clone()];
             let options = self.options.clone();
-            Fresh::new(paths, move || Asking::new(&options))
+            Reloading::new(paths, move || LoadedClient::new(&options))
         });
-        made.as_ref().map(Fresh::get).map_err(String::clone)
+        loaded.as_ref().map(Reloading::get).map_err(String::clone)
     }
 
-    /// Reads the files and tells what is wrong with them.
+    /// Reads the files, and fails if they are invalid.
     pub fn check(&self) -> Result<(), String> {
-        self.made().map(drop)
+        self.loaded().map(drop)
     }
 
-    /// The file of the certificate that servers were shown last, and when that ends.
+    /// The path and expiry time of the most recently loaded client certificate.
     pub fn certificate(&self) -> Option<(String, SystemTime)> {
-        let made = self.made.get()?.as_ref().ok()?.last();
-        Some((self.options.shown().0.to_string(), made.until?))
+        let loaded = self.loaded.get()?.as_ref().ok()?.last();
+        Some((self.options.client_pair().0.to_string(), loaded.until?))
     }
 
-    /// Does the client's part of a handshake with the server called `host`.
+    /// Performs the client side of a handshake with the server `host`.
     pub async fn connect(
         self: &Arc<Connector>,
         stream: Stream,
@@ -94,52 +94,52 @@ impl Connector {
             ))
         })?;
         let own = self.clone();
-        let shaking = threads::run(async move {
-            let made = own.made().map_err(io::Error::other)?;
-            let config = if http2 { &made.http2 } else { &made.http1 };
+        let handshake = threads::run(async move {
+            let loaded = own.loaded().map_err(io::Error::other)?;
+            let config = if http2 { &loaded.http2 } else { &loaded.http1 };
             TlsConnector::from(config.clone())
                 .connect(name, stream)
                 .await
         });
-        let shaking = threads::until(Instant::now() + PATIENCE, shaking);
-        let stream = shaking.await.map_err(|error| {
-            let text = format!("authentication handshake failed: {}", words::of(&error));
+        let handshake = threads::until(Instant::now() + PATIENCE, handshake);
+        let stream = handshake.await.map_err(|error| {
+            let text = format!("authentication handshake failed: {}", errors::of(&error));
             io::Error::new(error.kind(), text)
         })?;
         Ok(Stream::Tls(Box::new(TlsStream::Client(stream))))
     }
 }
 
-impl Asking {
-    fn new(options: &Options) -> Result<Asking, String> {
+impl LoadedClient {
+    fn new(options: &Options) -> Result<LoadedClient, String> {
         if options.nameless {
-            check_nameless(options.shown().0)?;
+            check_nameless(options.client_pair().0)?;
         }
         let Settings { versions, provider } = &options.settings;
         let trusted = match options.skip_verify {
             true => None,
             false => Some(Trusted::read(&options.trusted_ca)?),
         };
-        let servers = Servers::new(trusted, options.rules(), provider.clone())?;
+        let servers = ServerVerifier::new(trusted, options.rules(), provider.clone())?;
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(servers));
-        let (cert, key) = options.shown();
+        let (cert, key) = options.client_pair();
         let mut until = None;
         let mut http1 = match (cert, key) {
             ("", "") => builder.with_no_client_auth(),
             (cert, key) => {
                 let pair = Pair::read(cert, key, provider)?;
                 until = pair.until();
-                builder.with_client_cert_resolver(pair.shown())
+                builder.with_client_cert_resolver(pair.into_resolver())
             }
         };
         http1.alpn_protocols = vec![HTTP_1.to_vec()];
         let mut http2 = http1.clone();
         http2.alpn_protocols = vec![HTTP_2.to_vec()];
-        Ok(Asking {
+        Ok(LoadedClient {
             http1: Arc::new(http1),
             http2: Arc::new(http2),
             until,
@@ -147,7 +147,7 @@ impl Asking {
     }
 }
 
-/// Refuses a certificate that says whom it is for.
+/// Rejects a certificate that has a common name.
 fn check_nameless(path: &str) -> Result<(), String> {
     if path.is_empty() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Certificates, keys and revocation lists in files, with the complaints of Go's TLS library.
+//! Reads certificates, keys and revocation lists from files, with the error texts of Go's TLS library.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -19,28 +19,28 @@ use x509_parser::prelude::CertificateRevocationList;
 use x509_parser::prelude::FromDer;
 use x509_parser::prelude::X509Certificate;
 
-use super::words;
+use super::errors;
 use crate::error::os_text;
 
-/// No file of the kind is longer, not even a list of revocations.
-const MOST_BYTES: u64 = 64 << 20;
+/// The size limit for these files. It is enough even for a large revocation list.
+const MAX_BYTES: u64 = 64 << 20;
 
 pub fn read(path: &str) -> Result<Vec<u8>, String> {
     let failed = |error| format!("open {path}: {}", os_text(&error));
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(failed)?;
-    file.take(MOST_BYTES + 1)
+    file.take(MAX_BYTES + 1)
         .read_to_end(&mut bytes)
         .map_err(|error| format!("read {path}: {}", os_text(&error)))?;
-    match bytes.len() as u64 > MOST_BYTES {
+    match bytes.len() as u64 > MAX_BYTES {
         true => Err(format!(
-            "{path} exceeds the limit of {MOST_BYTES} bytes for certificates, keys and revocation lists"
+            "{path} exceeds the limit of {MAX_BYTES} bytes for certificates, keys and revocation lists"
         )),
         false => Ok(bytes),
     }
 }
 
-/// Certificates in the order in which they stand.
+/// Reads all certificates in a PEM file, in order.
 pub fn certificates(path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = read(path)?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
@@ -68,12 +68,12 @@ pub fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<
         .map_err(|error| format!("x509: malformed certificate: {error}"))
 }
 
-/// A certificate with those that vouch for it, and its key.
+/// A certificate chain and its private key.
 pub struct Pair(CertifiedKey);
 
 impl Pair {
-    /// Reads both and makes sure that they belong together. rustls would do that too, but reads no certificate of X.509's
-    /// first version, such as `openssl x509 -req` makes when it is told nothing else.
+    /// Reads both files and checks that they match. rustls has the same check, but cannot parse X.509 v1 certificates,
+    /// which `openssl x509 -req` creates by default.
     pub fn read(cert: &str, key: &str, provider: &CryptoProvider) -> Result<Pair, String> {
         if cert.is_empty() || key.is_empty() {
             return Err(format!(
@@ -82,7 +82,7 @@ impl Pair {
         }
         let (chain, secret) = (certificates(cert)?, self::key(key)?);
         let secret = provider.key_provider.load_private_key(secret);
-        let secret = secret.map_err(|error| words::pair(&error))?;
+        let secret = secret.map_err(|error| errors::pair(&error))?;
         let own = secret.public_key();
         let fits = match (own, chain.first()) {
             (Some(own), Some(leaf)) => parse(leaf)?.public_key().raw == own.as_ref(),
@@ -90,29 +90,29 @@ impl Pair {
         };
         match fits {
             true => Ok(Pair(CertifiedKey::new(chain, secret))),
-            false => Err(words::pair(&InconsistentKeys::KeyMismatch.into())),
+            false => Err(errors::pair(&InconsistentKeys::KeyMismatch.into())),
         }
     }
 
-    /// When the certificate ends.
+    /// When the certificate expires.
     pub fn until(&self) -> Option<SystemTime> {
         let until = parse(self.0.cert.first()?).ok()?.validity().not_after;
         let seconds = u64::try_from(until.timestamp()).ok()?;
         Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds))
     }
 
-    /// What is shown to whoever is at the other end.
-    pub fn shown(self) -> Arc<SingleCertAndKey> {
+    /// Converts the pair to a rustls resolver that always presents it.
+    pub fn into_resolver(self) -> Arc<SingleCertAndKey> {
         Arc::new(SingleCertAndKey::from(self.0))
     }
 }
 
-/// The serial numbers on a revocation list. As in etcd that is all that counts: neither its issuer nor its age.
+/// The serial numbers on a revocation list. As in etcd, the list's issuer and age are ignored.
 #[derive(Debug)]
 pub struct Revoked(HashSet<Vec<u8>>);
 
 impl Revoked {
-    /// Reads a list, in DER as etcd wants it since 3.6, or in PEM as before.
+    /// Reads a list in DER, as etcd does since 3.6, or in PEM, as earlier versions do.
     pub fn read(path: &str) -> Result<Revoked, String> {
         let bytes = read(path)?;
         let unwrapped = CertificateRevocationListDer::from_pem_slice(&bytes);
@@ -120,19 +120,21 @@ impl Revoked {
         let (_, list) = CertificateRevocationList::from_der(list)
             .map_err(|error| format!("{path}: x509: malformed crl: {error}"))?;
         let revoked = list.iter_revoked_certificates();
-        Ok(Revoked(revoked.map(|it| plain(it.raw_serial())).collect()))
+        Ok(Revoked(
+            revoked.map(|it| strip_zeros(it.raw_serial())).collect(),
+        ))
     }
 
     /// The serial number of a certificate, if it is on the list.
     pub fn find(&self, certificate: &X509Certificate<'_>) -> Option<String> {
-        let serial = plain(certificate.raw_serial());
+        let serial = strip_zeros(certificate.raw_serial());
         let hex = || serial.iter().map(|byte| format!("{byte:02x}")).collect();
         self.0.contains(&serial).then(hex)
     }
 }
 
-/// A number without the zeros before it.
-fn plain(number: &[u8]) -> Vec<u8> {
+/// Strips leading zero bytes.
+fn strip_zeros(number: &[u8]) -> Vec<u8> {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     number[zeros..].to_vec()
 }
@@ -144,7 +146,7 @@ mod tests {
     use super::*;
     use crate::net::tls::settings::Settings;
 
-    /// Made by `openssl x509 -req` without a word about extensions.
+    /// An X.509 v1 certificate, created by `openssl x509 -req` without extensions.
     const OLD_CERT: &str = "-----BEGIN CERTIFICATE-----
 MIIBFzCBvwIUE3nej1eua3FRAMk2DEni68XTHJcwCgYIKoZIzj0EAwIwDjEMMAoG
 A1UEAwwDb2xkMCAXDTI2MTIyMDA1MDIwN1oYDzIxMjYxMTI2MDUwMjA3WjAOMQww
@@ -162,7 +164,7 @@ oMw/EaIU4YWNGoexP7ffp/svLkPSRluW7tbwTt7J8V0VobW7Pkvq9f5Z
 ";
 
     #[test]
-    fn certificates_of_the_first_version_are_shown_with_their_own_key_alone() {
+    fn x509_v1_certificate_loads_only_with_its_own_key() {
         let dir = std::env::temp_dir().join(format!("kv-old-certificate-{}", std::process::id()));
         fs::create_dir_all(&dir).expect("a directory");
         let path = |name: &str| dir.join(name).display().to_string();

@@ -1,6 +1,6 @@
-//! Certificates made on the fly, for `--auto-tls` and `--peer-auto-tls`.
+//! Generates self-signed certificates for `--auto-tls` and `--peer-auto-tls`.
 //!
-//! They are made once and kept in the data directory, where etcd has them too. Deleting them makes new ones.
+//! They are generated once and stored in the data directory, at the same paths as in etcd. Delete them to get new ones.
 
 use std::fs;
 use std::fs::DirBuilder;
@@ -38,7 +38,7 @@ use crate::error::os_text;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// The paths of certificate and key in `dir`, which are made for `hosts` if they are not there.
+/// Returns the paths of the certificate and key in `dir`. Generates them for `hosts` if they are missing.
 pub fn make(dir: &Path, hosts: &[String], years: u64) -> Result<(String, String), String> {
     if years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".into());
@@ -61,7 +61,7 @@ pub fn make(dir: &Path, hosts: &[String], years: u64) -> Result<(String, String)
 }
 
 fn write(path: &str, mode: u32, text: &str) -> io::Result<()> {
-    // What an interrupted start may have left would keep its mode.
+    // Remove a file left by an interrupted start: it would keep its old mode.
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new();
     let mut file = file.write(true).create_new(true).mode(mode).open(path)?;
@@ -69,7 +69,7 @@ fn write(path: &str, mode: u32, text: &str) -> io::Result<()> {
     file.sync_all()
 }
 
-/// A certificate that signs itself, and its key.
+/// Returns a self-signed certificate and its key, in PEM.
 fn sign(hosts: &[String], years: u64) -> Result<(String, String), rcgen::Error> {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::OrganizationName, "etcd");
@@ -82,7 +82,7 @@ fn sign(hosts: &[String], years: u64) -> Result<(String, String), rcgen::Error> 
     }
     let now = SystemTime::now();
     let days = u32::try_from(years.saturating_mul(365)).unwrap_or(u32::MAX);
-    // Certificates end with the year 9999.
+    // X.509 dates end with the year 9999.
     let until = now + DAY * days.min(365 * 7900);
     let mut params = CertificateParams::default();
     params.distinguished_name = subject;
@@ -105,12 +105,12 @@ fn sign(hosts: &[String], years: u64) -> Result<(String, String), rcgen::Error> 
         "certificate-validity-bound-not-after" = %params.not_after,
         "automatically generate certificates"
     );
-    let key = as_go_writes_it(&key).map_err(|_| rcgen::Error::RingUnspecified)?;
+    let key = to_sec1_pem(&key).map_err(|_| rcgen::Error::RingUnspecified)?;
     Ok((certificate.pem(), key))
 }
 
-/// The form that etcd's keys have, which some tools look for by its label.
-fn as_go_writes_it(key: &KeyPair) -> Result<String, Unspecified> {
+/// Encodes the key as `EC PRIVATE KEY`, as etcd does. Some tools search for that label.
+fn to_sec1_pem(key: &KeyPair) -> Result<String, Unspecified> {
     let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P521_SHA512_ASN1_SIGNING, key.serialized_der());
     let key = key.map_err(|_| Unspecified)?;
     let der: EcPrivateKeyRfc5915Der<'_> = key.private_key().as_der()?;

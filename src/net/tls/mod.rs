@@ -1,20 +1,20 @@
 //! TLS on both sides of a connection, by the rules of etcd's flags.
 //!
-//! An [`Acceptor`] answers, a [`Connector`] asks. Both look at their files for each handshake, so that certificates,
-//! authorities and revocations are replaced by replacing the files. Handshakes run on threads of their own, behind
-//! everybody who is connected already, and may take ten seconds.
+//! An [`Acceptor`] is the server side, a [`Connector`] the client side. Both check their files for each handshake, so
+//! certificates, CAs and revocation lists can be rotated by replacing the files. Handshakes run on dedicated threads,
+//! at a lower priority than established connections, and time out after ten seconds.
 
 mod accept;
 mod address;
 mod connect;
+mod errors;
 mod files;
 mod fixtures;
-mod fresh;
+mod reloading;
 mod settings;
 mod summary;
 mod threads;
 mod verify;
-mod words;
 
 use std::fmt;
 use std::time::Duration;
@@ -22,11 +22,11 @@ use std::time::Duration;
 pub use self::accept::Acceptor;
 pub use self::accept::Endpoint;
 pub use self::connect::Connector;
+pub use self::errors::reworded;
 pub use self::fixtures::make as make_certificate;
 pub use self::settings::Settings;
 pub use self::settings::check_versions;
 pub use self::summary::Summary;
-pub use self::words::reworded;
 
 use self::verify::Rules;
 
@@ -36,12 +36,12 @@ pub const PATIENCE: Duration = Duration::from_secs(10);
 const HTTP_1: &[u8] = b"http/1.1";
 const HTTP_2: &[u8] = b"h2";
 
-/// The files and rules of one side, as the flags have them. What is empty was not given.
+/// The TLS flags of one side. An empty value means that the flag was not given.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     pub cert: String,
     pub key: String,
-    /// Shown to servers, if another one.
+    /// The certificate to present to servers, if it differs from `cert`.
     pub client_cert: String,
     pub client_key: String,
     pub trusted_ca: String,
@@ -49,13 +49,13 @@ pub struct Options {
     pub crl: String,
     pub allowed_cns: Vec<String>,
     pub allowed_hosts: Vec<String>,
-    /// Let peers come from other hosts than those their certificates name.
+    /// Accept peers that connect from a host that their certificate does not name.
     pub skip_address: bool,
-    /// Take the certificate of every server.
+    /// Accept any server certificate.
     pub skip_verify: bool,
-    /// Whom the certificates of servers have to name, if not the host that was asked for.
+    /// The name that server certificates must have, if it differs from the dialed host.
     pub server_name: String,
-    /// Show servers no certificate that names somebody: they would take everybody behind this side for him.
+    /// Reject an own client certificate with a common name. Servers would treat all proxied clients as that user.
     pub nameless: bool,
     pub settings: Settings,
 }
@@ -78,7 +78,7 @@ impl fmt::Display for Options {
 }
 
 impl Options {
-    /// True if there is no certificate to show.
+    /// True if neither a certificate nor a key is set.
     pub fn is_empty(&self) -> bool {
         self.cert.is_empty() && self.key.is_empty()
     }
@@ -108,8 +108,8 @@ impl Options {
         }
     }
 
-    /// The certificate for servers: its own, or that of this side.
-    fn shown(&self) -> (&str, &str) {
+    /// The certificate and key to present to servers: `client_cert` if it is set, otherwise `cert`.
+    fn client_pair(&self) -> (&str, &str) {
         match self.client_cert.is_empty() {
             true => (&self.cert, &self.key),
             false => (&self.client_cert, &self.client_key),

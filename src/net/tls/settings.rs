@@ -15,7 +15,7 @@ const VERSIONS: [(&str, ProtocolVersion); 2] = [
     ("TLS1.3", ProtocolVersion::TLSv1_3),
 ];
 
-/// Suites that etcd knows and nobody should use: they have no forward secrecy, or no authenticated encryption.
+/// Suites that etcd accepts but kv ignores: they lack forward secrecy or authenticated encryption.
 const WEAK: [&str; 16] = [
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
@@ -52,7 +52,7 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The suites are those of TLS 1.2: nobody chooses those of TLS 1.3.
+    /// `suites` applies only to TLS 1.2. The suites of TLS 1.3 are not configurable.
     pub fn new(min: &str, max: &str, suites: &[String]) -> Result<Settings, String> {
         let settings = Settings::default();
         let (min, max) = check_versions(min, max, suites)?;
@@ -101,7 +101,7 @@ fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
     let mut provider = aws_lc_rs::default_provider();
     let known = |name: &str| {
         let mut suites = provider.cipher_suites.iter();
-        suites.any(|suite| suite.tls13().is_none() && is_called(suite.suite(), name))
+        suites.any(|suite| suite.tls13().is_none() && has_name(suite.suite(), name))
     };
     for name in names.iter().filter(|name| !known(name)) {
         match WEAK.contains(&name.as_str()) {
@@ -115,7 +115,7 @@ fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
     if newest == 0 && !names.iter().any(|name| known(name)) {
         return Err("--cipher-suites has only weak cipher suites, which are not supported; add a stronger one".into());
     }
-    let is_chosen = |suite| names.iter().any(|name| is_called(suite, name));
+    let is_chosen = |suite| names.iter().any(|name| has_name(suite, name));
     provider
         .cipher_suites
         .retain(|suite| suite.tls13().is_some() || is_chosen(suite.suite()));
@@ -123,7 +123,7 @@ fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
 }
 
 /// Suites with ChaCha20 have an older, shorter name.
-fn is_called(suite: CipherSuite, name: &str) -> bool {
+fn has_name(suite: CipherSuite, name: &str) -> bool {
     let full = suite.as_str().unwrap_or_default();
     full == name || full.ends_with("_POLY1305_SHA256") && full.strip_suffix("_SHA256") == Some(name)
 }
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_and_suites_are_refused_in_the_words_of_etcd() {
+    fn invalid_versions_and_suites_get_etcds_error_messages() {
         let cases = [
             ("TLS1.2", "", "", Ok((2, 9))),
             ("", "TLS1.2", "", Ok((1, 9))),

@@ -1,4 +1,4 @@
-//! What a certificate says about itself. This is shown to explain why it was rejected.
+//! The issuer and validity period of a certificate, for messages that explain why it was rejected.
 
 use std::fmt;
 
@@ -12,8 +12,8 @@ use super::files;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// The name of the CA that issued the certificate, with the first bytes of its key's identifier if the certificate has
-    /// one: a CA that was created again has the same name and another key.
+    /// The name of the CA that issued the certificate, with the first bytes of its key's identifier if the certificate
+    /// has one: a CA that was created again has the same name and another key.
     pub issuer: String,
     pub is_self_signed: bool,
     pub not_before: Timestamp,

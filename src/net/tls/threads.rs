@@ -1,7 +1,7 @@
-//! Where handshakes run.
+//! The threads that run TLS handshakes.
 //!
-//! A signature takes a millisecond, and a thousand clients may come at once, as after a restart of theirs. So they have
-//! threads of their own, which step back when others need the processor.
+//! A signature takes a millisecond, and a thousand clients may connect at once, for example after they restart. So
+//! handshakes run on dedicated threads with a lower priority.
 
 use std::future::Future;
 use std::io;
@@ -15,25 +15,25 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::util::task::boxed;
 
-/// Steps behind the threads that serve who is connected.
+/// A lower priority than that of the threads that serve established connections.
 const NICENESS: i32 = 5;
 
-/// More would only take the processor from others.
-const MOST_THREADS: usize = 4;
+/// More threads would only take CPU time from other work.
+const MAX_THREADS: usize = 4;
 
 static THREADS: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
     let processors = thread::available_parallelism().map_or(1, usize::from);
     Builder::new_multi_thread()
-        .worker_threads(processors.div_ceil(2).min(MOST_THREADS))
+        .worker_threads(processors.div_ceil(2).min(MAX_THREADS))
         .thread_name("tls")
         .on_thread_start(|| {
-            // In Linux this is about the calling thread. Without it, handshakes are merely less modest.
+            // On Linux this affects only the calling thread. If it fails, handshakes run at normal priority.
             let _ = rustix::process::setpriority_process(None, NICENESS);
         })
         .build()
 });
 
-/// Runs a handshake, which ends with whoever waits for it.
+/// Runs a handshake on these threads. Dropping the future cancels it.
 pub async fn run<T: Send + 'static>(
     handshake: impl Future<Output = io::Result<T>> + Send + 'static,
 ) -> io::Result<T> {
@@ -45,7 +45,7 @@ pub async fn run<T: Send + 'static>(
     running.await.map_err(io::Error::other)?
 }
 
-/// Ends what takes longer than until `deadline`.
+/// Cancels the handshake at `deadline`.
 pub async fn until<T>(
     deadline: Instant,
     handshake: impl Future<Output = io::Result<T>>,

@@ -1,7 +1,7 @@
-//! Whose certificates are taken: by an authority, by name, and not revoked.
+//! Certificate verification: the chain of trust, allowed names, and revocation.
 //!
-//! The chain is checked by webpki. What it does not do as Go does is here: a certificate that is itself trusted needs
-//! no authority, also if it calls itself one, as those made by `--auto-tls` do.
+//! webpki verifies the chain. This file adds one case that Go accepts and webpki does not: a certificate that is itself
+//! in the trusted file needs no CA, even if it is marked as a CA, like those of `--auto-tls`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ use super::files::Revoked;
 
 type Certificate<'a> = CertificateDer<'a>;
 
-/// Authorities, and certificates that are trusted by themselves.
+/// The trusted CAs and the directly trusted certificates.
 #[derive(Debug)]
 pub struct Trusted {
     roots: Arc<RootCertStore>,
@@ -44,7 +44,7 @@ pub struct Trusted {
 }
 
 impl Trusted {
-    /// Those in a file, or without one those of the system.
+    /// Reads the certificates in a file, or those of the system if `path` is empty.
     pub fn read(path: &str) -> Result<Trusted, String> {
         if path.is_empty() {
             return Ok(Trusted::system());
@@ -61,7 +61,7 @@ impl Trusted {
         })
     }
 
-    /// A system may have none, and then nobody is trusted.
+    /// If the system has no certificates, nothing is trusted.
     fn system() -> Trusted {
         let certificates = rustls_native_certs::load_native_certs().certs;
         let mut roots = RootCertStore::empty();
@@ -72,7 +72,8 @@ impl Trusted {
         }
     }
 
-    /// Says whether a certificate is trusted by itself, and refuses it if its time or purpose is wrong.
+    /// Returns whether a certificate is directly trusted. Fails if it is, but its validity period or key usage is
+    /// wrong.
     fn has(&self, certificate: &Certificate<'_>, side: Side, now: UnixTime) -> Result<bool, Error> {
         if !self.certificates.iter().any(|it| it == certificate) {
             return Ok(false);
@@ -117,7 +118,7 @@ pub fn check_time(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<()
     Err(error.into())
 }
 
-/// What a certificate has to say besides being valid. Empty lists allow every name.
+/// Additional requirements for a valid certificate. Empty lists allow every name.
 #[derive(Debug, Default)]
 pub struct Rules {
     pub common_names: Vec<String>,
@@ -166,30 +167,30 @@ impl Rules {
     }
 }
 
-/// The name that the subject of a certificate goes by. Of several, the last one counts.
+/// The subject's common name. If there are several, returns the last one.
 pub fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
     let names = certificate.subject().iter_common_name();
     let name = names.last()?.as_str().ok()?;
     Some(name.to_string()).filter(|name| !name.is_empty())
 }
 
-/// Lets clients in.
+/// Verifies client certificates.
 #[derive(Debug)]
-pub struct Clients {
+pub struct ClientVerifier {
     chains: Arc<dyn ClientCertVerifier>,
     trusted: Trusted,
     rules: Rules,
 }
 
-impl Clients {
+impl ClientVerifier {
     pub fn new(
         trusted: Trusted,
         rules: Rules,
         provider: Arc<CryptoProvider>,
-    ) -> Result<Clients, String> {
+    ) -> Result<ClientVerifier, String> {
         let chains = WebPkiClientVerifier::builder_with_provider(trusted.roots.clone(), provider);
         let chains = chains.build().map_err(|error| error.to_string())?;
-        Ok(Clients {
+        Ok(ClientVerifier {
             chains,
             trusted,
             rules,
@@ -197,7 +198,7 @@ impl Clients {
     }
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.chains.root_hint_subjects()
     }
@@ -240,22 +241,22 @@ impl ClientCertVerifier for Clients {
     }
 }
 
-/// Accepts servers. Without anybody trusted it takes every certificate, but only if no names are asked for.
+/// Verifies server certificates. Without `trusted`, accepts any certificate unless the rules restrict names.
 #[derive(Debug)]
-pub struct Servers {
+pub struct ServerVerifier {
     trusted: Option<Trusted>,
-    /// Nothing if there is no authority.
+    /// `None` if there is no trusted CA.
     chains: Option<Arc<WebPkiServerVerifier>>,
     rules: Rules,
     provider: Arc<CryptoProvider>,
 }
 
-impl Servers {
+impl ServerVerifier {
     pub fn new(
         trusted: Option<Trusted>,
         rules: Rules,
         provider: Arc<CryptoProvider>,
-    ) -> Result<Servers, String> {
+    ) -> Result<ServerVerifier, String> {
         let roots = trusted.as_ref().map(|trusted| trusted.roots.clone());
         let chains = match roots.filter(|roots| !roots.is_empty()) {
             Some(roots) => {
@@ -264,7 +265,7 @@ impl Servers {
             }
             None => None,
         };
-        Ok(Servers {
+        Ok(ServerVerifier {
             trusted,
             chains,
             rules,
@@ -273,7 +274,7 @@ impl Servers {
     }
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         leaf: &Certificate<'_>,
@@ -283,7 +284,7 @@ impl ServerCertVerifier for Servers {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match (&self.trusted, &self.chains) {
-            // As in etcd: what was not verified has no name that could be allowed.
+            // As in etcd, an unverified certificate matches no allowed name.
             (None, _) if !self.rules.is_empty() => {
                 return Err(CertificateError::NotValidForName.into());
             }

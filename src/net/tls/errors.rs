@@ -1,4 +1,4 @@
-//! Why a handshake failed, in the words of Go's library, which logs are searched for.
+//! TLS errors with the texts of Go's library, because operators search logs for those.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use rustls::pki_types::UnixTime;
 const UNKNOWN: &str = "certificate signed by unknown authority";
 const OUTSIDE_VALIDITY: &str = "certificate has expired or is not yet valid";
 
-/// The reason behind an error of a connection.
+/// Describes a connection error.
 pub fn of(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     match inner {
@@ -41,7 +41,7 @@ fn reason(error: &Error) -> String {
     }
 }
 
-/// What is said of a certificate and its key that cannot be used.
+/// Describes why a certificate and its key cannot be used.
 pub fn pair(error: &Error) -> String {
     reason(error)
 }
@@ -67,7 +67,7 @@ fn certificate(error: &CertificateError) -> String {
             expected,
             presented,
         } => {
-            // Each is its kind, and the name in brackets.
+            // Each name has the form `DnsName("name")`.
             let names = presented.iter().filter_map(|name| {
                 let (_, name) = name.split_once('(')?;
                 Some(name.trim_end_matches(')').trim_matches('"'))
@@ -80,9 +80,9 @@ fn certificate(error: &CertificateError) -> String {
                 false => format!("certificate is valid for {names}, not {host}"),
             }
         }
-        // It is its own authority, which is told before anybody looks for another.
+        // A self-signed CA certificate. webpki reports this before it searches for an issuer.
         Other(error) if error.to_string() == "CaUsedAsEndEntity" => UNKNOWN.into(),
-        // The text is ours: see `verify`.
+        // The text comes from `verify.rs`.
         Other(error) => return error.to_string(),
         other => other.to_string(),
     };
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn certificates_are_refused_in_the_words_of_go() {
+    fn certificate_errors_have_gos_text() {
         let named = |names: &[&str]| CertificateError::NotValidForNameContext {
             expected: ServerName::try_from("a").expect("a name"),
             presented: names.iter().map(ToString::to_string).collect(),

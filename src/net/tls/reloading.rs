@@ -1,7 +1,7 @@
-//! What is made from files, and made again when they have changed.
+//! A value that is loaded from files, and reloaded when they change.
 //!
-//! Nobody has to be told of a new certificate: who needs one asks here, and that looks at the files' times and sizes.
-//! While a file is unreadable or does not fit the others, as in the middle of a rotation, the last good value stays.
+//! There is no file watcher: each access compares the files' timestamps and sizes. While a file is unreadable or does
+//! not match the others, as in the middle of a certificate rotation, the last valid value is used.
 
 use std::fmt;
 use std::fs;
@@ -15,22 +15,22 @@ use tracing::warn;
 
 use crate::util::telemetry::raw;
 
-/// A file written this short a time ago may change again without showing it in its times.
+/// A file written more recently than this may change again without a change in its timestamps.
 const SETTLED_AFTER: Duration = Duration::from_millis(100);
 
-pub struct Fresh<T> {
+pub struct Reloading<T> {
     paths: Vec<String>,
-    make: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
-    /// The last good value; held while the files are read, so that only one of those who ask reads them.
-    kept: Mutex<Kept<T>>,
+    load: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
+    /// The last valid value. The lock is held during a reload, so that only one caller reads the files.
+    cached: Mutex<Cached<T>>,
 }
 
-struct Kept<T> {
+struct Cached<T> {
     value: Arc<T>,
-    /// The files it was made from, or failed to be; nothing if they may have changed since.
+    /// The files' metadata at the last attempt to load them; `None` if it cannot be trusted to show a change.
     stamps: Option<Vec<Stamp>>,
-    /// The complaint that was logged last.
-    told: String,
+    /// The error that was logged last.
+    logged_error: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,66 +40,66 @@ struct Stamp {
     changed: (i64, i64),
 }
 
-impl<T> Fresh<T> {
-    /// Makes the first value, and fails if that fails. Empty paths are left out.
+impl<T> Reloading<T> {
+    /// Loads the first value, or fails. Empty paths are ignored.
     pub fn new(
         paths: impl IntoIterator<Item = String>,
-        make: impl Fn() -> Result<T, String> + Send + Sync + 'static,
-    ) -> Result<Fresh<T>, String> {
+        load: impl Fn() -> Result<T, String> + Send + Sync + 'static,
+    ) -> Result<Reloading<T>, String> {
         let paths: Vec<String> = paths.into_iter().filter(|path| !path.is_empty()).collect();
         let stamps = stamps(&paths);
-        let kept = Mutex::new(Kept {
-            value: Arc::new(make()?),
+        let cached = Mutex::new(Cached {
+            value: Arc::new(load()?),
             stamps,
-            told: String::new(),
+            logged_error: String::new(),
         });
-        Ok(Fresh {
+        Ok(Reloading {
             paths,
-            make: Box::new(make),
-            kept,
+            load: Box::new(load),
+            cached,
         })
     }
 
-    /// The value as it was made last, without a look at the files.
+    /// The most recently loaded value, without checking the files.
     pub fn last(&self) -> Arc<T> {
-        self.kept.lock().value.clone()
+        self.cached.lock().value.clone()
     }
 
-    /// The value of the files as they are, or as they last were good.
+    /// Reloads the value if the files have changed. Returns the last valid value.
     pub fn get(&self) -> Arc<T> {
-        let mut kept = self.kept.lock();
-        // Looked at before they are read: what changes meanwhile is read again the next time.
+        let mut cached = self.cached.lock();
+        // Take the metadata before reading, so that a concurrent change causes another reload.
         let stamps = stamps(&self.paths);
-        if stamps.is_some() && stamps == kept.stamps {
-            return kept.value.clone();
+        if stamps.is_some() && stamps == cached.stamps {
+            return cached.value.clone();
         }
-        kept.stamps = stamps;
-        match (self.make)() {
+        cached.stamps = stamps;
+        match (self.load)() {
             Ok(value) => {
-                kept.value = Arc::new(value);
-                kept.told.clear();
+                cached.value = Arc::new(value);
+                cached.logged_error.clear();
             }
-            Err(reason) if reason != kept.told => {
+            Err(reason) if reason != cached.logged_error => {
                 warn!(
                     files = ?raw(self.paths.clone()),
                     error = reason,
                     "cannot load the changed TLS files; using their previous contents until the files are valid"
                 );
-                kept.told = reason;
+                cached.logged_error = reason;
             }
             Err(_) => {}
         }
-        kept.value.clone()
+        cached.value.clone()
     }
 }
 
-impl<T> fmt::Debug for Fresh<T> {
+impl<T> fmt::Debug for Reloading<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Fresh").field(&self.paths).finish()
+        f.debug_tuple("Reloading").field(&self.paths).finish()
     }
 }
 
-/// How the files look; nothing if one is missing or was changed just now.
+/// The files' metadata; `None` if a file is missing or was changed within [`SETTLED_AFTER`].
 fn stamps(paths: &[String]) -> Option<Vec<Stamp>> {
     paths.iter().map(|path| stamp(path)).collect()
 }
@@ -124,11 +124,11 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     #[test]
-    fn a_changed_file_is_read_again_and_a_bad_one_changes_nothing() {
+    fn changed_file_is_reloaded_and_an_invalid_one_is_ignored() {
         let path = std::env::temp_dir().join(format!("kv-fresh-{}", std::process::id()));
         let path = path.to_string_lossy().into_owned();
         let reads = Arc::new(AtomicUsize::new(0));
-        let make = {
+        let load = {
             let (path, reads) = (path.clone(), reads.clone());
             move || {
                 reads.fetch_add(1, Ordering::Relaxed);
@@ -136,22 +136,22 @@ mod tests {
                 text.parse::<u32>().map_err(|error| error.to_string())
             }
         };
-        assert!(Fresh::new([path.clone()], make.clone()).is_err());
+        assert!(Reloading::new([path.clone()], load.clone()).is_err());
         fs::write(&path, "1").expect("a file");
-        let fresh = Fresh::new([path.clone(), String::new()], make).expect("a number");
+        let reloading = Reloading::new([path.clone(), String::new()], load).expect("a number");
         for (text, value) in [("2", 2), ("x", 2), ("3", 3)] {
             fs::write(&path, text).expect("a file");
-            assert_eq!(*fresh.get(), value, "{text}");
+            assert_eq!(*reloading.get(), value, "{text}");
         }
         fs::remove_file(&path).expect("a file");
-        assert_eq!(*fresh.get(), 3);
+        assert_eq!(*reloading.get(), 3);
         fs::write(&path, "4").expect("a file");
         while stamp(&path).is_none() {
             std::thread::yield_now();
         }
-        assert_eq!(*fresh.get(), 4);
+        assert_eq!(*reloading.get(), 4);
         let before = reads.load(Ordering::Relaxed);
-        assert_eq!(*fresh.get(), 4);
+        assert_eq!(*reloading.get(), 4);
         assert_eq!(reads.load(Ordering::Relaxed), before);
         fs::remove_file(&path).expect("a file");
     }
