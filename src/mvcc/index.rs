@@ -1,12 +1,12 @@
-//! Key to versions, in memory: who is live now, who was at a revision, and what compaction may free.
+//! The in-memory index from keys to versions: which keys are live at a revision, and what compaction may free.
 //!
-//! A counted B+tree. A leaf holds keys and all their versions since the last compaction; an inner node
-//! holds, for each child, how many keys are live and when one was last born or died, and a log of how
-//! many were live at each revision. So a count costs two paths from the root at any revision that is
-//! not compacted, a page costs its own keys, and compaction finds what it may free without a queue.
+//! It is a counted B+tree. A leaf holds keys and all their versions since the last compaction. For each child, an inner
+//! node holds the number of live keys and the last revision that created or deleted one. It also has a log of the
+//! number of live keys at each revision. So a count follows two paths from the root at any uncompacted revision, a page
+//! costs only its own keys, and compaction finds its garbage without a queue.
 //!
-//! A deleted key stays as a tombstone until a compaction passes it. Nothing here knows where values
-//! are: a [`Handle`] is carried for whoever caches them.
+//! A deleted key stays as a tombstone until it is compacted. The index does not store values. It only keeps an opaque
+//! [`Handle`] for the value cache.
 
 mod blocks;
 mod build;
@@ -62,16 +62,15 @@ impl Version {
     }
 }
 
-/// Where the newest value of a key is cached, and whether a lease comes with it. The index carries it and never
-/// looks inside.
+/// Where the newest value of a key is cached, and whether the key has a lease. Opaque to the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Handle(u64);
 
 impl Handle {
-    /// Nothing is known.
+    /// The location and the lease are unknown.
     pub const NONE: Handle = Handle(u64::MAX);
 
-    /// Not cached, and without a lease. What is restored has it until somebody knows better.
+    /// Not cached, and without a lease. A restored key has this handle until [`Index::set_handle`] is called.
     pub const BARE: Handle = Handle(0);
 
     #[inline]
@@ -137,8 +136,8 @@ impl<const N: usize> Index<N> {
         made.expect("a put always makes a version")
     }
 
-    /// Ends the life of `key`. Returns the handle that it had before this revision; `None`, and nothing changes, if it
-    /// is not live.
+    /// Adds a tombstone for `key`. Returns the handle that the key had before this revision. If the key is not live,
+    /// returns `None` and changes nothing.
     pub fn delete(&mut self, key: &[u8], at: Revision) -> Option<Handle> {
         let (_, before) = self.write(key, Change::Delete { at })?;
         Some(before)
@@ -154,7 +153,7 @@ impl<const N: usize> Index<N> {
     /// Replays a stored version. Revisions of one key must come in ascending order.
     ///
     /// After a [`compact`](Index::compact) of the still empty index, revisions before the compacted
-    /// one take no room in the logs.
+    /// one take no memory in the logs.
     pub fn restore(&mut self, key: &[u8], version: Version) {
         self.write(key, Change::Restore(version));
     }
@@ -183,15 +182,15 @@ impl<const N: usize> Index<N> {
     /// Visits the keys of `range` that were live at `revision`, in ascending order.
     pub fn walk(&self, range: &KeyRange, revision: i64, visit: &mut Visit<'_>) {
         if !range.is_empty() {
-            // Whoever broke the walk off knows why.
+            // The result only says whether the visitor stopped early, which the caller already knows.
             let _ = self
                 .root
                 .walk(span(range), revision, &mut Vec::new(), visit);
         }
     }
 
-    /// Visits the keys of `range` in ascending order, each with its last version before `before`. That is a tombstone if
-    /// the key did not exist.
+    /// Visits the keys of `range` in ascending order, each with its last version before `before`. That is a tombstone
+    /// if the key did not exist.
     pub fn walk_before(&self, range: &KeyRange, before: Revision, visit: &mut Visit<'_>) {
         self.export(&range.start, before.main, &mut |key, versions| {
             if !range.contains(key) {
@@ -202,10 +201,10 @@ impl<const N: usize> Index<N> {
         });
     }
 
-    /// Frees, in a slice that looks into about `leaves` leaves, what a compaction at `revision` frees.
+    /// Runs one slice of a compaction at `revision`, which visits about `leaves` leaves.
     ///
     /// Adds the versions the engine may drop to `freed`. Returns true when nothing is left to free.
-    /// Begin anew where the last slice ended by calling again: the tree itself knows what is left.
+    /// Call it again to continue: the tree itself records what is left.
     pub fn compact(&mut self, revision: i64, leaves: usize, freed: &mut Vec<Freed>) -> bool {
         self.compacted = self.compacted.max(revision);
         let leaves = leaves.max(1);
@@ -220,12 +219,12 @@ impl<const N: usize> Index<N> {
         self.root.garbage() > revision
     }
 
-    /// Nobody will ask about revisions before `revision` any more: what is restored needs no room for them.
+    /// Declares that revisions before `revision` will not be read, so that restoring needs no log entries for them.
     pub fn begin_at(&mut self, revision: i64) {
         self.compacted = self.compacted.max(revision);
     }
 
-    /// Returns true if the version of `key` written at `at` is here.
+    /// Returns true if the index has the version of `key` written at `at`.
     pub fn holds(&self, key: &[u8], at: Revision) -> bool {
         self.root.entry(key).is_some_and(|entry| entry.holds(at))
     }
@@ -237,7 +236,7 @@ impl<const N: usize> Index<N> {
             from: Some(from),
             to: None,
         };
-        // Whoever broke the walk off knows why.
+        // The result only says whether the visitor stopped early, which the caller already knows.
         let _ = self.root.export(range, revision, &mut Vec::new(), visit);
     }
 

@@ -1,7 +1,7 @@
 //! A sequence that grows at the end and shrinks at the front, without ever moving as a whole.
 //!
-//! One doubling array would stall the writer for as long as it takes to copy it (26 ms at a million
-//! elements); blocks of 256 bound every pause, and a search over them is still two binary searches.
+//! Growing a single array would stall the writer while it is copied (26 ms at a million elements). Blocks of 256
+//! elements bound every pause, and a search still takes only two binary searches.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ pub(super) const BLOCK: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Blocks<T> {
-    /// None of them empty.
+    /// No block is empty.
     blocks: VecDeque<Vec<T>>,
 }
 
@@ -42,7 +42,7 @@ impl<T: Copy> Blocks<T> {
         }
         let last = self.blocks.back_mut().expect("a block with room");
         if last.len() == last.capacity() {
-            // By half, and never beyond the block: most sequences stay very short.
+            // Grow by half, up to the block size. Doubling would waste memory, because most sequences stay very short.
             last.reserve_exact((last.len() / 2).max(2).min(BLOCK - last.len()));
         }
         last.push(element);
@@ -56,7 +56,7 @@ impl<T: Copy> Blocks<T> {
         self.blocks.back_mut()?.last_mut()
     }
 
-    /// The first element that stays if the first block is dropped and another one follows it.
+    /// The first element of the second block, if there is one.
     pub(super) fn second_block(&self) -> Option<&T> {
         self.blocks.get(1)?.first()
     }

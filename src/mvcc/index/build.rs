@@ -1,5 +1,4 @@
-//! An index from its versions in the order of keys: leaves are filled one after the other, and the nodes
-//! above them are made at the end.
+//! Bulk-loads an index from versions in key order. Fills the leaves one by one, then builds the inner nodes.
 
 use super::Handle;
 use super::Index;
@@ -11,11 +10,11 @@ use super::leaf::Leaf;
 use super::node::Node;
 use super::stamp::Stamp;
 
-/// Takes versions by key, and those of one key by revision.
+/// Takes versions sorted by key, then by revision.
 pub struct Builder<const N: usize = 64> {
     keys: Keys,
     entries: Vec<Entry>,
-    /// The last key of the leaf before.
+    /// The last key of the previous leaf.
     before: Vec<u8>,
     row: Vec<(Vec<u8>, Node<N>)>,
     newest: i64,
@@ -38,7 +37,7 @@ impl<const N: usize> Builder<N> {
         }
     }
 
-    /// Adds a version. Returns false, and changes nothing, if it is out of order or no version at all.
+    /// Adds a version. Returns false and changes nothing if it is out of order or its numbers are out of range.
     #[must_use]
     pub fn push(&mut self, key: &[u8], version: Version) -> bool {
         if !Stamp::fits(&version) {
@@ -66,7 +65,7 @@ impl<const N: usize> Builder<N> {
         true
     }
 
-    /// The index of everything pushed. Nobody will ask about revisions before `compacted`.
+    /// Returns the index of all pushed versions. Revisions before `compacted` must not be read.
     pub fn finish(mut self, compacted: i64) -> Index<N> {
         if self.keys.len() > 0 {
             self.close_leaf();

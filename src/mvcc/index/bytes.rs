@@ -1,4 +1,4 @@
-//! Small questions about byte strings that both kinds of node ask.
+//! Byte string helpers for leaves and inner nodes.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -8,7 +8,7 @@ pub(super) fn shared(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// What follows `prefix` in `key`, or where `key` stands relative to all strings that start so.
+/// Strips `prefix` from `key`. On a mismatch, returns how `key` compares to all strings with that prefix.
 #[inline]
 pub(super) fn strip<'a>(key: &'a [u8], prefix: &[u8]) -> Result<&'a [u8], Ordering> {
     let (start, rest) = key.split_at(prefix.len().min(key.len()));
@@ -19,7 +19,7 @@ pub(super) fn strip<'a>(key: &'a [u8], prefix: &[u8]) -> Result<&'a [u8], Orderi
     }
 }
 
-/// The first `W` bytes, padded with zeros. Equal heads leave the order open, others settle it.
+/// The first `W` bytes, padded with zeros. Different heads decide the order of their strings; equal ones do not.
 #[inline]
 pub(super) fn head<const W: usize>(suffix: &[u8]) -> [u8; W] {
     let mut head = [0; W];
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn strip_places_keys_around_a_prefix() {
+    fn strip_orders_keys_relative_to_a_prefix() {
         let cases = [
             (&b"abc"[..], Ok(&b"c"[..])),
             (b"ab", Ok(b"")),

@@ -1,4 +1,4 @@
-//! One key: its newest version, and the ones before it that compaction has not passed.
+//! The versions of one key: the newest one, and older ones that are not yet compacted.
 
 use super::Freed;
 use super::Handle;
@@ -9,7 +9,7 @@ use crate::mvcc::Revision;
 
 /// The versions of a key that were superseded, oldest first. Never empty.
 ///
-/// The newest of them is in the box itself: most keys have only that one.
+/// The newest of them is stored inline, because most keys have only that one.
 #[derive(Debug)]
 struct History {
     last: Stamp,
@@ -33,7 +33,7 @@ impl History {
         }
     }
 
-    /// How many of the leading versions are of revision `main` or before.
+    /// The number of versions at or before revision `main`.
     fn known(&self, main: i64) -> usize {
         if self.last.main() <= main {
             return self.len();
@@ -42,7 +42,7 @@ impl History {
         older.map_or(0, |older| older.partition_point(|s| s.main() <= main))
     }
 
-    /// Drops the first `count` versions, which are not all.
+    /// Drops the first `count` versions. At least one must remain.
     fn drop_front(&mut self, count: usize) {
         let Some(older) = &mut self.older else {
             return;
@@ -54,7 +54,7 @@ impl History {
     }
 }
 
-/// A key's versions: the ground truth that everything above a leaf summarises.
+/// A key's versions. The counts and bounds in inner nodes are derived from these.
 #[derive(Debug)]
 pub(super) struct Entry {
     newest: Stamp,
@@ -122,7 +122,7 @@ impl Entry {
 
     #[inline]
     pub(super) fn live_at(&self, revision: i64) -> bool {
-        // A life goes on until its end: no need to look for the version of that time.
+        // The key has been live ever since its creation, so no search of the history is needed.
         if self.is_live() && self.newest.created() <= revision {
             return true;
         }
@@ -150,7 +150,7 @@ impl Entry {
         }
     }
 
-    /// Returns true if the version written at `at` is here.
+    /// Returns true if this key has the version written at `at`.
     pub(super) fn holds(&self, at: Revision) -> bool {
         let index = super::bytes::bisect(0..self.len(), |i| self.get(i).modified() < at);
         index < self.len() && self.get(index).modified() == at
@@ -166,7 +166,7 @@ impl Entry {
         }
     }
 
-    /// The revision of the key's last birth or death.
+    /// The revision at which the key was last created or deleted.
     pub(super) fn turned(&self) -> i64 {
         match self.is_live() {
             true => self.newest.created(),
@@ -174,9 +174,10 @@ impl Entry {
         }
     }
 
-    /// Adds the births (+1) and deaths (−1) that the versions tell of, netted by revision or not.
+    /// Appends the key's creations (+1) and deletions (−1), each with its revision. A revision may appear several
+    /// times.
     ///
-    /// Goes back life by life: a key that was written a million times in one costs one search.
+    /// Steps back one generation (creation to deletion) at a time, so a million overwrites cost only one search.
     pub(super) fn turns(&self, turns: &mut Vec<(i64, i32)>) {
         let mut end = self.len();
         while let Some(last) = end.checked_sub(1) {
@@ -190,7 +191,7 @@ impl Entry {
             }
             let created = stamp.created();
             let mut first = super::bytes::bisect(0..last, |i| self.get(i).main() < created);
-            // An earlier life may have ended in the revision that began this one.
+            // An earlier generation may have ended in the revision that created this one.
             while self.get(first).created() != created {
                 first += 1;
             }
@@ -210,8 +211,8 @@ impl Entry {
         }
     }
 
-    /// Frees, oldest first and at most `limit` of them, the versions a compaction at `revision`
-    /// has no use for. Returns true if the key itself is gone.
+    /// Frees up to `limit` versions that a compaction at `revision` does not need, oldest first. Returns true if the
+    /// key itself must be removed.
     pub(super) fn compact(
         &mut self,
         revision: i64,
@@ -234,9 +235,9 @@ impl Entry {
         gone
     }
 
-    /// How many versions of the history a compaction at `revision` frees: those before it, but for one that is
-    /// still to be seen there. What happened in the revision itself stays as a whole, because a watch may begin
-    /// with it, and one transaction can delete a key and put it again.
+    /// How many versions of the history a compaction at `revision` frees: all before it, except one that is still
+    /// visible at `revision`. All changes of that revision itself are kept, because a watch may start there, and one
+    /// transaction can delete a key and put it again.
     fn superseded(&self, revision: i64) -> usize {
         let Some(history) = &self.history else {
             return 0;
@@ -272,7 +273,7 @@ pub struct Versions<'a> {
 }
 
 impl Versions<'_> {
-    /// Leaves out the versions up to `at`.
+    /// Skips the versions up to and including `at`.
     pub fn skip_to_after(&mut self, at: Revision) {
         let range = self.next..self.end;
         self.next = super::bytes::bisect(range, |i| self.entry.get(i).modified() <= at);
@@ -303,7 +304,7 @@ impl Iterator for Versions<'_> {
     }
 }
 
-/// A tombstone at the compacted revision itself stays, like everything that happened in it.
+/// True for a tombstone before `revision`. One at the compacted revision stays, like all changes of that revision.
 fn ends_before(stamp: &Stamp, revision: i64) -> bool {
     !stamp.is_live() && stamp.main() < revision
 }

@@ -1,21 +1,21 @@
 //! Up to 64 keys in order, and their versions.
 //!
-//! What the keys share is stored once. Of the rest, the first four bytes stand in an array of their
-//! own, where the search begins; only ties look at the suffixes, which share one heap. A heap is laid
-//! out anew whenever keys leave, so it has no holes.
+//! The keys' common prefix is stored once. The first four bytes of each suffix are in a separate array, which is
+//! searched first. Only ties compare the full suffixes, which share one heap. The heap is rebuilt whenever keys are
+//! removed, so it has no holes.
 
 use std::cmp::Ordering;
 
 use super::bytes;
 use super::entry::Entry;
 
-/// Longer keys have a box of their own, so that 16 bits address every other suffix.
+/// Longer keys are boxed separately, so that 16 bits can address all suffixes in the heap.
 pub(super) const INLINE_KEY: usize = 512;
 
-/// Bytes that all keys of a leaf begin with and that stand there once: with their number, 48 bytes.
+/// The maximum length of the common prefix. With its length byte, it takes 48 bytes.
 const PREFIX: usize = 47;
 
-/// Keys in a row appended at the end that announce a load in order, for which leaves are filled.
+/// This many consecutive appends indicate a sorted load. A split then leaves the leaf full instead of halving it.
 const APPEND_RUN: u8 = 16;
 
 /// Where a key's suffix is: offset and length in the heap, or index among the long keys.
@@ -25,12 +25,12 @@ struct Place {
     len: u16,
 }
 
-/// In place of a length: the key has a box of its own.
+/// The length value that marks a separately boxed key.
 const LONG: u16 = u16::MAX;
 
 #[derive(Debug)]
 pub(super) struct Leaf<const N: usize> {
-    /// One bit a key: live now.
+    /// One bit per key, set if the key is live.
     live: u64,
     heads: [u32; N],
     places: [Place; N],
@@ -43,7 +43,7 @@ pub(super) struct Leaf<const N: usize> {
     entries: Vec<Entry>,
 }
 
-/// The keys of a leaf written out, to lay them out elsewhere.
+/// Full keys in one buffer, used while a leaf is built or rebuilt.
 #[derive(Default)]
 pub(super) struct Keys {
     heap: Vec<u8>,
@@ -65,7 +65,7 @@ impl Keys {
         self.ends.clear();
     }
 
-    /// Room for the keys of a leaf and one more, unless that one is long.
+    /// Preallocates for the keys of a leaf and one more short key.
     fn for_keys_of<const N: usize>(leaf: &Leaf<N>) -> Keys {
         let prefixes = (leaf.len() + 2) * PREFIX;
         Keys {
@@ -167,7 +167,7 @@ impl<const N: usize> Leaf<N> {
         keys
     }
 
-    /// The index of `key`, or where it would have to go.
+    /// The index of `key`, or the index at which to insert it.
     #[inline]
     pub(super) fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let suffix = match bytes::strip(key, self.prefix()) {
@@ -266,7 +266,7 @@ impl<const N: usize> Leaf<N> {
         }
     }
 
-    /// Makes room at `index`, whose entry is there already, and stores the suffix of `key`.
+    /// Opens a slot at `index` and stores the suffix of `key` in it. The entry is already inserted.
     fn place(&mut self, index: usize, key: &[u8]) {
         let old = self.len() - 1;
         self.heads.copy_within(index..old, index + 1);
@@ -295,7 +295,7 @@ impl<const N: usize> Leaf<N> {
         self.heap.extend_from_slice(suffix);
     }
 
-    /// Stores this leaf's keys, which are those of `keys` from `first` on, from scratch.
+    /// Rebuilds this leaf's key storage from `keys`, starting at index `first`.
     fn lay_out(&mut self, keys: &Keys, first: usize) {
         self.heap.clear();
         self.long.clear();
@@ -331,7 +331,7 @@ impl<const N: usize> Leaf<N> {
         right
     }
 
-    /// Takes over all keys of the leaf to the right. Both must fit.
+    /// Merges the right sibling into this leaf. All keys must fit.
     pub(super) fn absorb(&mut self, mut right: Leaf<N>) {
         assert!(self.len() + right.len() <= N, "two leaves that do not fit");
         let mut keys = self.keys();
@@ -347,7 +347,7 @@ impl<const N: usize> Leaf<N> {
         self.lay_out(&keys, 0);
     }
 
-    /// Drops the keys for which `gone` says so, after it has changed their entries as it likes.
+    /// Removes the keys for which `gone` returns true. `gone` may modify the entries.
     pub(super) fn retain(&mut self, mut gone: impl FnMut(&mut Entry) -> bool) {
         let mut dropped = 0u64;
         for (index, entry) in self.entries.iter_mut().enumerate() {
@@ -383,7 +383,7 @@ impl<const N: usize> Leaf<N> {
         size_of::<Self>() + self.heap.capacity() + long + entries + histories
     }
 
-    /// Panics unless keys are in order, found, within the bounds, and the bits agree.
+    /// Panics unless the keys are sorted, searchable and within the bounds, and the live bits are correct.
     pub(super) fn check(&self, low: Option<&[u8]>, high: Option<&[u8]>) {
         let keys: Vec<_> = (0..self.len()).map(|index| self.key(index)).collect();
         assert!(keys.is_sorted_by(|a, b| a < b), "leaf out of order");

@@ -1,9 +1,9 @@
-//! How many keys of a subtree were live at each revision: a step function, appended to at its end.
+//! The number of live keys in a subtree at each revision, as an append-only step function.
 
 use super::blocks::BLOCK;
 use super::blocks::Blocks;
 
-/// The longest logs whose sum is worked out step by step: 0.2 ms.
+/// The maximum total number of steps that [`Log::sum`] merges. That takes 0.2 ms.
 const SUM_LIMIT: usize = 64 * BLOCK;
 
 #[derive(Clone, Copy, Debug)]
@@ -13,7 +13,7 @@ struct Step {
     live: u32,
 }
 
-/// Right for every revision from `from` on. One step for each revision that changed the number.
+/// Valid for every revision from `from` on. Has one step for each revision that changed the count.
 #[derive(Debug)]
 pub(super) struct Log {
     from: i64,
@@ -41,7 +41,7 @@ impl Log {
         log
     }
 
-    /// Builds the log from births (+1) and deaths (−1) in any order, to be asked from `from` on.
+    /// Builds a log that is valid from `from` on, from key creations (+1) and deletions (−1) in any order.
     pub(super) fn replay(mut turns: Vec<(i64, i32)>, from: i64) -> Log {
         for (revision, _) in &mut turns {
             *revision = from.max(*revision);
@@ -60,7 +60,7 @@ impl Log {
         log
     }
 
-    /// The log of two subtrees taken as one. It begins later if all of it were too long for a pause.
+    /// The combined log of two subtrees. If merging would take too long, it starts at their last change instead.
     pub(super) fn sum(a: &Log, b: &Log) -> Log {
         if a.steps.len() + b.steps.len() > SUM_LIMIT {
             let now = a.changed().max(b.changed());
@@ -89,12 +89,12 @@ impl Log {
         }
     }
 
-    /// From `revision` on, `live` keys. A second change of one revision replaces the first.
+    /// Records `live` keys from `revision` on. A second change in the same revision replaces the first.
     pub(super) fn push(&mut self, revision: i64, live: u32) {
         if self.steps.is_empty() {
             self.base = revision;
         }
-        // Four billion revisions behind is too old to keep: older questions go to the children.
+        // The offset does not fit in 32 bits, so restart the log. Older revisions are counted from the children.
         let Ok(offset) = u32::try_from(revision - self.base) else {
             *self = Log::starting(revision, live);
             return;
@@ -108,7 +108,7 @@ impl Log {
         }
     }
 
-    /// The number at `revision`, or `None` if that is before the log begins.
+    /// The count at `revision`, or `None` if that is before the log begins.
     pub(super) fn at(&self, revision: i64) -> Option<u32> {
         (revision >= self.from).then(|| self.known(revision))
     }
@@ -123,7 +123,7 @@ impl Log {
             .map_or(0, |last| self.steps.get(last).live)
     }
 
-    /// The number now.
+    /// The current count.
     pub(super) fn last(&self) -> u32 {
         self.steps.last().map_or(0, |step| step.live)
     }
@@ -140,8 +140,7 @@ impl Log {
         second.map_or(i64::MAX, |step| self.base + i64::from(step.offset))
     }
 
-    /// Forgets, by up to `limit` whole blocks, what only revisions before `revision` need. Returns
-    /// the number of blocks.
+    /// Drops up to `limit` whole blocks that only revisions before `revision` need. Returns how many were dropped.
     pub(super) fn trim(&mut self, revision: i64, limit: usize) -> usize {
         let mut dropped = 0;
         while dropped < limit && self.droppable() <= revision {
@@ -170,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replay_nets_the_turns_of_one_revision() {
+    fn replay_sums_the_changes_of_one_revision() {
         let turns = vec![
             (5, 1),
             (3, 1),
@@ -190,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn sum_is_right_wherever_both_are() {
+    fn sum_is_correct_where_both_logs_are_valid() {
         let mut random = fastrand::Rng::with_seed(3);
         for _ in 0..200 {
             let mut logs = [Log::new(), Log::starting(20, 5)];
@@ -224,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn trim_drops_blocks_and_keeps_what_is_asked_for() {
+    fn trim_drops_only_blocks_before_the_revision() {
         let mut log = Log::new();
         for revision in 1..=1000 {
             log.push(revision, revision as u32 * 2);
@@ -240,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn far_jump_of_revisions_starts_afresh() {
+    fn offset_overflow_restarts_the_log() {
         let mut log = Log::starting(10, 1);
         log.push(10 + i64::from(u32::MAX), 2);
         assert_eq!(log.at(10), Some(1));

@@ -1,4 +1,4 @@
-//! The index as plain ordered maps: obviously right, linear where it counts.
+//! A reference implementation of the index on an ordered map, for tests. It is simple, and counts in linear time.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -40,7 +40,7 @@ impl Chain {
             versions.partition_point(|version| version.modified.main < revision)
         };
         let older = before(revision);
-        // All that happened exactly at the compacted revision stays until a later compaction.
+        // All changes at the compacted revision itself stay until a later compaction.
         let visible = older == before(revision + 1)
             && older
                 .checked_sub(1)
@@ -96,8 +96,8 @@ impl Index {
         (made, before)
     }
 
-    /// Ends the life of `key`. Returns the handle that it had before this revision; `None`, and nothing changes, if it
-    /// is not live.
+    /// Adds a tombstone for `key`. Returns the handle that the key had before this revision. If the key is not live,
+    /// returns `None` and changes nothing.
     pub fn delete(&mut self, key: &[u8], at: Revision) -> Option<Handle> {
         let before = self.before(key, at);
         let live = self.get(key).is_some();
@@ -207,7 +207,7 @@ impl Index {
         }
     }
 
-    /// Every version, in the order of revisions: what a disk would replay.
+    /// Every version in revision order, as a restart would replay them.
     pub fn stored(&self) -> Vec<(Vec<u8>, Version)> {
         let each = self.keys.iter();
         let mut all: Vec<_> = each
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn put_after_delete_in_one_revision_begins_a_new_life() {
+    fn put_after_delete_in_one_revision_starts_a_new_generation() {
         let mut index = Index::new();
         index.put(b"a", at(2), Handle::new(5));
         let deleted = index.delete(b"a", Revision { main: 3, sub: 0 });

@@ -2,12 +2,12 @@
 //!
 //! For child `i` of an inner node,
 //! - `live[i]` is the number of live keys below it;
-//! - `newest[i]` is at least the revision of every birth or death below it;
+//! - `newest[i]` is at least the revision of every key creation or deletion below it;
 //! - `garbage[i]` is at most the lowest revision at which a compaction frees anything below it;
 //!
-//! and the node's log tells, for every revision it covers, how many keys below the node were live.
-//! The bounds may be loose, never wrong. An overwrite is neither birth nor death: it lowers `garbage`
-//! and touches nothing else. The root has no log, because nobody above it asks.
+//! and the node's log gives, for every revision it covers, how many keys below the node were live.
+//! The bounds may be loose, but never wrong. An overwrite neither creates nor deletes a key, so it only lowers
+//! `garbage`. The root has no log, because a log is only read on behalf of the parent.
 
 use std::ops::ControlFlow;
 
@@ -39,19 +39,19 @@ pub(super) struct Inner<const N: usize> {
     log: Option<Log>,
 }
 
-/// One change, and the compacted revision, before which nobody asks.
+/// One change, and the compacted revision. Earlier revisions are never read.
 pub(super) struct Write<'a> {
     pub(super) key: &'a [u8],
     pub(super) change: Change,
     pub(super) compacted: i64,
 }
 
-/// What a write did below, for the node above to sum up.
+/// The effect of a write on a subtree, with which the parent updates its summaries.
 pub(super) struct Outcome<const N: usize> {
     pub(super) made: Version,
-    /// What the key had before the revision of the change.
+    /// The key's handle before the revision of the change.
     pub(super) before: Handle,
-    /// Keys born less keys that died.
+    /// The change in the number of live keys.
     pub(super) delta: i32,
     /// A compaction at this revision has something new to free.
     garbage: i64,
@@ -63,7 +63,7 @@ pub(super) struct Split<const N: usize> {
     pub(super) right: Node<N>,
 }
 
-/// A part of the key space: bounds that a node lies wholly within are absent.
+/// A key range. A bound is `None` if the node lies entirely on its inner side.
 #[derive(Clone, Copy)]
 pub(super) struct Span<'a> {
     pub(super) from: Option<&'a [u8]>,
@@ -84,7 +84,7 @@ impl<'a> Span<'a> {
     }
 }
 
-/// How much one slice of a compaction may still do.
+/// The remaining budget of one compaction slice.
 pub(super) struct Allowance {
     pub(super) nodes: usize,
     pub(super) versions: usize,
@@ -181,8 +181,8 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// The number of keys of `span` that were live at `revision`. `settled`: none below was born or
-    /// died since.
+    /// The number of keys of `span` that were live at `revision`. `settled` means that no key below this node was
+    /// created or deleted since.
     pub(super) fn count(&self, span: Span<'_>, revision: i64, settled: bool) -> u64 {
         touch();
         match self {
@@ -198,7 +198,7 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// Visits the keys of `span` that were live at `revision`. `buffer` is where keys are put together.
+    /// Visits the keys of `span` that were live at `revision`. Each key is assembled in `buffer`.
     pub(super) fn walk(
         &self,
         span: Span<'_>,
@@ -288,7 +288,7 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// Frees, left to right and as far as allowed, what a compaction at `revision` frees.
+    /// Frees the garbage of a compaction at `revision`, from left to right, until the budget is used up.
     pub(super) fn compact(
         &mut self,
         revision: i64,
@@ -305,7 +305,7 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// Takes over everything below the node to the right, which is of the same height.
+    /// Merges the right sibling, which has the same height, into this node.
     fn absorb(&mut self, separator: &[u8], right: Node<N>) {
         match (self, right) {
             (Node::Leaf(leaf), Node::Leaf(right)) => leaf.absorb(*right),
@@ -314,7 +314,7 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// Makes a root with one child into that child, and one without any into an empty leaf.
+    /// Replaces a root that has one child with that child, and a root without children with an empty leaf.
     pub(super) fn shrink_root(&mut self) {
         while let Node::Inner(inner) = self
             && inner.kids.len() <= 1
@@ -396,7 +396,7 @@ impl<const N: usize> Inner<N> {
         kids.fold(log, |lowest, kid| lowest.min(*kid))
     }
 
-    /// The log's answer for all keys below, if it reaches back that far.
+    /// The number of live keys at `revision`, if the log reaches back that far.
     fn logged(&self, revision: i64) -> Option<u64> {
         self.log.as_ref()?.at(revision).map(u64::from)
     }
@@ -408,7 +408,7 @@ impl<const N: usize> Inner<N> {
         }
     }
 
-    /// True if it is cheap to see that no key below child `index` was live at `revision`.
+    /// True if no key below child `index` was live at `revision`. Returns false if finding out would be expensive.
     fn is_barren(&self, index: usize, revision: i64) -> bool {
         if self.newest[index] <= revision {
             return self.live[index] == 0;
@@ -444,7 +444,7 @@ impl<const N: usize> Inner<N> {
     fn write(&mut self, write: &Write<'_>) -> Option<Outcome<N>> {
         let index = self.separators.child(write.key);
         let mut outcome = self.kids[index].write(write)?;
-        // Nobody asks about what was before the compaction: a replay of it needs no log.
+        // Compacted revisions are never read, so replayed changes before them all share one log step.
         let now = outcome.made.modified.main.max(write.compacted);
         self.garbage[index] = self.garbage[index].min(outcome.garbage);
         if outcome.delta != 0 {
@@ -466,7 +466,7 @@ impl<const N: usize> Inner<N> {
         Some(outcome)
     }
 
-    /// Computes what this node says about child `index` from the child.
+    /// Recomputes this node's summary of child `index`.
     fn summarise(&mut self, index: usize) {
         let child = &self.kids[index];
         self.live[index] = child.live();
@@ -487,7 +487,7 @@ impl<const N: usize> Inner<N> {
             return None;
         }
         let (separator, mut right) = match index == N && split.right.len() == 1 {
-            // A load in order: this node stays full.
+            // A sorted load: keep this node full.
             true => (split.separator, Inner::new(split.right)),
             false => {
                 let cut = N / 2;
@@ -505,8 +505,8 @@ impl<const N: usize> Inner<N> {
         Some(Split { separator, right })
     }
 
-    /// Starts the log after a split. Lowest nodes rebuild all of it from the versions below; for the
-    /// others that would be a pause, and questions before `now` can go to their children.
+    /// Starts the log after a split. A parent of leaves rebuilds its whole log from their versions. That would take too
+    /// long for higher nodes, so their log starts at `now`, and earlier revisions are counted from their children.
     fn begin_log(&mut self, now: i64, compacted: i64) {
         let mut turns = Vec::new();
         for child in &self.kids {
@@ -593,8 +593,8 @@ impl<const N: usize> Inner<N> {
         }
     }
 
-    /// Drops child `index` if nothing is left in it, or joins it with a neighbour if both fit in three
-    /// quarters of a node. Returns where to go on: at the same child if it has garbage left.
+    /// Removes child `index` if it is empty, or merges it with a sibling if both fit in three quarters of a node.
+    /// Returns the index at which to continue. That is the same child, because it may have garbage left.
     fn tidy(&mut self, index: usize) -> usize {
         if self.kids[index].len() == 0 {
             self.remove_child(index);
@@ -611,7 +611,7 @@ impl<const N: usize> Inner<N> {
         index
     }
 
-    /// Makes children `index` and `index + 1` into one.
+    /// Merges children `index` and `index + 1`.
     fn join(&mut self, index: usize) {
         let separator = self.separators.get(index).to_vec();
         let newest = self.newest[index].max(self.newest[index + 1]);
@@ -650,7 +650,7 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// Panics unless every summary below is right. `since`: revisions from here on may be asked for.
+    /// Panics unless every summary below is correct. `since` is the oldest revision that may be read.
     pub(super) fn check(&self, span: Span<'_>, since: i64, now: i64, root: bool) {
         match self {
             Node::Leaf(leaf) => {
@@ -712,7 +712,7 @@ impl<const N: usize> Inner<N> {
     }
 }
 
-/// Counts the nodes that reads and compactions look into: cost, without a clock.
+/// Counts the nodes that reads and compactions visit, so that tests can measure cost without a clock.
 #[cfg(test)]
 pub(super) mod touched {
     use std::cell::Cell;

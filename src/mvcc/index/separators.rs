@@ -115,12 +115,12 @@ impl<const N: usize> Separators<N> {
         self.len += 1;
     }
 
-    /// Finds the shared bytes and the heads anew.
+    /// Recomputes `shared` and `heads`.
     fn refresh(&mut self) {
         let last = self.len.saturating_sub(1);
         self.shared = match self.len {
             0 => 0,
-            // They are in order, so what the ends share, all share.
+            // The separators are sorted, so all share the common prefix of the first and the last.
             _ => bytes::shared(self.get(0), self.get(last)),
         };
         for index in 0..self.len {

@@ -4,8 +4,8 @@ use super::Freed;
 use super::Version;
 use crate::mvcc::Revision;
 
-/// Bits of the version number kept beside the revision. With the 32 that have a field of their own
-/// they count 17.6 trillion writes of one key in one life.
+/// Bits of the version number that are stored with the main revision. With the 32 bits in `low`, they can count 17.6
+/// trillion writes of one key since its creation.
 const HIGH_BITS: u32 = 12;
 
 /// Revisions stay below 4.5 quadrillion: a million a second for 140 years.

@@ -1,4 +1,4 @@
-//! The tree against the model, and what it costs, without a clock.
+//! Compares the tree with the model, and measures its cost by counting nodes and bytes.
 
 use std::ops::ControlFlow;
 use std::time::Instant;
@@ -33,7 +33,7 @@ fn at(main: i64) -> Revision {
     Revision { main, sub: 0 }
 }
 
-/// What a run of the model looks like.
+/// The parameters of a randomized run.
 #[derive(Clone, Copy)]
 struct Plan {
     keys: usize,
@@ -42,11 +42,11 @@ struct Plan {
     deletes: u32,
     /// Of 1000 transactions, how many are followed by a new compaction.
     compactions: u32,
-    /// Transactions between two checks of everything.
+    /// Transactions between two full checks.
     check_every: usize,
 }
 
-/// Keys with every kind of neighbour: prefixes of each other, zero bytes, long shared parts, long keys.
+/// Keys that cover the edge cases: prefixes of each other, zero bytes, long common prefixes, long keys.
 fn universe(random: &mut Rng, count: usize) -> Vec<Vec<u8>> {
     let key = |number: usize, random: &mut Rng| -> Vec<u8> {
         match number % 8 {
@@ -76,7 +76,7 @@ struct Pair<const N: usize> {
     model: model::Index,
     now: i64,
     compacted: i64,
-    /// Versions freed by each side in a compaction that still runs in the tree.
+    /// Versions that the tree and the model have freed in the tree's current compaction.
     freed: (Vec<Freed>, Vec<Freed>),
     compacting: bool,
 }
@@ -96,7 +96,7 @@ impl<const N: usize> Pair<N> {
         }
     }
 
-    /// Half of all writes go to a few hot keys, some to a run in order.
+    /// Picks a key. Three of eight picks are hot keys, and one of eight follows key order.
     fn pick(&mut self) -> Vec<u8> {
         let all = self.keys.len();
         let index = match self.random.u8(..8) {
@@ -221,7 +221,7 @@ impl<const N: usize> Pair<N> {
         assert_eq!(of_tree, of_model, "retained at {revision}");
     }
 
-    /// Replaces the tree by one that is built from an export up to a revision, which is returned.
+    /// Replaces the tree with one built from an export up to a random revision. Returns that revision.
     fn rebuild(&mut self) -> i64 {
         let (upto, slice) = (
             self.random.i64(self.compacted..=self.now),
@@ -250,7 +250,7 @@ impl<const N: usize> Pair<N> {
         upto
     }
 
-    /// Replaces the tree by one that has the stored versions replayed.
+    /// Simulates a restart: rebuilds the tree by replaying the stored versions.
     fn restart(&mut self) {
         while self.compacting {
             self.slice();
@@ -277,7 +277,7 @@ impl<const N: usize> Pair<N> {
 
     fn run(&mut self, plan: Plan) {
         for step in 1..=plan.transactions {
-            // Tides, so that the tree grows and shrinks.
+            // Alternate between phases of mostly puts and mostly deletes, so that the tree grows and shrinks.
             let tide = match step * 6 / plan.transactions % 2 {
                 0 => plan.deletes,
                 _ => 100 - plan.deletes,
@@ -306,7 +306,7 @@ impl<const N: usize> Pair<N> {
         self.empty();
     }
 
-    /// Deletes everything, compacts, and sees the tree come back to a single leaf.
+    /// Deletes all keys, compacts, and checks that the tree shrinks to a single leaf.
     fn empty(&mut self) {
         for key in self.keys.clone() {
             self.now += 1;
@@ -466,7 +466,7 @@ impl Cluster {
         }
     }
 
-    /// The most nodes that a count and a page of 500 touched, of 100 each.
+    /// The maximum number of nodes visited by a count and by a page of 500 keys, over 100 random ranges.
     fn cost_at(&mut self, revision: i64) -> (usize, usize) {
         let (mut count, mut page) = (0, 0);
         for _ in 0..100 {
@@ -512,7 +512,7 @@ fn cost_hardly_grows_with_the_number_of_keys() {
         assert!(large.1 <= 3 * small.1, "page: {small:?} to {large:?}");
     }
     let [now, old, _] = costs[1];
-    // Two borders of height nodes, and at an old revision the children between them at each level.
+    // A count follows two root-to-leaf paths. At an old revision, it also visits the children between them.
     let height = 4;
     assert!(now.0 <= 2 * height, "count now: {now:?}");
     assert!(
@@ -536,14 +536,14 @@ fn memory_per_key_stays_near_the_design() {
 }
 
 #[test]
-fn replay_of_what_was_compacted_takes_no_room_in_logs() {
+fn replaying_compacted_revisions_takes_no_memory_in_logs() {
     let count = 20_000;
     let mut cluster = Cluster::new(count, false);
-    // Logs of several blocks, and nothing but births: their garbage is all there is to find.
+    // There are only creations, so the logs' old blocks are the only garbage.
     cluster.tree.check(cluster.now);
     assert!(cluster.tree.root.garbage() <= cluster.now);
     cluster.compact();
-    // Births alone fill the next block.
+    // Fill the logs' next block, again with creations only.
     for key in Cluster::keys(count / 2, false) {
         cluster.keys.push(key);
         cluster.put(cluster.keys.len() - 1);
@@ -603,14 +603,14 @@ fn versions_beyond_32_bits_are_kept() {
     assert_eq!(tree.get_at(b"a", 1 << 50), Some((last, Handle::NONE)));
 }
 
-/// CPU time of this thread, which a busy neighbour does not lengthen much.
+/// CPU time of this thread. Other load on the machine hardly affects it.
 fn cpu_nanos() -> u64 {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux");
     let first = stat.split(' ').next().expect("three numbers");
     first.parse().expect("nanoseconds")
 }
 
-/// Runs `work` `count` times and prints what one took.
+/// Runs `work` `count` times and prints the time per call.
 fn measure(what: &str, count: usize, mut work: impl FnMut(usize)) {
     let (begin, mut slowest) = (cpu_nanos(), 0);
     for part in 0..10 {
