@@ -5,12 +5,14 @@
 //! that leads; everywhere else a lease never expires. A lease whose time is up stays in place until the
 //! command that revokes it is applied.
 
+mod table;
+
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use std::collections::HashMap;
-use std::collections::btree_set;
+use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use prost::Message;
 
 use crate::error::ApiError;
@@ -23,6 +25,8 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::util::clock::Uptime;
 use crate::util::metrics;
+
+pub use table::Leases;
 
 /// How often the remaining time of a long lease is told to the other members.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
@@ -65,12 +69,13 @@ pub enum Renewal {
     NotPrimary,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Lease {
     ttl: i64,
     /// Seconds left at the last checkpoint; 0 without one.
     remaining: i64,
-    keys: BTreeSet<Bytes>,
+    /// Number of attached keys.
+    keys: usize,
     deadline: Option<Uptime>,
     checkpoint_at: Option<Uptime>,
     /// A checkpoint was taken here and is not applied yet.
@@ -103,12 +108,16 @@ impl Lease {
     }
 }
 
+type Key = Arc<[u8]>;
+
 /// Every lease and the keys attached to it.
 #[derive(Debug, Default)]
 pub struct Lessor {
-    leases: HashMap<LeaseId, Lease>,
-    /// Which lease a key hangs on. Shares the keys' bytes with the leases.
-    holders: HashMap<Bytes, LeaseId>,
+    leases: Leases,
+    /// The attached keys, ordered by lease and then by key.
+    keys: BTreeSet<(LeaseId, Key)>,
+    /// The same keys, ordered by key. A hash map would stop all requests each time it grows.
+    holders: BTreeMap<Key, LeaseId>,
     primary: bool,
     deadlines: BTreeSet<(Uptime, LeaseId)>,
     checkpoints: BTreeSet<(Uptime, LeaseId)>,
@@ -142,7 +151,7 @@ impl Lessor {
         let lease = Lease {
             ttl,
             remaining,
-            keys: BTreeSet::new(),
+            keys: 0,
             deadline: None,
             checkpoint_at: None,
             checkpoint_under_way: false,
@@ -188,17 +197,15 @@ impl Lessor {
     /// Removes the lease; its keys are the caller's to delete.
     pub fn revoke(&mut self, batch: &mut Batch, id: LeaseId) -> Result<(), ApiError> {
         self.unschedule(id);
-        let lease = self.leases.remove(&id).ok_or(ApiError::LeaseNotFound)?;
+        self.take_keys(id);
+        self.leases.remove(id).ok_or(ApiError::LeaseNotFound)?;
         metrics::LEASES_REVOKED.inc();
-        for key in &lease.keys {
-            self.holders.remove(key);
-        }
         batch.delete(Table::Leases, id.table_key().to_vec());
         Ok(())
     }
 
     pub fn exists(&self, id: LeaseId) -> bool {
-        self.leases.contains_key(&id)
+        self.leases.get(id).is_some()
     }
 
     pub fn len(&self) -> usize {
@@ -214,37 +221,61 @@ impl Lessor {
         if !self.exists(id) {
             return self.detach(key);
         }
-        if self.holders.get(key) == Some(&id) {
-            return;
+        match self.holder(key) {
+            Some(holder) if holder == id => return,
+            Some(_) => self.detach(key),
+            None => {}
         }
-        let key = Bytes::copy_from_slice(key);
-        if let Some(old) = self.holders.insert(key.clone(), id) {
-            self.take_key(old, &key);
-        }
-        if let Some(lease) = self.leases.get_mut(&id) {
-            lease.keys.insert(key);
+        if let Some(lease) = self.leases.get_mut(id) {
+            let key = Key::from(key);
+            lease.keys += 1;
+            self.holders.insert(key.clone(), id);
+            self.keys.insert((id, key));
         }
     }
 
-    /// Takes `key` off the lease it hangs on, if any.
+    /// Detaches `key` from its lease, if it has one.
     pub fn detach(&mut self, key: &[u8]) {
-        if self.holders.is_empty() {
-            return;
-        }
-        if let Some(old) = self.holders.remove(key) {
-            self.take_key(old, key);
+        if let Some((key, id)) = self.holders.remove_entry(key)
+            && let Some(lease) = self.leases.get_mut(id)
+        {
+            lease.keys -= 1;
+            self.keys.remove(&(id, key));
         }
     }
 
-    fn take_key(&mut self, id: LeaseId, key: &[u8]) {
-        if let Some(lease) = self.leases.get_mut(&id) {
-            lease.keys.remove(key);
+    /// Detaches all keys of a lease, and returns them in byte order. Returns `None` if the lease does not exist.
+    pub fn take_keys(&mut self, id: LeaseId) -> Option<Vec<Key>> {
+        let count = std::mem::take(&mut self.leases.get_mut(id)?.keys);
+        let attached = self.keys.extract_if((id, Key::default()).., |_| true);
+        let keys: Vec<Key> = attached.take(count).map(|(_, key)| key).collect();
+        for key in &keys {
+            self.holders.remove(key);
         }
+        Some(keys)
     }
 
     /// The keys of a lease in byte order; `None` if there is no such lease.
-    pub fn keys(&self, id: LeaseId) -> Option<btree_set::Iter<'_, Bytes>> {
-        self.leases.get(&id).map(|lease| lease.keys.iter())
+    pub fn keys(&self, id: LeaseId) -> Option<impl Iterator<Item = &Key>> {
+        self.keys_from(id, &[])
+    }
+
+    /// Like [`Lessor::keys`], without the keys before `from`.
+    pub fn keys_from<'a>(
+        &'a self,
+        id: LeaseId,
+        from: &[u8],
+    ) -> Option<impl Iterator<Item = &'a Key> + use<'a>> {
+        self.leases.get(id)?;
+        let later = self.keys.range((id, Key::from(from))..);
+        Some(later.map_while(move |(of, key)| (*of == id).then_some(key)))
+    }
+
+    /// The first key at or after `from` that is attached to any lease.
+    pub fn first_attached(&self, from: &[u8]) -> Option<&[u8]> {
+        let from = (Bound::Included(from), Bound::Unbounded);
+        let (key, _) = self.holders.range::<[u8], _>(from).next()?;
+        Some(key)
     }
 
     /// The lease that `key` hangs on.
@@ -254,13 +285,13 @@ impl Lessor {
 
     /// The TTL the lease was granted.
     pub fn ttl(&self, id: LeaseId) -> Option<i64> {
-        self.leases.get(&id).map(|lease| lease.ttl)
+        self.leases.get(id).map(|lease| lease.ttl)
     }
 
     /// Seconds left at the last checkpoint; 0 without one.
     #[cfg(test)]
     fn checkpointed(&self, id: LeaseId) -> Option<i64> {
-        self.leases.get(&id).map(|lease| lease.remaining)
+        self.leases.get(id).map(|lease| lease.remaining)
     }
 
     /// Returns true on the member that leads: only there time passes for leases.
@@ -270,7 +301,7 @@ impl Lessor {
 
     /// Whole seconds left, cut towards zero; negative while a revocation is on its way.
     pub fn remaining(&self, id: LeaseId, now: Uptime) -> Option<i64> {
-        let lease = self.leases.get(&id)?;
+        let lease = self.leases.get(id)?;
         let Some(deadline) = lease.deadline else {
             return Some(FOREVER);
         };
@@ -279,14 +310,9 @@ impl Lessor {
         Some(left - late)
     }
 
-    /// Every lease: the one that expires next first on the leader, by ID elsewhere.
-    pub fn list(&self) -> Vec<LeaseId> {
-        if self.primary {
-            return self.deadlines.iter().map(|(_, id)| *id).collect();
-        }
-        let mut ids: Vec<LeaseId> = self.leases.keys().copied().collect();
-        ids.sort_unstable();
-        ids
+    /// All leases as they are now. This takes microseconds, however many they are.
+    pub fn leases(&self) -> Leases {
+        self.leases.clone()
     }
 
     /// Gives the lease its full time again.
@@ -294,7 +320,7 @@ impl Lessor {
         if !self.primary {
             return Renewal::NotPrimary;
         }
-        let Some(lease) = self.leases.get(&id) else {
+        let Some(lease) = self.leases.get(id) else {
             return Renewal::NotFound;
         };
         if lease.deadline.is_some_and(|deadline| deadline <= now) {
@@ -315,7 +341,7 @@ impl Lessor {
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now);
         let mut keys = 0;
         let fits = |id: &LeaseId| {
-            let own = self.leases.get(id).map_or(0, |lease| lease.keys.len());
+            let own = self.leases.get(*id).map_or(0, |lease| lease.keys);
             keys += own;
             keys == own || keys <= KEYS_AT_ONCE
         };
@@ -334,12 +360,12 @@ impl Lessor {
     }
 
     fn take_checkpoint(&mut self, id: LeaseId, now: Uptime) -> Option<LeaseCheckpoint> {
-        let deadline = self.leases.get(&id)?.deadline?;
+        let deadline = self.leases.get(id)?.deadline?;
         let left = deadline.saturating_sub(now);
         self.plan_checkpoint(id, now, left);
         // Rounded up, so that a checkpoint never shortens a lease.
         let remaining_ttl = (left + Duration::from_nanos(999_999_999)).as_secs() as i64;
-        self.leases.get_mut(&id)?.checkpoint_under_way = remaining_ttl > 0;
+        self.leases.get_mut(id)?.checkpoint_under_way = remaining_ttl > 0;
         (remaining_ttl > 0).then_some(LeaseCheckpoint {
             id: id.0,
             remaining_ttl,
@@ -348,7 +374,7 @@ impl Lessor {
 
     /// Notes the seconds left, for the leaders to come. Deadlines here do not move.
     pub fn checkpoint(&mut self, batch: &mut Batch, id: LeaseId, remaining: i64) {
-        let Some(lease) = self.leases.get_mut(&id) else {
+        let Some(lease) = self.leases.get_mut(id) else {
             return;
         };
         lease.checkpoint_under_way = false;
@@ -362,8 +388,6 @@ impl Lessor {
     /// Starts the deadlines: each lease has the time it is known to have left, and `extend` on top.
     pub fn promote(&mut self, now: Uptime, extend: Duration) {
         self.primary = true;
-        self.deadlines.clear();
-        self.checkpoints.clear();
         let mut order: Vec<(Uptime, LeaseId)> = self
             .leases
             .iter()
@@ -373,13 +397,15 @@ impl Lessor {
         if order.len() >= SPREAD_FROM {
             spread(&mut order);
         }
+        let mut checkpoints = Vec::new();
         for (deadline, id) in &order {
-            if let Some(lease) = self.leases.get_mut(id) {
+            if let Some(lease) = self.leases.get_mut(*id) {
                 lease.deadline = Some(*deadline);
-                lease.checkpoint_at = None;
+                lease.checkpoint_at = next_checkpoint(now, deadline.saturating_sub(now));
+                checkpoints.extend(lease.checkpoint_at.map(|at| (at, *id)));
             }
-            self.plan_checkpoint(*id, now, deadline.saturating_sub(now));
         }
+        self.checkpoints = checkpoints.into_iter().collect();
         self.deadlines = order.into_iter().collect();
     }
 
@@ -396,14 +422,14 @@ impl Lessor {
     }
 
     fn refresh(&mut self, id: LeaseId, now: Uptime, extend: Duration) {
-        if let Some(lease) = self.leases.get(&id) {
+        if let Some(lease) = self.leases.get(id) {
             let left = lease.known_left() + extend;
             self.schedule(id, now, left);
         }
     }
 
     fn schedule(&mut self, id: LeaseId, now: Uptime, left: Duration) {
-        let Some(lease) = self.leases.get_mut(&id) else {
+        let Some(lease) = self.leases.get_mut(id) else {
             return;
         };
         let deadline = now + left;
@@ -415,10 +441,10 @@ impl Lessor {
     }
 
     fn plan_checkpoint(&mut self, id: LeaseId, now: Uptime, left: Duration) {
-        let Some(lease) = self.leases.get_mut(&id) else {
+        let Some(lease) = self.leases.get_mut(id) else {
             return;
         };
-        let next = (left > CHECKPOINT_INTERVAL).then(|| now + CHECKPOINT_INTERVAL);
+        let next = next_checkpoint(now, left);
         if let Some(old) = std::mem::replace(&mut lease.checkpoint_at, next) {
             self.checkpoints.remove(&(old, id));
         }
@@ -428,7 +454,7 @@ impl Lessor {
     }
 
     fn unschedule(&mut self, id: LeaseId) {
-        let Some(lease) = self.leases.get(&id) else {
+        let Some(lease) = self.leases.get(id) else {
             return;
         };
         if let Some(at) = lease.deadline {
@@ -440,31 +466,23 @@ impl Lessor {
     }
 
     fn persist(&self, batch: &mut Batch, id: LeaseId) {
-        if let Some(lease) = self.leases.get(&id) {
+        if let Some(lease) = self.leases.get(id) {
             let (key, value) = to_pair(&lease.record(id));
             batch.put(Table::Leases, key, value);
         }
     }
 
-    /// The table of leases, from memory. Each record becomes a pair by [`to_pair`].
-    pub fn records(&self) -> Vec<LeaseRecord> {
-        let leases = self.leases.iter();
-        let mut records: Vec<_> = leases.map(|(id, lease)| lease.record(*id)).collect();
-        records.sort_unstable_by_key(|record| LeaseId(record.id).table_key());
-        records
-    }
-
     /// Panics if the parts disagree. For tests.
     pub fn validate(&self) {
-        let attached: usize = self.leases.values().map(|lease| lease.keys.len()).sum();
-        assert_eq!(attached, self.holders.len(), "a key is attached twice");
-        for (key, id) in &self.holders {
-            let lease = self.leases.get(id).expect("a holder exists");
-            assert!(
-                lease.keys.contains(key),
-                "{key:?} is not a key of its holder"
-            );
+        let by_key = self.holders.iter().map(|(key, id)| (*id, key.clone()));
+        assert_eq!(self.keys, by_key.collect());
+        let mut attached = 0;
+        for (id, lease) in self.leases.iter() {
+            assert_eq!(self.keys(*id).map(Iterator::count), Some(lease.keys));
+            attached += lease.keys;
         }
+        assert_eq!(attached, self.keys.len(), "a key has an unknown lease");
+        assert_eq!(self.leases.iter().count(), self.len());
         let scheduled = |at: fn(&Lease) -> Option<Uptime>| -> BTreeSet<(Uptime, LeaseId)> {
             let all = self.leases.iter();
             all.filter_map(|(id, lease)| Some((at(lease)?, *id)))
@@ -475,6 +493,11 @@ impl Lessor {
         let running = if self.primary { self.leases.len() } else { 0 };
         assert_eq!(self.deadlines.len(), running, "deadlines run on the leader");
     }
+}
+
+/// When a lease with `left` time is due for its next checkpoint.
+fn next_checkpoint(now: Uptime, left: Duration) -> Option<Uptime> {
+    (left > CHECKPOINT_INTERVAL).then(|| now + CHECKPOINT_INTERVAL)
 }
 
 /// Moves deadlines in `order` back until no second holds more than its share.

@@ -135,31 +135,29 @@ impl Auth {
         }
     }
 
-    /// The same for the keys of a lease, in byte order. For `root`, neither the keys nor the revision of the token are
-    /// checked.
-    pub fn check_held<'a, K>(&self, who: &Who, access: Access, keys: K) -> Result<(), ApiError>
-    where
-        K: IntoIterator<Item = &'a [u8]>,
-        K::IntoIter: DoubleEndedIterator + Clone,
-    {
-        let mut keys = keys.into_iter();
-        let mut ends = keys.clone();
-        let Some(first) = ends.next() else {
-            return Ok(());
-        };
-        if self.check_root(who).is_ok() {
-            return Ok(());
-        }
-        // A lease may have very many keys, and usually one range of the user's permissions covers them all.
-        let last = ends.next_back().unwrap_or(first);
-        let all = KeyRange {
-            start: first.to_vec(),
-            end: Some([last, b"\0"].concat()),
-        };
-        if self.check_range(who, access, &all).is_ok() {
+    /// Checks the permission for the keys of a lease. `first_from` returns the first of them at or after a key.
+    ///
+    /// A lease may have very many keys, so only one key in each permitted range is visited. For `root`, neither the
+    /// keys nor the revision of the token are checked.
+    pub fn check_held<'a>(
+        &self,
+        who: &Who,
+        access: Access,
+        first_from: impl Fn(&[u8]) -> Option<&'a [u8]>,
+    ) -> Result<(), ApiError> {
+        let mut next = first_from(&[]);
+        if next.is_none() || self.check_root(who).is_ok() {
             return Ok(());
         }
-        keys.try_for_each(|key| self.check_keys(who, access, key, &[]))
+        self.check_rights(who, access, |ranges| {
+            while let Some(key) = next {
+                let Some(end) = ranges.end_around(key) else {
+                    return false;
+                };
+                next = end.as_deref().and_then(&first_from);
+            }
+            true
+        })
     }
 
     fn rights<'a>(&self, user: &'a User) -> &'a Rights {

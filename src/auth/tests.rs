@@ -481,7 +481,7 @@ fn for_who_does_not_exist_another_password_is_checked() {
 }
 
 #[test]
-fn keys_of_a_lease_are_checked_together_if_one_range_covers_them() {
+fn one_key_of_a_lease_is_checked_for_each_permitted_range() {
     let mut bench = Bench::new();
     bench.run_all(&[
         "user root aGFzaA==",
@@ -494,25 +494,27 @@ fn keys_of_a_lease_are_checked_together_if_one_range_covers_them() {
         "enable",
     ]);
     let who = Who::user("u", EVERY_REVISION);
-    let many: Vec<String> = (0..1000).map(|number| format!("b{number:03}")).collect();
+    let numbered = |prefix| (0..1000).map(move |number| format!("{prefix}{number:03}"));
+    let many: Vec<String> = numbered("b").chain(numbered("f")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
-    let cases: [(&[&str], bool, usize); 7] = [
-        // keys, whether all may be read, how many are looked at
+    let cases: [(&[&str], bool, usize); 8] = [
+        // keys, whether all may be read, how many are visited
         (&[], true, 0),
         (&["b"], true, 1),
+        (&many[..1000], true, 1),
         (&many, true, 2),
-        (&["b", "c", "f"], true, 5),
-        (&["b", "e", "f"], false, 4),
-        (&["a", "b"], false, 3),
-        (&["b", "d"], false, 4),
+        (&["b", "c", "f"], true, 2),
+        (&["b", "e", "f"], false, 2),
+        (&["a", "b"], false, 1),
+        (&["b", "d"], false, 2),
     ];
     for (keys, is_allowed, looked_at) in cases {
         let count = Cell::new(0);
-        let all = keys.iter().copied().map(|key| {
+        let checked = bench.auth.check_held(&who, Access::Read, |from| {
+            let key = keys.iter().find(|key| key.as_bytes() >= from)?;
             count.set(count.get() + 1);
-            key.as_bytes()
+            Some(key.as_bytes())
         });
-        let checked = bench.auth.check_held(&who, Access::Read, all);
         assert_eq!(checked.is_ok(), is_allowed, "{keys:?}");
         assert_eq!(count.get(), looked_at, "{keys:?}");
     }

@@ -1,5 +1,9 @@
 //! Leases by the second, and by chance against the sum of their parts.
 
+use std::collections::HashMap;
+
+use bytes::Bytes;
+
 use super::*;
 use crate::storage::Write;
 use crate::storage::engine::memory::Memory;
@@ -60,7 +64,7 @@ fn a_key_hangs_on_one_lease_at_most() {
         lessor
             .keys(LeaseId(id))
             .expect("a lease")
-            .cloned()
+            .map(|key| Bytes::copy_from_slice(key))
             .collect()
     };
     for key in ["c", "a", "b", "a"] {
@@ -88,11 +92,11 @@ fn only_a_leader_lets_leases_expire() {
     assert_eq!(lessor.expired(at(1000), 10), []);
     assert_eq!(lessor.remaining(LeaseId(1), at(0)), Some(FOREVER));
     assert_eq!(lessor.renew(LeaseId(1), at(0)), Renewal::NotPrimary);
-    assert_eq!(lessor.list(), [LeaseId(1), LeaseId(2)]);
+    assert_eq!(lessor.leases().ids(), [LeaseId(1), LeaseId(2)]);
 
     lessor.promote(at(100), Duration::from_secs(1));
     lessor.validate();
-    assert_eq!(lessor.list(), [LeaseId(2), LeaseId(1)]);
+    assert_eq!(lessor.leases().ids(), [LeaseId(2), LeaseId(1)]);
     assert_eq!(lessor.expired(millis(105_999), 10), []);
     assert_eq!(lessor.expired(at(106), 10), [LeaseId(2)]);
     assert_eq!(lessor.expired(at(111), 10), [LeaseId(2), LeaseId(1)]);
@@ -254,9 +258,26 @@ fn leases_come_back_from_their_table() {
     lessor.revoke(&mut batch, LeaseId(9000)).expect("revoked");
     crate::storage::Engine::commit(&engine, &batch).expect("committed");
     let restored = Lessor::restore(&engine).expect("restored");
-    assert_eq!(restored.list(), [LeaseId(-3), LeaseId(3)]);
+    assert_eq!(restored.leases().ids(), [LeaseId(-3), LeaseId(3)]);
     assert_eq!(restored.checkpointed(LeaseId(3)), Some(40));
     assert_eq!(restored.ttl(LeaseId(-3)), Some(60));
+}
+
+#[test]
+fn cloned_leases_do_not_change_with_the_lessor() {
+    let leases: Vec<_> = (1..=5000).map(|id| (id, 10)).collect();
+    let mut lessor = granted(&leases);
+    let clone = lessor.leases();
+    let before = clone.records();
+    assert!(before.iter().map(|record| record.id).eq(1..=5000));
+    let batch = &mut Batch::default();
+    lessor.revoke(batch, LeaseId(1)).expect("it exists");
+    lessor.checkpoint(batch, LeaseId(2), 5);
+    let granted = lessor.grant(batch, LeaseId(-1), 10, at(0));
+    granted.expect("it is new");
+    assert_eq!(clone.records(), before);
+    let after = lessor.leases().records();
+    assert_eq!((after[0].remaining_ttl, after[4999].id), (5, -1));
 }
 
 /// Random operations against the rules in [`Lessor::validate`] and a plain model of the keys.

@@ -140,7 +140,7 @@ impl Machine {
 
     /// Asks about all keys of a lease; one that does not exist has none.
     pub fn check_lease(&self, who: &Who, access: Access, id: LeaseId) -> Result<(), ApiError> {
-        let keys = self.lessor.keys(id).into_iter().flatten();
-        self.auth.check_held(who, access, keys.map(|key| &key[..]))
+        let first_from = |from: &[u8]| Some(&**self.lessor.keys_from(id, from)?.next()?);
+        self.auth.check_held(who, access, first_from)
     }
 }

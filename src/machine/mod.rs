@@ -312,7 +312,10 @@ impl Machine {
             "a refused command left changes"
         );
         let events = self.store.events_so_far()[known..].to_vec();
-        self.follow(&events);
+        // A revocation has detached its keys already.
+        if !matches!(command, Command::LeaseRevoke(_) | Command::LeaseExpire(_)) {
+            self.follow(&events);
+        }
         // With an alarm it would have been refused.
         let out_of_space =
             reply.is_ok() && self.is_over_quota(command::cost(command), context.size);
@@ -471,8 +474,7 @@ impl Machine {
 
     /// Deletes the keys of a lease in one revision, then the lease.
     fn revoke(&mut self, batch: &mut Batch, id: LeaseId, origin: &Origin) -> Result<(), ApiError> {
-        let keys = self.lessor.keys(id).ok_or(ApiError::LeaseNotFound)?;
-        let keys: Vec<Vec<u8>> = keys.map(|key| key.to_vec()).collect();
+        let keys = self.lessor.take_keys(id).ok_or(ApiError::LeaseNotFound)?;
         self.store.delete_keys(batch, &keys, origin);
         self.lessor.revoke(batch, id)?;
         Ok(())

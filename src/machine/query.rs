@@ -12,22 +12,51 @@ use crate::util::clock::Uptime;
 use super::Machine;
 use super::command;
 
+/// Bytes of a lease's keys that are copied while the store is locked: well under a millisecond.
+const KEYS_STEP_BYTES: usize = 1 << 20;
+
+/// What copying a key costs in addition to its length, in bytes. A step has at most 4096 keys.
+const KEY_OVERHEAD_BYTES: usize = 256;
+
 impl Machine {
     /// How long a lease has left. A lease that does not exist has a TTL of -1 and is no error.
+    /// [`Machine::add_lease_keys`] adds the keys.
     pub fn lease_time_to_live(
         &self,
         request: &LeaseTimeToLiveRequest,
         now: Uptime,
     ) -> LeaseTimeToLiveResponse {
         let id = LeaseId(request.id);
-        let keys = self.lessor.keys(id).filter(|_| request.keys);
         LeaseTimeToLiveResponse {
             header: self.header(),
             id: request.id,
             ttl: self.lessor.remaining(id, now).unwrap_or(-1),
             granted_ttl: self.lessor.ttl(id).unwrap_or(0),
-            keys: keys.map_or_else(Vec::new, |keys| keys.map(|key| key.to_vec()).collect()),
+            keys: Vec::new(),
         }
+    }
+
+    /// Adds the next keys of the lease to `response`, in byte order. Returns true if there may be more.
+    ///
+    /// The store may change between two calls. The response has every key that was attached during all calls. If the
+    /// lease is revoked meanwhile, the response says that it does not exist.
+    pub fn add_lease_keys(&self, response: &mut LeaseTimeToLiveResponse) -> bool {
+        let after_last = response.keys.last().map(|last| [last, &[0][..]].concat());
+        let from = after_last.unwrap_or_default();
+        let Some(keys) = self.lessor.keys_from(LeaseId(response.id), &from) else {
+            (response.ttl, response.granted_ttl) = (-1, 0);
+            response.keys.clear();
+            return false;
+        };
+        let mut bytes = 0;
+        for key in keys {
+            if bytes >= KEYS_STEP_BYTES {
+                return true;
+            }
+            bytes += KEY_OVERHEAD_BYTES + key.len();
+            response.keys.push(key.to_vec());
+        }
+        false
     }
 
     /// Every member by ascending ID.

@@ -9,15 +9,13 @@ use super::Machine;
 use crate::auth::Access;
 use crate::auth::Who;
 use crate::error::ApiError;
-use crate::lease::LeaseId;
+use crate::lease::Leases;
 use crate::mvcc::Chunks;
 use crate::mvcc::RangeScan;
 use crate::mvcc::Values;
 use crate::mvcc::txn;
 use crate::proto::KeyRange;
 use crate::proto::authpb::Permission;
-use crate::proto::etcdserverpb::LeaseLeasesResponse;
-use crate::proto::etcdserverpb::LeaseStatus;
 use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::TxnRequest;
@@ -63,19 +61,12 @@ impl Machine {
         Ok(self.store.revision())
     }
 
-    /// Every lease, the one that expires next first on the leader; for those who may read all keys that hang on any.
-    pub fn lease_leases(&self, who: &Who) -> Result<LeaseLeasesResponse, ApiError> {
+    /// Returns all leases, if the user may read all keys that are attached to any of them.
+    pub fn lease_leases(&self, who: &Who) -> Result<Leases, ApiError> {
         self.auth.check_user(who)?;
-        let ids = self.lessor.list();
-        if self.auth.check_root(who).is_err() {
-            let mut ids = ids.iter();
-            ids.try_for_each(|id| self.check_lease(who, Access::Read, *id))?;
-        }
-        let ids = ids.into_iter();
-        Ok(LeaseLeasesResponse {
-            header: self.header(),
-            leases: ids.map(|LeaseId(id)| LeaseStatus { id }).collect(),
-        })
+        let first_from = |from: &[u8]| self.lessor.first_attached(from);
+        self.auth.check_held(who, Access::Read, first_from)?;
+        Ok(self.lessor.leases())
     }
 
     /// Lets the leader's answer about a lease out, if its keys may be read.
@@ -85,8 +76,10 @@ impl Machine {
         told: LeaseTimeToLiveResponse,
     ) -> Result<LeaseTimeToLiveResponse, ApiError> {
         self.auth.check_user(who)?;
-        let keys = told.keys.iter().map(|key| &key[..]);
-        self.auth.check_held(who, Access::Read, keys)?;
+        self.auth.check_held(who, Access::Read, |from| {
+            let first = told.keys.partition_point(|key| &key[..] < from);
+            told.keys.get(first).map(|key| &key[..])
+        })?;
         Ok(told)
     }
 

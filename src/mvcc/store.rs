@@ -233,8 +233,13 @@ impl Store {
     }
 
     /// Deletes the given keys in ascending order and in one revision. Returns how many existed.
-    pub fn delete_keys(&mut self, batch: &mut Batch, keys: &[Vec<u8>], origin: &Origin) -> usize {
-        let mut keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+    pub fn delete_keys(
+        &mut self,
+        batch: &mut Batch,
+        keys: &[impl AsRef<[u8]>],
+        origin: &Origin,
+    ) -> usize {
+        let mut keys: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
         keys.sort_unstable();
         metrics::DELETES.inc_by(keys.len() as u64);
         let mut change = self.begin(origin);

@@ -46,7 +46,7 @@ impl KeyRanges {
     }
 
     /// Returns the end of the range that contains `key`, if any.
-    fn end_around(&self, key: &[u8]) -> Option<&Option<Vec<u8>>> {
+    pub fn end_around(&self, key: &[u8]) -> Option<&Option<Vec<u8>>> {
         let until = (Bound::Unbounded, Bound::Included(key));
         let (_, end) = self.0.range::<[u8], _>(until).next_back()?;
         end.as_ref().is_none_or(|end| key < &end[..]).then_some(end)

@@ -420,7 +420,8 @@ impl Session {
                     id: words.number(0),
                     keys: true,
                 };
-                let reply = member.machine.lease_time_to_live(&request, now);
+                let mut reply = member.machine.lease_time_to_live(&request, now);
+                while member.machine.add_lease_keys(&mut reply) {}
                 let keys = reply.keys.iter().map(|key| String::from_utf8_lossy(key));
                 let keys: Vec<_> = keys.collect();
                 let (ttl, granted) = (reply.ttl, reply.granted_ttl);
@@ -428,7 +429,7 @@ impl Session {
             }
             "leases" => {
                 let reply = member.machine.lease_leases(&Who::Member).expect("allowed");
-                format!("{}\n", ids(reply.leases.iter().map(|lease| lease.id)))
+                format!("{}\n", ids(reply.ids().iter().map(|id| id.0)))
             }
             "get" => render_range(member, words),
             "membership" => {

@@ -209,7 +209,7 @@ impl Export {
         for (_, pair) in &small {
             measured.add(pair);
         }
-        let leases = Arc::new(machine.lessor.records());
+        let leases = Arc::new(machine.lessor.leases().records());
         let tree = machine.v2.records();
         let walk = Walk::new(header.revision, leases.clone(), tree.clone());
         Ok(Export {

@@ -117,8 +117,11 @@ impl Node {
         };
         let mut confirmed = self.is_followed() && !self.is_behind();
         loop {
-            let now = self.clock().uptime();
-            let outcome = self.machine_mut().lessor.renew(id, now);
+            let outcome = {
+                // The clock is read under the lock. An earlier time could renew a lease whose revocation is proposed.
+                let mut machine = self.machine_mut();
+                machine.lessor.renew(id, self.clock().uptime())
+            };
             match outcome {
                 // A leader that was paused may have been replaced. Entries that are not applied yet may revoke the lease,
                 // or the permission to renew it. The lease is renewed first and everything else awaited afterwards, and
@@ -175,12 +178,21 @@ impl Node {
         // The grant may have been answered by another member, which had it applied before.
         let committed = self.confirm_leadership().await?;
         self.apply_until(committed).await;
-        let (now, machine) = (self.clock().uptime(), self.machine());
-        // The lead may have been lost meanwhile, and the time of all leases with it.
-        match machine.lessor.is_primary() {
-            true => Ok(machine.lease_time_to_live(request, now)),
-            false => Err(ApiError::NoLeader.into()),
+        let (mut response, mut has_more) = {
+            let (now, machine) = (self.clock().uptime(), self.machine());
+            // The lead may have been lost meanwhile, and the time of all leases with it.
+            if !machine.lessor.is_primary() {
+                return Err(ApiError::NoLeader.into());
+            }
+            let mut response = machine.lease_time_to_live(request, now);
+            let has_more = request.keys && machine.add_lease_keys(&mut response);
+            (response, has_more)
+        };
+        while has_more {
+            tokio::task::yield_now().await;
+            has_more = self.machine().add_lease_keys(&mut response);
         }
+        Ok(response)
     }
 
     async fn clear_checkpoint(&self, id: LeaseId) -> Result<(), Error> {

@@ -6,6 +6,7 @@ use futures_util::StreamExt;
 use futures_util::stream;
 use http_body_util::BodyExt;
 use tokio::sync::Mutex;
+use tokio::sync::Semaphore;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
@@ -37,6 +38,7 @@ use crate::proto::etcdserverpb::LeaseLeasesRequest;
 use crate::proto::etcdserverpb::LeaseLeasesResponse;
 use crate::proto::etcdserverpb::LeaseRevokeRequest;
 use crate::proto::etcdserverpb::LeaseRevokeResponse;
+use crate::proto::etcdserverpb::LeaseStatus;
 use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
 use crate::rpc::Encoding;
@@ -44,13 +46,21 @@ use crate::rpc::Inbound;
 use crate::rpc::head;
 use crate::rpc::message;
 use crate::util::ids::Ids;
+use crate::util::turns::blocking;
 
 /// Renewals of one stream that are under way at a time. A follower asks the leader about each, which may be far away.
 const MOST_RENEWING: usize = 64;
 
+/// This many leases or more are sorted on a blocking thread: it takes a millisecond.
+const LISTED_INLINE: usize = 10_000;
+
+/// Lists of all leases that are built at the same time, including those of canceled calls. Each copies all IDs.
+const MAX_LISTS: usize = 2;
+
 pub struct Service {
     member: Arc<Member>,
     ids: Ids,
+    lists: Arc<Semaphore>,
 }
 
 impl Service {
@@ -58,6 +68,7 @@ impl Service {
         let wall_ms = member.node.clock().wall_ms();
         Service {
             ids: Ids::new(member.identity().member_id, wall_ms),
+            lists: Arc::new(Semaphore::new(MAX_LISTS)),
             member,
         }
     }
@@ -156,8 +167,19 @@ impl Service {
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let caller = caller::of(&request);
-        let listed = self.member.node.machine().lease_leases(&caller.who);
-        Ok(Response::new(listed?))
+        let permit = self.lists.clone().acquire_owned().await;
+        let (leases, revision) = {
+            let machine = self.member.node.machine();
+            (machine.lease_leases(&caller.who)?, machine.store.revision())
+        };
+        let ids = match leases.len() {
+            ..LISTED_INLINE => leases.ids(),
+            _ => blocking(move || (leases.ids(), permit)).await.0,
+        };
+        Ok(Response::new(LeaseLeasesResponse {
+            header: Some(self.member.header_at(revision)),
+            leases: ids.iter().map(|id| LeaseStatus { id: id.0 }).collect(),
+        }))
     }
 }
 
