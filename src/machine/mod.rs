@@ -61,6 +61,7 @@ pub use command::Reply;
 pub use command::Unfilled;
 
 use drift::StateHash;
+use snapshot::SmallTables;
 
 /// Index, term and state hash of the last applied entry, 8 bytes each, in [`Table::Meta`].
 const APPLIED: &[u8] = b"applied";
@@ -133,6 +134,8 @@ pub struct Machine {
     applied: Option<LogId>,
     membership: Option<MembershipRecord>,
     hash: StateHash,
+    /// Its copies of [`Machine::progress`] records are outdated.
+    small: SmallTables,
 }
 
 impl Machine {
@@ -173,6 +176,7 @@ impl Machine {
             applied,
             membership,
             hash,
+            small: SmallTables::restore(view)?,
         })
     }
 
@@ -283,7 +287,19 @@ impl Machine {
 
     fn seal(&mut self, writes: Batch, context: Context) -> Batch {
         self.applied = Some(log_id(context));
+        self.small.apply(&writes);
         seal(&mut self.hash, writes, context)
+    }
+
+    /// The current records of the last applied entry and of the last finished compaction. They change too often to keep
+    /// them in `small`.
+    fn progress(&self) -> Batch {
+        let mut batch = Batch::default();
+        if let Some(applied) = self.applied {
+            write_mark(&mut batch, applied, self.hash);
+        }
+        self.store.write_finished(&mut batch);
+        batch
     }
 
     fn apply_one(
@@ -535,10 +551,14 @@ fn set_membership(
 fn seal(hash: &mut StateHash, mut writes: Batch, context: Context) -> Batch {
     hash.number(context.index);
     hash.batch(&writes);
-    let numbers = [context.index, context.term, hash.0];
-    let mark = numbers.map(u64::to_be_bytes).concat();
-    writes.put(Table::Meta, Bytes::from_static(APPLIED), mark);
+    write_mark(&mut writes, log_id(context), *hash);
     writes
+}
+
+fn write_mark(batch: &mut Batch, applied: LogId, hash: StateHash) {
+    let numbers = [applied.index, applied.term, hash.0];
+    let mark = numbers.map(u64::to_be_bytes).concat();
+    batch.put(Table::Meta, Bytes::from_static(APPLIED), mark);
 }
 
 fn log_id(context: Context) -> LogId {

@@ -194,6 +194,14 @@ impl Store {
         self.compactor.finished
     }
 
+    /// Writes the record of [`Store::compaction_finished`], if a compaction has finished.
+    pub fn write_finished(&self, batch: &mut Batch) {
+        let finished = self.compactor.finished;
+        if finished >= 0 {
+            batch.put(Table::Meta, FINISHED, finished.to_be_bytes().to_vec());
+        }
+    }
+
     /// Returns true while there is something to reclaim below the last compaction.
     pub fn is_reclaiming(&self) -> bool {
         self.compaction_finished() < self.compacted()
@@ -297,8 +305,8 @@ impl Store {
         }
         let settled = self.compactor.doomed.is_empty();
         if settled && self.compactor.reclaimed >= job.revision {
-            batch.put(Table::Meta, FINISHED, job.revision.to_be_bytes().to_vec());
             self.compactor.finish(job);
+            self.write_finished(&mut batch);
             self.checksums.compact(job.revision);
         }
         let progress = match self.compactor.jobs.front() {

@@ -218,7 +218,7 @@ impl Member {
     fn stream(&self) -> Result<ExportReader<'_>, Fault> {
         let machine = self.machine()?;
         Ok(ExportReader {
-            export: Export::begin(&machine, &self.tables)?,
+            export: Export::begin(&machine),
             tables: &self.tables,
             piece: Bytes::new(),
         })

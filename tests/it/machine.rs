@@ -231,7 +231,7 @@ impl Member {
 }
 
 fn export(machine: &Machine, view: &dyn View) -> (Vec<u8>, u64) {
-    let mut export = snapshot::Export::begin(machine, view).expect("a beginning");
+    let mut export = snapshot::Export::begin(machine);
     while !export.measure(view).expect("countable") {}
     let total = export.total().expect("counted");
     let mut bytes = Vec::new();
@@ -1072,7 +1072,7 @@ fn snapshot_excludes_writes_applied_during_the_export() {
     member.apply(&[proposal(Command::Compaction(compaction))]);
     let (revision, hash) = (member.machine.store.revision(), member.hash_kv());
 
-    let mut export = snapshot::Export::begin(&member.machine, &member.engine).expect("begun");
+    let mut export = snapshot::Export::begin(&member.machine);
     put_many(&mut member, 10, 1500);
     while !export.measure(&member.engine).expect("countable") {
         // Reclaiming must not delete records that the export still needs.
@@ -1109,7 +1109,7 @@ fn snapshot_chunks_stay_small_when_value_sizes_jump() {
     });
     put_many(&mut member, 5000, 100);
     put_many(&mut member, 300, 1 << 20);
-    let mut export = snapshot::Export::begin(&member.machine, &member.engine).expect("begun");
+    let mut export = snapshot::Export::begin(&member.machine);
     while let Some(piece) = export.next(&member.engine).expect("more bytes") {
         assert!(piece.len() < 32 << 20, "{} bytes", piece.len());
     }
@@ -1157,10 +1157,12 @@ fn snapshot_contains_the_v2_tree_as_of_its_start() {
     }
     let before = whole(&member.engine).expect("readable");
 
-    let view = WithoutTree(&member.engine);
-    let mut export = snapshot::Export::begin(&member.machine, &view).expect("begun");
+    let mut export = snapshot::Export::begin(&member.machine);
     let (mut bytes, mut number) = (Vec::new(), 0);
-    while !export.measure(&member.engine).expect("countable") {
+    while !export
+        .measure(&WithoutTree(&member.engine))
+        .expect("countable")
+    {
         change(&mut member, V2Action::Delete, format!("/1/d{number}"));
         number += 1;
     }
@@ -1184,7 +1186,7 @@ fn restore_rejects_a_snapshot_with_missing_keys() {
         };
         member.apply(&[proposal(Command::Put(request))]);
     }
-    let mut export = snapshot::Export::begin(&member.machine, &member.engine).expect("begun");
+    let mut export = snapshot::Export::begin(&member.machine);
     let records = member.engine.scan(Table::Revisions, &[], None, 2);
     let (second, _) = records.expect("readable").pop().expect("two of them");
     let mut loss = Batch::default();

@@ -93,7 +93,7 @@ fn save(path: &Path, steps: &[&str]) {
             .commit(&effect.writes)
             .expect("memory takes everything");
     }
-    let mut export = Export::begin(&machine, &engine).expect("begun");
+    let mut export = Export::begin(&machine);
     let mut bytes = Vec::new();
     while let Some(piece) = export.next(&engine).expect("more bytes") {
         bytes.extend_from_slice(&piece);

@@ -1,11 +1,12 @@
-//! A snapshot on its way out.
+//! Writes a snapshot while the member continues to apply entries.
 //!
-//! The small tables and the leases are copied at one applied index; the leases come from memory. The large tables are
-//! streamed while the member continues to apply entries: the tree of the v2 API from a copy that shares its nodes, and the
-//! revisions up to that index, which never change. A pin protects them from compaction. If another snapshot replaces the
-//! whole state during the export, the stream ends with an error, so a complete snapshot has all that its header counts.
+//! The small tables, the leases and the tree of the v2 API are cloned in memory at one applied index, in constant time.
+//! The revisions up to that index never change, so they are read from the tables later. A pin protects them from
+//! compaction. If another snapshot replaces the whole state during the export, the stream ends with an error. A complete
+//! snapshot therefore has all that its header counts.
 
 use std::sync::Arc;
+use std::sync::LazyLock;
 
 use bytes::BufMut;
 use bytes::Bytes;
@@ -21,7 +22,6 @@ use super::FRAME_HEADER_BYTES;
 use super::HEADER;
 use super::MAGIC;
 use super::RECORDS;
-use super::SMALL_TABLES;
 use super::STEP_BYTES;
 use super::TRAILER;
 use super::TRAILER_BYTES;
@@ -36,15 +36,17 @@ use crate::mvcc::Revision;
 use crate::mvcc::record;
 use crate::proto::kvpb::LeaseRecord;
 use crate::proto::kvpb::SnapshotHeader;
-use crate::storage;
 use crate::storage::Budget;
 use crate::storage::Pair;
 use crate::storage::Table;
 use crate::storage::View;
 use crate::v2;
 
-/// Records that one step reads at most.
-const STEP_RECORDS: usize = 4096;
+/// What one step reads at most.
+const STEP: Budget = Budget {
+    pairs: 4096,
+    bytes: STEP_BYTES,
+};
 
 /// Where frames begin and end, the same for measuring and for writing.
 #[derive(Clone, Copy, Debug)]
@@ -90,10 +92,21 @@ impl Layout {
     }
 }
 
-/// Reads what may be large, in order, some at a time: the leases, the tree, then the revisions.
+/// The small tables and the leases, in the order of a snapshot.
+struct Sorted {
+    small: Vec<(Table, Pair)>,
+    leases: Vec<LeaseRecord>,
+}
+
+/// Sorted in the first step, because the store is locked when an export begins.
+type LazySorted = Arc<LazyLock<Sorted, Box<dyn FnOnce() -> Sorted + Send>>>;
+
+/// Reads all records in steps: the small tables, the leases, the tree, then the revisions.
+#[derive(Clone)]
 struct Walk {
-    leases: Arc<Vec<LeaseRecord>>,
-    /// How many of the leases were read.
+    sorted: LazySorted,
+    /// How many pairs of the small tables were read, and how many leases.
+    read_small: usize,
     read_leases: usize,
     tree: v2::Records,
     from: Vec<u8>,
@@ -101,14 +114,27 @@ struct Walk {
     done: bool,
 }
 
+/// Takes as many pairs as one step may return.
+fn take_step(mut from: impl Iterator<Item = Pair>) -> Vec<Pair> {
+    let (mut pairs, mut budget) = (Vec::new(), STEP);
+    while !budget.is_spent()
+        && let Some((key, value)) = from.next()
+    {
+        budget.spend(&key, &value);
+        pairs.push((key, value));
+    }
+    pairs
+}
+
 impl Walk {
-    fn new(revision: i64, leases: Arc<Vec<LeaseRecord>>, tree: v2::Records) -> Walk {
+    fn new(revision: i64, sorted: LazySorted, tree: v2::Records) -> Walk {
         let end = Revision {
             main: revision + 1,
             sub: 0,
         };
         Walk {
-            leases,
+            sorted,
+            read_small: 0,
             read_leases: 0,
             tree,
             from: Vec::new(),
@@ -118,67 +144,48 @@ impl Walk {
     }
 
     fn step(&mut self, view: &dyn View, pin: &Pin) -> Result<(Table, Vec<Pair>), Error> {
-        let leases = self.leases.iter().skip(self.read_leases);
-        let leases = leases.take(STEP_RECORDS).map(lease::to_pair);
-        let leases: Vec<Pair> = leases
-            .map(|(key, value)| (key.into(), value.into()))
-            .collect();
+        let small = &self.sorted.small[self.read_small..];
+        if let Some(&(table, _)) = small.first() {
+            let same = small.iter().take_while(|(it, _)| *it == table);
+            let pairs = take_step(same.map(|(_, pair)| pair.clone()));
+            self.read_small += pairs.len();
+            return Ok((table, pairs));
+        }
+        let leases = self.sorted.leases[self.read_leases..].iter();
+        let leases = leases.map(lease::to_pair);
+        let leases = take_step(leases.map(|(key, value)| (key.into(), value.into())));
         self.read_leases += leases.len();
         if !leases.is_empty() {
             return Ok((Table::Leases, leases));
         }
-        let tree = self.step_tree();
+        let tree = take_step(&mut self.tree);
         if !tree.is_empty() {
             return Ok((Table::V2, tree));
         }
-        let budget = Budget {
-            pairs: STEP_RECORDS,
-            bytes: STEP_BYTES,
-        };
-        let pairs = view.scan_some(Table::Revisions, &self.from, Some(&self.to), budget);
+        let pairs = view.scan_some(Table::Revisions, &self.from, Some(&self.to), STEP);
         pin.check()?;
         let pairs = pairs?;
-        match budget.next_after(&pairs) {
+        match STEP.next_after(&pairs) {
             Some(next) => self.from = next,
             None => self.done = true,
         }
         Ok((Table::Revisions, pairs))
     }
-
-    fn step_tree(&mut self) -> Vec<Pair> {
-        let (mut pairs, mut bytes) = (Vec::new(), 0);
-        while bytes < STEP_BYTES && pairs.len() < STEP_RECORDS {
-            let Some((key, value)) = self.tree.next() else {
-                break;
-            };
-            bytes += key.len() + value.len();
-            pairs.push((key, value));
-        }
-        pairs
-    }
 }
 
-enum Stage {
-    Header,
-    Small,
-    Large(Walk),
-    Done,
-}
-
-/// A snapshot on its way out, step by step.
+/// A snapshot that is being written.
 ///
-/// Begin with the machine held still, go on without it: `begin`, then `measure` until it returns true if the
-/// length is wanted in advance, then `next` until it returns `None`.
+/// Only `begin` needs the store's lock. If the length is needed in advance, call `measure` until it returns true. Then
+/// call `next` until it returns `None`.
 pub struct Export {
     header: SnapshotHeader,
-    small: Vec<(Table, Pair)>,
-    leases: Arc<Vec<LeaseRecord>>,
-    tree: v2::Records,
-    /// `None` once it is given up.
+    walk: Walk,
+    /// See [`Export::held`].
+    held: usize,
+    /// `None` once all records are read, or the export is given up.
     pin: Option<Pin>,
     measure: Option<(Walk, Layout)>,
     total: Option<u64>,
-    stage: Stage,
     layout: Layout,
     open: BytesMut,
     frames: u64,
@@ -188,9 +195,8 @@ pub struct Export {
 }
 
 impl Export {
-    /// Takes hold of the state as it is now. `view` shows the tables of `machine`, and nothing is applied
-    /// meanwhile.
-    pub fn begin(machine: &Machine, view: &dyn View) -> storage::Result<Export> {
+    /// Begins a snapshot of the current state. This takes microseconds and reads nothing from disk.
+    pub fn begin(machine: &Machine) -> Export {
         let header = SnapshotHeader {
             applied: machine.applied(),
             state_hash: machine.state_hash(),
@@ -199,48 +205,43 @@ impl Export {
             total_keys: machine.store.live_keys() as i64,
             version: machine.storage_version(),
         };
-        let mut small = Vec::new();
-        for table in SMALL_TABLES {
-            let pairs = storage::whole_table(view, table)?.into_iter();
-            small.extend(pairs.map(|pair| (table, pair)));
-        }
+        let (mut small, progress) = (machine.small.clone(), machine.progress());
+        let leases = machine.lessor.leases();
+        let copied = small.len() * size_of::<Pair>() + leases.len() * size_of::<LeaseRecord>();
+        let sort = move || {
+            small.apply(&progress);
+            Sorted {
+                small: small.into_pairs(),
+                leases: leases.records(),
+            }
+        };
+        let sorted: LazySorted = Arc::new(LazyLock::new(Box::new(sort)));
+        let walk = Walk::new(header.revision, sorted, machine.v2.records());
         let layout = Layout::new(1 + 4 + header.encoded_len());
-        let mut measured = layout;
-        for (_, pair) in &small {
-            measured.add(pair);
-        }
-        let leases = Arc::new(machine.lessor.leases().records());
-        let tree = machine.v2.records();
-        let walk = Walk::new(header.revision, leases.clone(), tree.clone());
-        Ok(Export {
+        Export {
             // Nothing at all is freed while revisions are counted and then sent.
             pin: Some(machine.store.pin(0)),
-            measure: Some((walk, measured)),
+            measure: Some((walk.clone(), layout)),
             total: None,
-            stage: Stage::Header,
+            held: copied + 4 * STEP_BYTES,
             header,
-            small,
-            leases,
-            tree,
+            walk,
             layout,
             open: BytesMut::new(),
             frames: 0,
             records: 0,
             checksum: 0,
             sent: 0,
-        })
+        }
     }
 
     pub fn header(&self) -> &SnapshotHeader {
         &self.header
     }
 
-    /// Bytes that are held until they are sent, roughly: the small tables, and what is read in a few steps.
+    /// Approximate memory of the export in bytes: the small tables, the leases, and the records of a few steps.
     pub fn held(&self) -> usize {
-        let small = self.small.iter();
-        let small = small.map(|(_, (key, value))| key.len() + value.len());
-        let copied = size_of_val(&self.small[..]) + size_of_val(&self.leases[..]);
-        copied + small.sum::<usize>() + 4 * STEP_BYTES
+        self.held
     }
 
     /// One step of counting the bytes to come; true when they are counted.
@@ -278,33 +279,22 @@ impl Export {
     /// The next bytes of the stream; `None` after the last.
     pub fn next(&mut self, view: &dyn View) -> Result<Option<Bytes>, Error> {
         let mut out = BytesMut::new();
+        if self.walk.done {
+            return Ok(None);
+        }
+        if self.frames == 0 {
+            self.write_header(&mut out);
+        }
         while out.is_empty() {
-            match &mut self.stage {
-                Stage::Header => {
-                    self.write_header(&mut out);
-                    self.stage = Stage::Small;
-                }
-                Stage::Small => {
-                    for (table, pair) in std::mem::take(&mut self.small) {
-                        self.write_record(&mut out, table, &pair);
-                    }
-                    let (leases, tree) = (self.leases.clone(), self.tree.clone());
-                    let walk = Walk::new(self.header.revision, leases, tree);
-                    self.stage = Stage::Large(walk);
-                }
-                Stage::Large(walk) => {
-                    let pin = self.pin.as_ref().ok_or(Unlisted::SnapshotNotTaken)?;
-                    let (table, pairs) = walk.step(view, pin)?;
-                    let done = walk.done;
-                    for pair in pairs {
-                        self.write_record(&mut out, table, &pair);
-                    }
-                    if done {
-                        self.write_end(&mut out);
-                        self.stage = Stage::Done;
-                    }
-                }
-                Stage::Done => return Ok(None),
+            let pin = self.pin.as_ref().ok_or(Unlisted::SnapshotNotTaken)?;
+            let (table, pairs) = self.walk.step(view, pin)?;
+            for pair in pairs {
+                self.write_record(&mut out, table, &pair);
+            }
+            if self.walk.done {
+                self.write_end(&mut out);
+                // The receiver may take long to install the snapshot. Compaction need not wait for that.
+                self.pin = None;
             }
         }
         self.sent += out.len() as u64;

@@ -13,6 +13,7 @@
 
 mod export;
 mod import;
+mod small;
 
 use std::io;
 
@@ -24,6 +25,7 @@ use crate::storage::Table;
 
 pub use export::Export;
 pub use import::Import;
+pub(super) use small::SmallTables;
 
 /// The length of a snapshot is a multiple of this.
 pub const BLOCK_BYTES: u64 = 512;

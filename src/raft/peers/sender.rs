@@ -112,11 +112,8 @@ impl Sender {
         let (sending, since) = (self.retention.sending(self.to), Instant::now());
         let to = self.to;
         let failed = |reason: String| Unreached::after(to, reason);
-        let begun = {
-            let machine = self.state.machine.read();
-            Export::begin(&machine, &*self.state.tables)
-        };
-        let mut export = begun.map_err(|fault| failed(fault.to_string()))?;
+        let state = self.state.clone();
+        let mut export = blocking(move || Export::begin(&state.machine.read())).await;
         let applied = export.header().applied.map_or(0, |applied| applied.index);
         assert!(applied >= self.from, "the applied index never decreases");
         let (mut offset, mut piece) = (0, Some(Bytes::new()));

@@ -83,7 +83,7 @@ async fn reads_in_progress_fail_when_a_snapshot_is_installed() {
     compact(&new).await;
 
     let tables = &**old.tables();
-    let mut backup = Export::begin(&old.machine(), tables).expect("begun");
+    let mut backup = Export::begin(&old.machine());
     for _ in 0..2 {
         backup
             .next(tables)

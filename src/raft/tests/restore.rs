@@ -15,7 +15,7 @@ use crate::util::clock::Uptime;
 
 pub(super) fn export(node: &Node) -> Vec<u8> {
     let tables = &**node.tables();
-    let mut export = Export::begin(&node.machine(), tables).expect("begun");
+    let mut export = Export::begin(&node.machine());
     let mut bytes = Vec::new();
     while let Some(piece) = export.next(tables).expect("more bytes") {
         bytes.extend_from_slice(&piece);

@@ -417,8 +417,7 @@ impl Sender {
     async fn begin(member: Arc<Member>, remote: Option<Arc<Remote>>) -> Result<Sender, Error> {
         let (export, version) = {
             let machine = member.node.machine();
-            let export = Export::begin(&machine, &**member.node.tables())?;
-            (export, machine.storage_version())
+            (Export::begin(&machine), machine.storage_version())
         };
         let unread = remote.map(|remote| remote.owe_with(Bytes::new(), export.held()));
         let export = Arc::new(Mutex::new(export));
@@ -489,7 +488,7 @@ mod tests {
     async fn a_snapshot_that_nobody_takes_is_given_up() {
         let tables = Memory::new();
         let machine = Machine::restore(&tables, &Default::default()).expect("no tables");
-        let mut export = Export::begin(&machine, &tables).expect("begun");
+        let mut export = Export::begin(&machine);
         while !export.measure(&tables).expect("readable") {}
         assert!(export.next(&tables).expect("its header").is_some());
         let export = Arc::new(Mutex::new(export));
