@@ -271,6 +271,11 @@ impl Export {
         self.total.map(|total| total - self.sent)
     }
 
+    /// Returns true while records remain to be read. No compaction frees any space until then.
+    pub fn is_reading(&self) -> bool {
+        self.pin.is_some()
+    }
+
     /// Holds back no compaction any more. If there was more to come, that is an error now.
     pub fn give_up(&mut self) {
         self.pin = None;

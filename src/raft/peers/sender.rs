@@ -33,9 +33,11 @@ const LONGEST_REST: Duration = Duration::from_millis(100);
 /// How long a member may take to answer before anything is sent.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long it rests when the member has no room: that one refuses everything for a while, and each attempt copies all
-/// small tables here.
+/// How long a leader waits after the member has reported a full disk: the member rejects all snapshots for a while.
 const FULL_REST: Duration = Duration::from_secs(10);
+
+/// How often a leader checks whether a compaction has finished, after it has canceled a snapshot for that.
+const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Bytes of a part. It is copied and summed up on the thread that everything else waits for.
 const PART_BYTES: usize = 4 << 20;
@@ -50,6 +52,16 @@ pub struct Sender {
     from: u64,
     /// The member has said that it has no room.
     is_full: bool,
+    /// The revision of the compaction for which the transfer was canceled.
+    compaction: Option<i64>,
+}
+
+/// Returns the revision of a compaction that must not wait for a snapshot any longer. `before` is the size of the data
+/// when the snapshot began. The limit is three quarters of the quota that was free then.
+fn urgent_compaction(state: &State, before: u64) -> Option<i64> {
+    let (live, machine) = (state.tables.live(), state.machine.read());
+    let is_urgent = machine.is_over_quota(live.saturating_sub(before) / 3, live);
+    (is_urgent && machine.store.is_reclaiming()).then(|| machine.store.compacted())
 }
 
 impl Sender {
@@ -67,12 +79,13 @@ impl Sender {
             to,
             from: meta.last_log_id.map_or(0, |id| id.index()),
             is_full: false,
+            compaction: None,
         }
     }
 
     /// Sends everything. The answer is the member's vote: if it is higher than ours, it has taken nothing.
     pub async fn send(mut self, link: &Link) -> Result<Vote, Unreached> {
-        // openraft tries again every second. A member that is down must not cost a copy of all small tables each time.
+        // openraft tries again every second. A member that is down must not stop the purging of the log each time.
         link.ask_within(Ask::Ping(Ping {}), ANSWER_TIMEOUT).await?;
         let to = format!("{:x}", self.to);
         let start = Instant::now();
@@ -105,7 +118,22 @@ impl Sender {
         if self.is_full {
             tokio::time::sleep(FULL_REST).await;
         }
+        if let Some(revision) = self.compaction {
+            self.wait_for_compaction(revision).await;
+        }
         sent.map(|(vote, _)| vote)
+    }
+
+    /// The next attempt would stop the compaction again, so it has to wait.
+    async fn wait_for_compaction(&self, revision: i64) {
+        loop {
+            let state = self.state.clone();
+            if blocking(move || state.machine.read().store.compaction_finished()).await >= revision
+            {
+                return;
+            }
+            tokio::time::sleep(COMPACTION_CHECK_INTERVAL).await;
+        }
     }
 
     async fn transfer(&mut self, link: &Link) -> Result<(Vote, u64), Unreached> {
@@ -113,20 +141,30 @@ impl Sender {
         let to = self.to;
         let failed = |reason: String| Unreached::after(to, reason);
         let state = self.state.clone();
-        let mut export = blocking(move || Export::begin(&state.machine.read())).await;
+        let begin = move || (state.tables.live(), Export::begin(&state.machine.read()));
+        let (size, mut export) = blocking(begin).await;
         let applied = export.header().applied.map_or(0, |applied| applied.index);
         assert!(applied >= self.from, "the applied index never decreases");
         let (mut offset, mut piece) = (0, Some(Bytes::new()));
         loop {
             let start = Instant::now();
             if piece.as_ref().is_some_and(Bytes::is_empty) {
-                let tables = self.state.tables.clone();
+                let state = self.state.clone();
                 let next;
-                (export, next) = blocking(move || {
-                    let next = export.next(&*tables);
-                    (export, next)
+                (export, next, self.compaction) = blocking(move || {
+                    let next = export.next(&*state.tables);
+                    let is_reading = export.is_reading();
+                    let urgent = urgent_compaction(&state, size).filter(|_| is_reading);
+                    (export, next, urgent)
                 })
                 .await;
+                if self.compaction.is_some() {
+                    return Err(failed(
+                        "the snapshot delays a compaction, and the database is near its quota. It is sent again after the \
+                         compaction; if this repeats, increase --quota-backend-bytes"
+                            .into(),
+                    ));
+                }
                 piece = next.map_err(|fault| failed(fault.to_string()))?;
             }
             let data = piece

@@ -50,6 +50,11 @@ async fn fill(node: &Node, value: u8) {
 
 /// Compacts at the newest revision, and reclaims everything before.
 async fn compact(node: &Node) {
+    propose_compaction(node).await;
+    reclaim(node).await;
+}
+
+async fn propose_compaction(node: &Node) {
     let revision = node.machine().store.revision();
     let compaction = Command::Compaction(CompactionRequest {
         revision,
@@ -57,14 +62,18 @@ async fn compact(node: &Node) {
     });
     let done = node.propose(compaction, Caller::default()).await;
     assert!(matches!(done, Ok(Reply::Compaction(_))));
-    loop {
+}
+
+async fn reclaim(node: &Node) {
+    let slice = || {
         let mut machine = node.machine_mut();
         let (batch, progress) = machine.store.compact_slice();
         let applied = machine.applied().map_or(0, |applied| applied.index);
         node.tables().write(batch, applied);
-        if progress == Progress::Done {
-            return;
-        }
+        progress
+    };
+    while slice() != Progress::Done {
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
@@ -344,32 +353,102 @@ async fn a_long_value_is_sent_in_several_parts() {
     put_at(&node, "k", &"v".repeat(LONG)).await;
 
     let (sender, link, far) = transfer(&node);
-    let receiving = async {
-        let (read, mut write) = tokio::io::split(far);
-        let (mut frames, mut received) = (Frames::new(read), Vec::new());
-        loop {
-            let next = frames.next::<kvpb::PeerRequest>().await;
-            let (number, request) = next.expect("a sound wire").expect("another part");
-            let (answer, is_last) = match request.ask {
-                Some(Ask::Ping(_)) => (Some(Answer::Pong(kvpb::Pong::default())), false),
-                Some(Ask::Snapshot(part)) => {
-                    assert!(part.data.len() < LONG / 2, "{} bytes", part.data.len());
-                    received.extend_from_slice(&part.data);
-                    (part.vote.map(Answer::Snapshot), part.last)
-                }
-                other => panic!("no part of a snapshot: {other:?}"),
-            };
-            let mut out = BytesMut::new();
-            wire::write_frame(&mut out, number, &kvpb::PeerResponse { answer });
-            let answered = wire::send(&mut write, &out).await;
-            answered.expect("an open connection");
-            if is_last {
-                return received;
-            }
-        }
+    let mut received = Vec::new();
+    let receiving = receive(far, async |part| {
+        assert!(part.data.len() < LONG / 2, "{} bytes", part.data.len());
+        received.extend_from_slice(&part.data);
+    });
+    tokio::select! {
+        sent = sender.send(&link) => sent.expect("all is taken"),
+        () = receiving => panic!("the connection has ended"),
     };
-    let (sent, received) = tokio::join!(sender.send(&link), receiving);
-    sent.expect("all is taken");
     snapshot::status(&mut &received[..]).expect("a sound snapshot");
     node.shutdown().await;
+}
+
+/// Answers the requests of a sender like a member that takes all parts. Calls `on_part` before each answer.
+async fn receive(far: DuplexStream, mut on_part: impl AsyncFnMut(&kvpb::SnapshotPart)) {
+    let (read, mut write) = tokio::io::split(far);
+    let mut frames = Frames::new(read);
+    while let Ok(Some((number, request))) = frames.next::<kvpb::PeerRequest>().await {
+        let answer = match request.ask {
+            Some(Ask::Ping(_)) => Some(Answer::Pong(kvpb::Pong::default())),
+            Some(Ask::Snapshot(part)) => {
+                on_part(&part).await;
+                part.vote.map(Answer::Snapshot)
+            }
+            other => panic!("no part of a snapshot: {other:?}"),
+        };
+        let mut out = BytesMut::new();
+        wire::write_frame(&mut out, number, &kvpb::PeerResponse { answer });
+        let answered = wire::send(&mut write, &out).await;
+        answered.expect("an open connection");
+    }
+}
+
+#[tokio::test]
+async fn compaction_finishes_while_a_snapshot_is_installed() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    fill(&node, 1).await;
+    let (sender, link, far) = transfer(&node);
+    let mut is_compacted = false;
+    let receiving = receive(far, async |part| {
+        if part.last {
+            fill(&node, 2).await;
+            let compacted = tokio::time::timeout(Duration::from_secs(60), compact(&node)).await;
+            is_compacted = compacted.is_ok();
+        }
+    });
+    tokio::select! {
+        sent = sender.send(&link) => sent.expect("all is taken"),
+        () = receiving => panic!("the connection has ended"),
+    };
+    assert!(is_compacted);
+    node.shutdown().await;
+}
+
+/// The data has 2.3 MB when the snapshot begins, and each `fill` adds 1.15 MB.
+#[tokio::test]
+async fn a_snapshot_is_canceled_for_a_compaction_only_near_the_quota() {
+    for (quota_bytes, is_canceled) in [(6_500_000, true), (20_000_000, false)] {
+        let scratch = Scratch::new();
+        let mut options = scratch.options(Kind::Memory);
+        options.machine.quota_bytes = quota_bytes;
+        let node = start(options).await;
+        let fill_times = async |times| {
+            for value in 0..times {
+                fill(&node, value).await;
+                node.tables().flush().expect("a sound engine");
+            }
+        };
+        fill_times(2).await;
+        let (sender, link, far) = transfer(&node);
+        let (grown, has_grown) = tokio::sync::oneshot::channel();
+        let mut grown = Some(grown);
+        let receiving = receive(far, async |_| {
+            if let Some(grown) = grown.take() {
+                fill_times(3).await;
+                propose_compaction(&node).await;
+                grown.send(()).expect("the test waits");
+            }
+        });
+        let sending = async {
+            let sent = sender.send(&link).await;
+            (sent, node.machine().store.is_reclaiming())
+        };
+        let reclaiming = async {
+            has_grown.await.expect("a part arrives");
+            reclaim(&node).await;
+        };
+        let ((sent, is_reclaiming), ()) = tokio::select! {
+            done = async { tokio::join!(sending, reclaiming) } => done,
+            () = receiving => panic!("the connection has ended"),
+        };
+        assert_eq!(sent.is_err(), is_canceled, "{sent:?}");
+        if is_canceled {
+            assert!(!is_reclaiming, "the next attempt would stop the compaction");
+        }
+        node.shutdown().await;
+    }
 }
