@@ -45,8 +45,12 @@ const NICENESS: i32 = 5;
 /// Groups of addresses, by a hash. Each has [`checks_per_group`].
 const ADDRESS_GROUPS: usize = 256;
 
-/// Passwords of a group that may wait. With more, the last one would wait for minutes.
+/// Passwords of a group that may always wait, whatever other groups send.
 const WAITING_PER_GROUP: usize = 256;
+
+/// Further passwords that may wait, of all groups together. After a restart, all clients behind a proxy log in at once.
+/// One thread checks this many in seven minutes.
+const WAITING_SHARED: usize = 8192;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -57,6 +61,7 @@ pub struct Passwords {
     known: Arc<Known>,
     /// For each group of addresses: permits for a check, and for waiting to be checked.
     turns: Vec<(Semaphore, Semaphore)>,
+    shared: Semaphore,
     hasher: RandomState,
 }
 
@@ -105,6 +110,7 @@ impl Passwords {
                     (checks, Semaphore::new(WAITING_PER_GROUP))
                 })
                 .collect(),
+            shared: Semaphore::new(WAITING_SHARED),
             hasher: RandomState::new(),
         }
     }
@@ -135,6 +141,7 @@ impl Passwords {
         let (turn, places) = &self.turns[turn];
         let _place = places
             .try_acquire()
+            .or_else(|_| self.shared.try_acquire())
             .map_err(|_| ApiError::TooManyRequests)?;
         let _turn = turn.acquire().await;
         // Somebody may have waited for the same.
@@ -236,6 +243,8 @@ pub fn random<const N: usize>() -> [u8; N] {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     async fn check(passwords: &Passwords, password: &str, secret: Secret) -> bool {
@@ -258,6 +267,28 @@ mod tests {
         for (threads, checks) in cases {
             assert_eq!(checks_per_group(threads), checks, "{threads} threads");
         }
+    }
+
+    #[tokio::test]
+    async fn an_address_that_fills_the_queue_does_not_lock_out_others() {
+        let passwords = Passwords::new(4);
+        let group = |from: &str| passwords.hasher.hash_one(place(from)) as usize % ADDRESS_GROUPS;
+        let mut others = (1..).map(|host| format!("10.0.0.{host}:1"));
+        let other = others.find(|it| group(it) != group("@")).expect("endless");
+        // No check of this group starts, so all of them wait.
+        passwords.turns[group("@")].0.forget_permits(usize::MAX);
+        let login = || Box::pin(passwords.check("@", String::new(), Secret::default()));
+        let mut waiting = Vec::new();
+        for _ in 0..WAITING_PER_GROUP + WAITING_SHARED {
+            let mut next = login();
+            assert!((&mut next).now_or_never().is_none());
+            waiting.push(next);
+        }
+        let rejected = login().await.expect_err("the queue is full");
+        assert!(matches!(rejected, Error::Api(ApiError::TooManyRequests)));
+        let secret = secret(&passwords, "secret").await;
+        let checked = passwords.check(&other, "secret".into(), secret).await;
+        assert!(checked.expect("it has its own queue"));
     }
 
     #[tokio::test]
