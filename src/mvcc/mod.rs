@@ -42,6 +42,7 @@ pub use range::Found;
 pub use range::RangeScan;
 pub use range::check as check_range;
 pub use range::check_stream;
+pub use store::Lookup;
 pub use store::Store;
 pub use store::check_delete;
 pub use store::check_put;

@@ -403,20 +403,6 @@ impl Store {
         self.events.push(Arc::new(event));
     }
 
-    /// Completes a version with its value: from the cache, or else from its record.
-    pub(super) fn kv(
-        &self,
-        view: &dyn View,
-        key: &[u8],
-        version: Version,
-        handle: Handle,
-    ) -> storage::Result<KeyValue> {
-        match self.cached(key, version, handle) {
-            Some(kv) => Ok(kv),
-            None => self.cache.reader().load_kv(view, version.modified),
-        }
-    }
-
     pub(super) fn cached(&self, key: &[u8], version: Version, handle: Handle) -> Option<KeyValue> {
         let (lease, value) = self.cache.get(handle)?;
         Some(KeyValue {
@@ -429,14 +415,21 @@ impl Store {
         })
     }
 
-    /// What the key of an event was before it, if that is still cached.
-    pub fn cached_before(&self, event: &Event) -> Option<KeyValue> {
-        let before = event.revision() - 1;
-        if before < self.compactor.compacted.max(self.restored) {
-            return None;
-        }
-        let (version, _) = self.index.get_at(&event.kv.key, before)?;
-        self.cached(&event.kv.key, version, event.before)
+    /// Finds the version that the key of an event had before it. The caller holds a pin, or checks for a compaction.
+    pub fn find_previous(&self, event: &Event) -> Option<Lookup> {
+        let (key, before) = (&event.kv.key, event.revision() - 1);
+        let (version, _) = self.index.get_at(key, before)?;
+        let handle = match before >= self.restored {
+            true => event.before,
+            false => Handle::NONE,
+        };
+        Some(self.lookup(key, version, handle))
+    }
+
+    fn lookup(&self, key: &[u8], version: Version, handle: Handle) -> Lookup {
+        let cached = self.cached(key, version, handle);
+        let cached = cached.or_else(|| self.cache.loaded(version.modified));
+        cached.map_or(Lookup::Stored(version.modified), Lookup::Cached)
     }
 
     /// The state of `key` at `revision`; `None` if it did not exist, or if that is no longer known.
@@ -450,16 +443,9 @@ impl Store {
             return Ok(None);
         }
         match self.index.get_at(key, revision) {
-            Some((version, handle)) => Ok(Some(self.kv(view, key, version, handle)?)),
+            Some((version, handle)) => Ok(Some(self.lookup(key, version, handle).load(view)?)),
             None => Ok(None),
         }
-    }
-
-    /// Where the record is of what `key` was at `revision`. Whoever asks holds a pin, so that no compaction since then
-    /// matters.
-    pub fn record_at(&self, key: &[u8], revision: i64) -> Option<Revision> {
-        let (version, _) = self.index.get_at(key, revision)?;
-        Some(version.modified)
     }
 
     /// Who made a revision, and when. `None` if nothing of it is left.
@@ -495,6 +481,22 @@ impl Store {
             to: to.min(self.revision),
             pin: self.pin(from),
         })
+    }
+}
+
+/// A version of a key that was found in the index.
+pub enum Lookup {
+    Cached(KeyValue),
+    Stored(Revision),
+}
+
+impl Lookup {
+    /// Returns the version with its value. This may read from disk, so do not lock the store meanwhile.
+    pub fn load(self, view: &dyn View) -> storage::Result<KeyValue> {
+        match self {
+            Lookup::Cached(kv) => Ok(kv),
+            Lookup::Stored(at) => record::decode(at, record::load(view, at)?),
+        }
     }
 }
 

@@ -238,6 +238,8 @@ pub struct Held {
     /// Whether the last flush was blocked.
     is_stuck: Arc<AtomicBool>,
     pub reads: Arc<AtomicBool>,
+    /// Set when a read has to wait.
+    pub has_reader: Arc<AtomicBool>,
     opener: Arc<OnceLock<ThreadId>>,
 }
 
@@ -290,6 +292,8 @@ fn is_let_go(held: &AtomicBool) -> bool {
 
 impl HeldEngine {
     fn readable(&self) -> storage::Result<&Memory> {
+        let waits = self.1.reads.load(Ordering::SeqCst);
+        self.1.has_reader.fetch_or(waits, Ordering::SeqCst);
         match is_let_go(&self.1.reads) {
             true => Ok(&self.0),
             false => Err(Fault::Refused("nobody lets it be read".into())),

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::*;
+use crate::mvcc::Lookup;
 use crate::mvcc::Progress;
 use crate::mvcc::record;
 use crate::proto::etcdserverpb::PutRequest;
@@ -103,8 +104,9 @@ fn what_a_key_was_is_found_as_long_as_that_is_pinned() {
     let _pin = bench.store.pin(before);
     bench.put_all(1, b"new");
     assert_eq!(bench.compact(), Progress::Held);
-    let at = bench.store.record_at(b"000000", before).expect("a place");
-    let read = record::load(&bench.tables, at).and_then(|kv| record::decode(at, kv));
+    let events = bench.store.end_entry();
+    let found = bench.store.find_previous(&events[1]).expect("it is pinned");
+    let read = found.load(&bench.tables);
     assert_eq!(read.expect("a record").value, "old");
 }
 
@@ -140,7 +142,10 @@ fn what_a_key_was_is_cached_until_others_need_the_room() {
         let mut bench = Bench::caching(CACHE_BYTES, 1);
         bench.put_all(1, b"new");
         let events = bench.store.end_entry();
-        let before = |store: &Store| store.cached_before(&events[1]).map(|kv| kv.value);
+        let before = |store: &Store| match store.find_previous(&events[1]) {
+            Some(Lookup::Cached(kv)) => Some(kv.value),
+            _ => None,
+        };
         assert_eq!(before(&bench.store).expect("cached"), "old");
         if is_exchanged {
             // What is written first has the place that the value had in the other store.

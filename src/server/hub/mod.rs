@@ -33,11 +33,10 @@ use self::outbox::Outbox;
 pub use self::watcher::range;
 use crate::auth::Who;
 use crate::error::ApiError;
-use crate::error::Error;
 use crate::error::Fault;
 use crate::error::reason;
 use crate::mvcc::Event;
-use crate::mvcc::record;
+use crate::mvcc::Lookup;
 use crate::mvcc::record::LOADED_INLINE;
 use crate::net::Remote;
 use crate::proto::KeyRange;
@@ -344,8 +343,9 @@ impl HubTask {
     }
 
     fn recheck_permissions(&mut self) {
-        let machine = self.node.machine();
-        let may = |who: &Who, range: &KeyRange| machine.watch(who, range).map(drop);
+        // The store is locked for one watcher at a time, because there may be a million of them. If permissions change
+        // meanwhile, all watchers are checked again before the next event.
+        let may = |who: &Who, range: &KeyRange| self.node.machine().watch(who, range).map(drop);
         self.core.reconsider(may);
     }
 
@@ -456,16 +456,10 @@ async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Lo
             if event.is_creation() || before < compacted {
                 continue;
             }
-            // The machine is free again before anything is read.
-            let found = node.machine().store.record_at(&event.kv.key, before);
-            let Some(at) = found else {
+            let Some(found) = node.machine().store.find_previous(event) else {
                 continue;
             };
-            let cached = node.machine().store.cached_before(event);
-            let read = match cached {
-                Some(kv) => Ok(kv),
-                None => record::load(&**node.tables(), at).and_then(|kv| record::decode(at, kv)),
-            };
+            let read = found.load(&**node.tables());
             match read {
                 _ if pin.is_void() => return Ok(None),
                 Ok(kv) => {
@@ -487,7 +481,7 @@ async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Lo
 struct Previous<'a> {
     node: &'a Node,
     loaded: Loaded,
-    failed: Option<Error>,
+    failed: Option<Fault>,
 }
 
 impl<'a> Previous<'a> {
@@ -511,34 +505,33 @@ impl<'a> Previous<'a> {
         if event.is_creation() {
             return None;
         }
-        let machine = self.node.machine();
-        let cached = machine.store.cached_before(event);
-        if cached.is_some() {
-            return cached;
+        loop {
+            let (found, pin) = {
+                let store = &self.node.machine().store;
+                let before = event.revision() - 1;
+                if before < store.compacted() {
+                    return None;
+                }
+                match store.find_previous(event)? {
+                    Lookup::Cached(kv) => return Some(kv),
+                    stored => (stored, store.pin(before)),
+                }
+            };
+            match found.load(&**self.node.tables()) {
+                // A snapshot has replaced the store during the read.
+                _ if pin.is_void() => {}
+                Ok(kv) => return Some(kv),
+                Err(fault) if fault.is_damage() => return None,
+                Err(fault) => {
+                    self.failed = Some(fault);
+                    return None;
+                }
+            }
         }
-        let (tables, before) = (&**self.node.tables(), event.revision() - 1);
-        let read = machine.store.kv_at(tables, &event.kv.key, before);
-        read.unwrap_or_else(|error| {
-            self.failed = Some(error);
-            None
-        })
     }
 
     fn done(self) -> Result<(), Fault> {
-        match self.failed.map(as_fault) {
-            Some(fault) if !fault.is_damage() => Err(fault),
-            _ => Ok(()),
-        }
-    }
-}
-
-/// The store never refuses to read what it has, so every error is a fault of this member.
-fn as_fault(error: Error) -> Fault {
-    match error {
-        Error::Fault(fault) => fault,
-        other => Fault::Refused(format!(
-            "cannot read earlier revisions for watchers: {other}"
-        )),
+        self.failed.map_or(Ok(()), Err)
     }
 }
 
@@ -556,6 +549,7 @@ mod tests {
     use super::*;
     use crate::auth::Caller;
     use crate::machine::Command;
+    use crate::mvcc::record;
     use crate::proto::etcdserverpb::CompactionRequest;
     use crate::proto::etcdserverpb::DeleteRangeRequest;
     use crate::proto::etcdserverpb::PutRequest;
@@ -777,6 +771,31 @@ mod tests {
                 held.reads.store(false, Ordering::SeqCst);
                 assert_eq!(told_in_full(&heard), keys);
             }
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn the_store_is_not_locked_while_a_previous_value_is_read() {
+        let held = Held::default();
+        with_member_on(held.clone(), 0, "unlocked-values", async |node, _| {
+            put_names(node, 1).await;
+            let deletion = Event::delete(KeyValue {
+                key: "k0".into(),
+                mod_revision: node.machine().store.revision() + 1,
+                ..KeyValue::default()
+            });
+            held.reads.store(true, Ordering::SeqCst);
+            std::thread::scope(|scope| {
+                let reader = scope.spawn(|| Previous::new(node, Loaded::new()).fetch(&deletion));
+                while !held.has_reader.load(Ordering::SeqCst) {
+                    std::thread::yield_now();
+                }
+                drop(node.machine_mut());
+                held.reads.store(false, Ordering::SeqCst);
+                let previous = reader.join().expect("no panic");
+                assert_eq!(previous.expect("read before the timeout").value, "k0");
+            });
         })
         .await;
     }
