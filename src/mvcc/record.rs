@@ -5,7 +5,9 @@
 //! outside the `KeyValue` because hashes and clients must see the bytes etcd would have written.
 
 use bytes::Buf;
+use bytes::BufMut;
 use bytes::Bytes;
+use bytes::BytesMut;
 use prost::Message;
 use prost::encoding::encode_varint;
 use prost::encoding::encoded_len_varint;
@@ -175,7 +177,12 @@ fn damaged(at: Revision, reason: &str) -> Fault {
 /// Encodes the records of one transaction, which all have one origin.
 pub struct Encoder {
     origin: Vec<u8>,
+    /// Capacity for the next tombstones. They share buffers, because one transaction may delete millions of keys.
+    tombstones: BytesMut,
 }
+
+/// The buffers for tombstones double in size up to this.
+const TOMBSTONE_BUFFER_BYTES: usize = 64 << 10;
 
 impl Encoder {
     pub fn new(origin: &Origin) -> Encoder {
@@ -191,7 +198,10 @@ impl Encoder {
         length = origin.encoded_len();
         encoded.extend_from_slice(&(length as u16).to_le_bytes());
         origin.encode_raw(&mut encoded);
-        Encoder { origin: encoded }
+        Encoder {
+            origin: encoded,
+            tombstones: BytesMut::new(),
+        }
     }
 
     /// Encodes a put; the returned `KeyValue` shares the record's bytes.
@@ -213,13 +223,17 @@ impl Encoder {
     }
 
     /// Encodes a deletion; the returned `KeyValue` is what its event shows.
-    pub fn tombstone(&self, key: &[u8], at: Revision) -> (Bytes, KeyValue) {
-        let mut record = Vec::with_capacity(self.origin.len() + key.len() + 8);
-        record.extend_from_slice(&self.origin);
-        let key_at = put_bytes(&mut record, 1, key);
-        let record = Bytes::from(record);
+    pub fn tombstone(&mut self, key: &[u8], at: Revision) -> (Bytes, KeyValue) {
+        let bytes = self.origin.len() + key.len() + 8;
+        if self.tombstones.capacity() < bytes {
+            let ahead = bytes.saturating_mul(at.sub as usize);
+            self.tombstones = BytesMut::with_capacity(bytes + ahead.min(TOMBSTONE_BUFFER_BYTES));
+        }
+        self.tombstones.extend_from_slice(&self.origin);
+        put_bytes(&mut self.tombstones, 1, key);
+        let record = self.tombstones.split().freeze();
         let kv = KeyValue {
-            key: record.slice(key_at..key_at + key.len()),
+            key: record.slice(record.len() - key.len()..),
             mod_revision: at.main,
             ..KeyValue::default()
         };
@@ -235,11 +249,13 @@ pub(super) fn put_kv(
     value: &[u8],
     lease: i64,
 ) -> (usize, usize) {
-    let key_at = put_bytes(out, 1, key);
+    put_bytes(out, 1, key);
+    let key_at = out.len() - key.len();
     put_int(out, 2, version.created);
     put_int(out, 3, version.modified.main);
     put_int(out, 4, version.version);
-    let value_at = put_bytes(out, 5, value);
+    put_bytes(out, 5, value);
+    let value_at = out.len() - value.len();
     put_int(out, 6, lease);
     (key_at, value_at)
 }
@@ -258,14 +274,13 @@ pub(super) fn kv_len(key: &[u8], version: Version, value: &[u8], lease: i64) -> 
     bytes(key) + ints + bytes(value) + int(lease)
 }
 
-/// Appends a `bytes` field and returns where its content starts. Empty fields are left out, as in proto3.
-fn put_bytes(out: &mut Vec<u8>, field: u32, content: &[u8]) -> usize {
+/// Appends a `bytes` field. Empty fields are left out, as in proto3.
+fn put_bytes(out: &mut impl BufMut, field: u32, content: &[u8]) {
     if !content.is_empty() {
         encode_varint(u64::from(field << 3 | 2), out);
         encode_varint(content.len() as u64, out);
-        out.extend_from_slice(content);
+        out.put_slice(content);
     }
-    out.len() - content.len()
 }
 
 pub(super) fn put_int(out: &mut Vec<u8>, field: u32, value: i64) {
@@ -376,7 +391,7 @@ mod tests {
         // More than the pages that are read without a thread.
         const LAST: i64 = 20_000;
         let (tables, mut batch) = (Memory::new(), Batch::default());
-        let encoder = Encoder::new(&Origin::default());
+        let mut encoder = Encoder::new(&Origin::default());
         for main in 1..=LAST {
             let at = Revision { main, sub: 0 };
             let (bytes, _) = encoder.tombstone(b"k", at);
@@ -433,6 +448,20 @@ mod tests {
         assert_eq!(record.encoded.as_ref(), b"\x0a\x04gone");
         let etcd = b"\0\0\0\0\0\0\0\x09_\0\0\0\0\0\0\0\x01t\x0a\x04gone";
         assert_eq!(hash(0, at, true, &record.encoded), crc32c::crc32c(etcd));
+    }
+
+    #[test]
+    fn tombstones_of_a_transaction_share_buffers() {
+        let mut encoder = Encoder::new(&Origin::default());
+        let tombstones = (0..10_000).map(|sub| {
+            let key = format!("key {sub}");
+            let (record, kv) = encoder.tombstone(key.as_bytes(), Revision { main: 2, sub });
+            assert_eq!(kv.key, key);
+            record
+        });
+        let records: Vec<Bytes> = tombstones.collect();
+        let buffers = records.chunk_by(|a, b| a.as_ptr_range().end == b.as_ptr());
+        assert!(buffers.count() < 30);
     }
 
     #[test]

@@ -39,6 +39,9 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::util::metrics;
 
+/// Keys of a range that are found and then deleted together, while their index leaves are in the CPU cache.
+const DELETE_STEP_KEYS: usize = 512;
+
 /// Answers whether a lease exists.
 pub type Leases<'a> = dyn Fn(i64) -> bool + 'a;
 
@@ -361,19 +364,10 @@ impl Store {
             };
             self.read_later(change, &deleted);
         }
-        let mut keys = Vec::new();
-        self.index
-            .walk(&range, change.next.current(), &mut |key, _, _| {
-                keys.push(key.to_vec());
-                ControlFlow::Continue(())
-            });
-        for key in &keys {
-            let deleted = self.delete_key(batch, change, key);
-            assert!(deleted, "a key that was just found is live");
-        }
+        let deleted = self.delete_within(batch, change, range);
         DeleteRangeResponse {
             header: header(change.next.current()),
-            deleted: keys.len() as i64,
+            deleted: deleted as i64,
             // The same.
             prev_kvs: match request.prev_kv {
                 true => vec![KeyValue::default()],
@@ -382,12 +376,44 @@ impl Store {
         }
     }
 
-    fn delete_key(&mut self, batch: &mut Batch, change: &mut Change, key: &[u8]) -> bool {
-        if self.index.get(key).is_none() {
-            return false;
+    /// Deletes all keys of `range`, and returns their number.
+    fn delete_within(
+        &mut self,
+        batch: &mut Batch,
+        change: &mut Change,
+        mut range: KeyRange,
+    ) -> usize {
+        // The keys of one step are concatenated in `keys`.
+        let (mut keys, mut spans, mut deleted) = (Vec::new(), Vec::new(), 0);
+        loop {
+            let mut collect = |key: &[u8], _, _| {
+                spans.push(keys.len()..keys.len() + key.len());
+                keys.extend_from_slice(key);
+                match spans.len() {
+                    DELETE_STEP_KEYS => ControlFlow::Break(()),
+                    _ => ControlFlow::Continue(()),
+                }
+            };
+            self.index.walk(&range, change.next.current(), &mut collect);
+            for span in &spans {
+                let was_live = self.delete_key(batch, change, &keys[span.clone()]);
+                assert!(was_live, "a key that was just found is live");
+            }
+            deleted += spans.len();
+            let Some(last) = spans.get(DELETE_STEP_KEYS - 1) else {
+                return deleted;
+            };
+            range.start = keys[last.clone()].to_vec();
+            keys.clear();
+            spans.clear();
         }
+    }
+
+    fn delete_key(&mut self, batch: &mut Batch, change: &mut Change, key: &[u8]) -> bool {
+        let Some(before) = self.index.delete(key, change.next) else {
+            return false;
+        };
         let at = change.next();
-        let before = self.index.delete(key, at).unwrap_or(Handle::NONE);
         let (bytes, kv) = change.encoder.tombstone(key, at);
         self.log(batch, at, bytes, Event::delete(kv).after(before));
         true

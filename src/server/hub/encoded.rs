@@ -1,6 +1,5 @@
 //! The events of a change, or of a slice of history, as responses carry them: encoded once for all who hear of them.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,7 +13,8 @@ pub type Previous<'a> = dyn FnMut(&Event) -> Bytes + 'a;
 /// Events with their encodings. Those with previous values are made on first use.
 pub struct Encoded<'a, 'b> {
     events: &'a [Arc<Event>],
-    with_previous: HashMap<usize, Bytes>,
+    /// By position in `events`. Empty until a watcher needs a previous value.
+    with_previous: Vec<Option<Bytes>>,
     previous: &'a mut Previous<'b>,
 }
 
@@ -22,7 +22,7 @@ impl<'a, 'b> Encoded<'a, 'b> {
     pub fn new(events: &'a [Arc<Event>], previous: &'a mut Previous<'b>) -> Encoded<'a, 'b> {
         Encoded {
             events,
-            with_previous: HashMap::new(),
+            with_previous: Vec::new(),
             previous,
         }
     }
@@ -39,8 +39,8 @@ impl<'a, 'b> Encoded<'a, 'b> {
         if !prev_kv {
             return event.encoded();
         }
-        let previous = &mut self.previous;
-        let encoded = self.with_previous.entry(at);
-        encoded.or_insert_with(|| previous(event)).clone()
+        self.with_previous.resize(self.events.len(), None);
+        let encoded = self.with_previous[at].get_or_insert_with(|| (self.previous)(event));
+        encoded.clone()
     }
 }

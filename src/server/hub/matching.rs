@@ -59,7 +59,7 @@ impl Matching {
         if let Some(ids) = self.keys.get(key) {
             ids.iter().copied().for_each(&mut visit);
         }
-        self.ranges.matching(key, &mut visit);
+        visit_ranges(&self.ranges.root, key, &mut visit);
     }
 }
 
@@ -164,21 +164,18 @@ impl Intervals {
             self.root = remove(root, range);
         }
     }
+}
 
-    fn matching(&self, key: &[u8], visit: &mut dyn FnMut(usize)) {
-        let mut pending: Vec<&Node> = self.root.as_deref().into_iter().collect();
-        while let Some(node) = pending.pop() {
-            if !beyond(&node.furthest, key) {
-                continue;
-            }
-            if node.range.start[..] <= *key {
-                if beyond(&node.range.end, key) {
-                    node.ids.iter().copied().for_each(&mut *visit);
-                }
-                pending.extend(node.right.as_deref());
-            }
-            pending.extend(node.left.as_deref());
+fn visit_ranges(tree: &Tree, key: &[u8], visit: &mut dyn FnMut(usize)) {
+    let Some(node) = tree.as_ref().filter(|node| beyond(&node.furthest, key)) else {
+        return;
+    };
+    visit_ranges(&node.left, key, visit);
+    if node.range.start[..] <= *key {
+        if beyond(&node.range.end, key) {
+            node.ids.iter().copied().for_each(&mut *visit);
         }
+        visit_ranges(&node.right, key, visit);
     }
 }
 

@@ -21,6 +21,7 @@ use std::task::Context;
 use std::task::Poll;
 
 use bytes::Bytes;
+use foldhash::fast::FixedState;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -427,7 +428,7 @@ impl HubTask {
 }
 
 /// Events encoded with the previous values of their keys, by the address of the event.
-type Loaded = HashMap<usize, Bytes>;
+type Loaded = HashMap<usize, Bytes, FixedState>;
 
 fn address(event: &Event) -> usize {
     std::ptr::from_ref(event).addr()
@@ -438,7 +439,7 @@ fn address(event: &Event) -> usize {
 async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Loaded>, Fault> {
     let waits = !events.is_empty() && node.tables().keeps_readers_out();
     if !waits && events.len() < LOADED_INLINE {
-        return Ok(Some(Loaded::new()));
+        return Ok(Some(Loaded::default()));
     }
     let (pin, compacted) = {
         let machine = node.machine();
@@ -447,7 +448,8 @@ async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Lo
     };
     let node = node.clone();
     let load = move || {
-        let (mut loaded, mut bytes) = (Loaded::with_capacity(events.len()), 0);
+        let mut loaded = Loaded::with_capacity_and_hasher(events.len(), FixedState::default());
+        let mut bytes = 0;
         for event in &events {
             if bytes >= MOST_LOADED_BYTES {
                 break;
@@ -787,7 +789,8 @@ mod tests {
             });
             held.reads.store(true, Ordering::SeqCst);
             std::thread::scope(|scope| {
-                let reader = scope.spawn(|| Previous::new(node, Loaded::new()).fetch(&deletion));
+                let reader =
+                    scope.spawn(|| Previous::new(node, Loaded::default()).fetch(&deletion));
                 while !held.has_reader.load(Ordering::SeqCst) {
                     std::thread::yield_now();
                 }
