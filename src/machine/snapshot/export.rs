@@ -293,6 +293,9 @@ impl Export {
         while out.is_empty() {
             let pin = self.pin.as_ref().ok_or(Unlisted::SnapshotNotTaken)?;
             let (table, pairs) = self.walk.step(view, pin)?;
+            // Growing by doubling would copy the frames once more.
+            let bytes = pairs.iter().map(|(key, value)| key.len() + value.len() + 8);
+            out.reserve(self.open.len() + bytes.sum::<usize>());
             for pair in pairs {
                 self.write_record(&mut out, table, &pair);
             }
@@ -341,10 +344,12 @@ impl Export {
         if self.open.is_empty() {
             return;
         }
-        let payload = std::mem::take(&mut self.open);
+        let mut payload = std::mem::take(&mut self.open);
         self.checksum = crc32c::crc32c_append(self.checksum, &payload[1..]);
         self.write_frame(out, &payload);
         self.layout.close();
+        payload.clear();
+        self.open = payload;
     }
 
     fn write_end(&mut self, out: &mut BytesMut) {
