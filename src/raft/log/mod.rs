@@ -2,7 +2,7 @@
 //!
 //! The newest entries stay decoded in memory until they are durable here; older ones are read from the disk. Applied
 //! entries take `tail_bytes` of memory at most. Entries still to be applied may take eight times that. One whose client
-//! waits here for the answer stays until it is applied.
+//! waits here for the answer stays until it is applied. A member without others keeps only a few applied entries.
 //!
 //! Entries are readable before `append` returns; the callback runs once they are durable. Votes are durable on return; the
 //! commit mark, truncations and purges are only queued.
@@ -46,6 +46,10 @@ use crate::storage::wal::Wal;
 
 /// How many times the usual bytes the memory may hold while entries wait to be applied.
 const UNAPPLIED_TIMES: usize = 8;
+
+/// Applied entries that stay in memory on a member without others. No follower needs them, but openraft may still read
+/// the last few: see `sole_voter.rs`.
+const KEPT_ALONE: u64 = 64;
 
 /// How often an entry is looked up before it counts as lost. A lookup fails only if the entry moves to disk at that
 /// moment, which never happens a hundred times in a row.
@@ -308,9 +312,6 @@ impl Log {
 
     /// Drops the oldest entries over the byte limit, never one that is not on disk.
     fn evict(&self, state: &mut State) {
-        if state.bytes <= self.tail_bytes {
-            return;
-        }
         // A log that says zero may have nothing durable yet.
         let durable = self.wal.durable();
         while let Some((oldest, _)) = state.tail.front()
@@ -325,7 +326,14 @@ impl Log {
 
     /// The bytes that may be in memory as long as `oldest` is.
     fn most_bytes_with(&self, oldest: &Entry) -> usize {
-        if oldest.log_id.index() < self.unapplied.load(Ordering::Acquire) {
+        let (index, unapplied) = (
+            oldest.log_id.index(),
+            self.unapplied.load(Ordering::Acquire),
+        );
+        if index + KEPT_ALONE < unapplied && self.sole_voter.is_alone() {
+            return 0;
+        }
+        if index < unapplied {
             return self.tail_bytes;
         }
         let batch = oldest.payload.batch.as_ref();

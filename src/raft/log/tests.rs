@@ -230,6 +230,23 @@ async fn unapplied_entries_are_evicted_from_memory_unless_they_have_a_waiter() {
 }
 
 #[tokio::test]
+async fn applied_entries_stay_in_memory_only_for_other_members() {
+    for (voters, kept) in [(vec![1], KEPT_ALONE + 1), (vec![1, 2], 201)] {
+        let scratch = Scratch::new();
+        let mut store = scratch.open(1 << 20);
+        let voters = vec![voters.into_iter().collect()];
+        let membership = Membership::new_with_defaults(voters, []);
+        store.log.set_membership(&membership);
+        fill(&mut store, 0..200).await;
+        store.log.set_applied(199);
+        fill(&mut store, 200..201).await;
+        assert_eq!(store.log.state.lock().tail.len() as u64, kept);
+        let all = store.try_get_log_entries(..).await.expect("all of them");
+        assert_eq!(all.len(), 201);
+    }
+}
+
+#[tokio::test]
 async fn a_message_is_bounded_in_bytes_and_never_empty() {
     let scratch = Scratch::new();
     let mut store = scratch.open(1 << 30);
