@@ -32,7 +32,6 @@ use crate::raft::log::entry::Types;
 use crate::raft::log::retention;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
-use crate::raft::peers::wire::Lane;
 use crate::raft::role::Route;
 use crate::util::clock::Uptime;
 
@@ -127,8 +126,13 @@ impl Node {
             Route::To { leader, .. } => leader,
             Route::Nowhere => return Err(Failure::Later),
         };
-        let link = self.links().to(leader, Lane::Control);
-        match link.ask(Ask::Change(change.clone())).await {
+        let (link, mut route) = (self.links().separate(leader), self.route());
+        let answer = tokio::select! {
+            biased;
+            answer = link.ask(Ask::Change(change.clone())) => answer,
+            _ = route.wait_for(|now| *now != to) => return Err(Failure::Unknown),
+        };
+        match answer {
             Ok(Answer::Changed(place)) => Ok(place),
             Ok(Answer::Refusal(refusal)) => match refusal.error() {
                 Some(ApiError::NoLeader | ApiError::Stopped) => Err(Failure::Later),

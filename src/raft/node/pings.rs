@@ -65,6 +65,7 @@ impl Node {
                     self.log_foreign();
                     let others = self.others();
                     self.peers().retain(&others);
+                    self.links().retain(|id| others.contains(&id) || self.peers().is_connected(id));
                     for id in others {
                         if asked.insert(id) {
                             answers.push(self.ping(id));

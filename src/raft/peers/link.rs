@@ -158,8 +158,22 @@ impl Links {
         let mut links = self.links.lock();
         links
             .entry((id, lane))
-            .or_insert_with(|| self.make(id, lane))
+            .or_insert_with(|| match lane {
+                Lane::Snapshot => self.make(id, lane, SNAPSHOT_PATIENCE),
+                Lane::Control | Lane::Append | Lane::Hello => self.make(id, lane, self.patience),
+            })
             .clone()
+    }
+
+    /// Returns a link for a request whose response may take long. On a shared link, it would time out after one election
+    /// timeout and fail all other requests. The connection is closed when the link is dropped.
+    pub fn separate(&self, id: u64) -> Link {
+        self.make(id, Lane::Control, SNAPSHOT_PATIENCE)
+    }
+
+    /// Closes the links to the members that `is_needed` rejects, once no request uses them.
+    pub fn retain(&self, is_needed: impl Fn(u64) -> bool) {
+        self.links.lock().retain(|(id, _), _| is_needed(*id));
     }
 
     /// Tells where a member is reached from now on.
@@ -188,7 +202,7 @@ impl Links {
         }
     }
 
-    fn make(&self, to: u64, lane: Lane) -> Link {
+    fn make(&self, to: u64, lane: Lane, patience: Duration) -> Link {
         // Unbounded, because asking never waits. Callers limit how many questions are unanswered.
         let (queue, questions) = mpsc::unbounded_channel();
         let talk = Talk {
@@ -198,10 +212,7 @@ impl Links {
             to,
             lane,
             dial: self.patience,
-            patience: match lane {
-                Lane::Snapshot => SNAPSHOT_PATIENCE,
-                Lane::Control | Lane::Append | Lane::Hello => self.patience,
-            },
+            patience,
             questions,
             number: 0,
         };
@@ -429,6 +440,11 @@ mod tests {
 
     /// A link, and what is at its other end.
     fn link() -> (Link, DuplexStream) {
+        let (links, far) = links();
+        (links.to(2, Lane::Append), far)
+    }
+
+    fn links() -> (Links, DuplexStream) {
         let (near, far) = tokio::io::duplex(64 << 10);
         let links = Links::new(
             Identity {
@@ -441,7 +457,7 @@ mod tests {
             TaskTracker::new(),
             CancellationToken::new(),
         );
-        (links.to(2, Lane::Append), far)
+        (links, far)
     }
 
     fn append(bytes: usize) -> Ask {
@@ -483,6 +499,34 @@ mod tests {
         };
         let (answer, ()) = tokio::join!(link.ask(ask), slow);
         assert!(matches!(answer, Ok(Answer::Appended(_))), "{answer:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_separate_link_waits_for_a_slow_response() {
+        let (links, mut far) = links();
+        let link = links.separate(2);
+        let slow = async {
+            tokio::time::sleep(10 * PATIENCE).await;
+            answer(&mut far, 1).await;
+        };
+        let (answer, ()) = tokio::join!(link.ask(append(1)), slow);
+        assert!(answer.is_ok(), "{answer:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_link_to_a_removed_member_is_closed() {
+        let (links, mut far) = links();
+        let asked = links.to(2, Lane::Append).ask(append(1));
+        links.retain(|id| id == 2);
+        let answering = async {
+            far.read_u8().await.expect("a request");
+            answer(&mut far, 1).await;
+        };
+        tokio::join!(asked, answering).0.expect("it is kept");
+        links.retain(|id| id != 2);
+        let mut rest = Vec::new();
+        let closed = tokio::time::timeout(10 * PATIENCE, far.read_to_end(&mut rest)).await;
+        assert!(closed.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
