@@ -27,6 +27,7 @@ mod generated_files;
 mod growth;
 mod guides;
 mod kubernetes;
+mod large_state;
 mod layers;
 mod limits;
 mod local_cluster;
