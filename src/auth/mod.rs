@@ -1,10 +1,10 @@
-//! Users, roles, and who may do what. Pure; time comes in as an argument.
+//! Users, roles and permissions. No clock is read here: the time is an argument.
 //!
-//! Everything here but the tokens is the same on every member and follows from the log alone. While authentication is
-//! off, everybody may do everything. While it is on, who asks is held against the state as it is at that moment: what
-//! is taken away from somebody is gone for all that comes after it in the log.
+//! Everything except the tokens follows from the log, and is the same on all members. While authentication is off,
+//! every request is allowed. While it is on, a request is checked against the current state. A revoked permission
+//! therefore applies to all later log entries.
 //!
-//! A key may be read or written by the union of what all roles of a user allow. The role `root` may do everything.
+//! A user has the permissions of all its roles together. The role `root` has all permissions.
 
 mod rights;
 mod roles;
@@ -43,36 +43,36 @@ pub use who::Who;
 use rights::Rights;
 use tokens::Tokens;
 
-/// The name of the user who may not be taken away, and of the role that may do everything.
+/// The name of the role with all permissions, and of the user that must have it while authentication is on.
 pub const ROOT: &str = "root";
 
 /// Whether authentication is on, and the revision, in [`Table::Meta`].
 const AUTH: &[u8] = b"auth";
 
-/// Most bytes of all users and roles, and of one.
-const MOST_BYTES: usize = 64 << 20;
-const MOST_RECORD_BYTES: usize = 1 << 20;
-const _: () = assert!(MOST_RECORD_BYTES <= MOST_BYTES);
+/// Size limits of all users and roles together, and of a single user or role.
+const MAX_BYTES: usize = 64 << 20;
+const MAX_RECORD_BYTES: usize = 1 << 20;
+const _: () = assert!(MAX_RECORD_BYTES <= MAX_BYTES);
 
 struct User {
     record: UserRecord,
-    /// Made when first asked for; forgotten when a role changes.
+    /// Built on first use, and dropped when a role changes.
     rights: OnceLock<Rights>,
 }
 
-/// Who is known, what they may do, and whether it matters.
+/// All users, roles and simple tokens, and whether authentication is on.
 pub struct Auth {
     enabled: bool,
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// Of all records.
+    /// The encoded size of all users and roles.
     bytes: usize,
     tokens: Tokens,
 }
 
 impl Auth {
-    /// Reads users and roles back. Nobody has a token.
+    /// Reads users and roles from the tables. Tokens are not stored.
     pub fn restore(view: &dyn View, token_ttl: Duration) -> storage::Result<Auth> {
         let damaged = |reason: String| Fault::damaged("users and roles", reason);
         let record = match view.get(Table::Meta, AUTH)? {
@@ -115,20 +115,20 @@ impl Auth {
         self.revision
     }
 
-    /// Another number whenever somebody may be answered otherwise than before.
+    /// Increases whenever the result of a permission check may change, also when authentication is turned on.
     pub fn epoch(&self) -> u64 {
         self.revision << 1 | u64::from(self.enabled)
     }
 
-    /// Returns true if these may grow by `bytes`. Asked before a change gets into the log, not by those that
-    /// apply it: the bound is about memory, not about what is right.
+    /// Returns true if `user` and `role` may grow by `bytes`. This is checked before a change is proposed, not when it
+    /// is applied: the limit only protects memory.
     pub fn has_room(&self, user: &str, role: &str, bytes: usize) -> bool {
         let user = self.users.get(user).map_or(0, |it| it.record.encoded_len());
         let role = self.roles.get(role).map_or(0, Role::encoded_len);
-        self.bytes + bytes <= MOST_BYTES && user.max(role) + bytes <= MOST_RECORD_BYTES
+        self.bytes + bytes <= MAX_BYTES && user.max(role) + bytes <= MAX_RECORD_BYTES
     }
 
-    /// Turns authentication on, which is no change of users and roles.
+    /// Turns authentication on. The auth revision stays the same.
     pub fn enable(&mut self, batch: &mut Batch) -> Result<(), ApiError> {
         if self.enabled {
             return Ok(());
@@ -142,7 +142,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Turns authentication off, and forgets who has logged in.
+    /// Turns authentication off, and deletes all tokens.
     pub fn disable(&mut self, batch: &mut Batch) {
         if self.enabled {
             self.enabled = false;
@@ -151,8 +151,8 @@ impl Auth {
         }
     }
 
-    /// Gives a token to a user whose password was right as of auth revision `checked`. `index` is that of the log entry
-    /// before: no member can have given the token to anybody earlier.
+    /// Creates a token for a user whose password was verified at auth revision `checked`. `index` is the index of the
+    /// previous log entry, and becomes part of the token: see [`tokens::index`].
     pub fn authenticate(
         &mut self,
         request: &AuthenticateRequest,
@@ -172,7 +172,7 @@ impl Auth {
         Ok(token)
     }
 
-    /// Whose token this is. It is good until the user gets a new password, or is gone.
+    /// Returns the user of a token. A token is invalid once its user is deleted or gets a new password.
     pub fn bearer(&self, token: &str, now: Uptime) -> Option<Who> {
         let token = self.tokens.find(token, now)?;
         let user = self.users.get(&token.user)?;
@@ -193,7 +193,7 @@ impl Auth {
         batch.put(Table::Meta, AUTH, record.encode_to_vec());
     }
 
-    /// Writes a user or a role in the place of a record of `before` bytes.
+    /// Writes or deletes the record of a user or a role. The old record had `before` bytes.
     fn write(&mut self, batch: &mut Batch, table: Table, name: &str, before: usize) {
         let record = match table {
             Table::Users => self.users.get(name).map(|it| it.record.encode_to_vec()),

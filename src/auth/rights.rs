@@ -1,4 +1,4 @@
-//! May they? The rules that hold while authentication is on.
+//! Permission checks. They all pass while authentication is off.
 
 use super::Auth;
 use super::EVERY_REVISION;
@@ -11,14 +11,13 @@ use crate::proto::KeyRange;
 use crate::proto::KeyRanges;
 use crate::proto::authpb::permission::Type;
 
-/// What is to be done with keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,
     Write,
 }
 
-/// What all roles of a user allow together.
+/// The key ranges that a user may read and write, from all its roles.
 #[derive(Debug, Default)]
 pub struct Rights {
     read: KeyRanges,
@@ -26,13 +25,13 @@ pub struct Rights {
 }
 
 impl Auth {
-    /// Who has to be asked about; `None` may do everything.
+    /// Returns the user whose permissions must be checked, or `None` if the caller has all permissions.
     fn named<'a>(&self, who: &'a Who) -> Result<Option<&'a Identity>, ApiError> {
         let user = match who {
             _ if !self.enabled => return Ok(None),
             Who::Member => return Ok(None),
             Who::Nobody => return Err(ApiError::UserEmpty),
-            // As of then there were no users.
+            // No user existed at auth revision 0.
             Who::User(user) if user.revision == 0 => return Err(ApiError::UserEmpty),
             Who::User(user) => user,
         };
@@ -43,8 +42,8 @@ impl Auth {
         }
     }
 
-    /// Whoever has said who it is may. A certificate may name somebody who is no user: it can ask how the member is. A
-    /// token may not.
+    /// Requires an authenticated caller. A certificate may name a user that does not exist, so that it can be used to
+    /// read the status of a member. The user of a token must exist.
     pub fn check_user(&self, who: &Who) -> Result<(), ApiError> {
         match self.named(who)? {
             Some(user) if user.name.is_empty() => Err(ApiError::UserEmpty),
@@ -57,7 +56,7 @@ impl Auth {
         }
     }
 
-    /// Only members may.
+    /// Requires that the caller is a member of the cluster.
     pub fn check_member(&self, who: &Who) -> Result<(), ApiError> {
         match self.named(who)? {
             Some(_) => Err(ApiError::PermissionDenied),
@@ -65,7 +64,7 @@ impl Auth {
         }
     }
 
-    /// Only users with the role `root` may.
+    /// Requires the role `root`.
     pub fn check_root(&self, who: &Who) -> Result<(), ApiError> {
         self.check_user(who)?;
         let Some(user) = self.named(who)? else {
@@ -78,7 +77,8 @@ impl Auth {
         }
     }
 
-    /// A user may look at itself, and `root` at everybody. Nobody has no name, and anybody may hear that.
+    /// A user can read its own entry, and `root` can read all entries. An empty name needs no permission, because the
+    /// lookup always fails.
     pub fn check_user_get(&self, who: &Who, name: &str) -> Result<(), ApiError> {
         match name {
             "" => Ok(()),
@@ -87,7 +87,7 @@ impl Auth {
         }
     }
 
-    /// A user may look at its own roles, and `root` at all.
+    /// A user can read its own roles, and `root` can read all roles.
     pub fn check_role_get(&self, who: &Who, role: &str) -> Result<(), ApiError> {
         let known = self.users.get(who.name());
         match known.is_some_and(|known| known.has_role(role)) {
@@ -96,8 +96,8 @@ impl Auth {
         }
     }
 
-    /// Whether somebody may do something with a key, or with all keys of a range as requests name it. It does not matter
-    /// which of them exist.
+    /// Checks the permission for a key, or for a whole range if `range_end` is set. It does not matter which keys
+    /// exist.
     pub fn check_keys(
         &self,
         who: &Who,

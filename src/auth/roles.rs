@@ -1,4 +1,4 @@
-//! Roles, and the permissions they are made of.
+//! Changes and reads roles and their permissions.
 
 use prost::Message;
 
@@ -32,7 +32,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Takes a role away, also from those who have it.
+    /// Deletes a role, and revokes it from all users.
     pub fn role_delete(&mut self, batch: &mut Batch, name: &str) -> Result<(), ApiError> {
         if self.enabled && name == ROOT {
             return Err(ApiError::InvalidAuthMgmt);
@@ -46,7 +46,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Who had the role, and how long their records were.
+    /// Revokes a role from all users. Returns their names, and the former sizes of their records.
     fn take_role(&mut self, name: &str) -> Vec<(String, usize)> {
         let mut changed = Vec::new();
         for (user, known) in &mut self.users {
@@ -116,7 +116,7 @@ impl Auth {
         self.roles.keys().cloned().collect()
     }
 
-    /// What a role allows. For `root` that is everything, whatever was granted to it.
+    /// The permissions of a role. `root` may read and write all keys, whatever was granted to it.
     pub fn permissions(&self, role: &str) -> Result<Vec<Permission>, ApiError> {
         let known = self.roles.get(role).ok_or(ApiError::RoleNotFound)?;
         if role != ROOT {

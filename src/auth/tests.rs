@@ -1,4 +1,4 @@
-//! The rules as tables: what each change needs, and who gets which key.
+//! Table-driven tests of changes to users and roles, and of permission checks.
 
 use std::cell::Cell;
 
@@ -17,7 +17,7 @@ use crate::proto::etcdserverpb::AuthUserRevokeRoleRequest;
 use crate::storage::Engine;
 use crate::storage::engine::memory::Memory;
 
-/// Users and roles over tables in memory, changed by words.
+/// Users and roles on tables in memory, changed by text commands.
 struct Bench {
     auth: Auth,
     tables: Memory,
@@ -47,7 +47,7 @@ impl Bench {
         Bench { auth, tables }
     }
 
-    /// Answers with the auth revision, or the refusal.
+    /// Returns the new auth revision, or the error.
     fn run(&mut self, line: &str) -> String {
         let mut words = line.split(' ');
         let mut word = || words.next().unwrap_or_default().to_string();
@@ -129,7 +129,7 @@ impl Bench {
         }
     }
 
-    /// Everything that the tables keep, as text.
+    /// The stored state as text.
     fn show(auth: &Auth) -> String {
         let users = auth
             .users
@@ -151,7 +151,7 @@ impl Bench {
 }
 
 #[test]
-fn each_change_has_its_rule_and_its_refusal() {
+fn each_change_has_its_result_and_its_errors() {
     let mut bench = Bench::new();
     let steps = [
         ("enable", "etcdserver: root user does not exist"),
@@ -213,9 +213,9 @@ fn each_change_has_its_rule_and_its_refusal() {
     }
 }
 
-/// Names sorted, the newest type of a range alone, and everything for `root`.
+/// Names are sorted, a range has only its newest permission type, and `root` has all permissions.
 #[test]
-fn users_and_roles_tell_what_they_have() {
+fn users_and_roles_are_listed_with_their_permissions() {
     let mut bench = Bench::new();
     bench.run_all(&[
         "role b",
@@ -266,7 +266,7 @@ fn secured() -> Bench {
 }
 
 #[test]
-fn keys_are_given_by_all_roles_together() {
+fn a_user_has_the_permissions_of_all_its_roles() {
     use Access::*;
     let mut bench = secured();
     bench.run_all(&[
@@ -312,7 +312,7 @@ fn keys_are_given_by_all_roles_together() {
 }
 
 #[test]
-fn who_asks_decides_what_is_heard() {
+fn the_kind_of_caller_decides_the_error() {
     use ApiError::*;
     let mut bench = secured();
     bench.run_all(&["allow r readwrite k", "password u bmV3", "role later"]);
@@ -342,7 +342,7 @@ fn who_asks_decides_what_is_heard() {
             Err(PermissionDenied),
             Ok(()),
         ),
-        // As of before the new password.
+        // Authenticated before the password was changed.
         (
             Who::user("u", now - 2),
             Err(AuthOldRevision),
@@ -409,7 +409,7 @@ fn who_asks_decides_what_is_heard() {
 }
 
 #[test]
-fn a_token_ends_with_the_password_that_it_was_given_for() {
+fn a_password_change_invalidates_tokens() {
     let mut bench = secured();
     let now = Uptime::default();
     let login = |bench: &mut Bench, name: &str| {
@@ -466,7 +466,7 @@ fn a_password_that_was_changed_meanwhile_gives_no_token() {
 }
 
 #[test]
-fn for_who_does_not_exist_another_password_is_checked() {
+fn an_unknown_user_is_checked_against_another_hash() {
     let mut bench = secured();
     bench.run_all(&["user certificate -"]);
     let secret = |name| bench.auth.secret(name);
@@ -508,7 +508,7 @@ fn one_key_of_a_lease_is_checked_for_each_permitted_range() {
         (&["a", "b"], false, 1),
         (&["b", "d"], false, 2),
     ];
-    for (keys, is_allowed, looked_at) in cases {
+    for (keys, is_allowed, visited) in cases {
         let count = Cell::new(0);
         let checked = bench.auth.check_held(&who, Access::Read, |from| {
             let key = keys.iter().find(|key| key.as_bytes() >= from)?;
@@ -516,6 +516,6 @@ fn one_key_of_a_lease_is_checked_for_each_permitted_range() {
             Some(key.as_bytes())
         });
         assert_eq!(checked.is_ok(), is_allowed, "{keys:?}");
-        assert_eq!(count.get(), looked_at, "{keys:?}");
+        assert_eq!(count.get(), visited, "{keys:?}");
     }
 }

@@ -1,7 +1,7 @@
-//! Simple tokens: random letters that stand for a user who has shown its password.
+//! Simple tokens: random strings that identify an authenticated user.
 //!
-//! They come with the log, so that each is good on all members. They live in memory only, and on each member as long
-//! as they are used there.
+//! A token is replicated through the log, so it is valid on all members. Tokens are kept only in memory. Each member
+//! expires a token on its own, when the token is not used on that member.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -15,26 +15,26 @@ use crate::util::clock::Uptime;
 /// Letters in a token, before the index.
 pub const LETTERS: usize = 16;
 
-/// How long one lives after its last use, if nothing else is asked for.
+/// The default time after its last use at which a token expires.
 const TTL: Duration = Duration::from_secs(300);
 
-/// How many there are at most, 100 MB of them. The oldest go first; whoever has one of those logs in again.
-const MOST_TOKENS: usize = 1 << 20;
+/// This many tokens take 100 MB. Beyond that, old tokens are dropped, and their clients authenticate again.
+const MAX_TOKENS: usize = 1 << 20;
 
-/// How many old ones are looked at for each new one: more than one, so that those that have ended go.
-const LOOKED_AT: usize = 4;
+/// Old tokens that are checked for expiry when one is added. With more than one, expired tokens cannot pile up.
+const SWEPT_PER_TOKEN: usize = 4;
 
 pub struct Tokens {
     ttl: Duration,
     tokens: HashMap<Arc<str>, Token>,
-    /// Whose turn it is to be looked at.
-    turns: VecDeque<Arc<str>>,
-    most: usize,
+    /// All tokens, in the order in which they are checked for expiry.
+    queue: VecDeque<Arc<str>>,
+    limit: usize,
 }
 
 pub struct Token {
     pub user: String,
-    /// The auth revision when it was given out.
+    /// The auth revision at which the token was created.
     pub revision: u64,
     /// Milliseconds of this member's uptime.
     deadline: AtomicU64,
@@ -49,8 +49,8 @@ impl Tokens {
         Tokens {
             ttl: if ttl.is_zero() { TTL } else { ttl },
             tokens: HashMap::new(),
-            turns: VecDeque::new(),
-            most: MOST_TOKENS,
+            queue: VecDeque::new(),
+            limit: MAX_TOKENS,
         }
     }
 
@@ -62,25 +62,25 @@ impl Tokens {
             revision,
             deadline: AtomicU64::new(millis(now + self.ttl)),
         };
-        self.turns.push_back(text.clone());
+        self.queue.push_back(text.clone());
         self.tokens.insert(text, token);
     }
 
     fn sweep(&mut self, now: Uptime) {
-        for _ in 0..LOOKED_AT.min(self.turns.len()) {
-            let Some(text) = self.turns.pop_front() else {
+        for _ in 0..SWEPT_PER_TOKEN.min(self.queue.len()) {
+            let Some(text) = self.queue.pop_front() else {
                 return;
             };
             let lives = |token: &Token| token.deadline.load(Ordering::Relaxed) > millis(now);
-            if self.turns.len() < self.most && self.tokens.get(&text).is_some_and(lives) {
-                self.turns.push_back(text);
+            if self.queue.len() < self.limit && self.tokens.get(&text).is_some_and(lives) {
+                self.queue.push_back(text);
             } else {
                 self.tokens.remove(&text);
             }
         }
     }
 
-    /// Finds a token, which lives longer by that.
+    /// Returns a token unless it has expired, and extends its lifetime.
     pub fn find(&self, text: &str, now: Uptime) -> Option<&Token> {
         let token = self.tokens.get(text)?;
         if token.deadline.load(Ordering::Relaxed) <= millis(now) {
@@ -93,11 +93,11 @@ impl Tokens {
 
     pub fn clear(&mut self) {
         self.tokens.clear();
-        self.turns.clear();
+        self.queue.clear();
     }
 }
 
-/// The index of the log before which nobody can have been given this token; `None` if it is no token at all.
+/// The log index in a token: the next entry creates the token. Returns `None` if `text` is not a simple token.
 pub fn index(text: &str) -> Option<u64> {
     let (letters, index) = text.split_once('.')?;
     let good =
@@ -127,15 +127,15 @@ mod tests {
     }
 
     #[test]
-    fn tokens_that_have_ended_take_no_room() {
+    fn expired_tokens_are_freed() {
         let mut tokens = Tokens::new(Duration::from_secs(10));
         for now in 0..1000 {
             tokens.add(&now.to_string(), "u", 1, at(now));
         }
         assert!(tokens.tokens.len() < 20);
-        assert_eq!(tokens.tokens.len(), tokens.turns.len());
+        assert_eq!(tokens.tokens.len(), tokens.queue.len());
 
-        tokens.most = 50;
+        tokens.limit = 50;
         for number in 1000..2000 {
             tokens.add(&number.to_string(), "u", 1, at(1000));
         }

@@ -1,4 +1,4 @@
-//! Users: added, changed, taken away.
+//! Adds, changes and deletes users.
 
 use std::sync::OnceLock;
 
@@ -21,16 +21,16 @@ use crate::proto::kvpb::UserRecord;
 use crate::storage::Batch;
 use crate::storage::Table;
 
-/// What a password is held against.
+/// The data against which a password is verified.
 #[derive(Clone, Default)]
 pub struct Secret {
-    /// The bcrypt hash; empty if no password is right.
+    /// The bcrypt hash; empty if no password is valid.
     pub hash: Vec<u8>,
-    /// False if there is no such user, and the hash is another one's: to check it takes as long, and helps nobody.
+    /// False if the user does not exist. `hash` is then another user's, so that the failing check takes the usual time.
     pub is_real: bool,
-    /// When the user got the password.
+    /// The auth revision at which the password was set.
     pub since: u64,
-    /// The present auth revision.
+    /// The current auth revision.
     pub revision: u64,
 }
 
@@ -62,7 +62,7 @@ impl User {
         self.rights = OnceLock::new();
     }
 
-    /// How long the record is.
+    /// The encoded size of the record.
     pub(super) fn bytes(&self) -> usize {
         self.record.encoded_len()
     }
@@ -77,7 +77,7 @@ impl User {
     }
 }
 
-/// The bytes of a hash as it travels. etcd refuses what is none as if the user had no password.
+/// Decodes a hash from base64. For invalid base64, etcd returns the error for a user without a password.
 fn decode(hashed: &str) -> Result<Vec<u8>, Unlisted> {
     BASE64_STANDARD
         .decode(hashed)
@@ -126,7 +126,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Changes a user's password, which ends the tokens it has. A user who was added without one keeps none.
+    /// Changes a user's password, which invalidates its tokens. A user that was added without a password gets none.
     pub fn user_change_password(
         &mut self,
         batch: &mut Batch,
@@ -144,7 +144,7 @@ impl Auth {
         })
     }
 
-    /// Gives a user a role. Whoever has it already keeps it; `root` need not exist.
+    /// Grants a role, unless the user has it already. The role `root` need not exist.
     pub fn user_grant_role(
         &mut self,
         batch: &mut Batch,
@@ -210,7 +210,7 @@ impl Auth {
         Ok(known.roles().to_vec())
     }
 
-    /// What the password of a user is held against, or that of one who does not exist.
+    /// Returns the password hash of a user. For an unknown user, see [`Secret::is_real`].
     pub fn secret(&self, name: &str) -> Result<Secret, Error> {
         if !self.enabled {
             return Err(ApiError::AuthNotEnabled.into());
@@ -219,8 +219,8 @@ impl Auth {
         if known.is_some_and(|known| !known.has_password()) {
             return Err(Unlisted::NoPassword.into());
         }
-        let somebody = self.users.values().find(|it| !it.hash().is_empty());
-        let hash = known.or(somebody).map_or(&[][..], User::hash);
+        let any_user = self.users.values().find(|it| !it.hash().is_empty());
+        let hash = known.or(any_user).map_or(&[][..], User::hash);
         Ok(Secret {
             hash: hash.to_vec(),
             is_real: known.is_some(),

@@ -1,25 +1,25 @@
-//! Who asks, as far as the rules care.
+//! The identity of a caller, as permission checks need it.
 
 use crate::proto::kvpb::RequestHeader;
 
-/// Whoever asks for something.
+/// The sender of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Who {
-    /// Nobody has said who it is.
+    /// An anonymous client.
     #[default]
     Nobody,
     User(Identity),
-    /// A member on its own behalf. It may do everything.
+    /// A member of the cluster itself. It has all permissions.
     Member,
 }
 
-/// A user that has shown who it is.
+/// An authenticated user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     pub name: String,
-    /// The auth revision as of which this is known. Who has got a new password since then has to show it.
+    /// The auth revision at which the user was authenticated. A later password change invalidates the identity.
     pub revision: u64,
-    /// Known from a signed token. As in etcd such a user gets no key once anything about users and roles has changed.
+    /// True for a JWT. As in etcd, it gives no access to keys after any change of users or roles.
     pub signed: bool,
 }
 
@@ -27,7 +27,7 @@ pub struct Identity {
 pub const EVERY_REVISION: u64 = u64::MAX;
 
 impl Who {
-    /// A certificate may name nobody, who then is a user without any rights.
+    /// The name may be empty if it comes from a certificate. Such a user has no permissions.
     pub fn user(name: impl Into<String>, revision: u64) -> Who {
         Who::User(Identity {
             name: name.into(),
@@ -36,7 +36,7 @@ impl Who {
         })
     }
 
-    /// The name of the user; empty if it is none.
+    /// The name of the user; empty for an anonymous client or a member.
     pub fn name(&self) -> &str {
         match self {
             Who::User(user) => &user.name,
@@ -44,7 +44,7 @@ impl Who {
         }
     }
 
-    /// The auth revision as of which the user is known; 0 if it is none.
+    /// The auth revision at which the user was authenticated; 0 for an anonymous client or a member.
     pub fn revision(&self) -> u64 {
         match self {
             Who::User(user) => user.revision,
@@ -52,7 +52,8 @@ impl Who {
         }
     }
 
-    /// The same for as long as a stream lasts: no token ends it, only another password.
+    /// The identity for a long-lived stream. A new password invalidates it, but other changes of users and roles do
+    /// not.
     pub fn lasting(mut self) -> Who {
         if let Who::User(user) = &mut self {
             user.signed = false;
@@ -60,7 +61,7 @@ impl Who {
         self
     }
 
-    /// Reads back what a proposal was sent into the log with.
+    /// Reads the identity from the header of a proposal.
     pub fn of(header: &RequestHeader) -> Who {
         match (header.member, header.auth_revision) {
             (true, _) => Who::Member,
@@ -69,7 +70,7 @@ impl Who {
         }
     }
 
-    /// What the log keeps of it.
+    /// The header of a proposal by this caller.
     pub fn header(&self, id: u64) -> RequestHeader {
         RequestHeader {
             id,
@@ -80,7 +81,7 @@ impl Who {
     }
 }
 
-/// Who proposes, and from where. Kept in the entry, and checked again when it is applied.
+/// The identity and address of the sender of a proposal. The log entry has them, for the check when it is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub who: Who,

@@ -1,7 +1,7 @@
-//! Signed tokens: a user's name and an auth revision that whoever holds the public key can check.
+//! JSON web tokens: a user name and an auth revision with a signature.
 //!
-//! The keys are read once, at the start. What a token says of itself decides nothing: neither how it is signed nor by
-//! which key. A signature that was right is remembered, because looking at one costs more than what most requests ask for.
+//! The keys are read once, at startup. The header of a token never selects the algorithm or the key. Verified tokens
+//! are cached, because verifying a signature costs more than most requests.
 
 use std::collections::HashMap;
 use std::fs;
@@ -24,20 +24,20 @@ use crate::error::Error;
 use crate::error::Unlisted;
 use crate::util::go;
 
-/// How long a token lives if nothing else is asked for.
+/// The default lifetime of a token.
 const TTL: Duration = Duration::from_secs(300);
 
-/// Tokens that are remembered, each of less than a request's headers.
-const MOST_SEEN: usize = 4096;
+/// Tokens in the cache. The limit for request headers bounds the size of each.
+const MAX_CACHED: usize = 4096;
 
 pub struct Jwt {
     keys: Keys,
     ttl: Duration,
-    /// Tokens whose signature was right, and what they say.
+    /// Tokens with a valid signature, and their claims.
     seen: Mutex<HashMap<String, Claims>>,
 }
 
-/// What the files with the keys hold, no longer than it is needed.
+/// The contents of the key files. They are wiped when dropped.
 #[derive(ZeroizeOnDrop)]
 struct Files {
     private: Vec<u8>,
@@ -47,14 +47,14 @@ struct Files {
 #[derive(Deserialize)]
 struct Head {
     alg: String,
-    /// What a reader has to know to understand the token. There is nothing that this one would.
+    /// Extensions that a verifier must support. None is supported here, so such a token is rejected.
     crit: Option<IgnoredAny>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 struct Claims {
     username: String,
-    /// Whole, but JSON does not tell.
+    /// An integer, but JSON has only one type of number.
     revision: f64,
     #[serde(default, deserialize_with = "seconds")]
     exp: Option<f64>,
@@ -62,7 +62,7 @@ struct Claims {
     nbf: Option<f64>,
 }
 
-/// A time that is given must be one.
+/// Rejects `null`: if a time is present, it must be a number.
 fn seconds<'a, D: Deserializer<'a>>(from: D) -> Result<Option<f64>, D::Error> {
     f64::deserialize(from).map(Some)
 }
@@ -118,7 +118,7 @@ impl Jwt {
         })
     }
 
-    /// A token for a user as of an auth revision.
+    /// Creates a token for a user at an auth revision.
     pub fn sign(&self, name: &str, revision: u64, wall_ms: i64) -> Result<String, Error> {
         let end = wall_ms / 1000 + self.ttl.as_secs() as i64;
         let claims = json!({ "username": name, "revision": revision, "exp": end });
@@ -142,16 +142,16 @@ impl Jwt {
             && head.crit.is_none()
             && self.keys.verify(text.as_bytes(), &signature);
         let claims: Claims = good.then(|| decode(claims))??;
-        // Beyond that there is no revision; one below zero is none yet.
+        // A revision must fit into u64. A negative one becomes 0, which is valid for no user.
         (claims.revision < u64::MAX as f64).then_some(claims)
     }
 
-    /// Whether a token's signature was right before, so that it need not be looked at.
+    /// Returns true if the token is cached, so that [`Jwt::bearer`] need not verify its signature.
     pub fn has_seen(&self, token: &str) -> bool {
         self.seen.lock().contains_key(token)
     }
 
-    /// Whose token this is, if it is good.
+    /// Returns the user of a valid token.
     pub fn bearer(&self, token: &str, wall_ms: i64) -> Option<Who> {
         let now = (wall_ms / 1000) as f64;
         let known = self.seen.lock().get(token).cloned();
@@ -160,7 +160,7 @@ impl Jwt {
             None => {
                 let claims = self.read(token)?;
                 let mut seen = self.seen.lock();
-                if seen.len() >= MOST_SEEN {
+                if seen.len() >= MAX_CACHED {
                     seen.clear();
                 }
                 seen.insert(token.to_string(), claims.clone());
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_says_who_it_was_signed_for_until_it_ends() {
+    fn a_token_identifies_its_user_until_it_expires() {
         for (method, private, public) in signing::tests::pairs() {
             let jwt = jwt(method, &private, &public).expect("good keys");
             let token = jwt.sign("u", 7, NOW_MS).expect("a token");
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_must_belong_together_and_be_there() {
+    fn missing_or_mismatched_keys_are_rejected() {
         let key = || rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let (one, other) = (key(), key());
         let (private, public) = (one.serialize_pem(), other.public_key_pem());
@@ -246,9 +246,9 @@ mod tests {
         assert_eq!(refused.to_string(), text);
     }
 
-    /// Signed by the right key, so that nothing but the claims can be wrong.
+    /// The signatures are valid, so only the claims can be wrong.
     #[test]
-    fn claims_that_are_none_are_refused() {
+    fn invalid_claims_are_rejected() {
         let jwt = jwt("HS256", "a secret", "").expect("a good key");
         let who = |name: &str, value: Value| {
             let mut claims = json!({ "username": "u", "revision": 7, "exp": NOW + 60 });
@@ -307,9 +307,8 @@ mod tests {
         }
     }
 
-    /// What the head of a token asks for is not done.
     #[test]
-    fn nobody_chooses_how_a_token_is_checked() {
+    fn the_header_of_a_token_cannot_select_the_algorithm_or_key() {
         let pairs = signing::tests::pairs();
         let find = |name: &str| pairs.iter().find(|pair| pair.0 == name).expect("a method");
         let (_, private, public) = find("RS256");
@@ -329,7 +328,7 @@ mod tests {
             forge(json!({ "alg": "RS256" }), Some(&right)),
             signed("root", 7)
         );
-        // The public key is no secret, and must be none for this.
+        // The public key is not secret, so it must not work as an HMAC key.
         let public_as_secret = keys("HS256", public);
         let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).expect("a key");
         let other = keys("RS256", &other.serialize_pem());
@@ -363,9 +362,9 @@ mod tests {
         }
     }
 
-    /// Any change of a token makes it worthless, whatever it says, and none makes trouble.
+    /// Every modified token is rejected, and none causes a panic.
     #[test]
-    fn changed_tokens_are_worth_nothing() {
+    fn modified_tokens_are_rejected() {
         let mut random = fastrand::Rng::new();
         println!("seed {}", random.get_seed());
         for (method, private, public) in signing::tests::pairs() {

@@ -1,4 +1,4 @@
-//! How users log in: their passwords, and the tokens that stand for them afterwards.
+//! Authentication: passwords, and the tokens that identify users afterwards.
 
 mod jwt;
 pub mod passwords;
@@ -15,22 +15,22 @@ use crate::auth::tokens;
 
 const BAD_OPTIONS: &str = "auth: invalid auth options";
 
-/// The tokens that this member gives out and takes.
+/// The kind of tokens that this member issues and accepts.
 pub(super) enum Tokens {
-    /// None at all.
+    /// Every login fails.
     Off,
     Simple,
     Signed(Arc<Jwt>),
 }
 
-/// How users log in.
+/// The authentication settings and caches of a member.
 pub struct Logins {
     pub(super) tokens: Tokens,
     pub passwords: Passwords,
 }
 
 impl Logins {
-    /// Reads what `--auth-token` names.
+    /// Parses `--auth-token`, and reads its key files.
     pub fn open(config: &Config) -> Result<Logins, String> {
         let mut words = config.auth_token.split(',');
         let kind = words.next().unwrap_or_default();
@@ -57,7 +57,7 @@ impl Logins {
 /// The letters of a simple token.
 pub(super) fn letters() -> String {
     const ALPHABET: &[u8; 52] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    // Of 256 values, 48 would make some letters likelier than others. 64 bytes hold 16 good ones but once in 10^20 times.
+    // Bytes from 208 on are skipped, because they would make some letters more likely than others.
     let mut letters = String::new();
     while letters.len() < tokens::LETTERS {
         let bytes: [u8; 64] = random();

@@ -1,11 +1,10 @@
-//! Passwords, hashed and checked where it holds nobody up.
+//! Hashes and verifies passwords on dedicated threads.
 //!
-//! One check takes a processor about 50 ms, on purpose. So it is done by threads of its own, which give way to all
-//! others, from a queue that is bounded. A password that was right is remembered, by a hash that means nothing outside
-//! of this process, until the user has another one: whoever logs in often costs one check.
+//! A bcrypt check takes about 50 ms of CPU time. The threads have a low priority and a bounded queue. A valid password
+//! is cached as a digest with a per-process key, so a user that logs in often costs one check.
 //!
-//! A user who does not exist takes as long as one who does. No address can occupy all threads, unless there is only one,
-//! so a client that tries many passwords does not lock out the others.
+//! The check for an unknown user takes as long as that for a known one. No address can occupy all threads, unless there
+//! is only one, so a client that tries many passwords does not lock out other addresses.
 
 use std::collections::HashSet;
 use std::hash::BuildHasher;
@@ -30,19 +29,19 @@ use crate::error::Error;
 use crate::error::Unlisted;
 use crate::util::turns::Turns;
 
-/// Passwords that may wait for their turn. Most who ask do not wait that long.
+/// Jobs that may wait for a thread. Most logins wait earlier, for a permit of their address group.
 const QUEUED_PASSWORDS: usize = 1024;
 
-/// The longest password that bcrypt looks at.
-const LONGEST_BYTES: usize = 72;
+/// bcrypt ignores the bytes of a password beyond this length.
+const MAX_PASSWORD_BYTES: usize = 72;
 
-/// Passwords that are remembered.
-const MOST_KNOWN: usize = 1 << 16;
+/// Valid passwords in the cache.
+const MAX_CACHED: usize = 1 << 16;
 
 /// The niceness of the threads: other threads go first, but logins do not starve.
 const NICENESS: i32 = 5;
 
-/// Groups of addresses, by a hash. Each has [`checks_per_group`].
+/// Addresses are hashed into this many groups. Each group has [`checks_per_group`] permits.
 const ADDRESS_GROUPS: usize = 256;
 
 /// Passwords of a group that may always wait, whatever other groups send.
@@ -56,25 +55,25 @@ type Job = Box<dyn FnOnce() + Send>;
 
 pub struct Passwords {
     cost: u32,
-    /// The threads start when there is something for them.
+    /// The threads start with the first job.
     queue: OnceLock<SyncSender<Job>>,
     known: Arc<Known>,
     /// For each group of addresses: permits for a check, and for waiting to be checked.
-    turns: Vec<(Semaphore, Semaphore)>,
+    groups: Vec<(Semaphore, Semaphore)>,
     shared: Semaphore,
     hasher: RandomState,
 }
 
-/// The passwords that were right.
+/// The cache of valid passwords.
 #[derive(Default)]
 struct Known {
     key: OnceLock<[u8; 32]>,
-    /// Added to by the threads that check passwords, looked at by each login.
+    /// Written by the threads that check passwords, and read by each login.
     digests: Mutex<HashSet<[u8; 32]>>,
 }
 
 impl Known {
-    /// Of a password and what it was held against, which is another hash with every change.
+    /// The cache key. It includes the bcrypt hash, so a password change invalidates the cached entry.
     fn digest(&self, password: &str, secret: &Secret) -> [u8; 32] {
         let mut digest = digest::Context::new(&digest::SHA256);
         digest.update(self.key.get_or_init(random));
@@ -91,7 +90,7 @@ impl Known {
 
     fn keep(&self, password: &str, secret: &Secret) {
         let mut digests = self.digests.lock();
-        if digests.len() >= MOST_KNOWN {
+        if digests.len() >= MAX_CACHED {
             digests.clear();
         }
         digests.insert(self.digest(password, secret));
@@ -104,7 +103,7 @@ impl Passwords {
             cost,
             queue: OnceLock::new(),
             known: Arc::default(),
-            turns: (0..ADDRESS_GROUPS)
+            groups: (0..ADDRESS_GROUPS)
                 .map(|_| {
                     let checks = Semaphore::new(checks_per_group(threads()));
                     (checks, Semaphore::new(WAITING_PER_GROUP))
@@ -115,9 +114,9 @@ impl Passwords {
         }
     }
 
-    /// The hash of a password, as Go writes it.
+    /// Hashes a password in the format of Go's bcrypt.
     pub async fn hash(&self, password: String) -> Result<String, Error> {
-        if password.len() > LONGEST_BYTES {
+        if password.len() > MAX_PASSWORD_BYTES {
             return Err(Unlisted::PasswordTooLong.into());
         }
         let cost = self.cost;
@@ -128,23 +127,23 @@ impl Passwords {
         Ok(hashed.format_for_version(bcrypt::Version::TwoA))
     }
 
-    /// Whether this is the password that `secret` is about. `from` is the address of who says so.
+    /// Returns true if `password` matches `secret`. `from` is the address of the client.
     pub async fn check(&self, from: &str, password: String, secret: Secret) -> Result<bool, Error> {
-        // Nobody has one, and many that wait would fill the memory.
-        if password.len() > LONGEST_BYTES {
+        // No valid password is this long, and long ones would fill the memory while they wait.
+        if password.len() > MAX_PASSWORD_BYTES {
             return Ok(false);
         }
         if self.known.has(&password, &secret) {
             return Ok(true);
         }
-        let turn = self.hasher.hash_one(place(from)) as usize % ADDRESS_GROUPS;
-        let (turn, places) = &self.turns[turn];
-        let _place = places
+        let group = self.hasher.hash_one(client_key(from)) as usize % ADDRESS_GROUPS;
+        let (checks, slots) = &self.groups[group];
+        let _slot = slots
             .try_acquire()
             .or_else(|_| self.shared.try_acquire())
             .map_err(|_| ApiError::TooManyRequests)?;
-        let _turn = turn.acquire().await;
-        // Somebody may have waited for the same.
+        let _permit = checks.acquire().await;
+        // Another login may have verified the same password meanwhile.
         if self.known.has(&password, &secret) {
             return Ok(true);
         }
@@ -161,7 +160,7 @@ impl Passwords {
         }
         let (done, answer) = oneshot::channel();
         let job = move || {
-            // Whoever has given up costs nothing.
+            // Skips the work for a canceled request.
             if !done.is_closed() {
                 done.send(work()).ok();
             }
@@ -174,8 +173,9 @@ impl Passwords {
     }
 }
 
-/// Where somebody is, as far as he cannot choose: of the new kind of addresses, a house has very many.
-fn place(from: &str) -> String {
+/// Key for the per-client limit: the IPv4 address, or the /64 prefix of an IPv6 address, because one client can use a
+/// whole /64.
+fn client_key(from: &str) -> String {
     let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
     match host.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
         Ok(address) => format!("{:?}", &address.segments()[..4]),
@@ -187,7 +187,7 @@ impl Known {
     fn check(&self, password: &str, secret: &Secret) -> bool {
         let hash = str::from_utf8(&secret.hash).unwrap_or_default();
         let right = bcrypt::verify(password, hash).unwrap_or(false);
-        let right = right && password.len() <= LONGEST_BYTES && secret.is_real;
+        let right = right && password.len() <= MAX_PASSWORD_BYTES && secret.is_real;
         if right {
             self.keep(password, secret);
         }
@@ -201,8 +201,8 @@ fn threads() -> usize {
     processors.div_ceil(2)
 }
 
-/// How many passwords of a group of addresses are checked at the same time. All clients behind a proxy or a load balancer
-/// have one address, so it may use all threads but one.
+/// How many passwords of a group of addresses are checked at the same time. All clients behind a proxy or a load
+/// balancer have one address, so it may use all threads but one.
 fn checks_per_group(threads: usize) -> usize {
     threads.saturating_sub(1).max(1)
 }
@@ -213,7 +213,7 @@ fn start() -> SyncSender<Job> {
     for _ in 0..threads() {
         let jobs = jobs.clone();
         let work = move || {
-            // Concerns this thread alone. Without it everything works, only less quietly.
+            // On Linux this affects only the calling thread. If it fails, the thread runs with normal priority.
             rustix::process::setpriority_process(None, NICENESS).ok();
             loop {
                 let next = jobs.lock().recv();
@@ -231,7 +231,7 @@ fn start() -> SyncSender<Job> {
     queue
 }
 
-/// Bytes that nobody can guess.
+/// Cryptographically secure random bytes.
 pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     let source = rustls::crypto::aws_lc_rs::default_provider().secure_random;
@@ -272,11 +272,12 @@ mod tests {
     #[tokio::test]
     async fn an_address_that_fills_the_queue_does_not_lock_out_others() {
         let passwords = Passwords::new(4);
-        let group = |from: &str| passwords.hasher.hash_one(place(from)) as usize % ADDRESS_GROUPS;
+        let group =
+            |from: &str| passwords.hasher.hash_one(client_key(from)) as usize % ADDRESS_GROUPS;
         let mut others = (1..).map(|host| format!("10.0.0.{host}:1"));
         let other = others.find(|it| group(it) != group("@")).expect("endless");
         // No check of this group starts, so all of them wait.
-        passwords.turns[group("@")].0.forget_permits(usize::MAX);
+        passwords.groups[group("@")].0.forget_permits(usize::MAX);
         let login = || Box::pin(passwords.check("@", String::new(), Secret::default()));
         let mut waiting = Vec::new();
         for _ in 0..WAITING_PER_GROUP + WAITING_SHARED {
@@ -292,7 +293,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_right_password_is_right() {
+    async fn only_the_correct_password_is_accepted() {
         let passwords = Passwords::new(4);
         let long = "p".repeat(72);
         let cases = [
@@ -306,7 +307,7 @@ mod tests {
         ];
         for (own, given, right) in cases {
             let secret = secret(&passwords, own).await;
-            // The second time it is remembered, if it was right.
+            // A valid password is cached the second time.
             for _ in 0..2 {
                 let checked = check(&passwords, given, secret.clone()).await;
                 assert_eq!(checked, right, "{own:?} {given:?}");
@@ -322,20 +323,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_remembered_password_is_forgotten_with_the_next_one() {
+    async fn a_password_change_invalidates_the_cache() {
         let passwords = Passwords::new(4);
         let first = secret(&passwords, "secret").await;
         assert!(check(&passwords, "secret", first.clone()).await);
         assert!(passwords.known.has("secret", &first));
         assert!(!passwords.known.has("other", &first));
-        // The same word again, and still another password.
+        // Setting the same password again gives another hash.
         let next = secret(&passwords, "secret").await;
         assert!(!passwords.known.has("secret", &next));
     }
 
-    /// It is checked all the same, so that the time does not tell who exists.
+    /// The hash is still checked, so that the response time does not reveal which users exist.
     #[tokio::test]
-    async fn the_password_of_another_user_is_never_right() {
+    async fn an_unknown_user_is_rejected_with_any_password() {
         let passwords = Passwords::new(4);
         let real = secret(&passwords, "secret").await;
         assert!(check(&passwords, "secret", real.clone()).await);

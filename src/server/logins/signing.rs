@@ -1,4 +1,4 @@
-//! Signatures under the names that JSON web tokens have for them, by keys in files as OpenSSL and Go write them.
+//! The signature algorithms of JSON web tokens, with keys from PEM files as OpenSSL and Go write them.
 
 use aws_lc_rs::error::KeyRejected;
 use aws_lc_rs::hmac;
@@ -18,7 +18,7 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::pem::parse_x509_pem;
 
-/// What a name stands for.
+/// The kind of key and the parameters of an algorithm.
 #[derive(Clone, Copy)]
 enum Method {
     Secret(hmac::Algorithm),
@@ -30,7 +30,7 @@ enum Method {
     Edwards,
 }
 
-/// All that etcd has.
+/// The algorithms that etcd supports, by name.
 const METHODS: [(&str, Method); 13] = [
     ("HS256", Method::Secret(hmac::HMAC_SHA256)),
     ("HS384", Method::Secret(hmac::HMAC_SHA384)),
@@ -116,14 +116,14 @@ enum Public {
 /// The keys for one method.
 pub struct Keys {
     pub method: &'static str,
-    /// Absent if signatures can only be checked.
+    /// `None` if this member only verifies signatures.
     private: Option<Private>,
     public: Public,
 }
 
 impl Keys {
-    /// Reads the keys in two files, of which one may be empty: a public key follows from its private one. It may also be
-    /// inside of a certificate.
+    /// Parses the contents of two key files, of which one may be empty: the public key can be derived from the private
+    /// one. `public` may also be a certificate.
     pub fn read(method: &str, private: &[u8], public: &[u8]) -> Result<Keys, String> {
         let known = METHODS.iter().find(|(name, _)| *name == method);
         let (name, method) = *known.ok_or("auth: invalid auth signature method")?;
@@ -147,7 +147,7 @@ impl Keys {
         })
     }
 
-    /// Nothing if there is no private key.
+    /// Returns `None` if there is no private key.
     pub fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         let random = SystemRandom::new();
         Some(match self.private.as_ref()? {
@@ -163,7 +163,6 @@ impl Keys {
         })
     }
 
-    /// Whether this is a signature of the message.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         match &self.public {
             Public::Secret(key) => hmac::verify(key, message, signature).is_ok(),
@@ -196,7 +195,6 @@ impl Private {
         })
     }
 
-    /// The public key that belongs to it.
     fn public(&self) -> &[u8] {
         match self {
             Private::Secret(_) => &[],
@@ -305,7 +303,7 @@ pub mod tests {
             let lines = lines.collect::<Vec<_>>().join("\n");
             format!("-----BEGIN {label}-----\n{lines}\n-----END {label}-----\n")
         };
-        // The name of the curve stands before the key.
+        // OpenSSL writes the name of the curve before the key.
         let named = pem(
             "EC PARAMETERS",
             &[6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7],
