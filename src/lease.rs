@@ -1,9 +1,8 @@
-//! Leases: who holds which keys until when. Pure; time comes in as an argument.
+//! Leases, their keys and their deadlines. No clock is read here: the time is an argument.
 //!
-//! Which leases exist, their TTLs, their checkpoints and their keys are the same on every member and follow
-//! from the log alone. Deadlines exist only between [`Lessor::promote`] and [`Lessor::demote`], on the member
-//! that leads; everywhere else a lease never expires. A lease whose time is up stays in place until the
-//! command that revokes it is applied.
+//! Leases, their TTLs, their checkpoints and their keys follow from the log, and are the same on all members.
+//! Deadlines exist only on the leader, between [`Lessor::promote`] and [`Lessor::demote`]. On other members, a lease
+//! never expires. An expired lease exists until the command that revokes it is applied.
 
 mod table;
 
@@ -28,22 +27,22 @@ use crate::util::metrics;
 
 pub use table::Leases;
 
-/// How often the remaining time of a long lease is told to the other members.
+/// How often the remaining time of a long lease is replicated to the other members.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 
-/// From this many leases on, a new leader spreads the deadlines that bunch up.
+/// With this many leases or more, a new leader spreads deadlines that are close together.
 const SPREAD_FROM: usize = 1000;
 
 /// How many leases may then expire within one second.
 const SPREAD_PER_SECOND: usize = 750;
 
-/// How many keys may go at once with their leases: their deletion holds up everything else, for some milliseconds.
+/// Keys of the expired leases in one log entry. Deleting them locks the store for a few milliseconds.
 const KEYS_AT_ONCE: usize = 2000;
 
-/// Whole seconds of a lease without a deadline, as etcd computes it from its longest duration.
+/// The remaining seconds of a lease without a deadline. etcd reports the same: its longest duration.
 const FOREVER: i64 = i64::MAX / 1_000_000_000;
 
-/// A lease as clients name it; any int64 but 0.
+/// The ID of a lease: any int64 except 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(pub i64);
 
@@ -56,16 +55,16 @@ impl LeaseId {
 /// How an attempt to renew a lease ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// The lease has its full time again.
+    /// The lease has its full TTL again.
     Renewed {
         ttl: i64,
-        /// A checkpoint is on record, or on its way there, and no longer true: propose one with remaining time 0.
+        /// The renewal has outdated a stored or proposed checkpoint. The caller proposes one with remaining time 0.
         stale_checkpoint: bool,
     },
-    /// Its time is up and the revocation is on its way; wait for it, then answer a TTL of 0.
+    /// The lease has expired and will be revoked. The caller waits for that, then returns a TTL of 0.
     Expired,
     NotFound,
-    /// Only the leader renews.
+    /// This member is not the leader.
     NotPrimary,
 }
 
@@ -78,7 +77,7 @@ struct Lease {
     keys: usize,
     deadline: Option<Uptime>,
     checkpoint_at: Option<Uptime>,
-    /// A checkpoint was taken here and is not applied yet.
+    /// This member has proposed a checkpoint that is not applied yet.
     checkpoint_under_way: bool,
 }
 
@@ -97,7 +96,7 @@ impl Lease {
         }
     }
 
-    /// The time it has left as far as every member knows.
+    /// The remaining time according to the replicated state: that of the last checkpoint, or else the TTL.
     fn known_left(&self) -> Duration {
         let seconds = if self.remaining > 0 {
             self.remaining
@@ -127,7 +126,7 @@ impl Lessor {
     /// Largest TTL a client may ask for.
     pub const MAX_TTL: i64 = 9_000_000_000;
 
-    /// Reads the leases back. Their keys are attached afterwards, from the live key-values.
+    /// Reads the leases from their table. The caller then attaches the keys.
     pub fn restore(view: &dyn View) -> storage::Result<Lessor> {
         let mut lessor = Lessor::default();
         for (key, value) in storage::whole_table(view, Table::Leases)? {
@@ -173,8 +172,8 @@ impl Lessor {
         Ok(())
     }
 
-    /// Adds a lease and returns its TTL. The minimum that follows from a member's election timeout has been
-    /// settled before the proposal, for it may differ between members; one second is the least here.
+    /// Adds a lease and returns its TTL, which is at least one second. The proposing member has already applied its own
+    /// minimum, because that depends on its election timeout and may differ between members.
     pub fn grant(
         &mut self,
         batch: &mut Batch,
@@ -194,7 +193,7 @@ impl Lessor {
         Ok(ttl)
     }
 
-    /// Removes the lease; its keys are the caller's to delete.
+    /// Removes the lease and detaches its keys. The caller deletes the keys.
     pub fn revoke(&mut self, batch: &mut Batch, id: LeaseId) -> Result<(), ApiError> {
         self.unschedule(id);
         self.take_keys(id);
@@ -216,7 +215,7 @@ impl Lessor {
         self.leases.is_empty()
     }
 
-    /// Moves `key` to lease `id`; one that does not exist, such as 0, leaves it without a lease.
+    /// Attaches `key` to lease `id`. If that lease does not exist, as for 0, the key is only detached.
     pub fn attach(&mut self, key: &[u8], id: LeaseId) {
         if !self.exists(id) {
             return self.detach(key);
@@ -278,7 +277,7 @@ impl Lessor {
         Some(key)
     }
 
-    /// The lease that `key` hangs on.
+    /// The lease to which `key` is attached.
     pub fn holder(&self, key: &[u8]) -> Option<LeaseId> {
         self.holders.get(key).copied()
     }
@@ -294,12 +293,12 @@ impl Lessor {
         self.leases.get(id).map(|lease| lease.remaining)
     }
 
-    /// Returns true on the member that leads: only there time passes for leases.
+    /// Returns true on the leader, where deadlines run.
     pub fn is_primary(&self) -> bool {
         self.primary
     }
 
-    /// Whole seconds left, cut towards zero; negative while a revocation is on its way.
+    /// Remaining seconds, rounded towards zero. Negative if the lease has expired and is not revoked yet.
     pub fn remaining(&self, id: LeaseId, now: Uptime) -> Option<i64> {
         let lease = self.leases.get(id)?;
         let Some(deadline) = lease.deadline else {
@@ -315,7 +314,7 @@ impl Lessor {
         self.leases.clone()
     }
 
-    /// Gives the lease its full time again.
+    /// Resets the deadline to the full TTL.
     pub fn renew(&mut self, id: LeaseId, now: Uptime) -> Renewal {
         if !self.primary {
             return Renewal::NotPrimary;
@@ -335,8 +334,8 @@ impl Lessor {
         }
     }
 
-    /// The leases whose time is up at `now`, oldest first, at most `limit` of them. They are fewer if they have many
-    /// keys; only one that has too many by itself comes all the same. They stay in place.
+    /// Up to `limit` leases that have expired at `now`, oldest first. Nothing is revoked here. The leases have at most
+    /// [`KEYS_AT_ONCE`] keys together, unless all keys belong to one of them.
     pub fn expired(&self, now: Uptime, limit: usize) -> Vec<LeaseId> {
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now);
         let mut keys = 0;
@@ -349,8 +348,8 @@ impl Lessor {
         ids.take(limit).collect()
     }
 
-    /// The checkpoints that are due, at most `limit` of them, for the leader to propose. Each comes again an
-    /// interval later if the lease still has longer than that.
+    /// Up to `limit` checkpoints that are due, for the leader to propose. A lease that lasts longer than another
+    /// interval is due again after that interval.
     pub fn take_checkpoints(&mut self, now: Uptime, limit: usize) -> Vec<LeaseCheckpoint> {
         let due = self.checkpoints.iter().take_while(|(at, _)| *at <= now);
         let ids: Vec<LeaseId> = due.take(limit).map(|(_, id)| *id).collect();
@@ -372,7 +371,7 @@ impl Lessor {
         })
     }
 
-    /// Notes the seconds left, for the leaders to come. Deadlines here do not move.
+    /// Stores the remaining seconds for later leaders. The deadline on this member does not change.
     pub fn checkpoint(&mut self, batch: &mut Batch, id: LeaseId, remaining: i64) {
         let Some(lease) = self.leases.get_mut(id) else {
             return;
@@ -385,7 +384,7 @@ impl Lessor {
         }
     }
 
-    /// Starts the deadlines: each lease has the time it is known to have left, and `extend` on top.
+    /// Starts the deadlines on a new leader. Each lease gets its replicated remaining time, plus `extend`.
     pub fn promote(&mut self, now: Uptime, extend: Duration) {
         self.primary = true;
         let mut order: Vec<(Uptime, LeaseId)> = self
@@ -409,7 +408,7 @@ impl Lessor {
         self.deadlines = order.into_iter().collect();
     }
 
-    /// Stops the deadlines: nothing expires here any more.
+    /// Removes all deadlines, because this member is no longer the leader.
     pub fn demote(&mut self) {
         self.primary = false;
         self.deadlines.clear();
@@ -417,7 +416,7 @@ impl Lessor {
         for lease in self.leases.values_mut() {
             lease.deadline = None;
             lease.checkpoint_at = None;
-            // A checkpoint that is under way stays so: this member may lead again before it is applied.
+            // `checkpoint_under_way` stays set: this member may be the leader again before the checkpoint is applied.
         }
     }
 
@@ -472,7 +471,7 @@ impl Lessor {
         }
     }
 
-    /// Panics if the parts disagree. For tests.
+    /// Panics if the maps are inconsistent. For tests.
     pub fn validate(&self) {
         let by_key = self.holders.iter().map(|(key, id)| (*id, key.clone()));
         assert_eq!(self.keys, by_key.collect());
@@ -500,7 +499,7 @@ fn next_checkpoint(now: Uptime, left: Duration) -> Option<Uptime> {
     (left > CHECKPOINT_INTERVAL).then(|| now + CHECKPOINT_INTERVAL)
 }
 
-/// Moves deadlines in `order` back until no second holds more than its share.
+/// Delays the sorted deadlines so that at most [`SPREAD_PER_SECOND`] fall within any second.
 fn spread(order: &mut [(Uptime, LeaseId)]) {
     for later in SPREAD_PER_SECOND..order.len() {
         let earliest = order[later - SPREAD_PER_SECOND].0 + Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Leases by the second, and by chance against the sum of their parts.
+//! Tests of the lessor with fixed times, and with random operations.
 
 use std::collections::HashMap;
 
@@ -58,7 +58,7 @@ fn grants_are_checked_in_etcds_order() {
 }
 
 #[test]
-fn a_key_hangs_on_one_lease_at_most() {
+fn a_key_is_attached_to_one_lease_at_most() {
     let mut lessor = granted(&[(1, 10), (2, 10)]);
     let keys = |lessor: &Lessor, id| -> Vec<Bytes> {
         lessor
@@ -108,7 +108,7 @@ fn only_a_leader_lets_leases_expire() {
 }
 
 #[test]
-fn time_left_is_cut_towards_zero() {
+fn remaining_time_is_rounded_towards_zero() {
     let mut lessor = granted(&[(1, 10)]);
     lessor.promote(at(0), Duration::ZERO);
     let cases = [
@@ -146,7 +146,7 @@ fn a_renewal_gives_the_full_time_unless_it_comes_too_late() {
 }
 
 #[test]
-fn long_leases_are_checkpointed_and_the_next_leader_goes_on_from_there() {
+fn a_new_leader_continues_from_the_checkpoint_of_a_long_lease() {
     let mut lessor = granted(&[(1, 12 * MINUTE as i64), (2, 5 * MINUTE as i64)]);
     lessor.promote(at(0), Duration::ZERO);
     assert_eq!(lessor.take_checkpoints(at(5 * MINUTE - 1), 10), []);
@@ -191,7 +191,7 @@ fn a_renewal_undoes_a_checkpoint_that_is_not_applied_yet() {
     };
     let id = LeaseId(taken[0].id);
     assert_eq!(lessor.renew(id, at(5 * MINUTE)), renewed(true));
-    // Nobody answered this leader for a while, and then they did.
+    // The leader loses its quorum and regains it.
     lessor.demote();
     lessor.promote(at(5 * MINUTE), Duration::ZERO);
     assert_eq!(lessor.renew(id, at(5 * MINUTE)), renewed(true));
@@ -245,7 +245,7 @@ fn leases_with_many_keys_do_not_all_end_at_once() {
 }
 
 #[test]
-fn leases_come_back_from_their_table() {
+fn leases_are_restored_from_their_table() {
     let engine = Memory::default();
     let mut lessor = Lessor::default();
     let mut batch = Batch::default();
@@ -282,7 +282,7 @@ fn cloned_leases_do_not_change_with_the_lessor() {
 
 /// Random operations against the rules in [`Lessor::validate`] and a plain model of the keys.
 #[test]
-fn random_operations_keep_the_parts_in_step() {
+fn random_operations_keep_the_lessor_consistent() {
     let seed = 0x1ea5_e000;
     let mut random = fastrand::Rng::with_seed(seed);
     let mut lessor = Lessor::default();

@@ -1,8 +1,7 @@
-//! On the leader: revoke the leases whose time is up, and note how much time the others have left. Keys of the v2
-//! tree end in the same way.
+//! A task on the leader that revokes expired leases, checkpoints the others, and deletes expired v2 keys.
 //!
-//! One entry revokes many leases, each as a revision of its own, and the next is proposed only when it is
-//! applied: a crowd of leases that end together takes turns with everything else.
+//! One log entry revokes many leases, each in its own revision. The next entry is proposed after that one is applied,
+//! so that other requests proceed while many leases expire together.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,28 +21,32 @@ use crate::raft::Node;
 use crate::util::clock::Uptime;
 use crate::util::metrics;
 
-/// How often it is looked which leases have ended. They last whole seconds: a quarter of one more does no harm.
+/// How often the leader checks for expired leases. TTLs are whole seconds, so this delay is acceptable.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
-/// Leases revoked by one entry: a few milliseconds of the machine's time. They are fewer if they have many keys.
+/// Leases that one entry revokes, which locks the store for a few milliseconds. Fewer if they have many keys.
 const LEASES_PER_ENTRY: usize = 250;
-/// Pause between two entries of a crowd, so that everybody else gets as much time as they.
-const CROWD_PAUSE: Duration = Duration::from_millis(5);
-/// Leases whose remaining time is noted by one entry, as many as in etcd.
+/// The pause between two entries while many leases expire. It leaves about half of the time to other requests.
+const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
+/// Leases that one entry checkpoints, as in etcd.
 const CHECKPOINTS_PER_ENTRY: usize = 1000;
 
 /// Runs until `stop`.
 pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     let checkpoints = member.config.gate("LeaseCheckpoint");
     loop {
-        let mut is_crowd = false;
+        let mut has_backlog = false;
         if let Some(term) = term(&member) {
-            is_crowd = revoke(&member, term).await;
+            has_backlog = revoke(&member, term).await;
             if checkpoints {
                 checkpoint(&member, term).await;
             }
             expire_v2(&member.node, term).await;
         }
-        let pause = if is_crowd { CROWD_PAUSE } else { SCAN_INTERVAL };
+        let pause = if has_backlog {
+            BACKLOG_PAUSE
+        } else {
+            SCAN_INTERVAL
+        };
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
@@ -51,14 +54,14 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// The term in which this member leads, if it does and a majority answers: one that was paused may have been replaced.
+/// The current term, if this member is the leader and has a quorum. A leader that was paused may have been replaced.
 fn term(member: &Member) -> Option<u64> {
     let leadership = *member.node.leadership().borrow();
     let leads = leadership.leader && member.node.has_leader();
     leads.then_some(leadership.term)
 }
 
-/// The leases to revoke now. Under an alarm about corruption every member would refuse it: they go when it is over.
+/// The leases to revoke now. None during a CORRUPT alarm, because all members would reject the command.
 fn expired(node: &Node, now: Uptime) -> Vec<LeaseId> {
     let machine = node.machine();
     match machine.cluster.has_alarm(AlarmType::Corrupt) {
@@ -67,12 +70,12 @@ fn expired(node: &Node, now: Uptime) -> Vec<LeaseId> {
     }
 }
 
-/// Proposes what is right only as long as this member leads: the next leader gives leases new time.
+/// Proposes a command that is valid only in `term`, because the next leader extends all leases.
 async fn propose(node: &Node, term: u64, command: Command) -> Result<(), Error> {
     node.propose_in(term, command).await
 }
 
-/// Revokes leases whose time is up, as many as one entry may. Returns true if more of them wait for the next one.
+/// Revokes as many expired leases as fit into one entry. Returns true if more have expired.
 async fn revoke(member: &Member, term: u64) -> bool {
     let now = member.node.clock().uptime();
     let ended = expired(&member.node, now);
@@ -98,7 +101,7 @@ async fn revoke(member: &Member, term: u64) -> bool {
     }
 }
 
-/// Has nodes of the v2 tree go whose time is up. Under an alarm about corruption they wait, as leases do.
+/// Deletes expired v2 keys. Like leases, they stay during a CORRUPT alarm.
 async fn expire_v2(node: &Node, term: u64) {
     let now = node.clock().wall_ms();
     let is_due = {
@@ -141,7 +144,7 @@ mod tests {
     use crate::proto::kvpb::V2Request;
 
     #[tokio::test]
-    async fn leases_wait_for_the_end_of_an_alarm_about_corruption() {
+    async fn no_lease_expires_during_a_corrupt_alarm() {
         with_member("leases-and-alarms", async |node, clock| {
             let propose = async |command| {
                 let done = node.propose(command, Caller::default()).await;
@@ -175,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_renewed_lease_has_its_full_time_though_a_new_leader_went_by_a_checkpoint() {
+    async fn a_renewal_outlasts_a_new_leader_that_uses_an_old_checkpoint() {
         with_member("leases-and-checkpoints", async |node, _| {
             let (id, now) = (LeaseId(7), node.clock().uptime());
             let checkpoint = LeaseCheckpoint {
