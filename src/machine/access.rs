@@ -1,7 +1,7 @@
-//! Who may have what done: the one place that decides about writes.
+//! Permission checks for all commands.
 //!
-//! Asked when a command is applied, on the state it is applied to. Members ask the same beforehand, so that what is
-//! refused does not get into the log.
+//! The binding check runs when a command is applied. Members run the same check before they propose a command, so that
+//! a rejected request needs no log entry.
 
 use std::collections::BTreeSet;
 
@@ -20,17 +20,17 @@ use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::request_op::Request;
 
 impl Machine {
-    /// Refuses what would be refused if it were applied now, as far as that depends on who asks, or on alarms.
+    /// Returns the error that the permissions of `who`, or an alarm, would cause if the command were applied now.
     pub fn check_access(&self, who: &Who, command: &Command) -> Result<(), ApiError> {
-        self.check_standing(who, command)?;
+        self.check_caller(who, command)?;
         self.check_alarms(command)?;
         self.check_keys(who, command)
     }
 
-    /// What does not depend on keys. Alarms are looked at after this, and before the keys.
-    pub(super) fn check_standing(&self, who: &Who, command: &Command) -> Result<(), ApiError> {
+    /// The checks that do not depend on keys. They come first, then alarms, then keys.
+    pub(super) fn check_caller(&self, who: &Who, command: &Command) -> Result<(), ApiError> {
         match command {
-            // These depend on keys. And whoever logs in has no standing yet.
+            // These depend only on keys, and a login needs no permission.
             Command::Put(_)
             | Command::DeleteRange(_)
             | Command::Txn(_)
@@ -43,7 +43,7 @@ impl Machine {
             | Command::Alarm(_)
             | Command::DowngradeInfoSet(_)
             | changes_users!() => self.auth.check_root(who),
-            // The second API has users of its own, and asks about them before it proposes.
+            // The v2 API has its own users, and checks them before it proposes.
             Command::V2(_)
             | Command::V2Expire(_)
             | Command::LeaseExpire(_)
@@ -79,8 +79,8 @@ impl Machine {
         }
     }
 
-    /// Whoever puts a key on a lease may have the others on it deleted, by letting the lease end. A lease may have many
-    /// keys, and is asked about once: `checked` has those that were.
+    /// A put on a lease requires write permission for all keys of the lease, because its expiry deletes them. Each
+    /// lease is checked once per request: `checked` has the IDs.
     fn check_put(
         &self,
         who: &Who,
@@ -115,7 +115,7 @@ impl Machine {
         self.auth.check_keys(who, Access::Read, key, end)
     }
 
-    /// Both branches are looked at, whichever is taken, and all that is nested in them: the answer tells which one was.
+    /// Checks both branches and all nested transactions, whichever are taken: the result would otherwise reveal that.
     pub(super) fn check_txn(
         &self,
         who: &Who,
@@ -138,7 +138,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Asks about all keys of a lease; one that does not exist has none.
+    /// Checks the permission for all keys of a lease. Passes if the lease does not exist.
     pub fn check_lease(&self, who: &Who, access: Access, id: LeaseId) -> Result<(), ApiError> {
         let first_from = |from: &[u8]| Some(&**self.lessor.keys_from(id, from)?.next()?);
         self.auth.check_held(who, access, first_from)

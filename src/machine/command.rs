@@ -1,7 +1,7 @@
-//! What a log entry asks for and what comes back.
+//! The commands of the log, their replies and their costs.
 //!
-//! A command carries its whole input. Whatever depends on the member that proposes it, such as the shortest
-//! lease it grants, is settled there, so that applying it asks nothing of anyone.
+//! A command contains its whole input. The proposing member fills in what depends on its own settings, such as the
+//! minimum TTL of a lease. All members therefore apply a command in the same way.
 
 use std::sync::Arc;
 
@@ -27,8 +27,8 @@ use crate::v2;
 /// Everything that can change the cluster's data.
 pub type Command = crate::proto::kvpb::internal_raft_request::Command;
 
-/// The commands that change users and roles, as a pattern: who decides by the kind of a command names them together, and
-/// one that is new has to be put here or be decided about in each place.
+/// A pattern for the commands that change users and roles. With it, a `match` on commands needs no wildcard, so the
+/// compiler reports each place that must handle a new command.
 macro_rules! changes_users {
     () => {
         Command::AuthEnable(_)
@@ -46,7 +46,7 @@ macro_rules! changes_users {
 }
 pub(super) use changes_users;
 
-/// What a command answers. Of each header only the revision is set.
+/// The result of a command. Only the revision is set in the headers.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     Put(PutResponse),
@@ -55,25 +55,25 @@ pub enum Reply {
     Compaction(CompactionResponse),
     LeaseGrant(LeaseGrantResponse),
     LeaseRevoke(LeaseRevokeResponse),
-    /// How many of the leases were still there.
+    /// The number of leases that were revoked.
     LeaseExpire(usize),
     LeaseCheckpoint(LeaseCheckpointResponse),
     Alarm(AlarmResponse),
     ClusterVersionSet,
     ClusterMemberAttrSet,
     DowngradeInfoSet,
-    /// The second API has refusals of its own.
+    /// The v2 API has its own errors.
     V2(Result<Arc<V2Event>, v2::Refusal>),
-    /// How many nodes have gone.
+    /// The number of nodes that were deleted.
     V2Expire(usize),
     /// The token.
     Authenticate(String),
-    /// To any change of users and roles. There is nothing to tell.
+    /// The reply to any change of users and roles.
     Auth(()),
 }
 
-/// A reply with placeholders, and the ranges whose results [replace](Reply::fill) them. The call that waits for the reply
-/// reads them.
+/// A reply with placeholders, and the ranges whose results [replace](Reply::fill) them. The call that waits for the
+/// reply reads them.
 pub struct Unfilled {
     pub reply: Reply,
     pub ranges: Vec<RangeScan>,
@@ -97,10 +97,10 @@ pub fn of(proposal: &Proposal) -> Option<&Command> {
     proposal.request.as_ref()?.command.as_ref()
 }
 
-/// What a lease is charged.
+/// Bytes that a lease is charged against the quota.
 const LEASE_COST: u64 = 64;
 
-/// The bytes a command may add, which are held against the quota. Zero is always allowed.
+/// The bytes that a command may add to the database. A command with cost 0 is allowed even over the quota.
 pub fn cost(command: &Command) -> u64 {
     match command {
         Command::Put(request) => mvcc::put_cost(request),
@@ -122,8 +122,8 @@ pub fn cost(command: &Command) -> u64 {
     }
 }
 
-/// The number of stored values that a command may write again: those of puts with `ignore_value`. Each may be as long as a
-/// request, however short the command is.
+/// The number of stored values that a command may write again: those of puts with `ignore_value`. Each may be as long
+/// as a request, however short the command is.
 pub fn kept(command: &Command) -> u64 {
     match command {
         Command::Put(request) => u64::from(request.ignore_value),
@@ -132,7 +132,7 @@ pub fn kept(command: &Command) -> u64 {
     }
 }
 
-/// What a proposal takes of a log entry, see [`mvcc::txn::weight`].
+/// The share of a log entry that a proposal takes, see [`mvcc::txn::weight`].
 pub fn weight(proposal: &Proposal) -> usize {
     match of(proposal) {
         Some(Command::Put(request)) => mvcc::txn::put_weight(request),
@@ -150,7 +150,7 @@ pub fn stored(command: &Command) -> Vec<(&[u8], &[u8])> {
     }
 }
 
-/// Returns true if a command changes what clients have stored. None of these is applied once the data is corrupt.
+/// Returns true if a command changes the data of clients. Such commands are rejected during a CORRUPT alarm.
 pub fn changes_data(command: &Command) -> bool {
     match command {
         Command::Put(_)
@@ -172,14 +172,14 @@ pub fn changes_data(command: &Command) -> bool {
     }
 }
 
-/// Settles what depends on the proposing member. `min_ttl` is in seconds, see [`min_lease_ttl`].
+/// Fills in what depends on the proposing member. `min_ttl` is in seconds, see [`min_lease_ttl`].
 pub fn settle(command: &mut Command, min_ttl: i64) {
     if let Command::LeaseGrant(request) = command {
         request.ttl = request.ttl.max(min_ttl);
     }
 }
 
-/// The shortest lease a member grants, in seconds: one and a half elections, rounded up.
+/// The minimum TTL in seconds: one and a half election timeouts, rounded up.
 pub fn min_lease_ttl(election_ms: u64, heartbeat_ms: u64) -> i64 {
     let ticks = election_ms / heartbeat_ms.max(1);
     let shortest_ms = (3 * ticks / 2) * heartbeat_ms;
@@ -217,7 +217,7 @@ mod tests {
     use crate::proto::etcdserverpb::LeaseGrantRequest;
 
     #[test]
-    fn a_lease_lasts_one_and_a_half_elections_at_least() {
+    fn the_minimum_ttl_is_one_and_a_half_election_timeouts() {
         let cases = [
             // election, heartbeat, seconds
             (1000, 100, 2),
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn quotas_have_a_default_and_an_off() {
+    fn quota_zero_is_the_default_and_negative_is_unlimited() {
         for (configured, in_force) in [(0, Some(2 << 30)), (-1, None), (5, Some(5))] {
             assert_eq!(quota(configured), in_force);
         }

@@ -1,6 +1,6 @@
-//! A running hash of the applied state, to notice when two members drift apart.
+//! A running hash of the applied state, to detect members whose states diverge.
 //!
-//! Not cryptographic: it guards against mistakes, not against attackers.
+//! It is not cryptographic: it detects bugs, not attacks.
 
 use crate::storage::Batch;
 use crate::storage::Write;
@@ -16,12 +16,11 @@ const KEYS: [u64; 3] = [
 pub struct StateHash(pub u64);
 
 impl StateHash {
-    /// Takes in one number.
     pub fn number(&mut self, number: u64) {
         self.0 = mix(self.0 ^ KEYS[0], number ^ KEYS[1]);
     }
 
-    /// Takes in one string of bytes and where it ends.
+    /// Hashes the bytes and their length.
     pub fn bytes(&mut self, bytes: &[u8]) {
         let (blocks, rest) = bytes.as_chunks::<16>();
         let mut hash = self.0;
@@ -37,7 +36,7 @@ impl StateHash {
         self.number(bytes.len() as u64);
     }
 
-    /// Takes in the changes of one entry.
+    /// Hashes the changes of one entry.
     pub fn batch(&mut self, batch: &Batch) {
         for write in &batch.writes {
             match write {
@@ -55,7 +54,7 @@ impl StateHash {
     }
 }
 
-/// Both halves of the product, folded.
+/// XORs the two halves of the 128-bit product.
 fn mix(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
     product as u64 ^ (product >> 64) as u64
@@ -80,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn each_difference_shows() {
+    fn different_batches_have_different_hashes() {
         let long = "a value that is longer than a block";
         let (revisions, leases) = (Table::Revisions, Table::Leases);
         let different = [
@@ -103,9 +102,9 @@ mod tests {
         }
     }
 
-    /// Stored and compared between members: it must never change.
+    /// The hash is stored, and compared between members, so the function must never change.
     #[test]
-    fn the_hash_of_a_batch_stays_what_it_is() {
+    fn the_hash_function_is_stable() {
         let writes = [(
             true,
             Table::Revisions,

@@ -1,8 +1,8 @@
-//! The start of a new cluster with the data of another.
+//! Starts a new cluster from the snapshot of another.
 //!
 //! Keys, leases, users, roles and alarms stay, as in etcd. The old members, their log position and the incarnation of
-//! their cluster are removed. The new cluster begins as if its first entry had named its members. All members that start
-//! from the same snapshot with the same member list have the same tables and the same state hash.
+//! their cluster are removed. The new cluster begins as if its first entry had named its members. All members that
+//! start from the same snapshot with the same member list have the same tables and the same state hash.
 
 use crate::cluster::Cluster;
 use crate::error::Fault;
@@ -21,10 +21,10 @@ use super::MEMBERSHIP;
 use super::drift::StateHash;
 use super::snapshot::Status;
 
-/// The last revision a cluster may begin with: there have to be some left.
+/// The highest revision at which a cluster may start. The other half of the range is left for its writes.
 const HIGHEST_FIRST_REVISION: i64 = REVISION_LIMIT / 2;
 
-/// Takes out of the records of a snapshot what is about the members it comes from.
+/// Removes the records about the former members from the records of a snapshot.
 pub fn forget_cluster(records: &mut Batch) {
     records.writes.retain(|record| match record.table() {
         Table::Members => false,
@@ -33,13 +33,12 @@ pub fn forget_cluster(records: &mut Batch) {
     });
 }
 
-/// The last changes to tables that hold such records: who the members are, and that they have applied the
-/// entry at `context`. `snapshot` is where the records come from.
+/// Returns the final writes of a restore from `snapshot`: the new members, and the applied mark for `context`.
 ///
-/// With `skipped` revisions more than the snapshot has, everything before is compacted: clients that know a
-/// later state of the old cluster notice that it is gone.
+/// If `skipped` is not 0, the revision is raised by that much, and all earlier revisions are compacted. Clients that
+/// know a later state of the old cluster then notice that it is gone.
 ///
-/// Fails if keys are missing: who starts with half of the data has lost the rest for good.
+/// Fails if keys are missing: a cluster that starts without them would lose them permanently.
 pub fn found(
     view: &(dyn View + Sync),
     snapshot: &Status,
@@ -62,7 +61,7 @@ pub fn found(
     let mut cluster = Cluster::restore(view)?;
     super::set_membership(&mut cluster, &mut batch, context, membership);
     cluster.forget_incarnation(&mut batch);
-    // Members that start from different states are noticed by it.
+    // Members that are restored from different snapshots get different state hashes.
     let mut hash = StateHash(snapshot.state_hash);
     Ok(super::seal(&mut hash, batch, context))
 }

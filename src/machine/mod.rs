@@ -1,9 +1,8 @@
-//! What each entry of the log does to the data: one command, one apply.
+//! The state machine: applies log entries to keys, leases, users and members.
 //!
-//! Same state, same entry, same bytes, on every member. Nothing is written and nobody is told here:
-//! [`Machine::apply`] answers with what the caller has to commit, then publish, then answer. The applied
-//! mark, the membership and a running hash of the state ride in the same batch as the changes they vouch
-//! for, so there is no moment at which they disagree.
+//! The same state and entry give the same result on all members. No I/O happens here: [`Machine::apply`] returns what
+//! the caller has to write, publish and reply, in this order. The applied mark, the membership and a running hash of
+//! the state are in the same batch as the changes, so they are always consistent with the data.
 
 mod access;
 pub mod command;
@@ -76,10 +75,10 @@ static NO_ORIGIN: Origin = Origin {
     wall_time_ms: 0,
 };
 
-/// What a member decides about its own machine. None of it changes what a command does to the data.
+/// The local settings of a member. None of them affects how a command changes the data.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Bytes of newest values kept beside the index.
+    /// The size of the value cache in bytes.
     pub cache_bytes: usize,
     /// `--quota-backend-bytes` as configured, see [`command::quota`].
     pub quota_bytes: i64,
@@ -87,18 +86,18 @@ pub struct Options {
     pub token_ttl: Duration,
 }
 
-/// Where an entry stands in the log, and what this member knows beside it.
+/// The position of an entry in the log, and the local state of the member that applies it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Context {
     pub index: u64,
     pub term: u64,
     /// This member's clock, used only for lease deadlines.
     pub now: Uptime,
-    /// Bytes of this member's tables on disk, as last measured; decides only what is answered over quota.
+    /// The last measured size of this member's tables in bytes. It only decides [`Outcome::out_of_space`].
     pub size: u64,
 }
 
-/// What one applied entry leaves for the outside world to do.
+/// The result of applying one entry.
 #[derive(Default)]
 pub struct Effect {
     /// All changes of the entry and its applied mark; they reach the tables in one write.
@@ -107,28 +106,28 @@ pub struct Effect {
     pub outcomes: Vec<Outcome>,
 }
 
-/// What one proposal of an entry came to.
+/// The result of one proposal.
 pub struct Outcome {
     pub events: Vec<Arc<Event>>,
     pub reply: Result<Reply, Error>,
     /// Ranges whose results the reply still lacks, see [`Reply::fill`].
     pub ranges: Vec<RangeScan>,
-    /// The store's revision after it.
+    /// The store's revision after the proposal.
     pub revision: i64,
-    /// This member is over its quota and no alarm says so yet: unless it finds room, it raises NOSPACE for itself, and
-    /// answers with that though the command stands. So does etcd.
+    /// This member is over its quota, and has no alarm yet. Unless it finds space, it raises NOSPACE and returns that
+    /// error, although the command was applied. etcd does the same.
     pub out_of_space: bool,
 }
 
-/// Everything that the log decides.
+/// The replicated state.
 pub struct Machine {
     pub store: Store,
     pub lessor: Lessor,
     pub cluster: Cluster,
     pub v2: v2::Store,
     pub auth: Auth,
-    /// No other member applies the next entry. A command that may depend on a damaged record, whichever branches it takes,
-    /// is then refused with the fault. A member that is added later must not apply that entry either.
+    /// No other member applies the next entry. A command that may depend on a damaged record, whichever branches it
+    /// takes, is then refused with the fault. A member that is added later must not apply that entry either.
     pub is_alone: bool,
     quota_bytes: i64,
     applied: Option<LogId>,
@@ -139,7 +138,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Reads the machine back from the tables. No deadline runs until the lessor is promoted.
+    /// Reads the state from the tables. No lease expires until the lessor is promoted.
     pub fn restore(view: &(dyn View + Sync), options: &Options) -> storage::Result<Machine> {
         Machine::restore_from(None, view, options)
     }
@@ -151,7 +150,7 @@ impl Machine {
         options: &Options,
     ) -> storage::Result<Machine> {
         let mut lessor = Lessor::restore(view)?;
-        // The newest version of a key says which lease it hangs on; a tombstone, like none, says 0.
+        // The newest version of a key decides its lease. A tombstone has lease 0.
         for (key, lease) in loaded.iter().flat_map(Loaded::leases) {
             lessor.attach(key, LeaseId(lease));
         }
@@ -180,14 +179,14 @@ impl Machine {
         })
     }
 
-    /// Makes the next block of a checkpoint of the store; `None` after the last one.
+    /// Returns the next block of a checkpoint of the store; `None` after the last one.
     pub fn checkpoint_block(&self, checkpoint: &mut Checkpoint) -> Option<Vec<u8>> {
         let lease = |key: &[u8]| self.lessor.holder(key).map_or(0, |lease| lease.0);
         checkpoint.block(&self.store, &lease)
     }
 
-    /// Collects the stored values on which the next entry depends; `None` if there are none. They stay the same until it is
-    /// applied.
+    /// Collects the stored values on which the next entry depends; `None` if there are none. They stay the same until
+    /// it is applied.
     pub fn values(&self, proposals: &[Proposal]) -> Option<Values> {
         let mut values = None;
         for (at, command) in proposals.iter().map(command::of).enumerate() {
@@ -202,9 +201,9 @@ impl Machine {
 
     /// Applies the next entry of the log: its proposals in order, each of which sees the ones before it.
     ///
-    /// Nothing is read from disk: `values` come from [`Machine::values`], and the missing ones were loaded since. If one of
-    /// them is damaged, this fails before anything changes, and the entry can be applied again. Only a member without
-    /// others refuses the command instead. After any other fault, this member has to stop.
+    /// Nothing is read from disk: `values` come from [`Machine::values`], and the missing ones were loaded since. If
+    /// one of them is damaged, this fails before anything changes, and the entry can be applied again. Only a member
+    /// without others refuses the command instead. After any other fault, this member has to stop.
     pub fn apply(
         &mut self,
         context: Context,
@@ -234,10 +233,10 @@ impl Machine {
         Ok(Effect { writes, outcomes })
     }
 
-    /// Passes an entry without proposals: the first one of a leader, or one that changes the membership.
+    /// Applies an entry without proposals: the first entry of a leader, or a membership change.
     ///
-    /// Each leader brings a number for the cluster's `incarnation`, and the first one counts. One that comes with a
-    /// membership replaces a former one: `--force-new-cluster` begins another cluster.
+    /// Each leader proposes an `incarnation` for the cluster, and the first one is kept. If the entry also has a
+    /// membership, its incarnation replaces the former one: `--force-new-cluster` starts another cluster.
     pub fn skip(
         &mut self,
         context: Context,
@@ -258,12 +257,12 @@ impl Machine {
         self.seal(batch, context)
     }
 
-    /// The last applied entry; `None` for a machine that has seen no log yet.
+    /// The last applied entry; `None` if none was applied yet.
     pub fn applied(&self) -> Option<LogId> {
         self.applied
     }
 
-    /// The newest applied membership and where it stood in the log.
+    /// The newest applied membership and its position in the log.
     pub fn membership(&self) -> Option<&MembershipRecord> {
         self.membership.as_ref()
     }
@@ -273,7 +272,7 @@ impl Machine {
         self.hash.0
     }
 
-    /// Returns true if a command of this cost does not fit beside `size` bytes of tables.
+    /// Returns true if a command of this cost exceeds the quota, when the tables have `size` bytes.
     pub fn is_over_quota(&self, cost: u64, size: u64) -> bool {
         cost > 0 && command::quota(self.quota_bytes).is_some_and(|quota| size + cost >= quota)
     }
@@ -332,7 +331,7 @@ impl Machine {
         if !matches!(command, Command::LeaseRevoke(_) | Command::LeaseExpire(_)) {
             self.follow(&events);
         }
-        // With an alarm it would have been refused.
+        // If an alarm were raised already, the command would have been rejected.
         let out_of_space =
             reply.is_ok() && self.is_over_quota(command::cost(command), context.size);
         Ok(Outcome {
@@ -344,7 +343,7 @@ impl Machine {
         })
     }
 
-    /// Keeps the lessor's keys in step with what happened to the store's.
+    /// Attaches and detaches the keys that `events` have changed.
     fn follow(&mut self, events: &[Arc<Event>]) {
         for event in events {
             match event.kind {
@@ -458,7 +457,7 @@ impl Machine {
         })
     }
 
-    /// The gates that alarms close: corruption first, then space.
+    /// Rejects the commands that an alarm forbids. CORRUPT takes precedence over NOSPACE.
     fn check_alarms(&self, command: &Command) -> Result<(), ApiError> {
         if !self.cluster.has_alarms() {
             return Ok(());
@@ -496,7 +495,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Revokes those of the leases that still exist, each in a revision of its own.
+    /// Revokes the leases that still exist, each in its own revision. Returns their number.
     fn expire(
         &mut self,
         batch: &mut Batch,
@@ -531,7 +530,7 @@ impl Machine {
     }
 }
 
-/// Takes over who is a member, and keeps where in the log that was said.
+/// Sets the membership, and stores it with its position in the log.
 fn set_membership(
     cluster: &mut Cluster,
     batch: &mut Batch,
@@ -547,7 +546,7 @@ fn set_membership(
     record
 }
 
-/// Completes the changes of an entry: adds them to the state hash, and the applied mark to them.
+/// Adds the writes of an entry to the state hash, then appends the applied mark to them.
 fn seal(hash: &mut StateHash, mut writes: Batch, context: Context) -> Batch {
     hash.number(context.index);
     hash.batch(&writes);

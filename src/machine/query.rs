@@ -1,4 +1,4 @@
-//! What a member answers about leases, members, alarms and itself. No change possible.
+//! Read-only queries about leases, members, alarms and the status of this member.
 
 use crate::lease::LeaseId;
 use crate::proto::etcdserverpb::AlarmMember;
@@ -19,8 +19,8 @@ const KEYS_STEP_BYTES: usize = 1 << 20;
 const KEY_OVERHEAD_BYTES: usize = 256;
 
 impl Machine {
-    /// How long a lease has left. A lease that does not exist has a TTL of -1 and is no error.
-    /// [`Machine::add_lease_keys`] adds the keys.
+    /// The remaining time of a lease. For a lease that does not exist, the TTL is -1. [`Machine::add_lease_keys`] adds
+    /// the keys.
     pub fn lease_time_to_live(
         &self,
         request: &LeaseTimeToLiveRequest,

@@ -1,7 +1,7 @@
-//! The door for reads: who asks and what is asked go in, an answer or a refusal comes out.
+//! All reads of clients, with their permission checks.
 //!
-//! The permission is looked at under the same hold of the machine as the read begins. What takes longer goes on with
-//! what there was at that moment, and what was allowed then.
+//! The permission is checked under the same lock as the start of the read. A long read continues with the data and the
+//! permissions of that moment.
 
 use std::collections::BTreeSet;
 
@@ -21,18 +21,18 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::TxnRequest;
 
 impl Machine {
-    /// Begins a Range. It goes on with [`Machine::step_range`].
+    /// Begins a Range. Continue with [`Machine::step_range`].
     pub fn range(&self, who: &Who, request: &RangeRequest) -> Result<RangeScan, ApiError> {
         self.check_range(who, request)?;
         RangeScan::start(&self.store, request)
     }
 
-    /// Finds some more keys. Returns true while there may be others.
+    /// Finds the next keys. Returns true if there may be more.
     pub fn step_range(&self, scan: &mut RangeScan) -> Result<bool, ApiError> {
         scan.step(&self.store)
     }
 
-    /// Begins a RangeStream, whose chunks are to fit into messages of `max_bytes`.
+    /// Begins a RangeStream with chunks of about `max_bytes`.
     pub fn range_stream(
         &self,
         who: &Who,
@@ -43,19 +43,19 @@ impl Machine {
         Chunks::start(&self.store, request, max_bytes)
     }
 
-    /// Finds some more keys of the next chunk. Returns true while there may be others.
+    /// Finds further keys for the next chunk. Returns true if there may be more.
     pub fn step_stream(&self, chunks: &mut Chunks) -> Result<bool, ApiError> {
         chunks.step(&self.store)
     }
 
-    /// Collects the values that the comparisons of a read-only transaction need. It goes on with
+    /// Collects the values that the comparisons of a read-only transaction need. Continue with
     /// [`Store::read_txn`](crate::mvcc::Store::read_txn).
     pub fn compared_values(&self, who: &Who, request: &TxnRequest) -> Result<Values, ApiError> {
         self.check_txn(who, request, &mut BTreeSet::new())?;
         Ok(self.store.values(&txn::stored(request)))
     }
 
-    /// Whether a watch may be, or stay. Returns the revision it begins behind.
+    /// Checks the permission for a new or an existing watch. Returns the current revision.
     pub fn watch(&self, who: &Who, range: &KeyRange) -> Result<i64, ApiError> {
         self.auth.check_range(who, Access::Read, range)?;
         Ok(self.store.revision())
@@ -69,7 +69,7 @@ impl Machine {
         Ok(self.lessor.leases())
     }
 
-    /// Lets the leader's answer about a lease out, if its keys may be read.
+    /// Returns the leader's response about a lease, if the user may read all keys in it.
     pub fn lease_told(
         &self,
         who: &Who,
@@ -94,7 +94,7 @@ impl Machine {
         Ok(self.auth.users())
     }
 
-    /// What a role allows.
+    /// The permissions of a role.
     pub fn role_get(&self, who: &Who, role: &str) -> Result<Vec<Permission>, ApiError> {
         self.auth.check_role_get(who, role)?;
         self.auth.permissions(role)

@@ -2,8 +2,8 @@
 //!
 //! The small tables, the leases and the tree of the v2 API are cloned in memory at one applied index, in constant time.
 //! The revisions up to that index never change, so they are read from the tables later. A pin protects them from
-//! compaction. If another snapshot replaces the whole state during the export, the stream ends with an error. A complete
-//! snapshot therefore has all that its header counts.
+//! compaction. If another snapshot replaces the whole state during the export, the stream ends with an error. A
+//! complete snapshot therefore has all that its header counts.
 
 use std::sync::Arc;
 use std::sync::LazyLock;
@@ -48,7 +48,7 @@ const STEP: Budget = Budget {
     bytes: STEP_BYTES,
 };
 
-/// Where frames begin and end, the same for measuring and for writing.
+/// Tracks the boundaries of frames. Measuring and writing both use it, so they get the same length.
 #[derive(Clone, Copy, Debug)]
 struct Layout {
     closed: u64,
@@ -85,7 +85,7 @@ impl Layout {
         self.open = 0;
     }
 
-    /// The length of the whole stream if nothing more comes.
+    /// The length of the whole stream if no more records are added.
     fn total(&self) -> u64 {
         let end = self.closed + (self.open + FRAME_HEADER_BYTES + TRAILER_BYTES) as u64;
         end.next_multiple_of(BLOCK_BYTES)
@@ -219,7 +219,7 @@ impl Export {
         let walk = Walk::new(header.revision, sorted, machine.v2.records());
         let layout = Layout::new(1 + 4 + header.encoded_len());
         Export {
-            // Nothing at all is freed while revisions are counted and then sent.
+            // No record may be reclaimed between counting and sending.
             pin: Some(machine.store.pin(0)),
             measure: Some((walk.clone(), layout)),
             total: None,
@@ -244,7 +244,7 @@ impl Export {
         self.held
     }
 
-    /// One step of counting the bytes to come; true when they are counted.
+    /// Counts the bytes of the next records. Returns true when the length of the stream is known.
     pub fn measure(&mut self, view: &dyn View) -> Result<bool, Error> {
         let Some((walk, layout)) = &mut self.measure else {
             return Ok(true);
@@ -266,7 +266,7 @@ impl Export {
         self.total
     }
 
-    /// The bytes still to come, once measured; 0 after the last ones.
+    /// The bytes that [`Export::next`] has not returned yet, once measured.
     pub fn remaining(&self) -> Option<u64> {
         self.total.map(|total| total - self.sent)
     }
@@ -276,7 +276,7 @@ impl Export {
         self.pin.is_some()
     }
 
-    /// Holds back no compaction any more. If there was more to come, that is an error now.
+    /// Releases the pin, so that compaction can continue. If records remain, reading them fails.
     pub fn give_up(&mut self) {
         self.pin = None;
     }

@@ -1,4 +1,4 @@
-//! A snapshot on its way in: every piece is verified before anything of it comes out.
+//! Reads a snapshot. The checksum of each frame is verified before its records are returned.
 
 use bytes::Buf;
 use bytes::Bytes;
@@ -24,10 +24,10 @@ use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::engine;
 
-/// etcd's words for a file that is no database.
-const STRANGE: &str = "invalid database";
+/// etcd's error message for a file that is not a database.
+const NOT_A_SNAPSHOT: &str = "invalid database";
 
-/// Takes bytes in pieces of any size, and gives out batches.
+/// Parses a snapshot that arrives in pieces of any size.
 #[derive(Default)]
 pub struct Import {
     buffer: BytesMut,
@@ -45,7 +45,7 @@ impl Import {
         Import::default()
     }
 
-    /// Takes in more bytes and returns the records they complete, as writes to empty tables.
+    /// Adds the next bytes. Returns the records that are now complete, as writes to empty tables.
     pub fn push(&mut self, bytes: &[u8]) -> storage::Result<Batch> {
         self.buffer.extend_from_slice(bytes);
         if self.frames == 0 && self.position == 0 {
@@ -55,7 +55,7 @@ impl Import {
             if !self.buffer.starts_with(MAGIC) {
                 let what = match engine::is_bbolt(&self.buffer) {
                     true => format!("the snapshot {}", engine::BBOLT),
-                    false => STRANGE.into(),
+                    false => NOT_A_SNAPSHOT.into(),
                 };
                 return Err(Fault::Refused(what));
             }
@@ -74,16 +74,16 @@ impl Import {
         Ok(batch)
     }
 
-    /// What the snapshot says of itself, as soon as it is known.
+    /// The header, once it has arrived.
     pub fn header(&self) -> Option<&SnapshotHeader> {
         self.header.as_ref()
     }
 
-    /// Makes sure that nothing is missing.
+    /// Checks that the snapshot is complete.
     pub fn finish(self) -> storage::Result<Status> {
         if self.position == 0 {
-            // Too short to have been told apart by its first bytes.
-            return Err(Fault::Refused(STRANGE.into()));
+            // The input is shorter than the magic number.
+            return Err(Fault::Refused(NOT_A_SNAPSHOT.into()));
         }
         let size = self.position + self.buffer.len() as u64;
         let Some(header) = self.header.as_ref().filter(|_| self.ended) else {

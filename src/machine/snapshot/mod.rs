@@ -1,9 +1,8 @@
-//! The tables as one stream of bytes, and back.
+//! The snapshot format: all tables as one stream of bytes.
 //!
-//! The stream is what `Maintenance.Snapshot` sends and `snapshot save` keeps. It opens with a magic number
-//! and a header, then come the records of all tables in chunks, then a trailer that counts and sums them up,
-//! and zeros up to the announced whole number of blocks, so that tools find the SHA-256 behind it by the
-//! length alone.
+//! `Maintenance.Snapshot` sends this stream, and `snapshot save` stores it. It has a magic number, a header, the
+//! records of all tables in frames, and a trailer with their count and checksum. Zeros pad it to the announced length,
+//! which is a whole number of blocks. Tools can therefore tell from the length of a file whether a SHA-256 follows.
 //!
 //! ```text
 //! magic (8) | frame: header | frame: records | ... | frame: trailer | zeros
@@ -32,7 +31,7 @@ pub const BLOCK_BYTES: u64 = 512;
 
 /// The length of the SHA-256 that follows a snapshot in a file and on the wire.
 pub const DIGEST_BYTES: u64 = 32;
-// Else its length would not tell whether a file has one.
+// Otherwise the length of a file would not show whether it has a digest.
 const _: () = assert!(DIGEST_BYTES < BLOCK_BYTES);
 
 const MAGIC: &[u8; 8] = b"kvsnap\r\n";
@@ -45,17 +44,17 @@ const TRAILER: u8 = b'E';
 const FRAME_HEADER_BYTES: usize = 8;
 const TRAILER_BYTES: usize = 1 + 8 + 4;
 
-/// A frame is closed by the record that fills it this far.
+/// A frame ends with the record that makes it reach this size.
 const FRAME_BYTES: usize = 512 << 10;
 
-/// No frame is longer: a frame holds one record beyond its mark, and no record is this long.
+/// The limit for a received frame. A frame exceeds [`FRAME_BYTES`] by one record at most, and no record is this long.
 const LONGEST_FRAME: usize = 1 << 30;
 const _: () = assert!(FRAME_BYTES < LONGEST_FRAME);
 
 /// Bytes that one step reads from the tables, roughly.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Copied as a whole, in this order, before the leases, the tree and the revisions.
+/// The tables at the start of a snapshot, in order. The leases, the v2 tree and the revisions follow.
 const SMALL_TABLES: [Table; 5] = [
     Table::Meta,
     Table::Members,
@@ -69,7 +68,7 @@ pub fn has_digest(length: u64) -> bool {
     length % BLOCK_BYTES == DIGEST_BYTES
 }
 
-/// What is known of a snapshot once all of it was read.
+/// The summary of a snapshot that was read completely.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
     /// CRC-32C over all records.
@@ -85,8 +84,8 @@ pub struct Status {
 }
 
 impl Status {
-    /// Makes sure that `store`, which was restored from the snapshot, has every key of it. Checksums vouch for what is
-    /// there, not for what was never sent.
+    /// Checks that `store`, which was restored from the snapshot, has all its keys. Checksums cannot detect records
+    /// that were never sent.
     pub fn check_keys(&self, store: &Store) -> storage::Result<()> {
         let (found, promised) = (store.live_keys() as i64, self.total_keys);
         match found == promised {
@@ -112,7 +111,7 @@ pub enum ReadError {
     Fault(#[from] Fault),
 }
 
-/// Reads a whole snapshot, without its digest, and hands its records to `keep`.
+/// Reads a whole snapshot, without its digest, and passes its records to `keep`.
 pub fn read(
     source: &mut dyn io::Read,
     keep: &mut dyn FnMut(Batch) -> storage::Result<()>,
@@ -132,7 +131,7 @@ pub fn read(
     }
 }
 
-/// Verifies a whole snapshot, without its digest, and tells what it is.
+/// Verifies a whole snapshot, without its digest, and returns its summary.
 pub fn status(source: &mut dyn io::Read) -> Result<Status, ReadError> {
     read(source, &mut |_| Ok(()))
 }
