@@ -1,27 +1,26 @@
-//! The watchers that are behind, each in the line of its stream.
+//! The unsynced watchers, in one queue per stream.
 //!
-//! A stream that cannot take more is left out as a whole, and comes back as a whole: it may have very many watchers,
-//! of which its queue takes some at a time.
+//! A stream with a full outbox is parked and resumed as a whole, because it may have very many watchers.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
 
 #[derive(Default)]
 pub struct Backlog {
-    lines: HashMap<u64, Line>,
+    queues: HashMap<u64, Queue>,
     /// The streams that are not parked, by the first revision that any of their watchers needs.
     ready: BTreeSet<(i64, u64)>,
 }
 
-/// The watchers of one stream, by what they need next.
+/// The unsynced watchers of one stream, ordered by their next revision.
 #[derive(Default)]
-struct Line {
+struct Queue {
     watchers: BTreeSet<(i64, usize)>,
     is_parked: bool,
 }
 
-impl Line {
-    fn place(&self, stream: u64) -> Option<(i64, u64)> {
+impl Queue {
+    fn position(&self, stream: u64) -> Option<(i64, u64)> {
         let (next, _) = self.watchers.first()?;
         (!self.is_parked).then_some((*next, stream))
     }
@@ -30,58 +29,58 @@ impl Line {
 impl Backlog {
     /// Adds a watcher. Returns false if it is there already.
     pub fn insert(&mut self, stream: u64, next: i64, id: usize) -> bool {
-        self.change(stream, |line| line.watchers.insert((next, id)))
+        self.change(stream, |queue| queue.watchers.insert((next, id)))
     }
 
     pub fn remove(&mut self, stream: u64, next: i64, id: usize) {
-        self.change(stream, |line| line.watchers.remove(&(next, id)));
+        self.change(stream, |queue| queue.watchers.remove(&(next, id)));
     }
 
-    /// Leaves a stream out until it is resumed. Whoever calls this knows that it will report.
+    /// Skips a stream until it is resumed. The caller makes sure that its outbox reports when it has drained.
     pub fn park(&mut self, stream: u64) {
-        self.change(stream, |line| line.is_parked = true);
+        self.change(stream, |queue| queue.is_parked = true);
     }
 
     pub fn resume(&mut self, stream: u64) {
-        self.change(stream, |line| line.is_parked = false);
+        self.change(stream, |queue| queue.is_parked = false);
     }
 
-    /// The first revision that is needed, and a stream that needs it.
+    /// The lowest revision that a watcher needs, and its stream. Parked streams are skipped.
     pub fn first(&self) -> Option<(i64, u64)> {
         self.ready.first().copied()
     }
 
-    /// Takes out the first watchers that need something before `to`, up to `most`.
+    /// Removes and returns up to `most` watchers that need a revision before `to`, lowest revision first.
     pub fn take(&mut self, to: i64, most: usize) -> Vec<(i64, usize)> {
         let mut taken = Vec::new();
         while taken.len() < most
             && let Some((next, stream)) = self.first()
             && next < to
         {
-            taken.extend(self.change(stream, |line| line.watchers.pop_first()));
+            taken.extend(self.change(stream, |queue| queue.watchers.pop_first()));
         }
         taken
     }
 
-    /// Changes the line of a stream, and with it the place of the stream among the others.
-    fn change<T>(&mut self, stream: u64, change: impl FnOnce(&mut Line) -> T) -> T {
-        let line = self.lines.entry(stream).or_default();
-        if let Some(place) = line.place(stream) {
-            self.ready.remove(&place);
+    /// Changes the queue of a stream, and updates its position in `ready`.
+    fn change<T>(&mut self, stream: u64, change: impl FnOnce(&mut Queue) -> T) -> T {
+        let queue = self.queues.entry(stream).or_default();
+        if let Some(position) = queue.position(stream) {
+            self.ready.remove(&position);
         }
-        let changed = change(line);
-        if let Some(place) = line.place(stream) {
-            self.ready.insert(place);
+        let changed = change(queue);
+        if let Some(position) = queue.position(stream) {
+            self.ready.insert(position);
         }
-        if line.watchers.is_empty() {
-            self.lines.remove(&stream);
+        if queue.watchers.is_empty() {
+            self.queues.remove(&stream);
         }
         changed
     }
 
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.lines.is_empty() && self.ready.is_empty()
+        self.queues.is_empty() && self.ready.is_empty()
     }
 }
 

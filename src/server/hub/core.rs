@@ -1,10 +1,13 @@
-//! Who hears what, without tasks, locks or the store.
+//! Decides which watcher receives which events. It has no tasks or locks, and does not read the store.
 //!
-//! A watcher is a cursor: `next` is the first revision it has not been given. At the tip it is matched
-//! against changes as they come; behind, it is given slices of history until it is at the tip again; dead,
-//! its history was compacted away and its id is only held until the client lets go of it. Every change up
-//! to `tip` has been handed out to the watchers at the tip, so moving between the two states skips nothing
-//! and repeats nothing.
+//! A watcher is a cursor: `next` is the first revision that it has not received. It is in one of three states:
+//!
+//! - At the tip (synced): it is matched against each new change.
+//! - Behind (unsynced): it receives slices of history until it has caught up.
+//! - Dead: its next revision was compacted. Its ID stays in use until the client cancels the watch.
+//!
+//! All changes up to `tip` were dispatched to the synced watchers. So no event is skipped or repeated when a watcher
+//! changes its state.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -42,29 +45,29 @@ use crate::util::metrics;
 const COMPACTED: &str = ApiError::Compacted.wire().1;
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 
-/// Watchers that one slice of history is matched against, as in etcd: with all of them, a slice could hold up the hub.
+/// Watchers that one slice of history is matched against, as in etcd. More could block the hub for long.
 const WATCHERS_PER_SLICE: usize = 512;
 
-/// Pairs of a watcher and an event that are looked at in one go. All keys of a large deletion, for all who watch them,
+/// Pairs of a watcher and an event that are matched in one step. Matching a large deletion against all its watchers
 /// could take seconds and gigabytes.
-const MOST_PAIRS: usize = 1_000_000;
+const MAX_PAIRS: usize = 1_000_000;
 
-/// Who has missed no more revisions than this does not wait for those who read back more.
-const FEW_REVISIONS: i64 = 10_000;
+/// A watcher that has missed fewer revisions does not wait for watchers with a longer history.
+const SHORT_HISTORY_REVISIONS: i64 = 10_000;
 
-/// The parts of `Core::behind`: who has missed many revisions, much in a few of them, or little.
-const MANY: usize = 0;
-const MUCH: usize = 1;
-const LITTLE: usize = 2;
+/// Queues of unsynced watchers in `Core::behind`: long history, large revisions, short history.
+const LONG_HISTORY: usize = 0;
+const LARGE_REVISIONS: usize = 1;
+const SHORT_HISTORY: usize = 2;
 
-/// How many watchers are given a slice with so many events.
+/// The number of watchers that are served from one slice with this many events.
 fn watchers_per_slice(events: usize) -> usize {
-    (MOST_PAIRS / events.max(1)).clamp(1, WATCHERS_PER_SLICE)
+    (MAX_PAIRS / events.max(1)).clamp(1, WATCHERS_PER_SLICE)
 }
 
 struct Stream {
     outbox: Arc<Outbox>,
-    /// Watch ids in use, and the watchers they name.
+    /// The index in `Core::watchers` for each watch ID in use.
     ids: BTreeMap<i64, usize>,
     free: WatchIds,
     /// How many of the watchers are at the tip.
@@ -73,7 +76,7 @@ struct Stream {
     latest: i64,
 }
 
-/// Sets the state of a watcher, and counts those of its stream that are at the tip.
+/// Sets the state of a watcher, and updates the number of synced watchers of its stream.
 fn set_state(streams: &mut HashMap<u64, Stream>, watcher: &mut Watcher, state: State) {
     let was = std::mem::replace(&mut watcher.state, state);
     if (was == State::Tip) == (state == State::Tip) {
@@ -92,15 +95,15 @@ pub struct Core {
     fragment_bytes: usize,
     tip: i64,
     room: WatchRoom,
-    /// In one piece of memory, because a change is often sent to all of them.
+    /// Contiguous in memory, because a change is often sent to all watchers.
     watchers: Slab<Watcher>,
-    /// How many of them want previous values.
+    /// The number of watchers with `prev_kv`.
     prev_kvs: usize,
     streams: HashMap<u64, Stream>,
     matching: Matching,
-    /// Those who are not at the tip, by what they had missed. Slices of history are for each part by turns.
+    /// The unsynced watchers, by how much they have missed. The queues get slices of history in rotation.
     behind: [Backlog; 3],
-    /// Whose turn it is.
+    /// The queue in `behind` that gets the current slice.
     turn: usize,
     /// The last revision of a slice that was too large for `WATCHERS_PER_SLICE` watchers.
     large: i64,
@@ -121,23 +124,22 @@ impl Core {
             streams: HashMap::new(),
             matching: Matching::new(),
             behind: Default::default(),
-            turn: MANY,
+            turn: LONG_HISTORY,
             large: 0,
             compacted: 0,
         }
     }
 
-    /// Nobody watches.
     pub fn is_idle(&self) -> bool {
         self.watchers.is_empty()
     }
 
-    /// The revision up to which everything has been handed out.
+    /// The last revision that was dispatched to the synced watchers.
     pub fn tip(&self) -> i64 {
         self.tip
     }
 
-    /// Sets what headers say of the term, and of its leader.
+    /// Sets the term and the leader in the headers of responses.
     pub fn set_term(&mut self, term: u64, leader: u64) {
         self.identity.raft_term = term;
         self.identity.leader_id = leader;
@@ -183,10 +185,10 @@ impl Core {
         }
     }
 
-    /// Answers a create request and registers the watcher. Returns true if it wants progress told.
+    /// Registers a watcher and sends the response. Returns true if it has requested progress notifications.
     ///
-    /// `now` is the store's revision when it was asked for, before or after the tip: a watch that starts now reports
-    /// the writes after it, and none up to it.
+    /// `now` is the store's revision when the request arrived, which may be before or after the tip. A watch without a
+    /// start revision reports exactly the writes after `now`.
     pub fn create(
         &mut self,
         stream: u64,
@@ -227,7 +229,7 @@ impl Core {
         progress
     }
 
-    /// Answers a create request with a refusal.
+    /// Rejects a create request.
     pub fn refuse(&mut self, stream: u64, reason: &str, now: i64) {
         let header = self.header(now);
         if let Some(of) = self.streams.get(&stream) {
@@ -285,7 +287,7 @@ impl Core {
         }
     }
 
-    /// Puts a watcher where its `next` says it belongs.
+    /// Adds a watcher to the synced or the unsynced ones, depending on its `next`.
     fn place(&mut self, id: usize) {
         let Some(watcher) = self.watchers.get_mut(id) else {
             return;
@@ -296,9 +298,9 @@ impl Core {
         } else {
             set_state(&mut self.streams, watcher, State::Behind);
             watcher.part = match watcher.next {
-                next if next <= self.tip - FEW_REVISIONS => MANY,
-                next if next <= self.large => MUCH,
-                _ => LITTLE,
+                next if next <= self.tip - SHORT_HISTORY_REVISIONS => LONG_HISTORY,
+                next if next <= self.large => LARGE_REVISIONS,
+                _ => SHORT_HISTORY,
             };
             let behind = &mut self.behind[watcher.part];
             behind.insert(watcher.outbox.stream, watcher.next, id)
@@ -321,18 +323,18 @@ impl Core {
         }
     }
 
-    /// Answers a progress request, if everything up to the tip has been told on this stream.
+    /// Responds to a progress request, if all watchers of the stream have received all events up to the tip.
     pub fn progress(&mut self, stream: u64) {
         let header = self.header(self.tip);
         let Some(of) = self.streams.get_mut(&stream) else {
             return;
         };
         debug_assert!(of.at_tip <= of.ids.len());
-        let is_told = |id: &usize| self.watchers[*id].is_told(self.tip);
-        // A stream may have very many watchers. They are looked at one by one only if one of them starts in the future.
-        let are_told =
-            of.at_tip == of.ids.len() && (of.latest <= self.tip || of.ids.values().all(is_told));
-        if of.ids.is_empty() || !are_told {
+        let is_synced = |id: &usize| self.watchers[*id].is_synced(self.tip);
+        // A stream may have very many watchers. They are checked one by one only if one of them starts in the future.
+        let are_synced =
+            of.at_tip == of.ids.len() && (of.latest <= self.tip || of.ids.values().all(is_synced));
+        if of.ids.is_empty() || !are_synced {
             return;
         }
         of.latest = of.latest.min(self.tip);
@@ -342,7 +344,7 @@ impl Core {
         }
     }
 
-    /// Notifies the idle watchers of a stream of their progress, if they have asked for it.
+    /// Sends a progress notification to each idle watcher of a stream that has requested them.
     pub fn tick(&mut self, stream: u64) {
         let header = self.header(self.tip);
         let Some(of) = self.streams.get(&stream) else {
@@ -353,7 +355,7 @@ impl Core {
                 continue;
             };
             let busy = std::mem::take(&mut watcher.busy);
-            if watcher.progress && !busy && watcher.is_told(self.tip) && of.outbox.has_room() {
+            if watcher.progress && !busy && watcher.is_synced(self.tip) && of.outbox.has_room() {
                 let told =
                     Frame::control(header.clone(), watcher.watch_id, &WatchResponse::default());
                 of.outbox.push(told);
@@ -361,8 +363,8 @@ impl Core {
         }
     }
 
-    /// Those of `events` that watchers at the tip want with previous values. The last ones are taken to be wanted if it
-    /// would take long to find out.
+    /// The events for which a synced watcher needs the previous value. After [`MAX_PAIRS`] matches, all remaining
+    /// events are included without a check.
     pub fn with_previous<'a>(
         &self,
         events: impl Iterator<Item = &'a Arc<Event>>,
@@ -372,7 +374,7 @@ impl Core {
         }
         let mut pairs = 0;
         let wanted = events.filter(|event| {
-            if pairs > MOST_PAIRS {
+            if pairs > MAX_PAIRS {
                 return true;
             }
             let mut is_wanted = false;
@@ -386,7 +388,7 @@ impl Core {
         wanted.cloned().collect()
     }
 
-    /// The same of a slice of history up to `to`, for the watchers that need it next.
+    /// The events of a slice of history before `to` for which the next unsynced watchers need the previous value.
     pub fn with_previous_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Arc<Event>> {
         if self.prev_kvs == 0 {
             return Vec::new();
@@ -405,7 +407,7 @@ impl Core {
         wanted.cloned().collect()
     }
 
-    /// Hands a change to the watchers at the tip, each of its revisions in a response of its own.
+    /// Sends a change to the synced watchers, with one response for each revision.
     pub fn dispatch(&mut self, events: &[Arc<Event>], revision: i64, previous: &mut Previous<'_>) {
         for group in events.chunk_by(|a, b| a.revision() == b.revision()) {
             if group[0].revision() > self.tip {
@@ -419,8 +421,8 @@ impl Core {
     fn dispatch_revision(&mut self, events: &[Arc<Event>], previous: &mut Previous<'_>) {
         let mut hits: Vec<(usize, usize)> = Vec::new();
         for (at, event) in events.iter().enumerate() {
-            if hits.len() > MOST_PAIRS {
-                // Whoever hears of these events reads them back, some watchers at a time.
+            if hits.len() > MAX_PAIRS {
+                // The watchers of these events become unsynced, and catch up in groups.
                 let keys: BTreeSet<&[u8]> = events.iter().map(|it| &it.kv.key[..]).collect();
                 return self.leave_tip(self.tip, |watcher| {
                     let range = &watcher.range;
@@ -463,18 +465,18 @@ impl Core {
         }
     }
 
-    /// Everything after `tip` was missed: whoever is at the tip reads it back.
+    /// Skips to `tip`. All synced watchers become unsynced, and catch up from the history.
     pub fn fall_behind(&mut self, tip: i64) {
         let missed = self.tip + 1;
         self.tip = self.tip.max(tip);
         self.leave_tip(missed, |_| true);
     }
 
-    /// Has watchers at the tip read back what they have `missed`, from that revision on.
-    fn leave_tip(&mut self, missed: i64, is_meant: impl Fn(&Watcher) -> bool) {
+    /// Marks the synced watchers that `is_selected` selects as unsynced, from revision `missed` on.
+    fn leave_tip(&mut self, missed: i64, is_selected: impl Fn(&Watcher) -> bool) {
         let mut moved = Vec::new();
         for (id, watcher) in &mut self.watchers {
-            if watcher.state == State::Tip && is_meant(watcher) {
+            if watcher.state == State::Tip && is_selected(watcher) {
                 watcher.next = watcher.next.max(missed);
                 moved.push(id);
             }
@@ -485,14 +487,14 @@ impl Core {
         }
     }
 
-    /// Takes up the streams that have room again.
+    /// Resumes the parked streams whose outboxes have drained.
     pub fn resume(&mut self, streams: &[u64]) {
         for stream in streams {
             self.behind.iter_mut().for_each(|it| it.resume(*stream));
         }
     }
 
-    /// The revision from which history is needed next, if any watcher can take some.
+    /// Selects the next queue, and returns the first revision that it needs. `None` if no watcher can take history.
     pub fn wanted(&mut self) -> Option<i64> {
         for _ in 0..self.behind.len() {
             self.turn = (self.turn + 1) % self.behind.len();
@@ -508,8 +510,8 @@ impl Core {
         None
     }
 
-    /// Hands a slice of history, whole revisions of `[from, to)`, to the watchers that need it next: `from` is what was
-    /// wanted last.
+    /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
+    /// [`Core::wanted`] up to but not including `to`.
     pub fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
         let most = watchers_per_slice(events.len());
         let header = self.header(self.tip);
@@ -535,16 +537,17 @@ impl Core {
             watcher.next = to.max(next);
             self.place(id);
         }
-        if self.turn == LITTLE && most < WATCHERS_PER_SLICE {
-            // The others who need it would be first each time, and hold up those who need only what came after it.
+        if self.turn == SHORT_HISTORY && most < WATCHERS_PER_SLICE {
+            // Other watchers of this large slice move to their own queue. Here they would delay all watchers of later
+            // revisions.
             self.large = self.large.max(to - 1);
-            for (_, id) in self.behind[LITTLE].take(to, usize::MAX) {
+            for (_, id) in self.behind[SHORT_HISTORY].take(to, usize::MAX) {
                 self.place(id);
             }
         }
     }
 
-    /// Ends the watchers that still need something below `compacted`.
+    /// Ends the watchers that need a revision before `compacted`.
     pub fn compact(&mut self, compacted: i64) {
         self.compacted = compacted;
         let behind = self.behind.iter_mut();
@@ -556,8 +559,8 @@ impl Core {
         }
     }
 
-    /// Ends the watchers that need `revision` next, which is damaged and was returned last by [`Core::wanted`]. As after a
-    /// compaction, their clients can continue with the revision after it.
+    /// Ends the watchers that need `revision` next, which is damaged and was returned last by [`Core::wanted`]. As
+    /// after a compaction, their clients can continue with the revision after it.
     pub fn end_damaged(&mut self, revision: i64) {
         let next = revision + 1;
         for (_, id) in self.behind[self.turn].take(next, usize::MAX) {
@@ -565,8 +568,8 @@ impl Core {
         }
     }
 
-    /// Ends a watcher because the revision that it needs next is gone. Its client can continue from `compacted` on. No list
-    /// may hold the watcher any more.
+    /// Ends a watcher because the revision that it needs next is gone. Its client can continue from `compacted` on. No
+    /// list may hold the watcher any more.
     fn end_compacted(&mut self, id: usize, compacted: i64) {
         let header = self.header(0);
         let Some(watcher) = self.watchers.get_mut(id) else {
@@ -590,7 +593,7 @@ impl Core {
 }
 
 impl Stream {
-    /// Checks a create request and chooses the id. A refused one takes no id.
+    /// Checks a create request and chooses the watch ID. A rejected request uses no ID.
     fn admit(&mut self, request: &WatchCreateRequest) -> Result<i64, &'static str> {
         if request.start_revision < 0 {
             return Err(COMPACTED);

@@ -1,4 +1,4 @@
-//! The events of a change, or of a slice of history, as responses carry them: encoded once for all who hear of them.
+//! The encoded events of a change or of a slice of history. Each event is encoded once for all its watchers.
 
 use std::sync::Arc;
 
@@ -7,10 +7,10 @@ use bytes::Bytes;
 use super::frame::Events;
 use crate::mvcc::Event;
 
-/// Encodes an event with what its key was before, if that is known.
+/// Encodes an event with the previous value of its key, if that is available.
 pub type Previous<'a> = dyn FnMut(&Event) -> Bytes + 'a;
 
-/// Events with their encodings. Those with previous values are made on first use.
+/// Events and their encodings, which are built on first use.
 pub struct Encoded<'a, 'b> {
     events: &'a [Arc<Event>],
     /// By position in `events`. Empty until a watcher needs a previous value.

@@ -1,5 +1,4 @@
-//! One response of a watch stream, most of it encoded before: the header once a change, the events once
-//! however many watchers hear them.
+//! One response of a watch stream. It shares its encoded header and events with the responses to other watchers.
 
 use bytes::BufMut;
 use bytes::Bytes;
@@ -25,11 +24,11 @@ pub struct Frame {
     /// Fields of control responses.
     pub control: Bytes,
     pub fragment: bool,
-    /// Each one an `events` field.
+    /// The encoded `events` fields.
     pub events: Events,
 }
 
-/// Most responses have one event; those cost no list.
+/// Most responses have one event, which needs no allocation here.
 #[derive(Clone, Debug)]
 pub enum Events {
     None,
@@ -66,7 +65,7 @@ pub fn header(header: &ResponseHeader) -> Bytes {
 }
 
 impl Frame {
-    /// A response without events. `response` has its other fields, and neither header nor id.
+    /// A response without events. `response` has all fields except the header and the watch ID.
     pub fn control(header: Bytes, watch_id: i64, response: &WatchResponse) -> Frame {
         Frame {
             header,
@@ -98,9 +97,9 @@ impl Frame {
         self.header.len() + id + self.control.len() + fragment + events
     }
 
-    /// Splits a response into pieces below `limit`, all but the last marked as fragments.
+    /// Splits a response into fragments smaller than `limit`. The last one is not marked as a fragment.
     ///
-    /// An event that is larger goes alone.
+    /// A larger event gets a fragment of its own.
     pub fn split(self, limit: usize) -> Vec<Frame> {
         let Events::Many(events) = &self.events else {
             return vec![self];
@@ -179,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_make_the_message_that_prost_would() {
+    fn frames_decode_as_watch_responses() {
         let told = ResponseHeader {
             cluster_id: u64::MAX,
             member_id: 1,

@@ -1,4 +1,4 @@
-//! Who hears about a key. Single keys are looked up in a hash map, ranges in an interval tree.
+//! Finds the watchers of a key. Single keys are in a hash map, ranges in an interval tree.
 //!
 //! Whether a watcher is at the tip, and which events it filters out, is decided in `core.rs`.
 
@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use crate::proto::KeyRange;
 
-/// Watchers by what they watch.
+/// Watchers by key range.
 #[derive(Default)]
 pub struct Matching {
     keys: HashMap<Vec<u8>, BTreeSet<usize>>,
@@ -37,7 +37,7 @@ impl Matching {
         true
     }
 
-    /// Removes a watcher and returns what it watched.
+    /// Removes a watcher and returns its range.
     pub fn remove(&mut self, id: usize) -> Option<KeyRange> {
         let range = self.watching.remove(&id)?;
         match single(&range) {
@@ -71,16 +71,15 @@ fn single(range: &KeyRange) -> Option<&[u8]> {
     }
 }
 
-/// Distinct ranges in a treap ordered by start, each node knowing the furthest end below it.
+/// Distinct ranges in a treap, ordered by start. Each node stores the highest end in its subtree.
 ///
-/// A key's ranges are found by going left of the first start beyond the key and skipping every subtree
-/// that ends before it: O(log n) and the hits. Watchers of the same range share a node, so a thousand
-/// watchers of one prefix are one hit.
+/// A search skips the subtrees that start after the key or end before it, so it costs O(log n) per matching range.
+/// Watchers of the same range share a node: a thousand watchers of one prefix are one match.
 #[derive(Default)]
 struct Intervals {
     root: Option<Box<Node>>,
-    /// Grows with each insertion; scrambled, it is the priority that keeps the tree balanced. It begins anywhere, or
-    /// ranges could be chosen that make a list of the tree.
+    /// A counter whose hash is the priority of the next node. It starts at a random value. Otherwise a client could
+    /// choose ranges that turn the tree into a list.
     inserted: u64,
 }
 
@@ -209,7 +208,7 @@ fn insert(tree: Tree, mut new: Box<Node>) -> Box<Node> {
     root
 }
 
-/// Splits into what is ordered before `range` and after it.
+/// Splits a tree into the nodes before `range` and the others.
 fn split(tree: Tree, range: &KeyRange) -> (Tree, Tree) {
     let Some(mut root) = tree else {
         return (None, None);
@@ -299,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn matches_what_a_list_of_ranges_would() {
+    fn the_tree_matches_like_a_list_of_ranges() {
         for seed in 1..=4 {
             let mut random = fastrand::Rng::with_seed(seed);
             let mut watchers = Matching::new();
@@ -333,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_ranges_in_order_make_a_low_tree() {
+    fn sorted_insertions_keep_the_tree_balanced() {
         let mut watchers = Matching::new();
         for id in 0..10_000 {
             let key = format!("/pods/{id:05}/");

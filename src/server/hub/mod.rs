@@ -1,8 +1,8 @@
-//! The watch hub: one task that reads what changed and feeds every watch stream.
+//! The watch hub: one task that sends the changes of the store to all watch streams.
 //!
-//! Apply appends to the history and never waits for the hub; the hub pushes into bounded queues and never
-//! waits for a stream. Who hears what is decided in [`core`]; here are the task, the store it reads back
-//! from, and the handle through which streams talk to it.
+//! Apply appends to the history and never waits for the hub. The hub writes to bounded queues and never waits for a
+//! stream. [`core`] decides which watcher receives which events. This file has the task, its reads from the store, and
+//! the handles for streams.
 
 mod backlog;
 mod core;
@@ -49,39 +49,37 @@ use crate::raft::Slice;
 use crate::raft::Tail;
 use crate::util::turns::blocking;
 
-/// Requests of all streams that may wait for the hub. It takes a quarter of them in a turn, and streams with more wait
-/// themselves.
+/// Requests of all streams that may wait for the hub. When the queue is full, streams wait before they send more.
 const QUEUED_COMMANDS: usize = 1024;
-/// Changes, and requests, that the hub handles before it lets other tasks run. More would only delay those: what is
-/// left comes in the next turn.
-const ITEMS_PER_TURN: usize = 256;
-/// History read back at once: etcd's count of revisions, and bytes.
+/// Changes, and requests, that the hub handles before it yields to other tasks.
+const ITEMS_PER_STEP: usize = 256;
+/// Limits of one slice of history. The number of revisions is etcd's.
 const SLICE_REVISIONS: usize = 1000;
 const SLICE_BYTES: usize = 16 << 20;
 /// Once slow readers have left this much unread, history is read in small slices, so that memory grows slowly.
 const CROWDED_BYTES: usize = 256 << 20;
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
-/// Previous values that are loaded ahead. Whoever wants more has them loaded as he gets them.
-const MOST_LOADED_BYTES: usize = 256 << 20;
+/// Bytes of previous values that are loaded on a blocking thread. Further ones are loaded during dispatch.
+const MAX_LOADED_BYTES: usize = 256 << 20;
 
 enum Command {
     Open(Arc<Outbox>, u64, CancellationToken),
-    Create(u64, Box<Asked>),
+    Create(u64, Box<CreateRequest>),
     Cancel(u64, i64),
     Progress(u64),
     Tick(u64),
 }
 
-/// A create request, with its user or the reason to refuse it.
-struct Asked {
+/// A create request, with its user or the reason to reject it.
+struct CreateRequest {
     request: WatchCreateRequest,
     who: Result<Who, ApiError>,
     /// Where the watch starts if the request names no revision: see [`Node::watch_start`].
     now: i64,
 }
 
-/// The hub as streams see it.
+/// The handle with which streams are opened.
 #[derive(Clone)]
 pub struct Hub {
     commands: mpsc::Sender<Command>,
@@ -90,7 +88,7 @@ pub struct Hub {
     streams: Arc<AtomicU64>,
 }
 
-/// The hub's end, to be run by one task.
+/// The state of the hub's task.
 pub struct HubTask {
     node: Node,
     core: Core,
@@ -105,7 +103,7 @@ pub struct HubTask {
 }
 
 impl Hub {
-    /// A hub that follows `node` from its present revision on.
+    /// Creates a hub that follows `node` from its current revision on.
     pub fn new(node: &Node, fragment_bytes: usize, tells_leader: bool) -> (Hub, HubTask) {
         let (commands, received) = mpsc::channel(QUEUED_COMMANDS);
         // Unbounded, because `Drop` sends to it and cannot wait. Each stream sends one number.
@@ -138,8 +136,8 @@ impl Hub {
         (hub, task)
     }
 
-    /// Opens a stream: a place to send requests to, and the responses, which count against a client's connection. All
-    /// watches of whoever asks take `watches` bytes.
+    /// Opens a stream, and returns its two directions. Responses are charged to the connection `remote`. `watches`
+    /// counts the memory of all watches of the client.
     pub async fn open(
         &self,
         remote: Option<Arc<Remote>>,
@@ -190,7 +188,7 @@ impl Requests {
         who: Result<Who, ApiError>,
         now: i64,
     ) -> Result<(), Status> {
-        let asked = Box::new(Asked { request, who, now });
+        let asked = Box::new(CreateRequest { request, who, now });
         self.send(Command::Create(self.stream, asked)).await
     }
 
@@ -206,17 +204,17 @@ impl Requests {
         self.send(Command::Tick(self.stream)).await
     }
 
-    /// Returns once there is room for the answer to another request.
+    /// Waits until the outbox has capacity for another response.
     pub async fn has_room(&self) {
         std::future::poll_fn(|cx| self.outbox.poll_room(cx)).await;
     }
 
-    /// Ends the responses with `status`, after those that wait.
+    /// Ends the stream with `status`, after the queued responses.
     pub fn fail(&self, status: Status) {
         self.outbox.end(status);
     }
 
-    /// Returns once nobody reads the responses any more.
+    /// Waits until the responses are dropped.
     pub async fn ended(&self) {
         self.ended.cancelled().await;
     }
@@ -231,7 +229,7 @@ pub struct Responses {
 }
 
 impl Responses {
-    /// The next response, and those behind it that are ready and have no more than `bytes` together.
+    /// The next response, and further queued ones up to `bytes` in total.
     pub fn poll(
         &self,
         cx: &mut Context<'_>,
@@ -276,7 +274,7 @@ impl HubTask {
         }
     }
 
-    /// Does some of everything there is to do. Returns true if more is waiting.
+    /// Handles a bounded number of changes and requests. Returns true if more are waiting.
     async fn turn(&mut self) -> Result<bool, Fault> {
         let leader = match self.tells_leader {
             true => self.node.status().leader,
@@ -287,13 +285,13 @@ impl HubTask {
         while let Ok(stream) = self.closed.try_recv() {
             self.core.close(stream);
         }
-        for handled in 0..ITEMS_PER_TURN {
+        for handled in 0..ITEMS_PER_STEP {
             let Ok(command) = self.commands.try_recv() else {
                 break;
             };
             self.read_history().await?;
             self.handle(command);
-            busy |= handled + 1 == ITEMS_PER_TURN;
+            busy |= handled + 1 == ITEMS_PER_STEP;
         }
         let drained = self.drained.take();
         self.core.resume(&drained);
@@ -302,7 +300,7 @@ impl HubTask {
 
     fn handle(&mut self, command: Command) {
         match command {
-            // The end of a stream comes through another channel, and may have overtaken its opening.
+            // A stream is closed through another channel, so its end may arrive before its opening.
             Command::Open(_, _, ended) if ended.is_cancelled() => {}
             Command::Open(outbox, stream, _) => self.core.open(stream, outbox),
             Command::Create(stream, asked) => self.create(stream, *asked),
@@ -312,7 +310,7 @@ impl HubTask {
         }
     }
 
-    fn create(&mut self, stream: u64, Asked { request, who, now }: Asked) {
+    fn create(&mut self, stream: u64, CreateRequest { request, who, now }: CreateRequest) {
         let machine = self.node.machine();
         self.core.set_compacted(machine.store.compacted());
         let allowed = who.and_then(|who| {
@@ -334,8 +332,8 @@ impl HubTask {
         }
     }
 
-    /// Ends the watches whose users have lost their permission. Must be called after changes are read and before they
-    /// are handed out: the loss was applied before any change that the user must not see.
+    /// Ends the watches whose users have lost their permission. Call this after changes are read and before they are
+    /// dispatched: the revocation was applied before any change that the user must not see.
     fn reconsider(&mut self) {
         if self.auth.has_changed().unwrap_or(false) {
             self.auth.borrow_and_update();
@@ -350,13 +348,13 @@ impl HubTask {
         self.core.reconsider(may);
     }
 
-    /// Hands out what has been applied since the last time. Returns true if that was not all.
+    /// Dispatches the next applied changes. Returns true if more are waiting.
     async fn read_history(&mut self) -> Result<bool, Fault> {
         if self.core.is_idle() {
             self.jump();
             return Ok(false);
         }
-        let Ok(changes) = self.tail.read(ITEMS_PER_TURN) else {
+        let Ok(changes) = self.tail.read(ITEMS_PER_STEP) else {
             self.jump();
             return Ok(true);
         };
@@ -376,16 +374,16 @@ impl HubTask {
             self.core.dispatch(&change.events, change.revision, encode);
         }
         previous.done()?;
-        Ok(changes.len() == ITEMS_PER_TURN)
+        Ok(changes.len() == ITEMS_PER_STEP)
     }
 
-    /// Skips to the newest change. Watchers that have missed some read them back from the store.
+    /// Skips to the newest change. Watchers that have missed changes catch up from the store.
     fn jump(&mut self) {
         let tip = self.tail.skip();
         self.core.fall_behind(tip);
     }
 
-    /// Feeds a slice of history to watchers that are behind. Returns true if there were any.
+    /// Sends one slice of history to unsynced watchers. Returns true if there were any.
     async fn read_back(&mut self) -> Result<bool, Fault> {
         let Some(from) = self.core.wanted() else {
             return Ok(false);
@@ -434,8 +432,8 @@ fn address(event: &Event) -> usize {
     std::ptr::from_ref(event).addr()
 }
 
-/// Loads the previous values for many events where that holds nobody up; for a few, [`Previous`] does it as they are
-/// handed out, unless it would have to wait. `None` if another store has taken the place of this one meanwhile.
+/// Loads previous values on a blocking thread, if they are many or the storage engine would block. Otherwise
+/// [`Previous`] loads them during dispatch. Returns `None` if a snapshot has replaced the store meanwhile.
 async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Loaded>, Fault> {
     let waits = !events.is_empty() && node.tables().keeps_readers_out();
     if !waits && events.len() < LOADED_INLINE {
@@ -451,7 +449,7 @@ async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Lo
         let mut loaded = Loaded::with_capacity_and_hasher(events.len(), FixedState::default());
         let mut bytes = 0;
         for event in &events {
-            if bytes >= MOST_LOADED_BYTES {
+            if bytes >= MAX_LOADED_BYTES {
                 break;
             }
             let before = event.revision() - 1;
@@ -560,22 +558,22 @@ mod tests {
     use crate::storage::Batch;
     use crate::storage::Table;
 
-    /// More is written than the hub hands out in one turn, and somebody watches already.
+    /// More is written than the hub dispatches in one step, while another watcher exists.
     #[tokio::test]
-    async fn a_watch_from_now_hears_nothing_that_was_answered_before() {
+    async fn a_new_watch_receives_no_earlier_write() {
         with_member("watch-from-now", async |node, _| {
             let (hub, mut task) = Hub::new(node, 1 << 20, false);
             let request = WatchCreateRequest {
                 key: "k".into(),
                 ..WatchCreateRequest::default()
             };
-            let (early, _heard) = hub.open(None, Arc::default()).await.expect("a hub");
+            let (early, _stream) = hub.open(None, Arc::default()).await.expect("a hub");
             early
                 .create(request.clone(), Ok(Who::Nobody), 1)
                 .await
                 .expect("a hub");
             task.turn().await.expect("a sound store");
-            let puts = (0..4 * ITEMS_PER_TURN).map(|_| {
+            let puts = (0..4 * ITEMS_PER_STEP).map(|_| {
                 let put = Command::Put(PutRequest {
                     key: "k".into(),
                     ..PutRequest::default()
@@ -584,13 +582,13 @@ mod tests {
             });
             assert!(join_all(puts).await.iter().all(Result::is_ok));
 
-            let (late, heard) = hub.open(None, Arc::default()).await.expect("a hub");
+            let (late, stream) = hub.open(None, Arc::default()).await.expect("a hub");
             let now = node.machine().store.revision();
             let created = late.create(request, Ok(Who::Nobody), now).await;
             created.expect("a hub");
             while task.turn().await.expect("a sound store") {}
-            let told = told(&heard).len();
-            assert_eq!(told, 1, "it is created, and hears of no old put");
+            let count = frames(&stream).len();
+            assert_eq!(count, 1, "it is created, and receives no old put");
         })
         .await;
     }
@@ -601,7 +599,7 @@ mod tests {
         with_member("watch-late", async |node, _| {
             let (hub, mut task) = Hub::new(node, 1 << 20, false);
             for is_compacted in [false, true] {
-                let (watch, heard) = hub.open(None, Arc::default()).await.expect("a hub");
+                let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
                 let now = node.machine().store.revision();
                 let created = watch.create(in_full(0), Ok(Who::Nobody), now).await;
                 created.expect("a hub");
@@ -616,35 +614,35 @@ mod tests {
                 }
                 while task.turn().await.expect("a sound store") {}
                 while task.read_back().await.expect("a sound store") {}
-                assert_eq!(told(&heard).len(), 2, "compacted: {is_compacted}");
+                assert_eq!(frames(&stream).len(), 2, "compacted: {is_compacted}");
                 put_names(node, 1).await;
                 while task.turn().await.expect("a sound store") {}
-                assert_eq!(told(&heard).len(), 1, "it goes on");
+                assert_eq!(frames(&stream).len(), 1, "it goes on");
             }
         })
         .await;
     }
 
-    fn told(heard: &Responses) -> Vec<Frame> {
+    fn frames(stream: &Responses) -> Vec<Frame> {
         let mut context = Context::from_waker(Waker::noop());
-        match heard.poll(&mut context, usize::MAX) {
+        match stream.poll(&mut context, usize::MAX) {
             Poll::Ready(Some(Ok(frames))) => frames,
             _ => panic!("no answer"),
         }
     }
 
-    fn responses(heard: &Responses) -> impl Iterator<Item = WatchResponse> {
-        told(heard).into_iter().map(|frame| {
+    fn responses(stream: &Responses) -> impl Iterator<Item = WatchResponse> {
+        frames(stream).into_iter().map(|frame| {
             let mut message = Joined::default();
             frame.encode(&mut message);
             WatchResponse::decode(message.finish()).expect("a response")
         })
     }
 
-    /// How many deletions were told with what the key was, which is its own name.
-    fn told_in_full(heard: &Responses) -> usize {
+    /// The number of deletions that were received. Each must have its previous value, which equals its key.
+    fn deletions_received(stream: &Responses) -> usize {
         let mut count = 0;
-        for response in responses(heard) {
+        for response in responses(stream) {
             for event in response.events.iter().filter(|event| event.r#type == 1) {
                 let (kv, previous) = (event.kv.as_ref(), event.prev_kv.as_ref());
                 assert_eq!(kv.map(|kv| &kv.key), previous.map(|kv| &kv.value));
@@ -654,7 +652,7 @@ mod tests {
         count
     }
 
-    /// All keys of the tests, with what they were.
+    /// A watch of all keys of the tests, with previous values.
     fn in_full(start_revision: i64) -> WatchCreateRequest {
         WatchCreateRequest {
             key: "k".into(),
@@ -665,17 +663,17 @@ mod tests {
         }
     }
 
-    /// A hub in which somebody watches all keys of the tests, with what they were.
+    /// A hub with one watch of all keys of the tests, with previous values.
     async fn watched(node: &Node) -> (HubTask, Responses) {
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
-        let (watch, heard) = hub.open(None, Arc::default()).await.expect("a hub");
+        let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
         let created = watch.create(in_full(0), Ok(Who::Nobody), 1).await;
         created.expect("a hub");
         task.turn().await.expect("a sound store");
-        (task, heard)
+        (task, stream)
     }
 
-    /// Puts keys that have their names as values, and leaves them to the engine alone.
+    /// Puts keys that have their names as values, and flushes them to the storage engine.
     async fn put_names(node: &Node, keys: usize) {
         let puts = (0..keys).map(|key| {
             let put = Command::Put(PutRequest {
@@ -718,14 +716,14 @@ mod tests {
             node.tables().write(damage, node.status().applied);
 
             let (hub, mut task) = Hub::new(node, 1 << 20, false);
-            let (watch, heard) = hub.open(None, Arc::default()).await.expect("a hub");
+            let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
             for start_revision in [2, 3] {
                 let created = watch.create(in_full(start_revision), Ok(Who::Nobody), 4);
                 created.await.expect("a hub");
             }
             while task.turn().await.expect("a sound store") {}
             while task.read_back().await.expect("damage is no failure") {}
-            let responses = responses(&heard).filter(|it| !it.created);
+            let responses = responses(&stream).filter(|it| !it.created);
             let received: Vec<_> = responses
                 .map(|it| (it.watch_id, it.compact_revision, it.events.len()))
                 .collect();
@@ -734,9 +732,9 @@ mod tests {
         .await;
     }
 
-    /// So many that they are loaded aside: for one who watches already, and for one who reads back.
+    /// The values are loaded on a blocking thread, first for a synced watcher and then for an unsynced one.
     #[tokio::test]
-    async fn many_deletions_come_with_what_was_deleted() {
+    async fn a_large_deletion_has_all_previous_values() {
         const KEYS: usize = 4 * LOADED_INLINE;
         with_member("previous-values", async |node, _| {
             let (hub, mut task) = Hub::new(node, 1 << 20, false);
@@ -747,31 +745,31 @@ mod tests {
             put_names(node, KEYS).await;
             delete_names(node).await;
             while task.turn().await.expect("a sound store") {}
-            assert_eq!(told_in_full(&at_tip), KEYS);
+            assert_eq!(deletions_received(&at_tip), KEYS);
 
             let (late, behind) = hub.open(None, Arc::default()).await.expect("a hub");
             let created = late.create(in_full(2), Ok(Who::Nobody), 1).await;
             created.expect("a hub");
             while task.turn().await.expect("a sound store") {}
             while task.read_back().await.expect("a sound store") {}
-            assert_eq!(told_in_full(&behind), KEYS);
+            assert_eq!(deletions_received(&behind), KEYS);
         })
         .await;
     }
 
-    /// A few, and so many that they are loaded aside.
+    /// First a few values, then enough for a blocking thread.
     #[tokio::test]
-    async fn what_is_cached_is_told_without_the_engine() {
+    async fn cached_previous_values_need_no_disk_read() {
         let held = Held::default();
         with_member_on(held.clone(), 1 << 20, "cached-values", async |node, _| {
-            let (mut task, heard) = watched(node).await;
+            let (mut task, stream) = watched(node).await;
             for keys in [3, 4 * LOADED_INLINE] {
                 put_names(node, keys).await;
                 held.reads.store(true, Ordering::SeqCst);
                 delete_names(node).await;
                 while task.turn().await.expect("a sound store") {}
                 held.reads.store(false, Ordering::SeqCst);
-                assert_eq!(told_in_full(&heard), keys);
+                assert_eq!(deletions_received(&stream), keys);
             }
         })
         .await;
@@ -803,22 +801,22 @@ mod tests {
         .await;
     }
 
-    /// It is let go by the thread that would wait for it.
+    /// The test releases the engine on the runtime thread, so the hub must not block that thread.
     #[tokio::test]
-    async fn an_engine_that_keeps_readers_out_holds_up_the_hub_alone() {
+    async fn a_blocked_engine_does_not_block_the_runtime() {
         let held = Held::default();
         with_member_on(held.clone(), 0, "held-values", async |node, _| {
-            let (mut task, heard) = watched(node).await;
+            let (mut task, stream) = watched(node).await;
             put_names(node, 3).await;
             held.reads.store(true, Ordering::SeqCst);
             delete_names(node).await;
-            let told = async { while task.turn().await.expect("a sound store") {} };
+            let dispatch = async { while task.turn().await.expect("a sound store") {} };
             let let_go = async {
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 held.reads.store(false, Ordering::SeqCst);
             };
-            tokio::join!(told, let_go);
-            assert_eq!(told_in_full(&heard), 3);
+            tokio::join!(dispatch, let_go);
+            assert_eq!(deletions_received(&stream), 3);
         })
         .await;
     }

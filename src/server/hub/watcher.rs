@@ -1,7 +1,6 @@
-//! One watcher: what it wants to hear, from which revision on, and where it stands.
+//! One watcher: its key range, its filters and its position.
 //!
-//! It is a cursor: `next` is the first revision that it has not been given. Whether that makes it one at the tip or one
-//! behind is for `core.rs`, which has a list of each.
+//! `next` is the first revision that it has not received. `core.rs` decides from it whether the watcher is synced.
 
 use std::sync::Arc;
 
@@ -22,11 +21,11 @@ use crate::util::metrics;
 /// Where a watcher is listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// In `Core::matching`: hears of each change as it comes.
+    /// Synced: in `Core::matching`, and receives each new change.
     Tip,
-    /// In `Core::behind`, by its `next`, which is not after the tip.
+    /// Unsynced: in `Core::behind`. Its `next` is not after the tip.
     Behind,
-    /// In neither: what it needs next was compacted.
+    /// In neither, because its next revision was compacted.
     Dead,
 }
 
@@ -35,14 +34,14 @@ pub struct Watcher {
     pub outbox: Arc<Outbox>,
     pub watch_id: i64,
     pub range: KeyRange,
-    /// Whose permissions count; `None` stands for `Who::Nobody`.
+    /// The user whose permissions apply; `None` stands for `Who::Nobody`.
     pub who: Option<Arc<Who>>,
-    /// The revision of the store when the watch was asked for, or the requested start if that is later. No progress
-    /// below it is reported.
+    /// The store's revision when the request arrived, or the start revision if that is later. No progress below it is
+    /// reported.
     pub start: i64,
     pub next: i64,
     pub state: State,
-    /// In which part of `Core::behind` it is.
+    /// Its queue in `Core::behind`.
     pub part: usize,
     puts: bool,
     deletes: bool,
@@ -54,7 +53,7 @@ pub struct Watcher {
     _place: WatchPlace,
 }
 
-/// The keys that a request wants to watch. An empty key stands for the first one.
+/// The key range of a watch request. An empty key stands for the lowest key.
 pub fn range(request: &WatchCreateRequest) -> KeyRange {
     let key: &[u8] = match &request.key[..] {
         [] => b"\0",
@@ -108,8 +107,8 @@ impl Watcher {
         self.state == State::Behind && self.next == next
     }
 
-    /// Returns true if the watcher has heard everything up to `tip`, and is not still to begin.
-    pub fn is_told(&self, tip: i64) -> bool {
+    /// Returns true if the watcher has received all events up to `tip`, and does not start in the future.
+    pub fn is_synced(&self, tip: i64) -> bool {
         self.state == State::Tip && self.start <= tip
     }
 

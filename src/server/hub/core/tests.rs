@@ -1,4 +1,4 @@
-//! Who hears what, as lines: what each response of a stream says.
+//! Tests of the hub's core. Each response of a stream is rendered as a line of text.
 
 use std::task::Context;
 use std::task::Poll;
@@ -83,7 +83,7 @@ impl Bench {
         }
     }
 
-    /// Slices of `revisions` until nobody wants more.
+    /// Serves slices of `revisions` until no watcher needs more.
     fn catch_up(&mut self, revisions: i64) {
         while let Some(from) = self.core.wanted() {
             if from < self.compacted {
@@ -102,7 +102,7 @@ impl Bench {
         }
     }
 
-    /// What the stream sends, as text, until it has nothing more.
+    /// All queued responses of the stream, as text.
     fn read(&mut self) -> Vec<String> {
         let mut cx = Context::from_waker(Waker::noop());
         let mut said = Vec::new();
@@ -147,11 +147,11 @@ fn tell(response: &WatchResponse) -> String {
     format!("{} {what} rev {revision}", response.watch_id)
 }
 
-/// The revisions that each watcher has heard of, as they came.
+/// The revisions that each watcher has received, in order.
 fn heard(lines: &[String]) -> HashMap<i64, Vec<i64>> {
     let mut heard: HashMap<i64, Vec<i64>> = HashMap::new();
     for line in lines {
-        let (id, told) = line.split_once(' ').expect("an id and what it is told");
+        let (id, told) = line.split_once(' ').expect("an id and a response");
         let revisions = told.split(' ').filter_map(|word| word.strip_prefix("a@"));
         heard
             .entry(id.parse().expect("an id"))
@@ -162,7 +162,7 @@ fn heard(lines: &[String]) -> HashMap<i64, Vec<i64>> {
 }
 
 #[test]
-fn a_watcher_at_the_tip_hears_its_keys_one_response_a_revision() {
+fn a_synced_watcher_gets_one_response_per_revision() {
     let mut bench = Bench::new();
     bench.write("a");
     bench.create("a", 0);
@@ -185,7 +185,7 @@ fn a_watcher_at_the_tip_hears_its_keys_one_response_a_revision() {
 }
 
 #[test]
-fn history_comes_in_slices_and_runs_on_into_live_events() {
+fn history_is_sent_in_slices_before_live_events() {
     let mut bench = Bench::new();
     for _ in 0..4 {
         bench.write("a");
@@ -222,7 +222,7 @@ fn a_slow_stream_falls_behind_and_misses_nothing() {
 }
 
 #[test]
-fn many_watchers_of_a_slow_stream_hear_everything_once() {
+fn watchers_of_a_slow_stream_get_each_event_once() {
     const LAST: i64 = 3000;
     let mut bench = Bench::new();
     for _ in 0..=LAST {
@@ -238,13 +238,13 @@ fn many_watchers_of_a_slow_stream_hear_everything_once() {
     for id in 0..LAST {
         assert_eq!(heard[&id], [2, 3, 4], "watcher {id}");
     }
-    assert!(heard[&LAST].is_empty(), "it is only told that it has ended");
+    assert!(heard[&LAST].is_empty(), "it only gets its cancellation");
     assert!(bench.core.behind.iter().all(Backlog::is_empty));
 }
 
-/// Nothing is sent because of them, so the stream has no cause to report that it can take more.
+/// These watchers match no event, so their stream never reports that it has drained.
 #[test]
-fn watchers_that_want_nothing_stop_no_others() {
+fn watchers_without_events_do_not_block_others() {
     let mut bench = Bench::new();
     let deaf = WatchCreateRequest {
         filters: vec![FilterType::Noput as i32],
@@ -260,9 +260,9 @@ fn watchers_that_want_nothing_stop_no_others() {
     assert_eq!(heard[&(2 * WATCHERS_PER_SLICE as i64)], [2]);
 }
 
-/// Each of them may have to be read from the disk.
+/// Each previous value may need a disk read.
 #[test]
-fn previous_values_are_wanted_only_by_those_who_ask() {
+fn previous_values_are_loaded_only_for_prev_kv_watchers() {
     let mut bench = Bench::new();
     let asking = |key, start| WatchCreateRequest {
         range_end: Vec::new(),
@@ -293,7 +293,7 @@ fn previous_values_are_wanted_only_by_those_who_ask() {
 }
 
 #[test]
-fn a_hub_that_lost_its_place_reads_back() {
+fn watchers_catch_up_after_the_hub_skips_history() {
     let mut bench = Bench::new();
     bench.create("a", 0);
     bench.read();
@@ -305,11 +305,11 @@ fn a_hub_that_lost_its_place_reads_back() {
     assert_eq!(bench.read(), ["0 a@2 a@3 a@4 rev 4"]);
 }
 
-/// Most of these watchers want nothing: to send so much to all would take long here.
+/// Most of these watchers filter out all events, to keep the test fast.
 #[test]
-fn a_large_deletion_is_told_to_some_watchers_at_a_time() {
+fn a_large_deletion_is_sent_to_watchers_in_groups() {
     const KEYS: usize = 10_000;
-    const AT_ONCE: usize = MOST_PAIRS / KEYS;
+    const AT_ONCE: usize = MAX_PAIRS / KEYS;
     let mut bench = Bench::new();
     let deaf = WatchCreateRequest {
         filters: vec![FilterType::Noput as i32, FilterType::Nodelete as i32],
@@ -344,8 +344,8 @@ fn a_large_deletion_is_told_to_some_watchers_at_a_time() {
 
 /// One watch begins far back, the other one has missed the newest revision.
 #[test]
-fn who_has_missed_little_does_not_wait_for_a_long_history() {
-    const LAST: i64 = 2 * FEW_REVISIONS;
+fn a_short_history_does_not_wait_for_a_long_one() {
+    const LAST: i64 = 2 * SHORT_HISTORY_REVISIONS;
     let mut bench = Bench::new();
     bench.core.fall_behind(LAST);
     bench.create("a", 2);
@@ -361,9 +361,9 @@ fn who_has_missed_little_does_not_wait_for_a_long_history() {
 
 /// One watch begins far back, many have missed a large deletion, and the last one has missed the put after it.
 #[test]
-fn who_has_missed_little_does_not_wait_for_a_large_deletion() {
+fn a_short_history_does_not_wait_for_a_large_deletion() {
     const KEYS: usize = 10_000;
-    const LAST: i64 = 2 * FEW_REVISIONS;
+    const LAST: i64 = 2 * SHORT_HISTORY_REVISIONS;
     let mut bench = Bench::new();
     bench.history.push(Bench::event("a", LAST));
     bench.core.fall_behind(LAST);
@@ -371,7 +371,7 @@ fn who_has_missed_little_does_not_wait_for_a_large_deletion() {
         filters: vec![FilterType::Noput as i32, FilterType::Nodelete as i32],
         ..Bench::request("", 0)
     };
-    for _ in 0..3 * MOST_PAIRS / KEYS {
+    for _ in 0..3 * MAX_PAIRS / KEYS {
         bench.core.create(1, &deaf, None, LAST);
     }
     bench.read();
@@ -471,7 +471,7 @@ fn a_watch_that_there_is_no_room_for_is_refused() {
 }
 
 #[test]
-fn an_id_used_again_hears_nothing_of_its_last_owner() {
+fn a_reused_id_gets_no_events_of_its_former_watch() {
     let mut bench = Bench::new();
     bench.write("a");
     bench.write("b");
@@ -545,9 +545,9 @@ fn a_stream_knows_how_many_of_its_watchers_are_at_the_tip() {
     assert!(bench.core.is_idle());
 }
 
-/// The store is at revision 4, and the hub has handed out nothing of it.
+/// The store is at revision 4, and the hub has dispatched none of its changes.
 #[test]
-fn what_was_written_before_a_create_is_no_news() {
+fn writes_before_a_create_are_not_reported() {
     let mut bench = Bench::new();
     bench.create("a", 0);
     bench.core.create(1, &Bench::request("a", 0), None, 4);
@@ -578,7 +578,7 @@ fn what_was_written_before_a_create_is_no_news() {
 }
 
 #[test]
-fn ticks_tell_idle_watchers_only() {
+fn progress_notifications_go_to_idle_watchers_only() {
     let mut bench = Bench::new();
     let request = WatchCreateRequest {
         progress_notify: true,
