@@ -1,7 +1,7 @@
-//! Do the records say what the index says? Asked in the background, for a start reads few of them.
+//! Compares the stored records with the index. This runs in the background, because startup reads few records.
 //!
-//! Between two revisions, each record must be a version that the index holds, and there must be as many
-//! as were counted. A missing record, a strange one, or one that does not match its checksum is damage.
+//! In a range of revisions, each record must be a version in the index, and their number must match the count. A record
+//! that is missing, unknown to the index, or fails its checksum is damage.
 
 use super::Store;
 use super::compact::Sizes;
@@ -12,10 +12,10 @@ use crate::error::Fault;
 use crate::storage;
 use crate::storage::View;
 
-/// Records of one audit, unless a thousand revisions have more. Reclaiming waits for it.
-const MOST_RECORDS: u64 = 16_384;
+/// Records of one audit, unless a block of 1024 revisions has more. Reclaiming waits for the audit.
+const MAX_RECORDS: u64 = 16_384;
 
-/// An audit on its way: alternately [`read`](Audit::read) without a lock and [`feed`](Audit::feed).
+/// A running audit. Alternate between [`read`](Audit::read) without a lock and [`feed`](Audit::feed).
 pub struct Audit {
     from: i64,
     to: i64,
@@ -26,17 +26,17 @@ pub struct Audit {
     _pause: Pin,
 }
 
-/// What comes after an audit.
+/// The result of [`Audit::start`].
 pub enum Next {
     Begun(Audit),
-    /// Something is being reclaimed; ask again.
+    /// A compaction is being reclaimed; try again later.
     Later,
-    /// There are no more.
+    /// All records were audited.
     Done,
 }
 
 impl Audit {
-    /// Begins with the records from revision `from` on, if that is not behind `last`.
+    /// Begins with the records from revision `from` on, unless `from` is after `last`.
     pub fn start(store: &Store, from: i64, last: i64) -> Next {
         if from > last {
             return Next::Done;
@@ -47,7 +47,7 @@ impl Audit {
         let first = Sizes::number(from);
         let (mut expected, mut end) = (0, None);
         for (number, block) in store.sizes.blocks(first, usize::MAX) {
-            if expected > 0 && expected + block.records > MOST_RECORDS {
+            if expected > 0 && expected + block.records > MAX_RECORDS {
                 break;
             }
             expected += block.records;
@@ -76,7 +76,7 @@ impl Audit {
         Ok(())
     }
 
-    /// Compares the page that was read. At the end, returns the revision to go on with.
+    /// Compares the page that was read. After the last page, returns the revision at which the next audit begins.
     pub fn feed(&mut self, store: &Store) -> storage::Result<Option<i64>> {
         let Some(page) = self.page.take() else {
             return match self.found == self.expected {

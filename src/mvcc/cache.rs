@@ -1,12 +1,12 @@
-//! Values kept in memory within a byte budget: those just written, and those read back.
+//! Caches values within a byte budget: those that were written recently, and those that were read from disk.
 //!
-//! [`Cache`] is a ring of equal chunks: values are appended as they are written, and when the budget is
-//! used up the oldest chunk is given up whole. A handle is a position in everything ever appended, so one
-//! that points before the oldest chunk is a miss, and none can point at another key's value.
+//! [`Cache`] is a ring of equal chunks. Values are appended when they are written. When the budget is used up, the
+//! oldest chunk is evicted. A handle is a position among all bytes that were ever appended. An old handle is therefore
+//! a cache miss, and never points at the value of another key.
 //!
-//! A key that is read often and written never leaves the ring. [`Reread`] keeps what had to be read from
-//! the tables, by revision; a revision never changes, so nothing in it is ever out of date. The ring has all of
-//! the budget that this does not use.
+//! A key that is often read but not written again drops out of the ring. [`Reread`] caches records that were read from
+//! the tables, by revision. A revision never changes, so they need no invalidation. The ring uses the rest of the
+//! budget.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -30,14 +30,14 @@ use crate::storage::View;
 
 /// Chunks are this large, or an eighth of a small budget.
 const CHUNK_BYTES: usize = 1 << 20;
-/// With less than this a cache holds too few values to be worth its trouble.
+/// Smaller chunks would hold too few values to be useful.
 const SMALLEST_CHUNK: usize = 1 << 10;
 const _: () = assert!(SMALLEST_CHUNK < CHUNK_BYTES);
 
-/// Set in the handle of a version that may hang on a lease, which its value or its record tells.
+/// Set in the handle of a version that may have a lease. The lease ID is in the cached value or in the record.
 const LEASED: u64 = 1 << 63;
 
-/// One part in this many of the budget is for values read back.
+/// [`Reread`] may use the budget divided by this.
 const REREAD_SHARE: usize = 4;
 
 pub struct Cache {
@@ -50,7 +50,7 @@ pub struct Cache {
 }
 
 impl Cache {
-    /// Makes a cache that never holds more than `budget` bytes; a tiny budget holds nothing.
+    /// Creates a cache of at most `budget` bytes. With a very small budget, nothing is cached.
     pub fn new(budget: usize) -> Cache {
         let chunk = (budget / 8).clamp(SMALLEST_CHUNK, CHUNK_BYTES);
         let chunk_bits = chunk.ilog2();
@@ -64,7 +64,7 @@ impl Cache {
         }
     }
 
-    /// Keeps a value and says where. Values larger than a chunk are not kept.
+    /// Caches a value and returns its handle. Values larger than a chunk are not cached.
     pub fn push(&mut self, lease: i64, value: &[u8]) -> Handle {
         let header = encoded_len_varint(lease as u64) + encoded_len_varint(value.len() as u64);
         let size = header + value.len();
@@ -111,7 +111,7 @@ impl Cache {
         record::decode(at, kv).ok()
     }
 
-    /// Returns the lease that comes with `handle`, unless only the record can tell.
+    /// The lease of the version at `handle`. Returns `None` if it has to be read from the record.
     pub fn lease(&self, handle: Handle) -> Option<i64> {
         match handle.get() & LEASED {
             0 => Some(0),
@@ -119,12 +119,12 @@ impl Cache {
         }
     }
 
-    /// For values that are not here any more.
+    /// A reader for values that are not in the ring.
     pub fn reader(&self) -> Reader {
         Reader::new(&self.reread)
     }
 
-    /// The same for an answer that may be about the keys only.
+    /// Like [`Cache::reader`], but omits values if the request has `keys_only`.
     pub fn reader_for(&self, request: &RangeRequest) -> Reader {
         Reader {
             keys_only: request.keys_only,
@@ -132,12 +132,12 @@ impl Cache {
         }
     }
 
-    /// Bytes held, those in chunks that are not full among them.
+    /// The memory of the cache in bytes. A chunk counts fully even if it is not full.
     pub fn bytes(&self) -> usize {
         (self.chunks.len() << self.chunk_bits) + self.reread.bytes()
     }
 
-    /// The chunks there may be.
+    /// The maximum number of chunks.
     fn capacity(&self) -> usize {
         self.budget.saturating_sub(self.reread.bytes()) >> self.chunk_bits
     }
@@ -155,23 +155,23 @@ impl Cache {
     }
 }
 
-/// Records that were read from the tables. When there are too many, any one goes: lists that are read again and
-/// again find most of their values, where with the oldest out first they would find none.
+/// Records that were read from the tables. Eviction is random: a repeated scan that is larger than the cache then still
+/// gets many hits. With LRU it would get none.
 pub struct Reread {
     budget: usize,
-    /// The records, shared by all requests that read; held for one of them at a time.
+    /// Shared by all reads, and locked for one record at a time.
     kept: Mutex<Kept>,
 }
 
 struct Kept {
-    /// Encoded `KeyValue`s. Revisions are given out here, so nobody can choose them to collide.
+    /// Encoded `KeyValue`s. The store assigns the revisions, so clients cannot choose them to collide.
     kvs: HashMap<Revision, Bytes, FixedState>,
     revisions: Vec<Revision>,
     bytes: usize,
     random: fastrand::Rng,
 }
 
-/// What a kept record takes beside its bytes.
+/// Bytes that a cached record takes in addition to its own.
 const KEPT_OVERHEAD: usize = 120;
 
 impl Reread {
@@ -182,7 +182,7 @@ impl Reread {
                 kvs: HashMap::default(),
                 revisions: Vec::new(),
                 bytes: 0,
-                // Nobody gains from guessing it, and a simulation repeats itself.
+                // The seed is no secret, and a fixed one keeps simulations deterministic.
                 random: fastrand::Rng::with_seed(0),
             }),
         }
@@ -193,7 +193,7 @@ impl Reread {
     }
 
     fn keep(&self, at: Revision, kv: &Bytes) {
-        // A slice would keep all that it is a part of.
+        // A slice would keep its whole buffer alive.
         let kv = Bytes::copy_from_slice(kv);
         let size = kv.len() + KEPT_OVERHEAD;
         let mut kept = self.kept.lock();
@@ -212,12 +212,12 @@ impl Reread {
     }
 }
 
-/// Reads records for one request. Half of what is kept may change for it, so that a request for everything does
-/// not cost the others all of theirs, nor itself the trouble.
+/// Reads records for one request. The request may replace half of the cached records at most, so that a full scan does
+/// not evict all records of other clients.
 pub struct Reader {
     reread: Arc<Reread>,
     room: usize,
-    /// Values are not shown.
+    /// The response omits values.
     pub keys_only: bool,
 }
 
@@ -245,7 +245,7 @@ impl Reader {
         Ok(kv)
     }
 
-    /// The same as the answer to the request shows it.
+    /// Like [`Reader::load`], but without the value if `keys_only` is set.
     pub fn shown(&mut self, view: &dyn View, at: Revision) -> storage::Result<Bytes> {
         if !self.keys_only {
             return self.load(view, at);
@@ -255,7 +255,7 @@ impl Reader {
         Ok(kv.encode_to_vec().into())
     }
 
-    /// The same, decoded.
+    /// Like [`Reader::load`], but decoded.
     pub fn load_kv(&mut self, view: &dyn View, at: Revision) -> storage::Result<KeyValue> {
         record::decode(at, self.load(view, at)?)
     }
@@ -291,7 +291,7 @@ mod tests {
         (tables, at)
     }
 
-    /// What one of them takes.
+    /// The memory of one cached record.
     const KEPT: usize = 113 + KEPT_OVERHEAD;
 
     #[test]
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_does_not_fit_finds_most_of_what_is_kept() {
+    fn a_scan_larger_than_the_cache_still_gets_hits() {
         let (tables, at) = written(100);
         let reread = Arc::new(Reread::new(80 * KEPT));
         let nothing = Memory::new();
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn one_request_changes_no_more_than_half_of_what_is_kept() {
+    fn one_request_evicts_half_of_the_records_at_most() {
         let (tables, at) = written(400);
         let reread = Arc::new(Reread::new(100 * KEPT));
         let nothing = Memory::new();
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_found_until_its_chunk_is_given_up() {
+    fn a_value_is_found_until_its_chunk_is_evicted() {
         let mut cache = Cache::new(16 << 10);
         let handles: Vec<_> = (0..1000i64)
             .map(|i| cache.push(-i, format!("value {i}").repeat(5).as_bytes()))
@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_back_takes_its_room_from_the_ring() {
+    fn loaded_records_take_their_memory_from_the_ring() {
         const BUDGET: usize = 64 << 10;
         let (tables, at) = written(400);
         let mut cache = Cache::new(BUDGET);
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_not_kept() {
+    fn a_value_larger_than_a_chunk_is_not_cached() {
         let mut cache = Cache::new(8 << 10);
         assert_eq!(cache.push(0, &[1; 1025]), Handle::BARE);
         let handle = cache.push(0, &[1; 1000]);
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn no_handle_finds_nothing() {
+    fn empty_handles_are_cache_misses() {
         let mut cache = Cache::new(1 << 20);
         let nothing = |cache: &Cache| {
             let mut none = [Handle::NONE, Handle::BARE].into_iter();
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_told_as_long_as_its_value_is_there_and_none_for_ever() {
+    fn an_evicted_handle_still_shows_that_a_key_has_no_lease() {
         for budget in [0, 16 << 10] {
             let mut cache = Cache::new(budget);
             let (leased, bare) = (cache.push(3, b"x"), cache.push(0, b"x"));

@@ -1,9 +1,8 @@
-//! The index as a stream of blocks, and back: so that a start need not read every record.
+//! Writes the index as a stream of blocks and reads it again, so that startup need not read every record.
 //!
-//! A [`Checkpoint`] holds, of every key, the versions up to one revision, and the lease it hangs on. It is
-//! made in slices between which writing goes on; reclaiming waits. What it says about a key that changes
-//! meanwhile is out of date, which does no harm: whoever restores from it goes on with the records behind
-//! that revision, and those name every such key.
+//! A [`Checkpoint`] has the versions of each key up to one revision, and the key's lease. It is written in slices.
+//! Writes continue meanwhile, and reclaiming waits. The lease of a key that changes meanwhile may be wrong. This is
+//! harmless: a restore then reads the records after the revision, and they include every such key.
 //!
 //! ```text
 //! head     H, revision, records and bytes of the last size block
@@ -14,8 +13,7 @@
 //! end      E, keys and versions
 //! ```
 //!
-//! All numbers are varints. A key with many versions comes in several pieces. Whoever keeps the blocks
-//! gives them checksums.
+//! All numbers are varints. A key with many versions has several pieces. `storage/checkpoint.rs` adds the checksums.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -39,7 +37,7 @@ use crate::error::Fault;
 use crate::storage;
 use crate::storage::View;
 
-/// Bytes of keys that make a block full, and most keys visited for one.
+/// A block of keys ends at this size, or after this many keys were visited.
 const BLOCK_BYTES: usize = 64 << 10;
 const BLOCK_KEYS: usize = 2048;
 
@@ -55,7 +53,7 @@ const HELD: u8 = b'T';
 const KEYS: u8 = b'K';
 const END: u8 = b'E';
 
-/// What comes next.
+/// The next block to write.
 enum Stage {
     Head,
     /// From this block number on.
@@ -66,23 +64,23 @@ enum Stage {
     Done,
 }
 
-/// From `key` on; of that key itself, the versions after `after`.
+/// Continues at `key`, with its versions after `after`.
 #[derive(Default)]
 struct Cursor {
     key: Vec<u8>,
     after: Revision,
 }
 
-/// A checkpoint in the making.
+/// A checkpoint that is being written.
 pub struct Checkpoint {
     revision: i64,
-    /// As it is when the checkpoint begins; the blocks before it do not change while reclaiming waits.
+    /// The newest size block when the checkpoint began. Earlier blocks do not change while reclaiming waits.
     last_block: Block,
     unindexed: Vec<Revision>,
     stage: Stage,
     keys: u64,
     versions: u64,
-    /// How many records it has that the checkpoint before it had not.
+    /// The number of records between the previous checkpoint and this one.
     covers: u64,
     _pause: Pin,
 }
@@ -110,7 +108,7 @@ impl Checkpoint {
         self.revision
     }
 
-    /// Makes the next block; `None` after the last one. `lease` tells on which lease a key hangs, or 0.
+    /// Returns the next block; `None` after the last one. `lease` returns the lease of a key, or 0.
     pub fn block(&mut self, store: &Store, lease: &dyn Fn(&[u8]) -> i64) -> Option<Vec<u8>> {
         match &mut self.stage {
             Stage::Head => {
@@ -243,13 +241,13 @@ fn put_versions(out: &mut Vec<u8>, versions: &[Version]) {
 }
 
 impl Store {
-    /// From now on a restart may begin with this checkpoint, or with the one before.
+    /// Call before the checkpoint's file is put in place. A restart may then find this checkpoint or the previous one.
     pub fn publish_checkpoint(&mut self, checkpoint: &Checkpoint) {
         let revision = checkpoint.revision();
         self.compactor.checkpoint.get_or_insert(revision);
     }
 
-    /// A restart will begin with this checkpoint: what was held back for it may go.
+    /// Call when the file is in place. Tombstones that were held back for the previous checkpoint can then be deleted.
     pub fn checkpoint_published(&mut self, checkpoint: &Checkpoint) {
         self.compactor.checkpoint = Some(checkpoint.revision());
         self.since_checkpoint -= checkpoint.covers;
@@ -266,7 +264,7 @@ impl Store {
     }
 }
 
-/// A checkpoint that was read back to its end.
+/// A checkpoint that was read completely.
 pub struct Loaded {
     pub(super) revision: i64,
     pub(super) index: Index,
@@ -275,13 +273,13 @@ pub struct Loaded {
     leases: Vec<(Vec<u8>, i64)>,
 }
 
-/// Gives the next block, or `None` after the last.
+/// Returns the next block, or `None` after the last.
 pub type Blocks<'a> = dyn FnMut() -> storage::Result<Option<Vec<u8>>> + 'a;
 
 impl Loaded {
     /// Reads a checkpoint of the store that has these tables.
     ///
-    /// Anything but blocks in the order in which [`Checkpoint`] makes them is damage.
+    /// Blocks that are not in the order in which [`Checkpoint`] writes them are damage.
     pub fn read(blocks: &mut Blocks<'_>, view: &dyn View) -> storage::Result<Loaded> {
         let compacted = Compactor::restore(view)?.compacted;
         let mut reading = Reading::default();
@@ -304,12 +302,12 @@ impl Loaded {
         })
     }
 
-    /// The newest revision it knows.
+    /// The newest revision in the checkpoint.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Lets the index know for which keys a record has to tell the lease.
+    /// Marks the keys that have a lease in the index. Their lease has to be read from their record.
     pub(super) fn mark_leased(&mut self) {
         for (key, _) in &self.leases {
             if let Some((newest, _)) = self.index.get(key) {
@@ -318,7 +316,7 @@ impl Loaded {
         }
     }
 
-    /// The keys that hung on a lease, unless a later record says otherwise.
+    /// The keys that had a lease. Later records take precedence.
     pub fn leases(&self) -> impl Iterator<Item = (&[u8], i64)> {
         self.leases.iter().map(|(key, lease)| (&key[..], *lease))
     }

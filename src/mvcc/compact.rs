@@ -1,13 +1,12 @@
-//! Forgetting the past: at once for readers, in small steps for the disk.
+//! Compaction: takes effect at once for reads, and frees disk space in small steps.
 //!
-//! A compaction first moves the revision below which reads are refused. Later, slice by slice, the
-//! versions nobody can see any more leave the index and the tables; a reader that began before holds a
-//! [`Pin`], and reclaiming stays below it. Both ends are recorded, so that an interrupted compaction goes
-//! on after a restart.
+//! A compaction first raises the revision below which reads are rejected. Later, the versions that are no longer
+//! visible are reclaimed in slices: they are removed from the index and the tables. A reader that began earlier holds a
+//! [`Pin`], and reclaiming stays below it. The start and the end are stored, so a compaction continues after a restart.
 //!
-//! A restart may begin with a checkpoint of the index, and then reads only the records after it. So the
-//! tombstones after the last checkpoint are held back: nothing else tells that their keys are gone. Another may
-//! have to read every record, whatever was reclaimed by then: no tombstone goes before what it deletes.
+//! A restart from a checkpoint of the index reads only the records after it. Tombstones after the last checkpoint are
+//! therefore held back: only they show that their keys were deleted. A restart without a checkpoint reads all records,
+//! so a tombstone is never deleted before the versions that it deletes.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -33,7 +32,7 @@ use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
 
-/// The revision below which reads are refused.
+/// The revision below which reads are rejected.
 const COMPACTED: &[u8] = b"mvcc/compacted";
 /// The last compaction whose records are all gone.
 const FINISHED: &[u8] = b"mvcc/compaction finished";
@@ -47,19 +46,19 @@ const SLICE_LEAVES: usize = 16;
 /// Records dropped in one slice.
 const SLICE_RECORDS: usize = 1024;
 
-/// How many times its idle size a slice may have under load. Twice as many records come with one hold of the lock
-/// when clients send long transactions.
-const MOST_TIMES_IDLE: usize = 128;
+/// The factor by which a slice may grow under write load. A slice then drops twice as many records as large
+/// transactions write while they hold the lock once.
+const MAX_SLICE_FACTOR: usize = 128;
 
 /// As many hashes of finished compactions as etcd remembers.
 const REMEMBERED_HASHES: usize = 10;
 
-/// What a slice of reclaiming achieved.
+/// The result of one slice of reclaiming.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// There is more to do at once.
     More,
-    /// A reader holds the rest back; try again when it may be gone.
+    /// A pin holds back the rest; try again later.
     Held,
     /// Everything that was compacted is reclaimed.
     Done,
@@ -72,34 +71,34 @@ struct Job {
     /// The compaction before it.
     previous: i64,
     hash: Option<HashKv>,
-    /// Some of its records may be gone: it was interrupted, and what is left has no hash of worth.
+    /// A restart has interrupted the job. Some records may be gone, so its hash cannot be computed.
     begun: bool,
 }
 
-/// Where the store stands between compacted and reclaimed.
+/// The progress of compactions.
 pub(super) struct Compactor {
     pub(super) compacted: i64,
     finished: i64,
-    /// Everything a compaction at this revision frees is freed in the index.
+    /// The index has been compacted up to this revision.
     reclaimed: i64,
-    /// What left the index, and not yet the tables. It takes less room than it took in the index.
+    /// Records that were removed from the index, but not yet from the tables. They take less memory here.
     doomed: Doomed,
     /// Records written since the last slice.
     pub(super) written: usize,
     jobs: VecDeque<Job>,
-    /// What the last finished compactions left behind; nothing of those whose hash nobody computed.
+    /// The hashes of the last finished compactions; `None` where no hash was computed.
     hashes: VecDeque<Option<HashKv>>,
-    /// What HashKV answered of late.
+    /// The last results of HashKV.
     answers: VecDeque<HashKv>,
     pins: Arc<Pins>,
     /// The revision of the checkpoint a restart would begin with.
     pub(super) checkpoint: Option<i64>,
-    /// Tombstones that left the index, but not the tables.
+    /// Tombstones that were removed from the index, but must stay in the tables for the checkpoint.
     pub(super) held: BTreeSet<Revision>,
 }
 
 impl Compactor {
-    /// Returns true while somebody reads what would have to go next.
+    /// Returns true while a pin protects the next records to reclaim.
     fn is_pinned(&self) -> bool {
         let lowest = self.pins.lowest();
         lowest.is_some_and(|lowest| lowest <= self.reclaimed.max(0))
@@ -145,7 +144,7 @@ impl Compactor {
         self.pins.pin(self.reclaimed.max(0))
     }
 
-    /// What is in the tables, but not in the index, in no order.
+    /// The records that are in the tables but not in the index, in no particular order.
     pub(super) fn unindexed(&self) -> Vec<Revision> {
         self.held
             .iter()
@@ -169,10 +168,10 @@ impl Compactor {
         self.jobs.pop_front();
         self.finished = job.revision;
         let mut answers = self.answers.iter();
-        let told = answers.find(|told| {
-            (told.hash_revision, told.compact_revision) == (job.revision, job.previous)
+        let answer = answers.find(|answer| {
+            (answer.hash_revision, answer.compact_revision) == (job.revision, job.previous)
         });
-        remember(&mut self.hashes, job.hash.or(told.copied()));
+        remember(&mut self.hashes, job.hash.or(answer.copied()));
     }
 }
 
@@ -189,7 +188,7 @@ impl Store {
         self.compactor.compacted
     }
 
-    /// The last compaction that is reclaimed to the end.
+    /// The last compaction that is reclaimed completely.
     pub fn compaction_finished(&self) -> i64 {
         self.compactor.finished
     }
@@ -212,13 +211,12 @@ impl Store {
         self.compactor.pins.pin(revision)
     }
 
-    /// Another store is about to take the place of this one, in memory and in the tables. Readers that are under
-    /// way learn it from their pins.
+    /// Call before a snapshot replaces this store and its tables. Running reads notice it through their pins.
     pub fn void_pins(&self) {
         self.compactor.pins.give_up();
     }
 
-    /// Compacts at `revision`: older revisions are refused from now on, and reclaimed by and by.
+    /// Compacts at `revision`. Older revisions are rejected from now on, and reclaimed later.
     pub fn compact(&mut self, batch: &mut Batch, revision: i64) -> Result<(), Error> {
         if revision <= self.compactor.compacted {
             return Err(ApiError::Compacted.into());
@@ -237,19 +235,19 @@ impl Store {
         Ok(())
     }
 
-    /// The scan that computes the hash etcd would remember of the next compaction.
+    /// A scan for the hash of the next compaction, which etcd also stores.
     ///
-    /// It must run before the compaction is reclaimed, which it holds back. Whoever does not need the hash
-    /// may go straight to [`Store::compact_slice`].
+    /// It must run before the compaction is reclaimed, and delays that. A caller that needs no hash can call
+    /// [`Store::compact_slice`] at once.
     pub fn compaction_hash(&self) -> Option<HashScan> {
         let job = self.compactor.jobs.front()?;
-        // With so many behind it, this one's hash would be forgotten before anyone could ask.
+        // With more compactions queued, this hash would be evicted before a client could request it.
         let timely = self.compactor.jobs.len() <= REMEMBERED_HASHES;
         let wanted = job.hash.is_none() && !job.begun && timely;
         wanted.then(|| HashScan::of_compaction(self, job.revision, job.previous))
     }
 
-    /// Gives back the result of [`Store::compaction_hash`].
+    /// Stores the result of [`Store::compaction_hash`].
     pub fn compaction_hashed(&mut self, hash: HashKv) {
         let mut jobs = self.compactor.jobs.iter_mut();
         if let Some(job) = jobs.find(|job| job.revision == hash.hash_revision) {
@@ -262,15 +260,15 @@ impl Store {
         self.compactor.hashes.iter().flatten().copied()
     }
 
-    /// Notes what HashKV answered: a compaction at that revision shall not change the answer, even if nobody
-    /// wants its hash.
+    /// Stores a result of HashKV. A compaction at that revision must not change the result, even if the hash of the
+    /// compaction is not computed.
     pub fn hash_answered(&mut self, hash: HashKv) {
         if !self.compactor.answers.contains(&hash) {
             remember(&mut self.compactor.answers, hash);
         }
     }
 
-    /// Reclaims a little. The batch may be written at any later time, in order with other such batches.
+    /// Reclaims one slice. The batch may be written later, but in order with the batches of other slices.
     pub fn compact_slice(&mut self) -> (Batch, Progress) {
         self.compact_at_most(usize::MAX)
     }
@@ -286,10 +284,10 @@ impl Store {
             return (batch, Progress::Held);
         }
         let target = job.revision.min(lowest);
-        // Twice what was written meanwhile, so that reclaiming gets done however fast writing is.
+        // Reclaims twice as many records as were written since the last slice, so that it finishes under any load.
         let share = (2 * std::mem::take(&mut self.compactor.written)).div_ceil(SLICE_RECORDS);
-        let share = share.clamp(1, MOST_TIMES_IDLE);
-        // Where one compaction follows the other, there is no better time for what the last ones held back.
+        let share = share.clamp(1, MAX_SLICE_FACTOR);
+        // If compactions follow each other without a pause, held tombstones would otherwise never be dropped.
         let held = self.release(records.min(share * SLICE_RECORDS));
         if !held.is_empty() {
             return (held, Progress::More);
@@ -319,7 +317,8 @@ impl Store {
         (batch, progress)
     }
 
-    /// Takes what nobody can see at `target` out of some leaves of the index. Its records go once all is out.
+    /// Removes the versions that are invisible at `target` from some leaves of the index. Their records are deleted
+    /// after the last leaf.
     fn free(&mut self, target: i64, leaves: usize) {
         let mut freed = Vec::new();
         let done =
@@ -338,7 +337,7 @@ impl Store {
     }
 }
 
-/// Keeps that everything before `revision` is compacted; a store restored from it has come at least that far.
+/// Stores that all revisions before `revision` are compacted. A restored store is at least at `revision`.
 pub fn begin_at(batch: &mut Batch, revision: i64) {
     batch.put(Table::Meta, COMPACTED, revision.to_be_bytes().to_vec());
 }
@@ -357,15 +356,15 @@ fn read(view: &dyn View, key: &'static [u8]) -> storage::Result<Option<i64>> {
 }
 
 impl Store {
-    /// Drops some of the tombstones that need not be held back any more; an empty batch is the last for now.
+    /// Drops some tombstones that need not be held back any more. An empty batch means that none can be dropped now.
     pub fn release_held(&mut self) -> Batch {
         self.release(SLICE_HELD)
     }
 
-    /// Drops up to `most` of them, unless what they delete may still have to go.
+    /// Drops up to `most` such tombstones, unless the versions that they delete may still be stored.
     fn release(&mut self, most: usize) -> Batch {
         let mut batch = Batch::default();
-        // Whoever reads all records must not miss a tombstone after it has seen what that deletes.
+        // A reader of all records must not see a version and then miss its tombstone.
         if self.compactor.is_pinned() {
             return batch;
         }
@@ -386,10 +385,10 @@ impl Store {
     }
 }
 
-/// How many bytes of records are stored, without remembering the size of each.
+/// The total size of the stored records, without the size of each.
 ///
-/// Sizes are summed over blocks of revisions. A freed record takes the mean of its block away, which is
-/// exact again once the block is empty.
+/// Sizes are summed over blocks of revisions. Freeing a record subtracts the mean size of its block. The sum is exact
+/// again once the block is empty.
 #[derive(Default)]
 pub(super) struct Sizes {
     blocks: BTreeMap<i64, Block>,
@@ -451,7 +450,6 @@ impl Sizes {
         self.blocks.insert(number, block);
     }
 
-    /// The number of records.
     pub(super) fn records(&self) -> u64 {
         self.records
     }

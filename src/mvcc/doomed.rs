@@ -1,21 +1,22 @@
-//! Records that a compaction has taken out of the index, and still has to delete from the tables.
+//! Records that a compaction has removed from the index, and still has to delete from the tables.
 //!
-//! It finds them in the order of keys, and deletes them in the order of revisions. The tables have that order too,
-//! so the engine changes each of its pages once, however many records go. No step sorts more than a run.
+//! They are found in key order, and deleted in revision order. The tables have that order too, so the storage engine
+//! rewrites each page once. To keep each step short, they are sorted in small runs that are then merged.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use super::Revision;
 
-/// Revisions sorted in one go: a tenth of a millisecond.
+/// Revisions that are sorted in one step, which takes 0.1 ms.
 const REVISIONS_PER_RUN: usize = 4096;
 
 #[derive(Default)]
 pub struct Doomed {
-    /// Each in falling order, so that the next one to go is the last. The newest run is still being filled.
+    /// Each run is in descending order, so that the next revision to delete is its last. The newest run may be
+    /// unsorted.
     runs: Vec<Vec<Revision>>,
-    /// The last revision of each run that has any, and which run that is. Filled once everything is there.
+    /// The lowest revision of each non-empty run, with the index of the run. Filled by [`Doomed::seal`].
     next: BinaryHeap<Reverse<(Revision, usize)>>,
 }
 
@@ -24,7 +25,7 @@ impl Doomed {
         self.runs.is_empty()
     }
 
-    /// Adds what will go with the next [`Doomed::seal`].
+    /// Adds a record, which can be popped after the next [`Doomed::seal`].
     pub fn add(&mut self, at: Revision) {
         match self.runs.last_mut() {
             Some(run) if run.len() < REVISIONS_PER_RUN => run.push(at),
@@ -43,7 +44,7 @@ impl Doomed {
         }
     }
 
-    /// Everything has been added: it may go now.
+    /// Ends the adding of records, and starts the merge.
     pub fn seal(&mut self) {
         self.sort_newest();
         let last = |(number, run): (usize, &Vec<Revision>)| Some(Reverse((*run.last()?, number)));
@@ -55,7 +56,7 @@ impl Doomed {
         !self.next.is_empty()
     }
 
-    /// The lowest revision, once everything is there.
+    /// Removes the lowest revision. Returns `None` before [`Doomed::seal`].
     pub fn pop(&mut self) -> Option<Revision> {
         let Reverse((at, number)) = self.next.pop()?;
         let run = &mut self.runs[number];
@@ -70,7 +71,7 @@ impl Doomed {
         Some(at)
     }
 
-    /// All of them, in no order.
+    /// All records, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = Revision> {
         self.runs.iter().flatten().copied()
     }
@@ -81,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_go_in_the_order_of_revisions() {
+    fn records_are_deleted_in_revision_order() {
         for count in [
             1,
             REVISIONS_PER_RUN,
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_sealed_as_nothing() {
+    fn an_empty_set_is_never_sealed() {
         let mut doomed = Doomed::default();
         doomed.seal();
         assert!(doomed.is_empty() && !doomed.is_sealed());

@@ -1,4 +1,4 @@
-//! What a watcher hears: one change of one key.
+//! A watch event: one change of one key.
 
 use std::sync::OnceLock;
 
@@ -12,9 +12,9 @@ use super::index::Handle;
 use crate::proto::mvccpb::KeyValue;
 pub use crate::proto::mvccpb::event::EventType;
 
-/// A put or a deletion, in the words of the wire, encoded at most once however many watchers there are.
+/// A put or a deletion. It is encoded at most once, for all its watchers.
 ///
-/// A deletion's `kv` has the key and the revision of the deletion, nothing else.
+/// The `kv` of a deletion has only the key and the revision of the deletion.
 #[derive(Debug)]
 pub struct Event {
     pub kv: KeyValue,
@@ -29,7 +29,7 @@ const EVENTS_TAG: u8 = 11 << 3 | 2;
 /// `Event.kv` and `Event.prev_kv`, length-delimited.
 const KV_TAG: u8 = 2 << 3 | 2;
 const PREV_KV_TAG: u8 = 3 << 3 | 2;
-/// `Event.type = DELETE`, whole; a put is the default and takes no bytes.
+/// The encoded field `Event.type = DELETE`. A put is the default and takes no bytes.
 const DELETE: &[u8] = &[1 << 3, 1];
 
 impl Event {
@@ -51,7 +51,7 @@ impl Event {
         }
     }
 
-    /// The same, with the handle that the key had before.
+    /// Sets the handle that the key had before.
     pub fn after(self, before: Handle) -> Event {
         Event { before, ..self }
     }
@@ -60,7 +60,8 @@ impl Event {
         self.kv.mod_revision
     }
 
-    /// Whether the key is new. Nothing was before it then, even if the same transaction has deleted it.
+    /// Returns true if the event creates the key. It has no previous value then, even if its transaction deleted the
+    /// key.
     pub fn is_creation(&self) -> bool {
         self.kv.create_revision == self.revision()
     }
@@ -70,7 +71,7 @@ impl Event {
         self.encoded.get_or_init(|| self.encode(None)).clone()
     }
 
-    /// The same with the key's state before the change.
+    /// Like [`Event::encoded`], with `prev_kv`.
     pub fn encoded_with(&self, prev_kv: &KeyValue) -> Bytes {
         self.encode(Some(prev_kv))
     }
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn the_encoding_is_made_once() {
+    fn an_event_is_encoded_once() {
         let event = Event::put(kv(b"v"));
         assert_eq!(event.encoded().as_ptr(), event.encoded().as_ptr());
     }

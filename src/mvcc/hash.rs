@@ -1,12 +1,11 @@
-//! HashKV: one number that members with the same history agree on, and that etcd would compute as well.
+//! HashKV: a hash that is equal on members with the same history, and equal to etcd's.
 //!
-//! CRC-32C over the word `key`, then the stored revisions in order, without those that a compaction at the
-//! hashed revision drops. Whether records are reclaimed yet must not show, so the index is asked about the
-//! old ones.
+//! It is the CRC-32C of the word `key` and of the stored revisions in order, without those that a compaction at the
+//! hashed revision drops. The hash must not depend on how far reclaiming has come, so old records are checked against
+//! the index.
 //!
-//! The hash that a compaction leaves behind covers all that was written since the one before. That need not be read
-//! back, for checksums of it are kept from the time of writing; and whether a record is still what was written, the
-//! tables see by themselves.
+//! The hash of a compaction covers all records since the previous compaction. They need not be read, because their
+//! checksums are computed when they are written. The tables detect damaged records by themselves.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -24,7 +23,7 @@ use crate::proto::KeyRange;
 use crate::storage;
 use crate::storage::View;
 
-/// The answer of HashKV.
+/// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     pub hash: u32,
@@ -32,17 +31,17 @@ pub struct HashKv {
     pub hash_revision: i64,
 }
 
-/// A hash on its way: alternately [`read`](HashScan::read) without a lock and [`feed`](HashScan::feed).
+/// A running hash. Alternate between [`read`](HashScan::read) without a lock and [`feed`](HashScan::feed).
 pub struct HashScan {
     hash: u32,
     revision: i64,
     compacted: i64,
     /// Revisions up to `compacted` count only if they are live here.
     kept_at: i64,
-    /// What it has still to take in, in order.
+    /// The parts that remain to be hashed, in order.
     parts: VecDeque<Part>,
     page: Option<Vec<Record>>,
-    /// The answer, if it was remembered.
+    /// The stored hash of a compaction, if the request is for that.
     known: Option<HashKv>,
     pin: Pin,
 }
@@ -52,7 +51,7 @@ enum Part {
     Written(Checksum),
 }
 
-/// Of the records of some revisions.
+/// The CRC-32C and the length of the records of some revisions.
 #[derive(Clone, Copy, Default)]
 struct Checksum {
     hash: u32,
@@ -62,11 +61,11 @@ struct Checksum {
 /// Checksums of what was written since the last compaction, by blocks of revisions.
 pub(super) struct Checksums {
     blocks: BTreeMap<i64, Checksum>,
-    /// The first block that has all its records: some were there before this store.
+    /// The first complete block. Earlier blocks have records from before this store was restored.
     first: i64,
 }
 
-/// A checksum is combined with others in 0.1 ms, in which a hundred records are read.
+/// A block has 4096 revisions. Combining its checksum takes 0.1 ms, as long as reading a hundred records.
 const BLOCK_BITS: u32 = 12;
 
 impl Checksums {
@@ -85,12 +84,12 @@ impl Checksums {
         block.bytes += record::ETCD_KEY_BYTES + usize::from(is_tombstone) + encoded.len();
     }
 
-    /// Forgets what no hash needs after the compaction at `revision`.
+    /// Drops the checksums that no hash needs after the compaction at `revision`.
     pub fn compact(&mut self, revision: i64) {
         self.blocks = self.blocks.split_off(&(revision >> BLOCK_BITS));
     }
 
-    /// All records up to `revision`, as far as possible without reading those after `previous`.
+    /// The parts for all records up to `revision`. Whole blocks after `previous` use their checksums.
     fn parts(&self, previous: i64, revision: i64) -> VecDeque<Part> {
         let first = self.first.max((previous >> BLOCK_BITS) + 1);
         let end = ((revision + 1) >> BLOCK_BITS).max(first);
@@ -134,7 +133,7 @@ impl HashScan {
         } else {
             revision
         };
-        // If no key is live at `revision` etcd has nothing to compare with, and takes all that is stored.
+        // If no key is live at `revision`, etcd hashes all stored records.
         let kept_at = match store.any_live(revision) {
             true => revision,
             false => compacted,
@@ -144,7 +143,7 @@ impl HashScan {
         Ok(scan)
     }
 
-    /// The hash at the newest revision, whatever a compaction at 0 has left under that number.
+    /// The hash at the newest revision. Unlike [`HashScan::start`], it ignores the hash of a compaction at revision 0.
     pub fn newest(store: &Store) -> Result<HashScan, ApiError> {
         let scan = HashScan::start(store, 0)?;
         Ok(HashScan {
@@ -153,7 +152,7 @@ impl HashScan {
         })
     }
 
-    /// The hash that the compaction at `revision` leaves behind.
+    /// The hash of the compaction at `revision`.
     pub(super) fn of_compaction(store: &Store, revision: i64, previous: i64) -> HashScan {
         HashScan {
             parts: store.checksums.parts(previous, revision),
@@ -182,8 +181,8 @@ impl HashScan {
         Ok(())
     }
 
-    /// Takes in the page that was read. Returns the hash at the end. Fails if another store has taken the place of
-    /// the one it began on: half of one and half of the other would be the hash of neither.
+    /// Hashes the page that was read, and returns the result after the last one. Fails if a snapshot has replaced the
+    /// store, because the hash would mix two states.
     pub fn feed(&mut self, store: &Store) -> Result<Option<HashKv>, ApiError> {
         if self.known.is_some() {
             return Ok(self.known);
@@ -217,8 +216,8 @@ impl HashScan {
 }
 
 impl Store {
-    /// Returns true if there was a key at `revision`. Where there was none, members with the same history may have
-    /// different hashes, as in etcd: before a compaction there all records count, and after it none.
+    /// Returns true if any key existed at `revision`. If not, members with the same history may have different hashes,
+    /// as in etcd: before a compaction at that revision all records count, and after it none.
     pub fn any_live(&self, revision: i64) -> bool {
         let all = KeyRange::new(b"\0", b"\0");
         let mut any = false;
@@ -229,7 +228,7 @@ impl Store {
         any
     }
 
-    /// Computes HashKV in one go.
+    /// Computes HashKV in a single call.
     pub fn hash_kv(&self, view: &dyn View, revision: i64) -> Result<HashKv, Error> {
         let mut scan = HashScan::start(self, revision)?;
         loop {
@@ -267,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_hashed_as_if_it_was_read() {
+    fn checksums_give_the_same_hash_as_reading_the_records() {
         let (tables, origin) = (Memory::new(), Origin::default());
         let mut store = Store::restore(&tables, 0).expect("empty");
         for revisions in [1, 300, 15_000, 100, 13_000] {

@@ -1,13 +1,13 @@
-//! Many versions of every key. Pure: bytes come from a `View`, changes leave in a `Batch`.
+//! The multi-version key-value store. It reads from a `View`, and returns its writes in a `Batch`.
 //!
-//! Every transaction that changes something gets the next revision, and every change inside it a place in
-//! that revision. Nothing is overwritten: a put adds a version, a deletion adds a tombstone, and reads may
-//! ask for any revision since the last compaction. [`Store`] holds, in memory, where each version is (the
-//! [`index`]) and the newest values (the [`cache`]); the records themselves are in the tables.
+//! Each transaction that changes a key gets the next revision, and each of its changes a sub-revision. Nothing is
+//! overwritten: a put adds a version, and a deletion adds a tombstone. A read may use any revision since the last
+//! compaction. [`Store`] has the [`index`] of all versions and the [`cache`] of the newest values in memory. The
+//! records are in the tables.
 //!
-//! What always holds:
+//! Invariants:
 //! - The current revision grows by exactly one for each transaction that writes, however deeply nested.
-//! - Every check comes before the first change, so a refused request leaves nothing behind.
+//! - All checks come before the first change, so a rejected request changes nothing.
 //! - What is visible at a revision never changes, until a compaction passes it.
 //! - A version in the index has its record in the tables; a missing one is damage, not absence.
 
@@ -51,7 +51,7 @@ pub use values::Values;
 
 use crate::proto::etcdserverpb::PutRequest;
 
-/// Where a version stands in history: the revision of its transaction, and its place inside it.
+/// The position of a version in the history: the revision of its transaction, and its index in that transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
     pub main: i64,
@@ -73,7 +73,7 @@ impl Revision {
     }
 }
 
-/// What a put is charged beside its key and value.
+/// Bytes that a put is charged against the quota, in addition to its key and value.
 const PUT_OVERHEAD: u64 = 256;
 
 /// The bytes a put may add.

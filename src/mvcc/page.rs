@@ -1,9 +1,8 @@
-//! Found keys as an answer carries them: encoded `KeyValue`s, one after the other.
+//! The keys of a range response, as encoded `KeyValue`s.
 //!
-//! A key whose value is cached is encoded when it is found, while the store is locked, and not copied again.
-//! A key whose value is not cached leaves a gap. What belongs there is loaded later, with no lock held, and in
-//! the order of the tables: what is read once for one of them is at hand for its neighbours. A record holds
-//! the very bytes that an answer needs, unless that is about the keys only.
+//! A key with a cached value is encoded once, while the store is locked. A key whose value is not cached leaves a gap.
+//! Gaps are filled later without the lock, in revision order, so that each page of the storage engine is read once. A
+//! record has exactly the bytes that the response needs, unless the request has `keys_only`.
 
 use std::ops::Range;
 
@@ -41,7 +40,7 @@ pub(super) struct Page {
     /// Where each key ends.
     ends: Vec<usize>,
     gaps: Vec<Gap>,
-    /// Gaps that are still to be loaded, and the bytes of the others.
+    /// The number of gaps that are not loaded yet, and the bytes of the loaded ones.
     missing: usize,
     loaded: usize,
 }
@@ -55,7 +54,7 @@ struct Gap {
 }
 
 impl Page {
-    /// Adds a key with its lease and value. Without them, they are to be loaded.
+    /// Adds a key with its lease and value. Without them, the key is a gap.
     pub fn push(&mut self, key: &[u8], version: Version, found: Option<(i64, &[u8])>) {
         if let Some((lease, value)) = found {
             let length = record::kv_len(key, version, value, lease);
@@ -78,19 +77,19 @@ impl Page {
     /// Leaves [`ROOM_BYTES`] before the first key, which has `length` bytes.
     fn make_room(&mut self, length: usize) {
         if self.bytes.is_empty() {
-            // Most answers are one key, and no longer than this.
+            // Most responses have one key, and fit into this.
             self.bytes
                 .reserve_exact(ROOM_BYTES + length + 6 + Tail::LONGEST);
             self.bytes.resize(ROOM_BYTES, 0);
         }
     }
 
-    /// Makes room for `keys` keys in all, like those that are here: a long answer would be copied again and again
-    /// as it grows. What is never used costs no memory.
+    /// Reserves memory for `keys` keys of the current average size, so that a long response is not copied as it grows.
+    /// Pages that stay unused are not resident.
     pub fn expect(&mut self, keys: usize) {
         let more = keys.saturating_sub(self.len());
         let average = self.bytes.len().div_ceil(self.len().max(1));
-        // It is only a guess: without the room, the page grows as it must.
+        // This is only an estimate. If it fails, the buffers grow on demand.
         let _ = self.bytes.try_reserve_exact(more.saturating_mul(average));
         let _ = self.ends.try_reserve_exact(more);
     }
@@ -104,7 +103,7 @@ impl Page {
         self.bytes.len()
     }
 
-    /// Bytes of all keys and values that are here.
+    /// Bytes of all keys and values in memory, including loaded gaps.
     pub fn held(&self) -> usize {
         self.bytes.len() + self.loaded
     }
@@ -145,7 +144,7 @@ impl Page {
         }
     }
 
-    /// Forgets the first `count` keys, which are loaded.
+    /// Removes the first `count` keys, which must be loaded.
     pub fn forget_first(&mut self, count: usize) {
         let gone = self.start(0)..self.start(count);
         let gaps = self.gaps_in(&(0..count));
@@ -156,7 +155,7 @@ impl Page {
         self.gaps.iter_mut().for_each(|gap| gap.item -= count);
     }
 
-    /// Loads what is missing among `items`, until it is more than `enough` bytes.
+    /// Loads the gaps among `items`. Stops after more than `enough` bytes.
     pub fn load(
         &mut self,
         items: Range<usize>,
@@ -185,7 +184,7 @@ impl Page {
         Ok(())
     }
 
-    /// Loads the first of `items`, as many as have no more than `most` bytes together, or one. Returns where they end.
+    /// Loads the first of `items` up to `most` bytes, but at least one. Returns the end of the items that fit.
     pub fn load_first(
         &mut self,
         items: Range<usize>,
@@ -193,7 +192,7 @@ impl Page {
         view: &dyn View,
         reader: &mut Reader,
     ) -> storage::Result<usize> {
-        // Mostly these are all of them, and quicker to find in the order of the tables.
+        // Usually all items fit, and they load faster in revision order.
         self.load(items.clone(), most, view, reader)?;
         let (start, mut gap) = (self.start(items.start), self.gaps_in(&items).start);
         let mut loaded = 0;
@@ -210,7 +209,7 @@ impl Page {
         Ok(items.end)
     }
 
-    /// The bytes that `items` take in an answer.
+    /// The encoded size of `items`.
     fn encoded_len(&self, items: &Range<usize>) -> usize {
         let gaps = self.gaps[self.gaps_in(items)].iter();
         let loaded = gaps.map(|gap| {
@@ -220,7 +219,7 @@ impl Page {
         self.start(items.end) - self.start(items.start) + loaded.sum::<usize>()
     }
 
-    /// Copies `items`, gaps filled, behind [`ROOM_BYTES`] and before room for a tail.
+    /// Copies `items` with their gaps filled. Leaves [`ROOM_BYTES`] before them, and capacity for a [`Tail`].
     fn copy(&self, items: &Range<usize>) -> Vec<u8> {
         let mut out = Vec::with_capacity(ROOM_BYTES + self.encoded_len(items) + Tail::LONGEST);
         out.resize(ROOM_BYTES, 0);
@@ -238,8 +237,8 @@ impl Page {
         out
     }
 
-    /// The keys of `items`, which are loaded, and are not here any more. If they are all that there are, the page is
-    /// empty afterwards.
+    /// Returns the encoded `items`, which must be loaded, and frees their loaded values. If `items` are all keys, the
+    /// page is empty afterwards.
     pub fn take(&mut self, items: Range<usize>) -> Encoded {
         let bytes = match items == (0..self.len()) {
             false => {
@@ -268,7 +267,7 @@ impl Page {
     }
 }
 
-/// Completes a `RangeResponse` that has its keys.
+/// Adds the other fields of a `RangeResponse` to its keys.
 pub(super) fn finish(mut keys: Encoded, tail: Tail<'_>) -> Encoded {
     if let Some(header) = tail.header {
         let length = header.encoded_len();
@@ -281,7 +280,7 @@ pub(super) fn finish(mut keys: Encoded, tail: Tail<'_>) -> Encoded {
     keys
 }
 
-/// Makes the `RangeStreamResponse` around a `RangeResponse`.
+/// Wraps a `RangeResponse` in a `RangeStreamResponse`.
 pub(super) fn into_chunk(mut response: Encoded) -> Encoded {
     let length = response.message().len() as u64;
     let mut field = response.before(1 + encoded_len_varint(length));
@@ -297,7 +296,7 @@ impl Gap {
     }
 }
 
-/// What a `RangeResponse` says beside its keys.
+/// The fields of a `RangeResponse` other than its keys.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Tail<'a> {
     pub header: Option<&'a ResponseHeader>,
@@ -306,6 +305,6 @@ pub(super) struct Tail<'a> {
 }
 
 impl Tail<'_> {
-    /// What comes behind the keys is never longer.
+    /// The maximum encoded size of the fields after the keys.
     const LONGEST: usize = 13;
 }

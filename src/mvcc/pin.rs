@@ -1,4 +1,4 @@
-//! Pins: what a reader still needs is not reclaimed by a compaction, however long it reads.
+//! Pins keep a compaction from reclaiming the records that a running read still needs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,7 @@ use crate::error::Error;
 use crate::error::Fault;
 use crate::error::Unlisted;
 
-/// Keeps the versions that are visible at a revision from being reclaimed until it is dropped, or until the
-/// store itself is given up.
+/// Protects the versions that are visible at a revision, until it is dropped or a snapshot replaces the store.
 #[derive(Debug)]
 pub struct Pin {
     revision: i64,
@@ -21,13 +20,13 @@ pub struct Pin {
 }
 
 impl Pin {
-    /// Returns true once another store may have taken the place of the pinned one. To be asked after reading from
-    /// the tables: as long as it is false, what was read is what was pinned.
+    /// Returns true once a snapshot may have replaced the store. Check this after reading from the tables: if it is
+    /// false, the data that was read belongs to the pinned store.
     pub fn is_void(&self) -> bool {
         self.pins.void.load(Ordering::Acquire)
     }
 
-    /// The same for those who cannot go on in the other one.
+    /// Fails if the pin is void. For readers that cannot continue in the new store.
     pub fn check(&self) -> Result<(), Error> {
         match self.is_void() {
             true => Err(Unlisted::DataExchanged.into()),
@@ -35,7 +34,7 @@ impl Pin {
         }
     }
 
-    /// What it means that something pinned could not be read: damage, unless nothing is held any more.
+    /// The error for a pinned record that could not be read: `Compacted` if the pin is void, and otherwise the fault.
     pub(super) fn explain(pin: Option<&Pin>, fault: Fault) -> Error {
         match pin.is_some_and(Pin::is_void) {
             true => ApiError::Compacted.into(),
@@ -57,10 +56,10 @@ impl Drop for Pin {
     }
 }
 
-/// The revisions that are being read, and by how many.
+/// The pinned revisions.
 #[derive(Debug, Default)]
 pub(super) struct Pins {
-    /// Readers add and remove theirs, reclaiming asks for the lowest.
+    /// The number of pins at each revision.
     held: Mutex<BTreeMap<i64, usize>>,
     void: AtomicBool,
 }
@@ -75,12 +74,12 @@ impl Pins {
         }
     }
 
-    /// The oldest revision that is held.
+    /// The lowest pinned revision.
     pub(super) fn lowest(&self) -> Option<i64> {
         self.held.lock().keys().next().copied()
     }
 
-    /// Says that another store takes the place of the pinned one.
+    /// Voids all pins, because a snapshot replaces the store.
     pub(super) fn give_up(&self) {
         self.void.store(true, Ordering::Release);
     }

@@ -1,10 +1,9 @@
-//! Reads of many keys, in steps short enough to take and drop a lock around each.
+//! Reads a range of keys in short steps, so that the store is locked for one step at a time.
 //!
-//! A step copies keys and cached values out of the index; values that are not cached are loaded afterwards,
-//! with no lock held. That is safe because a revision never changes under its reader, and a [`Pin`] keeps
-//! the records it needs from being reclaimed. Should a snapshot of another member take the place of the store,
-//! the read goes on in that one: its history is the same. What that one has compacted cannot be read on, and
-//! the answer is that it is compacted, never a part of the keys.
+//! A step copies keys and cached values. Values that are not cached are loaded afterwards, without the lock. This is
+//! safe because a revision never changes, and a [`Pin`] protects its records. If a snapshot replaces the store, the
+//! read continues in the new one, which has the same history. If the revision is compacted there, the read fails with
+//! `Compacted`. It never returns only a part of the keys.
 
 use std::ops::ControlFlow;
 
@@ -38,14 +37,14 @@ use crate::util::metrics;
 pub(super) const STEP_KEYS: usize = 512;
 pub(super) const STEP_BYTES: usize = 1 << 20;
 
-/// Bytes of single values that a log entry copies for its responses while the store is locked. The cache does not find them
-/// any more once they are replaced. Further ones are loaded after that.
-const MOST_COPIED: usize = 1 << 20;
+/// Bytes of single values that a log entry copies for its responses while the store is locked. They are copied because
+/// the cache does not find a value once it is replaced. Further values are loaded after the entry is applied.
+const MAX_COPIED_BYTES: usize = 1 << 20;
 
-/// Keys that are put in order in less time than one value takes to be loaded.
+/// Sorting this many keys takes less time than loading one value.
 const SORTED_PER_VALUE: usize = 64;
 
-/// A header that says nothing but the revision; the server fills in who it is.
+/// A header with only the revision. The server fills in the other fields.
 pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader {
         revision,
@@ -84,7 +83,7 @@ fn target_of(request: &RangeRequest) -> Option<SortTarget> {
     SortTarget::try_from(request.sort_target).ok()
 }
 
-/// Returns true if an order other than ascending keys was asked for in so many words.
+/// Returns true if the request explicitly asks for another order than ascending keys.
 fn is_custom(request: &RangeRequest) -> bool {
     match (request.sort_order(), request.sort_target()) {
         (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) => false,
@@ -125,7 +124,7 @@ impl Bounds {
     }
 }
 
-/// One Range, between its start and its answer.
+/// The state of a running Range.
 pub struct RangeScan {
     range: KeyRange,
     /// The revision that is read, and the store's when the read began.
@@ -135,7 +134,7 @@ pub struct RangeScan {
     before: Option<Revision>,
     /// The number of keys. At an old revision, it takes long to count them, so that is done in the first step.
     count: Option<u64>,
-    /// The most kvs in the answer, and the most worth finding.
+    /// The maximum number of keys in the response, and the maximum number to find.
     limit: usize,
     fetch: usize,
     bounds: Option<Bounds>,
@@ -143,23 +142,23 @@ pub struct RangeScan {
     wanted: Wanted,
     /// Where the next step begins; `None` once everything is found.
     next: Option<Vec<u8>>,
-    /// What was found, if there is no order to put it in.
+    /// The found keys, if they need no sorting.
     page: Page,
-    /// What was found otherwise.
+    /// The found keys, if they need sorting.
     rows: Rows,
     pin: Option<Pin>,
     reader: Reader,
-    /// Bytes that an answer can have; with more found, the rest is not loaded.
+    /// The size limit of the response. Loading stops beyond it.
     longest: usize,
 }
 
 /// When values are copied.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Wanted {
-    /// Never, but the lease that comes with them.
+    /// Never. Only the lease is copied.
     Lease,
     AsFound,
-    /// Never: they are loaded at the end. After sorting and cutting, the first of a million is one load.
+    /// Values are loaded after sorting and the limit, so that the first of a million keys costs one load.
     Last,
 }
 
@@ -170,7 +169,7 @@ impl RangeScan {
         RangeScan::start_before(store, request, Revision::after(store.revision()))
     }
 
-    /// The same in a transaction whose next change is `next`.
+    /// Like [`RangeScan::start`], in a transaction whose next change is `next`.
     pub(super) fn start_before(
         store: &Store,
         request: &RangeRequest,
@@ -204,7 +203,9 @@ impl RangeScan {
             sort,
             wanted: match sort {
                 _ if request.keys_only && !by_value => Wanted::Lease,
-                _ if request.range_end.is_empty() && store.copied >= MOST_COPIED => Wanted::Last,
+                _ if request.range_end.is_empty() && store.copied >= MAX_COPIED_BYTES => {
+                    Wanted::Last
+                }
                 Some(_) if !by_value && limit < usize::MAX => Wanted::Last,
                 _ => Wanted::AsFound,
             },
@@ -236,8 +237,8 @@ impl RangeScan {
         }
     }
 
-    /// Finds some more keys. Returns true while there is more to find. Fails if another store has taken the place
-    /// of the one it began on, and has compacted the revision that is being read.
+    /// Finds the next keys. Returns true if there may be more. Fails if a snapshot has replaced the store, and the
+    /// revision of the read is compacted there.
     pub fn step(&mut self, store: &Store) -> Result<bool, ApiError> {
         let Some(from) = self.next.take() else {
             return Ok(false);
@@ -249,7 +250,7 @@ impl RangeScan {
         let count = *self.count.get_or_insert_with(count);
         let all = usize::try_from(count).unwrap_or(usize::MAX);
         let most = match self.bounds {
-            // There are no others, but there may be many deleted keys.
+            // Stops after the last live key, because many deleted keys may follow.
             None => self.fetch.min(all),
             Some(_) => self.fetch,
         };
@@ -317,7 +318,7 @@ impl RangeScan {
         self.page.bytes() + self.rows.bytes()
     }
 
-    /// What is still to be read must outlive the lock.
+    /// Pins the revision if anything remains to be read after the lock is released.
     fn hold(&mut self, store: &Store) {
         let missing = self.page.missing() + self.rows.missing() > 0;
         let unread = self.next.is_some() || missing || self.wanted == Wanted::Last;
@@ -326,7 +327,8 @@ impl RangeScan {
         }
     }
 
-    /// The revision whose versions must stay. A transaction may go on to change what a range in it has seen.
+    /// The revision to pin. In a transaction it is the previous one, because later operations may replace what was
+    /// read.
     fn pinned(&self) -> i64 {
         match self.before {
             None => self.revision,
@@ -334,7 +336,7 @@ impl RangeScan {
         }
     }
 
-    /// Values that have to be loaded for the answer. All keys that are put in order count too, however few are shown.
+    /// The remaining work, as a number of values to load. Sorting counts too, even if the response has few keys.
     pub fn missing(&self) -> usize {
         let by_value = self.sort.is_some_and(Sort::is_by_value);
         let most = if by_value { usize::MAX } else { self.limit };
@@ -342,8 +344,8 @@ impl RangeScan {
         missing + self.rows.len() / SORTED_PER_VALUE
     }
 
-    /// Loads what is missing and puts the answer together. No lock needs to be held. Fails as [`RangeScan::step`]
-    /// does, and as sending the answer would if no message holds it.
+    /// Loads the missing values and builds the result. Needs no lock. Fails like [`RangeScan::step`], or if the
+    /// response is too large for a message.
     pub fn finish(mut self, view: &dyn View) -> Result<Found, Error> {
         assert!(self.next.is_none(), "a range was finished before its end");
         let count = self.count.expect("keys are counted in the first step");
@@ -380,7 +382,7 @@ impl RangeScan {
     }
 }
 
-/// The answer to a Range, before it is a message.
+/// The result of a Range, before it is encoded.
 pub struct Found {
     page: Page,
     current: i64,
@@ -407,7 +409,7 @@ impl Found {
         }
     }
 
-    /// What [`Found::into_response`] with `header` would encode to, without making it.
+    /// Encodes the response with `header`, without building a `RangeResponse`.
     pub fn into_encoded(mut self, header: &ResponseHeader) -> Encoded {
         let all = 0..self.page.len();
         let tail = Tail {
@@ -418,14 +420,14 @@ impl Found {
         page::finish(self.page.take(all), tail)
     }
 
-    /// The same as the only message of a RangeStream.
+    /// Encodes the response as the only message of a RangeStream.
     pub fn into_chunk(self, header: &ResponseHeader) -> Encoded {
         page::into_chunk(self.into_encoded(header))
     }
 }
 
 impl Store {
-    /// Answers a Range in one go.
+    /// Runs a Range in a single call.
     pub fn range(&self, view: &dyn View, request: &RangeRequest) -> Result<RangeResponse, Error> {
         let mut scan = RangeScan::start(self, request)?;
         while scan.step(self)? {}

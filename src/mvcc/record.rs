@@ -1,8 +1,8 @@
 //! One revision of one key, as it is stored.
 //!
-//! The key is the revision's place in history, so the table is the log of all changes in order. The value
-//! is who made the change, then the encoded `KeyValue`; a deletion stores the key alone. Origins stay
-//! outside the `KeyValue` because hashes and clients must see the bytes etcd would have written.
+//! The key of a record is its revision, so the table has all changes in order. The value is the origin of the change,
+//! followed by the encoded `KeyValue`. A deletion stores only the key. The origin is outside the `KeyValue`, because
+//! hashes and clients must see the bytes that etcd would have written.
 
 use bytes::Buf;
 use bytes::BufMut;
@@ -26,14 +26,13 @@ use crate::storage::prefetch;
 
 const KEY_BYTES: usize = 12;
 
-/// A key of etcd's for the same; that of a deletion has one more.
+/// The length of etcd's key for a revision. That of a tombstone is one byte longer.
 pub const ETCD_KEY_BYTES: usize = 17;
 
-/// Records to be loaded, from which on it is done aside: some milliseconds in which a thread of the runtime would serve
-/// nobody else.
+/// With this many records or more, load them on a blocking thread: it takes several milliseconds.
 pub const LOADED_INLINE: usize = 64;
 
-/// The key of a revision in [`Table::Revisions`]: main and sub, big endian, so that byte order is history.
+/// The key of a revision in [`Table::Revisions`]: main and sub, big endian, so that keys sort like revisions.
 pub fn key(at: Revision) -> [u8; KEY_BYTES] {
     let mut key = [0; KEY_BYTES];
     key[..8].copy_from_slice(&at.main.to_be_bytes());
@@ -81,12 +80,12 @@ impl Record {
             .map_err(|_| damaged(self.at, "the origin does not decode"))
     }
 
-    /// The bytes it takes, key included.
+    /// The stored size in bytes, including the key.
     pub fn size(&self) -> usize {
         KEY_BYTES + 2 + self.origin.len() + self.encoded.len()
     }
 
-    /// What a watcher would have heard.
+    /// The watch event of this change.
     pub fn into_event(self) -> Event {
         match self.is_tombstone() {
             false => Event::put(self.kv),
@@ -145,13 +144,13 @@ fn parse_key(key: &[u8]) -> storage::Result<Revision> {
     }
 }
 
-/// The encoded `KeyValue` of a record, which is the rest of it.
+/// The encoded `KeyValue` of a record, which follows the origin.
 pub fn encoded(record: &[u8]) -> Option<&[u8]> {
     let (length, rest) = record.split_first_chunk::<2>()?;
     rest.get(usize::from(u16::from_le_bytes(*length))..)
 }
 
-/// Takes a record apart: its origin, and the encoded `KeyValue`.
+/// Splits a record into its origin and its encoded `KeyValue`.
 fn split(mut record: Bytes) -> Option<(Bytes, Bytes)> {
     let encoded = record.split_off(record.len() - encoded(&record)?.len());
     record.advance(2);
@@ -188,7 +187,7 @@ impl Encoder {
     pub fn new(origin: &Origin) -> Encoder {
         let mut length = origin.encoded_len();
         let mut encoded = Vec::with_capacity(2 + length);
-        // Names too long for the prefix are dropped; the time is still worth having.
+        // If the origin is too long for the length prefix, only its time is stored.
         let short = Origin {
             wall_time_ms: origin.wall_time_ms,
             ..Origin::default()
@@ -297,7 +296,7 @@ pub struct Pages {
     limit: usize,
 }
 
-/// Pages grow to this many records, or to so many bytes.
+/// Pages grow up to this many records or bytes.
 const PAGE_RECORDS: usize = 1024;
 const PAGE_BYTES: usize = 1 << 20;
 
@@ -329,7 +328,7 @@ impl Pages {
         records.collect::<storage::Result<Vec<_>>>().map(Some)
     }
 
-    /// Shows each page to `take`, and reads the next ones meanwhile.
+    /// Passes each page to `take`, and prefetches the next pages meanwhile.
     pub fn each(
         mut self,
         view: &(dyn View + Sync),
@@ -379,7 +378,7 @@ mod tests {
         }
     }
 
-    /// Shows every record of `tables` and returns their revisions.
+    /// Reads all records of `tables`, and returns their revisions.
     fn each_of(tables: &Memory) -> storage::Result<Vec<i64>> {
         let mut seen = Vec::new();
         let take = |page: Vec<Record>| seen.extend(page.iter().map(|record| record.at.main));
@@ -412,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_short_whatever_was_in_those_before() {
+    fn pages_are_bounded_in_bytes_after_short_records() {
         const SHORT: i64 = 2000;
         const LONG: i64 = 50;
         let (tables, mut batch) = (Memory::new(), Batch::default());
@@ -481,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_named() {
+    fn a_damage_error_names_the_revision() {
         let at = Revision { main: 2, sub: 0 };
         for value in [&b""[..], b"\x05\0abc", b"\0\0\xff\xff", b"\0\0"] {
             let error = Record::parse(&key(at), Bytes::copy_from_slice(value)).unwrap_err();

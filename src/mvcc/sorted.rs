@@ -1,4 +1,4 @@
-//! Answers in another order than that of the keys: by version, revision or value, or backwards.
+//! Range responses that are sorted by version, revision or value, or by descending key.
 
 use std::cmp::Ordering;
 
@@ -14,7 +14,6 @@ use crate::proto::etcdserverpb::range_request::SortTarget;
 use crate::storage;
 use crate::storage::View;
 
-/// How the found keys are put in order at the end.
 #[derive(Clone, Copy)]
 pub(super) struct Sort {
     target: SortTarget,
@@ -22,7 +21,7 @@ pub(super) struct Sort {
 }
 
 impl Sort {
-    /// `None` means as found, by ascending key. A target without an order is ascending.
+    /// `None` means ascending keys, the order of the index. A target without an order is ascending.
     pub fn of(request: &RangeRequest) -> Option<Sort> {
         let sort = Sort {
             target: request.sort_target(),
@@ -97,8 +96,8 @@ impl Rows {
         self.missing
     }
 
-    /// The first `limit` keys in the order that was asked for. What compares equal stays as it was found. If they
-    /// have more than `longest` bytes, some are missing.
+    /// The first `limit` keys in the requested order. The sort is stable. If they have more than `longest` bytes, some
+    /// stay unloaded.
     pub fn into_page(
         mut self,
         sort: Sort,
@@ -108,7 +107,7 @@ impl Rows {
         reader: &mut Reader,
     ) -> storage::Result<Page> {
         if sort.is_by_value() {
-            // Of many values, an answer may show few or none.
+            // All values are needed for sorting, even if the response has few or none of them.
             let all_shown = limit >= self.rows.len() && !reader.keys_only;
             let enough = if all_shown { longest } else { usize::MAX };
             self.load(enough, true, view, reader)?;
@@ -128,8 +127,8 @@ impl Rows {
         Ok(page)
     }
 
-    /// Loads what is missing, leases and perhaps values, in the order of the tables, until there are more than
-    /// `enough` bytes.
+    /// Loads the missing leases, and the values if `values` is set, in revision order. Stops after more than `enough`
+    /// bytes.
     fn load(
         &mut self,
         enough: usize,

@@ -1,4 +1,4 @@
-//! Put, delete, and the history of both.
+//! The store: puts, deletions, and reads of past events.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ use crate::util::metrics;
 /// Keys of a range that are found and then deleted together, while their index leaves are in the CPU cache.
 const DELETE_STEP_KEYS: usize = 512;
 
-/// Answers whether a lease exists.
+/// Returns true if a lease exists.
 pub type Leases<'a> = dyn Fn(i64) -> bool + 'a;
 
 /// The checks of a put that need no state.
@@ -70,7 +70,7 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), ApiError> {
 /// Every key and its history since the last compaction.
 pub struct Store {
     pub(super) revision: i64,
-    /// The revision that it was restored at. Handles from before are of another store's cache.
+    /// The revision at which the store was restored. Handles of earlier events belong to the cache of another store.
     restored: i64,
     pub(super) index: Index,
     pub(super) cache: Cache,
@@ -86,7 +86,7 @@ pub struct Store {
     pub(super) copied: usize,
 }
 
-/// A transaction under way: it becomes the next revision with its first change.
+/// A running transaction. It gets the next revision with its first change.
 pub(super) struct Change {
     next: Revision,
     encoder: Encoder,
@@ -101,13 +101,13 @@ impl Change {
 }
 
 impl Store {
-    /// Reads the state back from the tables; empty ones make a fresh store at revision 1.
+    /// Reads the state from the tables. Empty tables give a new store at revision 1.
     pub fn restore(view: &(dyn View + Sync), cache_bytes: usize) -> storage::Result<Store> {
         Store::restore_from(None, view, cache_bytes, &mut |_| {})
     }
 
-    /// Continues from a checkpoint, if there is one, with the records after it, and shows each record it
-    /// reads to `visit`, in the order of revisions.
+    /// Starts from a checkpoint, if there is one, and reads the records after it. Passes each of them to `visit`, in
+    /// revision order.
     pub fn restore_from(
         loaded: Option<Loaded>,
         view: &(dyn View + Sync),
@@ -156,8 +156,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Takes what is reclaimed out of the index. Of what the checkpoint at `upto` holds the records are gone;
-    /// what is behind it was just read, so its record is still there.
+    /// Removes the versions of finished compactions from the index. Up to the checkpoint at `upto`, their records are
+    /// already deleted. Later records were just read, so they still exist and are held.
     fn forget_reclaimed(&mut self, upto: i64) {
         let finished = self.compactor.finished();
         let (mut freed, mut done) = (Vec::new(), finished <= 0);
@@ -187,7 +187,7 @@ impl Store {
         self.sizes.records()
     }
 
-    /// The bytes of all records that are not reclaimed, to within the size differences of a thousand of them.
+    /// The size of all records that are not reclaimed. It is an estimate for partly reclaimed blocks: see [`Sizes`].
     pub fn live_bytes(&self) -> u64 {
         self.sizes.total()
     }
@@ -222,7 +222,7 @@ impl Store {
         Ok(response)
     }
 
-    /// Deletes a range, as a transaction of its own. Deleting nothing makes no revision.
+    /// Deletes a range, as a transaction of its own. If no key is deleted, the revision stays the same.
     pub fn delete_range(
         &mut self,
         batch: &mut Batch,
@@ -259,8 +259,8 @@ impl Store {
         &self.events
     }
 
-    /// Returns the same, and forgets them. To be called after each log entry, and not before: its commands need the events of
-    /// those before them, and share what may be copied for their responses.
+    /// Removes and returns those events. Call it after each log entry, and not earlier: a command needs the events of
+    /// the earlier commands of its entry, and shares their budget for copied values.
     pub fn end_entry(&mut self) -> Vec<Arc<Event>> {
         self.copied = 0;
         std::mem::take(&mut self.events)
@@ -368,7 +368,7 @@ impl Store {
         DeleteRangeResponse {
             header: header(change.next.current()),
             deleted: deleted as i64,
-            // The same.
+            // A placeholder, see `Fill`.
             prev_kvs: match request.prev_kv {
                 true => vec![KeyValue::default()],
                 false => Vec::new(),
@@ -474,16 +474,16 @@ impl Store {
         }
     }
 
-    /// Who made a revision, and when. `None` if nothing of it is left.
+    /// The user, address and time of a revision. `None` if all its records are reclaimed.
     pub fn origin(&self, view: &dyn View, revision: i64) -> storage::Result<Option<Origin>> {
         let page = Pages::new(revision, revision).read(view)?;
         let first = page.and_then(|page| page.into_iter().next());
         first.map(|record| record.origin()).transpose()
     }
 
-    /// Reads history back: the events of revisions `from..=to`, and the revision to go on with.
+    /// Reads the events of revisions `from..=to`. Also returns the next revision to read.
     ///
-    /// Stops between two revisions once it has `max_revisions` of them or `max_bytes`.
+    /// Stops between two revisions, after `max_revisions` or `max_bytes`.
     pub fn events(
         &self,
         view: &dyn View,
@@ -497,7 +497,7 @@ impl Store {
             .events(view, max_revisions, max_bytes)?)
     }
 
-    /// The same for a reader that does not hold the store meanwhile.
+    /// Prepares [`Store::events`] for a reader that does not hold the lock.
     pub fn past(&self, from: i64, to: i64) -> Result<Past, ApiError> {
         if from < self.compactor.compacted {
             return Err(ApiError::Compacted);
@@ -526,7 +526,7 @@ impl Lookup {
     }
 }
 
-/// Revisions to be read back. Nothing of them is reclaimed until then.
+/// A range of revisions to read. They are pinned until this is dropped.
 pub struct Past {
     from: i64,
     to: i64,
@@ -534,7 +534,7 @@ pub struct Past {
 }
 
 impl Past {
-    /// See [`Store::events`]. `None` if another store has taken the place of this one meanwhile. Fails with damage only if
+    /// See [`Store::events`]. Returns `None` if a snapshot has replaced the store meanwhile. Fails with damage only if
     /// the first revision cannot be read.
     pub fn read(
         &mut self,

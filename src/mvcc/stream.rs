@@ -1,8 +1,8 @@
-//! RangeStream: the same answer as a Range, in chunks.
+//! RangeStream: the response of a Range, in chunks.
 //!
-//! Keys are found in steps, under a lock, and values that are not cached are loaded with no lock held. Keys
-//! that follow each other may have been written at any time, so their values are all over the tables: while
-//! values are missing, many chunks are read ahead together, in the order of the tables.
+//! Keys are found in steps under the lock, and values that are not cached are loaded without it. The values of adjacent
+//! keys are scattered over the tables. If values are missing, those of many chunks are therefore read ahead together,
+//! in revision order.
 
 use std::ops::ControlFlow;
 use std::ops::Range;
@@ -41,11 +41,11 @@ pub struct Chunks {
     remaining: usize,
     /// Where the next step begins; `None` once everything is found.
     next: Option<Vec<u8>>,
-    /// What was found last, and how many keys of it are sent.
+    /// The keys that were found last, and how many of them are sent.
     found: Page,
     sent: usize,
     done: bool,
-    /// The most keys in the next chunk, and the most bytes in any, unless one key has more.
+    /// The limit of keys in the next chunk, and of bytes in any chunk. A single key may exceed the second.
     chunk_keys: usize,
     chunk_bytes: usize,
     ahead_bytes: usize,
@@ -113,8 +113,8 @@ impl Chunks {
         self.done
     }
 
-    /// Finds some more keys if the next chunk needs them. Returns true while there is more to find for it. Fails
-    /// if a compaction has passed the revision that is being read.
+    /// Finds further keys if the next chunk needs them. Returns true if it needs another step. Fails if the revision of
+    /// the read was compacted.
     pub fn step(&mut self, store: &Store) -> Result<bool, ApiError> {
         self.hold(store)?;
         if self.sent > 0 {
@@ -160,9 +160,9 @@ impl Chunks {
         Ok(more)
     }
 
-    /// Keeps what is still to be loaded from being reclaimed. Fails if it may be gone already.
+    /// Pins the values that are not loaded yet. Fails if they may be reclaimed already.
     fn hold(&mut self, store: &Store) -> Result<(), ApiError> {
-        // Of another store that has taken this one's place since, nothing is held yet.
+        // If a snapshot has replaced the store, the new one needs its own pin.
         self.pin.take_if(|pin| pin.is_void());
         if self.found.missing() > 0 && self.pin.is_none() {
             store.revision_at(self.revision, store.revision())?;
@@ -171,8 +171,8 @@ impl Chunks {
         Ok(())
     }
 
-    /// Keys to be found before the next chunk is sent: those in it, and while values are missing as many as were
-    /// sent so far, if their like fits.
+    /// The number of keys to find before the next chunk is sent. If values are missing, this is as many as were sent so
+    /// far, limited by `ahead_bytes`.
     fn wanted(&self) -> usize {
         if self.found.missing() == 0 {
             return self.chunk_keys;
@@ -182,7 +182,7 @@ impl Chunks {
         self.chunk_keys.max(self.all_keys.min(fitting))
     }
 
-    /// Whether there are neither the keys that are wanted nor the bytes.
+    /// Returns true if neither the wanted number of keys nor the byte limit is reached.
     fn wants_more(&self) -> bool {
         let bytes = match self.found.missing() {
             _ if self.is_whole() => usize::MAX,
@@ -197,7 +197,7 @@ impl Chunks {
         self.chunk_keys == usize::MAX
     }
 
-    /// Bytes that are kept for the chunks to come.
+    /// Bytes that were read ahead for later chunks.
     pub fn ahead(&self) -> usize {
         self.found.held()
     }
@@ -207,9 +207,8 @@ impl Chunks {
         self.found.missing()
     }
 
-    /// The next chunk as a `RangeStreamResponse`; the last one has `header`. No lock needs to be held. Fails if
-    /// another store has taken the place of the one that was read, and what was found is not in it, or if no message
-    /// holds what has to be in one.
+    /// Encodes the next chunk as a `RangeStreamResponse`; the last one has `header`. Needs no lock. Fails if a snapshot
+    /// has replaced the store and lacks a value, or if all keys must be in one message and do not fit.
     pub fn encode(&mut self, view: &dyn View, header: &ResponseHeader) -> Result<Encoded, Error> {
         let (begin, all) = (self.sent, self.found.len());
         let aim = begin.saturating_add(self.chunk_keys).min(all);
@@ -233,7 +232,7 @@ impl Chunks {
         };
         let chunk = page::into_chunk(page::finish(self.found.take(begin..end), tail));
         let size = chunk.message().len();
-        // Nothing is left of what was sent as a whole.
+        // If all found keys were sent, `found` is empty now.
         self.sent = end.min(self.found.len());
         self.all_keys += end - begin;
         self.all_bytes += size;
@@ -244,7 +243,7 @@ impl Chunks {
         Ok(chunk)
     }
 
-    /// Sets the size of the next chunk by that of the last: towards `max_request_bytes`, in steps of two.
+    /// Doubles or halves the keys of the next chunk, to bring its size closer to `max_request_bytes`.
     fn adapt(&mut self, sent: usize) {
         if sent < self.max_request_bytes / 2 {
             self.chunk_keys = self.chunk_keys.saturating_mul(2);
@@ -253,8 +252,8 @@ impl Chunks {
         }
     }
 
-    /// Loads what is missing of the next chunk, and with the first one of what was found much of the others. Returns
-    /// where the chunk ends: at the end of `aim`, or before if that is too much.
+    /// Loads the missing values of the next chunk. For the first chunk of the found keys, it also reads ahead. Returns
+    /// the end of the chunk: that of `aim`, or an earlier one if the chunk would be too large.
     fn load(&mut self, aim: Range<usize>, view: &dyn View) -> storage::Result<usize> {
         let (all, is_whole) = (self.found.len(), self.is_whole());
         let (found, reader) = (&mut self.found, &mut self.reader);
@@ -315,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chunks_make_up_the_answer_of_a_range() {
+    fn chunks_add_up_to_the_response_of_a_range() {
         let bench = Bench::new(3000);
         let with = |limit, keys_only, count_only| RangeRequest {
             limit,
@@ -380,7 +379,7 @@ mod tests {
                     is_one || bytes <= FIRST_CHUNK * CHUNK_BYTES,
                     "{bytes} bytes"
                 );
-                // Nothing is kept of what is sent, and little more is read than may be.
+                // Sent keys are freed, and the read-ahead stays near its limit.
                 unsent -= bytes;
                 let ahead = chunks.ahead();
                 assert!(ahead <= unsent + 100, "{ahead} of {unsent} bytes");
@@ -392,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn one_message_for_all_is_refused_before_it_is_too_long() {
+    fn a_single_message_fails_before_it_exceeds_the_limit() {
         let bench = Bench::new(1000);
         let request = RangeRequest {
             limit: -1,
@@ -423,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_nobody_reads_holds_nothing_back() {
+    fn an_unread_stream_does_not_delay_compaction() {
         const KEYS: usize = 2000;
         let mut bench = Bench::new(KEYS / 2);
         bench.put(KEYS / 2..KEYS, &[b'v'; CHUNK_BYTES]);

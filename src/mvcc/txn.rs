@@ -1,9 +1,9 @@
-//! If these comparisons hold, do this, else that; nested as deep as clients like; one revision in all.
+//! Transactions: comparisons that select one of two branches. They can be nested, and create one revision at most.
 //!
-//! Everything is settled on the state before the transaction: which branches are taken, and whether each
-//! operation on that path may run. Only then does the first change happen, and nothing fails any more.
+//! The branches are chosen, and all their operations checked, on the state before the transaction. Only then does the
+//! first change happen, and nothing fails after it.
 //!
-//! A short transaction can take much time and memory. These are the measures of it:
+//! A short request can take much time and memory. These measures limit that:
 //!
 //! | measure | counts | limits |
 //! |---|---|---|
@@ -62,15 +62,15 @@ use crate::util::metrics;
 
 /// How many keys one transaction may compare: 3 ms with the state machine locked. All members must refuse the same
 /// transactions, so never change this number.
-const MOST_COMPARED: usize = 100_000;
+const MAX_COMPARED_KEYS: usize = 100_000;
 
 /// The highest sum of [`weight`]s in a log entry: ranges that begin in 2 ms with the state machine locked.
 pub const ENTRY_WEIGHT: usize = 1024;
 
-/// What a stored value weighs that has to be in memory, in ranges. It can be as long as a request.
+/// The weight of a stored value that has to be in memory; a range weighs 1. A value can be as long as a request.
 const VALUE_WEIGHT: usize = 8;
 
-/// A transaction of this weight is heavy, and one that compares more keys. Comparing so many takes 30 µs.
+/// A transaction is heavy from this weight on, or if it compares more than `LIGHT_KEYS` keys, which takes 30 µs.
 const HEAVY_WEIGHT: usize = ENTRY_WEIGHT / 2;
 const LIGHT_KEYS: u64 = 1000;
 
@@ -82,8 +82,8 @@ pub fn check(request: &TxnRequest, max_ops: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// A nested transaction may have as many operations as the one around it leaves unused. However many those are, it
-/// must not stand deeper than it could be read back from the log.
+/// A nested transaction may have as many operations as the outer ones leave unused. The depth is limited as well,
+/// because a deeper transaction could not be decoded from the log.
 fn check_ops(request: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApiError> {
     if depth > MAX_DEPTH {
         return Err(ApiError::TooManyOps);
@@ -104,7 +104,7 @@ fn check_ops(request: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), A
             Some(Request::RequestPut(request)) => check_put(request)?,
             Some(Request::RequestDeleteRange(request)) => check_delete(request)?,
             Some(Request::RequestTxn(request)) => check_ops(request, left, depth + 1)?,
-            // What etcd answers to an operation that is none.
+            // etcd returns this error for an empty operation.
             None => return Err(ApiError::KeyNotFound),
         }
     }
@@ -126,7 +126,7 @@ impl<'a> Written<'a> {
         }
     }
 
-    /// Returns true if one of `puts` is of a key that is written already.
+    /// Returns true if any key of `puts` is already put or deleted.
     fn meets(&self, puts: &BTreeSet<&'a [u8]>) -> bool {
         let (mut few, mut many) = (&self.puts, puts);
         if few.len() > many.len() {
@@ -135,7 +135,7 @@ impl<'a> Written<'a> {
         few.iter().any(|key| many.contains(key)) || self.deletes.meet(puts)
     }
 
-    /// Adds the smaller to the larger: however deep it stood, a key is moved a few times only.
+    /// Adds the smaller set to the larger, so that a deeply nested key is moved only a few times.
     fn join(&mut self, mut other: Written<'a>) {
         if self.puts.len() < other.puts.len() {
             mem::swap(&mut self.puts, &mut other.puts);
@@ -145,11 +145,10 @@ impl<'a> Written<'a> {
     }
 }
 
-/// Refuses a list in which one key is put twice, or put and deleted.
+/// Rejects a list in which one key is put twice, or put and deleted.
 ///
-/// The branches of one nested transaction exclude each other and may put the same key. A nested put is
-/// compared with what stands before it and with this list's own deletions, but not with deletions nested
-/// after it; those pass, and run in order.
+/// The branches of one nested transaction exclude each other and may put the same key. A nested put is checked against
+/// earlier nested writes and this list's own operations. Deletions in later nested transactions pass, and run in order.
 fn check_writes(ops: &[RequestOp]) -> Result<Written<'_>, ApiError> {
     let mut written = Written::default();
     for op in ops {
@@ -195,8 +194,8 @@ pub fn returns_many(request: &TxnRequest) -> bool {
     branches(request).count() >= LOADED_INLINE || branches(request).any(is_range)
 }
 
-/// Returns true if a read-only transaction may be answered from local state: whoever asked has said so of each of
-/// its ranges. One that only compares has no place to say it, and stands for the newest state.
+/// Returns true if a read-only transaction may be served from local state: all its ranges must be serializable. A
+/// transaction without ranges is linearizable.
 pub fn is_serializable(request: &TxnRequest) -> bool {
     let serializable = |op: &RequestOp| match &op.request {
         Some(Request::RequestRange(range)) => range.serializable,
@@ -205,7 +204,7 @@ pub fn is_serializable(request: &TxnRequest) -> bool {
     branches(request).next().is_some() && branches(request).all(serializable)
 }
 
-/// The bytes a transaction may add: its more expensive branch.
+/// The bytes that a transaction may add: those of its more expensive branch.
 pub fn cost(request: &TxnRequest) -> u64 {
     sum_puts(request, put_cost)
 }
@@ -229,7 +228,7 @@ fn sum_puts(request: &TxnRequest, each: fn(&PutRequest) -> u64) -> u64 {
     sum(&request.success).max(sum(&request.failure))
 }
 
-/// What a transaction takes of a log entry. The values of a compared range may be many, so they take all of it.
+/// The share of a log entry that a transaction takes. Comparing the values of a range takes a whole entry.
 pub fn weight(request: &TxnRequest) -> usize {
     let compare = |it: &Compare| match (compares_stored(it), it.range_end.is_empty()) {
         (true, false) => ENTRY_WEIGHT,
@@ -250,8 +249,8 @@ pub fn put_weight(request: &PutRequest) -> usize {
     usize::from(request.prev_kv) + values * VALUE_WEIGHT
 }
 
-/// The keys on whose stored values the outcome of a transaction may depend, as keys and ends of ranges. An earlier command
-/// of the same log entry may change which branches are taken, so this includes all of them.
+/// The keys on whose stored values the outcome of a transaction may depend, as keys and ends of ranges. An earlier
+/// command of the same log entry may change which branches are taken, so this includes all of them.
 pub fn stored(request: &TxnRequest) -> Vec<(&[u8], &[u8])> {
     let compared = request.compare.iter().filter(|it| compares_stored(it));
     let mut ranges: Vec<_> = compared
@@ -281,8 +280,8 @@ fn compares_stored(compare: &Compare) -> bool {
     )
 }
 
-/// A response with placeholders for the results of ranges, see [`Store::take_ranges`]. A placeholder for previous values is
-/// a default `KeyValue`.
+/// A response with placeholders for the results of ranges, see [`Store::take_ranges`]. A placeholder for previous
+/// values is a default `KeyValue`.
 pub trait Fill {
     /// Replaces the placeholders, in order.
     fn fill(&mut self, found: &mut dyn Iterator<Item = RangeResponse>);
@@ -332,7 +331,7 @@ struct Decision<'a> {
     values: Option<&'a Values>,
     /// How many more keys may be compared.
     left: usize,
-    /// What the operations checked so far will have deleted, and which of it they will have put again.
+    /// The ranges that the operations checked so far will delete, and the keys in them that they will put again.
     deleted: KeyRanges,
     restored: BTreeSet<&'a [u8]>,
 }
@@ -448,7 +447,7 @@ impl Store {
         weight(request) >= HEAVY_WEIGHT || self.take_compared(request, LIGHT_KEYS).is_none()
     }
 
-    /// Takes the keys that a transaction compares from `left`, unless they are more.
+    /// Subtracts the number of keys that a transaction compares from `left`. Returns `None` if they are more.
     fn take_compared(&self, request: &TxnRequest, mut left: u64) -> Option<u64> {
         for Compare { key, range_end, .. } in &request.compare {
             let keys = match &range_end[..] {
@@ -517,7 +516,7 @@ impl Store {
             revision,
             leases,
             values,
-            left: MOST_COMPARED,
+            left: MAX_COMPARED_KEYS,
             deleted: KeyRanges::default(),
             restored: BTreeSet::new(),
         };
@@ -556,13 +555,13 @@ impl Store {
         });
         TxnResponse {
             responses: responses.collect(),
-            // Nested headers are there and empty; the outermost is filled in at the end.
+            // Nested transactions have empty headers. The outermost header is filled in at the end.
             header: Some(ResponseHeader::default()),
             succeeded: path.succeeded,
         }
     }
 
-    /// Unlike a Range of its own, one in a transaction may not ask for a negative revision.
+    /// Checks the revision of a range. Unlike a separate Range, one in a transaction fails for a negative revision.
     fn may_read(&self, request: &RangeRequest) -> Result<(), ApiError> {
         match request.revision {
             0 => Ok(()),

@@ -1,4 +1,4 @@
-//! The stored values on which the outcome of commands depends: those that they compare, and those that they write again.
+//! The stored values on which the outcome of commands depends: those that they compare or write again.
 //!
 //! They are loaded before the commands are decided, so that nothing is read from disk while the store is locked.
 
@@ -21,9 +21,9 @@ use crate::proto::KeyRange;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::View;
 
-/// How many values one command may depend on, and how many bytes. A value that is compared twice counts twice. All members
-/// must refuse the same commands, so never change these numbers.
-const MOST_VALUES: usize = 10_000;
+/// How many values one command may depend on, and how many bytes. A value that is compared twice counts twice. All
+/// members must refuse the same commands, so never change these numbers.
+const MAX_VALUES: usize = 10_000;
 pub const MOST_BYTES: usize = 64 << 20;
 
 /// The values for the commands of a log entry, or for one command.
@@ -51,8 +51,8 @@ impl Values {
         mem::take(&mut self.refused)
     }
 
-    /// Adds the newest values for a command, as far as they are in memory. Each element of `ranges` is a key and the end of
-    /// its range, as in a request.
+    /// Adds the newest values for a command, as far as they are in memory. Each element of `ranges` is a key and the
+    /// end of its range, as in a request.
     pub fn add(&mut self, store: &Store, command: usize, ranges: &[(&[u8], &[u8])]) {
         let (mut versions, mut bytes, mut is_complete) = (Vec::new(), 0, true);
         for (key, range_end) in ranges {
@@ -72,14 +72,14 @@ impl Values {
                     Some(kv) => bytes += kv.value.len(),
                     None => is_complete = false,
                 }
-                match versions.len() > MOST_VALUES || bytes > MOST_BYTES {
+                match versions.len() > MAX_VALUES || bytes > MOST_BYTES {
                     true => ControlFlow::Break(()),
                     false => ControlFlow::Continue(()),
                 }
             };
             store.index.walk(&range, store.revision(), &mut visit);
         }
-        if versions.len() > MOST_VALUES || bytes > MOST_BYTES {
+        if versions.len() > MAX_VALUES || bytes > MOST_BYTES {
             self.refused.insert(command, ApiError::TooManyOps.into());
         } else if !is_complete {
             self.incomplete.push((command, versions));
@@ -126,7 +126,7 @@ impl Store {
                 if !self.cache.has(version.modified, handle) {
                     missing.push(version.modified);
                 }
-                match visited > MOST_VALUES {
+                match visited > MAX_VALUES {
                     true => ControlFlow::Break(()),
                     false => ControlFlow::Continue(()),
                 }
@@ -136,7 +136,7 @@ impl Store {
         }
         let mut values = self.values(&[]);
         // With more of them, the command is refused.
-        if visited <= MOST_VALUES && !missing.is_empty() {
+        if visited <= MAX_VALUES && !missing.is_empty() {
             values.incomplete.push((0, missing));
         }
         values
@@ -160,7 +160,7 @@ impl Store {
     pub(super) fn value<'a>(&'a self, values: Option<&'a Values>, at: Revision) -> &'a KeyValue {
         let loaded = values.and_then(|values| values.kvs.get(&at));
         loaded.unwrap_or_else(|| {
-            // Events are in the order of revisions, and `sub` is the place of an event in its revision.
+            // Events are in revision order, and `sub` is the index of an event in its revision.
             let first = self.events.partition_point(|it| it.revision() < at.main);
             &self.events[first + at.sub as usize].kv
         })

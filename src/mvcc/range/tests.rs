@@ -1,4 +1,4 @@
-//! Reads of many keys, in steps and by chance.
+//! Tests of ranges that are read in steps, with fixed and with random requests.
 
 use std::cell::Cell;
 
@@ -30,7 +30,7 @@ impl Bench {
         Bench::caching(0, keys)
     }
 
-    /// The same with a cache of `bytes`, in which are the newest values.
+    /// Like [`Bench::new`], with a value cache of `bytes`.
     pub fn caching(bytes: usize, keys: usize) -> Bench {
         let tables = Memory::new();
         let store = Store::restore(&tables, bytes).expect("an empty store");
@@ -68,7 +68,7 @@ impl Bench {
         self.tables.commit(&damage).expect("written");
     }
 
-    /// Lets another store take the place of this one, as a snapshot does.
+    /// Replaces the store, as a snapshot does.
     pub fn exchange(&mut self) {
         self.store.void_pins();
         self.store = Store::restore(&self.tables, 0).expect("sound tables");
@@ -98,7 +98,7 @@ pub fn everything() -> RangeRequest {
 }
 
 #[test]
-fn what_a_key_was_is_found_as_long_as_that_is_pinned() {
+fn a_pinned_previous_value_survives_a_compaction() {
     let mut bench = Bench::new(1);
     let before = bench.store.revision();
     let _pin = bench.store.pin(before);
@@ -136,7 +136,7 @@ fn history_lacks_only_the_damaged_revision() {
 }
 
 #[test]
-fn what_a_key_was_is_cached_until_others_need_the_room() {
+fn a_previous_value_is_cached_until_it_is_evicted() {
     const CACHE_BYTES: usize = 16 << 10;
     for is_exchanged in [false, true] {
         let mut bench = Bench::caching(CACHE_BYTES, 1);
@@ -148,7 +148,7 @@ fn what_a_key_was_is_cached_until_others_need_the_room() {
         };
         assert_eq!(before(&bench.store).expect("cached"), "old");
         if is_exchanged {
-            // What is written first has the place that the value had in the other store.
+            // The first new value gets the handle that the old value had in the former store.
             let store = Store::restore(&bench.tables, CACHE_BYTES);
             bench.store = store.expect("sound tables");
             bench.put(1..3, b"others");
@@ -162,7 +162,7 @@ fn what_a_key_was_is_cached_until_others_need_the_room() {
 #[test]
 fn a_range_that_has_begun_sees_its_revision_to_the_end() {
     const KEYS: usize = 2 * STEP_KEYS + 10;
-    // The world changes before the first, second, third step, and before the values are loaded.
+    // The store changes before the first, second or third step, or before the values are loaded.
     for changed_before in 0..4 {
         let mut bench = Bench::new(KEYS);
         let mut scan = RangeScan::start(&bench.store, &everything()).expect("readable");
@@ -186,7 +186,7 @@ fn a_range_that_has_begun_sees_its_revision_to_the_end() {
 }
 
 #[test]
-fn a_range_goes_on_in_another_store_or_says_that_it_is_compacted() {
+fn a_range_continues_after_a_snapshot_unless_it_is_compacted() {
     const KEYS: usize = 2 * STEP_KEYS + 10;
     let begin = |steps: usize| {
         let mut bench = Bench::new(KEYS);
@@ -217,7 +217,7 @@ fn a_range_goes_on_in_another_store_or_says_that_it_is_compacted() {
 }
 
 #[test]
-fn an_encoded_answer_is_the_encoding_of_the_answer() {
+fn direct_encoding_equals_the_encoded_response() {
     for cache_bytes in [0, 8 << 10, 1 << 20] {
         let mut bench = Bench::caching(cache_bytes, 3000);
         bench.put((0..3000).filter(|key| key % 7 == 0), b"newer");
@@ -292,7 +292,7 @@ fn check_encoding(bench: &Bench) {
 }
 
 #[test]
-fn to_put_many_keys_in_order_is_work_though_one_is_shown() {
+fn sorting_many_keys_counts_as_work_despite_a_limit() {
     const KEYS: usize = 10_000;
     let bench = Bench::new(KEYS);
     let missing = |target: SortTarget| {
@@ -325,7 +325,7 @@ fn a_single_key_that_is_found_stays_readable() {
     assert_eq!(response.kvs[0].value, "old");
 }
 
-/// Counts the records that are read, and how often that does not go on from the one before.
+/// Counts the records that are read, and how often a read goes back to an earlier revision.
 pub struct Counted<'a> {
     tables: &'a dyn View,
     last: Cell<Vec<u8>>,
@@ -364,7 +364,7 @@ impl View for Counted<'_> {
 }
 
 #[test]
-fn an_answer_that_no_message_holds_is_not_read_to_its_end() {
+fn loading_stops_when_the_response_is_too_large() {
     const KEYS: usize = 400;
     let mut bench = Bench::new(0);
     bench.put_all(KEYS, &[b'v'; 1000]);

@@ -1,4 +1,4 @@
-//! What transactions may ask for, and what it costs them.
+//! Tests of the checks, limits and costs of transactions.
 
 use super::*;
 use crate::error::Error;
@@ -144,7 +144,7 @@ fn cached_values_are_returned_by_the_transaction_that_replaces_them() {
 }
 
 #[test]
-fn ranges_after_a_change_do_not_visit_deleted_keys_for_nothing() {
+fn ranges_after_a_change_skip_trailing_deleted_keys() {
     let mut bench = Bench::new(5000);
     let range = |end: &str| {
         operation(Request::RequestRange(RangeRequest {
@@ -172,7 +172,7 @@ fn ranges_after_a_change_do_not_visit_deleted_keys_for_nothing() {
     }
 }
 
-/// Here they are read after the keys were changed again, and the revision was compacted.
+/// The ranges are read after their keys were changed again, and their revision was compacted.
 #[test]
 fn ranges_show_what_their_transaction_has_seen() {
     const KEYS: usize = 2000;
@@ -230,7 +230,7 @@ fn ranges_show_what_their_transaction_has_seen() {
 
 /// The tables are empty, so that nothing can be loaded.
 #[test]
-fn damage_that_only_the_reply_meets_costs_the_reply_alone() {
+fn damage_that_only_the_reply_needs_fails_only_the_reply() {
     let delete = DeleteRangeRequest {
         key: vec![0],
         range_end: vec![0],
@@ -361,7 +361,7 @@ fn transactions_are_heavy_if_they_compare_or_return_much() {
 }
 
 #[test]
-fn comparisons_look_at_so_many_keys() {
+fn the_number_of_compared_keys_is_limited() {
     let bench = Bench::new(9);
     let compare = Compare {
         key: vec![0],
@@ -390,9 +390,9 @@ fn comparisons_look_at_so_many_keys() {
     assert_eq!(succeeds(5), Err(ApiError::TooManyOps));
 }
 
-/// Compared one by one, these would take a minute.
+/// Checking each write against each other one would take a minute.
 #[test]
-fn many_writes_are_compared_at_once() {
+fn the_check_for_duplicate_keys_is_not_quadratic() {
     const WIDE: u32 = 250;
     let delete = |key: Vec<u8>| {
         operation(Request::RequestDeleteRange(DeleteRangeRequest {
