@@ -27,6 +27,13 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota; at 100%, the cluster rejects writes"
           description: "Find large keys with kv du. Compact old revisions, delete keys, or increase --quota-backend-bytes: docs/guides/monitoring.md"
 
+      - alert: Stalled
+        expr: kv_stalled == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} makes no progress"
+          description: "Its log says what waits. Check its disks: docs/limits.md"
+
       - alert: DiskFull
         expr: kv_disk_free_bytes < 1e9
         for: 1m

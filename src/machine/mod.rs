@@ -123,7 +123,8 @@ pub struct Outcome {
 pub struct Machine {
     pub store: Store,
     pub lessor: Lessor,
-    pub cluster: Cluster,
+    /// Copied on write, so that a copy can be read without the lock around the machine.
+    pub cluster: Arc<Cluster>,
     pub v2: v2::Store,
     pub auth: Auth,
     /// No other member applies the next entry. A command that may depend on a damaged record, whichever branches it
@@ -167,7 +168,7 @@ impl Machine {
         Ok(Machine {
             store,
             lessor,
-            cluster: Cluster::restore(view)?,
+            cluster: Arc::new(Cluster::restore(view)?),
             v2: v2::Store::restore(view)?,
             auth: Auth::restore(view, options.token_ttl)?,
             is_alone: false,
@@ -246,12 +247,12 @@ impl Machine {
         self.step(context);
         let mut batch = Batch::default();
         if let Some(membership) = membership {
-            let record = set_membership(&mut self.cluster, &mut batch, context, membership);
+            let record = set_membership(self.cluster_mut(), &mut batch, context, membership);
             self.membership = Some(record);
         }
         if incarnation != 0 {
             let replaces = membership.is_some();
-            self.cluster
+            self.cluster_mut()
                 .set_incarnation(&mut batch, incarnation, replaces);
         }
         self.seal(batch, context)
@@ -275,6 +276,10 @@ impl Machine {
     /// Returns true if a command of this cost exceeds the quota, when the tables have `size` bytes.
     pub fn is_over_quota(&self, cost: u64, size: u64) -> bool {
         cost > 0 && command::quota(self.quota_bytes).is_some_and(|quota| size + cost >= quota)
+    }
+
+    fn cluster_mut(&mut self) -> &mut Cluster {
+        Arc::make_mut(&mut self.cluster)
     }
 
     fn step(&self, context: Context) {
@@ -403,12 +408,12 @@ impl Machine {
                 })
             }
             Command::Alarm(request) => {
-                let alarms = self.cluster.alarm(batch, request)?;
+                let alarms = self.cluster_mut().alarm(batch, request)?;
                 let header = self.header();
                 Reply::Alarm(AlarmResponse { header, alarms })
             }
             Command::ClusterVersionSet(request) => {
-                self.cluster.set_version(batch, &request.ver);
+                self.cluster_mut().set_version(batch, &request.ver);
                 Reply::ClusterVersionSet
             }
             Command::ClusterMemberAttrSet(request) => {
@@ -417,7 +422,7 @@ impl Machine {
             }
             Command::DowngradeInfoSet(request) => {
                 let target = request.enabled.then_some(request.ver.as_str());
-                self.cluster.set_downgrade(batch, target);
+                self.cluster_mut().set_downgrade(batch, target);
                 Reply::DowngradeInfoSet
             }
             Command::V2(request) => Reply::V2(self.v2.apply(batch, request, origin.wall_time_ms)),
@@ -515,9 +520,9 @@ impl Machine {
     fn set_attributes(&mut self, batch: &mut Batch, request: &ClusterMemberAttrSetRequest) {
         if let Some(attributes) = &request.member_attributes {
             let (name, urls) = (&attributes.name, &attributes.client_urls);
-            self.cluster
+            self.cluster_mut()
                 .set_attributes(batch, request.member_id, name, urls);
-            self.cluster
+            self.cluster_mut()
                 .set_start(batch, request.member_id, request.start);
         }
     }

@@ -56,6 +56,11 @@ pub trait Service: Send + Sync + 'static {
         request: Request<Incoming>,
         remote: Arc<Remote>,
     ) -> impl Future<Output = Response<Self::Body>> + Send;
+
+    /// Returns true for health checks and metrics, which are answered even if the connection threads are blocked.
+    fn is_probe(&self, _: &Request<Incoming>) -> bool {
+        false
+    }
 }
 
 /// How connections are served, the same for all listeners of a kind.
@@ -135,7 +140,7 @@ pub struct Connection<S> {
     pub stop: CancellationToken,
 }
 
-type Failure = Box<dyn Error + Send + Sync>;
+pub type Failure = Box<dyn Error + Send + Sync>;
 
 impl<S: Service> Connection<S> {
     pub async fn run(self, mut stream: Stream) -> Result<(), Failure> {
@@ -239,7 +244,7 @@ impl<S: Service> Connection<S> {
 }
 
 /// The beginning of the HTTP/2 preface; no HTTP/1 method begins so.
-const PREFACE: &[u8; FIRST_BYTES] = b"PRI";
+pub const PREFACE: &[u8; FIRST_BYTES] = b"PRI";
 
 /// The kind of record that a TLS connection begins with.
 const HANDSHAKE: u8 = 22;

@@ -27,7 +27,10 @@ use socket2::SockAddr;
 use socket2::Socket;
 use socket2::Type;
 use tokio::net::TcpListener;
+use tokio::net::TcpStream;
 use tokio::net::UnixListener;
+use tokio::net::UnixStream;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -35,9 +38,11 @@ use tracing::debug;
 use tracing::warn;
 
 use super::http::Connection;
+use super::http::PREFACE;
 use super::http::Service;
 use super::http::Settings;
 use super::remote::Remote;
+use super::stream::FIRST_BYTES;
 use super::stream::Stream;
 use super::url::Url;
 use crate::error::os_text;
@@ -203,26 +208,64 @@ pub async fn serve<S: Service>(
     settings: Settings,
     stop: CancellationToken,
 ) -> io::Result<()> {
+    serve_with(bound, service, settings, stop, run).await
+}
+
+/// The same, with a task from `run` for each connection.
+pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'static>(
+    bound: Bound,
+    service: Arc<S>,
+    settings: Settings,
+    stop: CancellationToken,
+    run: impl Fn(Connection<S>, Accepted) -> F,
+) -> io::Result<()> {
     let connections = TaskTracker::new();
-    let result = accept(bound, service, settings, &stop, &connections).await;
+    let (tls, is_plain) = (
+        settings.tls.clone().filter(|_| bound.is_secure),
+        bound.is_plain,
+    );
+    let start = |socket, remote, permit| {
+        let connection = Connection {
+            service: service.clone(),
+            settings: settings.clone(),
+            remote,
+            tls: tls.clone(),
+            is_plain,
+            stop: stop.clone(),
+        };
+        let task = run(connection, socket);
+        connections.spawn(boxed(async move {
+            task.await;
+            drop(permit);
+        }));
+    };
+    let result = accept(bound.socket, &stop, start).await;
     connections.close();
     connections.wait().await;
     result
 }
 
-async fn accept<S: Service>(
-    bound: Bound,
-    service: Arc<S>,
-    settings: Settings,
+/// Serves a connection on the calling thread until it ends.
+pub(super) async fn run<S: Service>(connection: Connection<S>, socket: Accepted) {
+    let served = match socket.register() {
+        Ok(stream) => connection.run(stream).await,
+        Err(error) => Err(error.into()),
+    };
+    if let Err(error) = served {
+        debug!(error = %error, "client connection failed");
+    }
+}
+
+async fn accept(
+    listener: Listener,
     stop: &CancellationToken,
-    connections: &TaskTracker,
+    start: impl Fn(Accepted, Arc<Remote>, OwnedSemaphorePermit),
 ) -> io::Result<()> {
     // Taken out of what all share for as long as this one listens, so that a crowd at another does not shut it.
     let count = places() / OWN_SHARE;
     let taken = SHARED.clone().try_acquire_many_owned(count as u32);
     let own = Arc::new(Semaphore::new(taken.as_ref().map_or(1, |_| count.max(1))));
-    let tls = settings.tls.clone().filter(|_| bound.is_secure);
-    let acceptor = Acceptor::new(bound.socket)?;
+    let acceptor = Acceptor::new(listener)?;
     loop {
         let place = tokio::select! {
             biased;
@@ -243,20 +286,7 @@ async fn accept<S: Service>(
             }
             Err(error) => return Err(error),
         };
-        let connection = Connection {
-            service: service.clone(),
-            settings: settings.clone(),
-            remote,
-            tls: tls.clone(),
-            is_plain: bound.is_plain,
-            stop: stop.clone(),
-        };
-        connections.spawn(boxed(async move {
-            if let Err(error) = connection.run(stream).await {
-                debug!(error = %error, "client connection failed");
-            }
-            drop(place);
-        }));
+        start(stream, remote, place);
     }
 }
 
@@ -305,6 +335,28 @@ fn is_passing(error: &io::Error) -> bool {
         .is_some_and(|code| TOO_MANY_FILES.contains(&code))
 }
 
+/// A connection that belongs to no thread yet.
+pub(super) enum Accepted {
+    Tcp(std::net::TcpStream),
+    Unix(std::os::unix::net::UnixStream),
+}
+
+impl Accepted {
+    /// Registers the socket with the runtime of the calling thread.
+    fn register(self) -> io::Result<Stream> {
+        match self {
+            Accepted::Tcp(socket) => Stream::tcp(TcpStream::from_std(socket)?),
+            Accepted::Unix(socket) => Ok(Stream::unix(UnixStream::from_std(socket)?)),
+        }
+    }
+
+    /// Returns true if the client has sent the preface of HTTP/2 over plain TCP.
+    pub fn is_plain_http2(&self) -> bool {
+        let mut first = [0; FIRST_BYTES];
+        matches!(self, Accepted::Tcp(socket) if socket.peek(&mut first).is_ok() && first == *PREFACE)
+    }
+}
+
 enum Acceptor {
     Tcp(TcpListener),
     Unix {
@@ -351,17 +403,18 @@ impl Acceptor {
         })
     }
 
-    async fn accept(&self) -> io::Result<(Stream, Arc<Remote>)> {
+    async fn accept(&self) -> io::Result<(Accepted, Arc<Remote>)> {
         match self {
             Acceptor::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
                 // Whoever came by the old protocol is known by it.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-                Ok((Stream::tcp(stream)?, Remote::new(address.to_string())))
+                let socket = Accepted::Tcp(stream.into_std()?);
+                Ok((socket, Remote::new(address.to_string())))
             }
             Acceptor::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
-                Ok((Stream::unix(stream), Remote::new("@".into())))
+                Ok((Accepted::Unix(stream.into_std()?), Remote::new("@".into())))
             }
         }
     }

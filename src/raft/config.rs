@@ -64,6 +64,9 @@ pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
         max_in_snapshot_log_to_keep: keep,
         purge_batch_size: keep.clamp(1, 256),
         api_batch_linger_ms: 0,
+        // openraft stops all its work while this queue of commits is full. A follower can receive ten thousand a second
+        // while it applies one long entry.
+        state_machine_channel_size: Some(1 << 18),
         backoff: "50ms 100ms 200ms ..1s".into(),
         removed_leader_step_down: StepDownPolicy::After(150),
         allow_log_reversion: None,

@@ -1,38 +1,19 @@
-//! Consensus: the only place that knows openraft. This page is the map.
+//! Consensus: the only module that knows openraft.
 //!
-//! | | |
+//! | module | responsibility |
 //! |---|---|
-//! | [`node`] | [`Node`], the handle that everybody above uses, and what a running member does |
-//! | [`propose`] | the way of a proposal into the log |
-//! | [`log`] | what is agreed on |
-//! | [`sole_voter`] | the short cut of a cluster with one voter, and why it is safe |
-//! | [`state`] | what the log has come to on this member |
-//! | [`tail`] | follows what changes, for watchers and whoever else wants all of it |
-//! | [`peers`] | the other members: what is known of them, and what carries messages |
-//! | [`role`] | who leads, as this member knows it |
-//! | [`start`] | how a member begins |
-//! | [`repair`] | a member whose data is damaged is replaced by the others |
-//! | [`options`] [`config`] | how a member is to run, and what that means for openraft |
-//!
-//! Where to look in them:
-//!
-//! * A member by itself (`node/`): what the server wants of it comes in through `calls`, and it shows itself in `view`. It
-//!   answers the others in `serve`, asks how they are in `pings`, changes who is a member in `members`, follows who leads
-//!   in `leaders`, sees to a quick `election`, confirms `reads`, knows about `leases` what only the leader does, and
-//!   decides in `watches` where a watch starts.
-//! * The way into the log (`propose/`): a command becomes a `request`, finds `room`, and waits in the `queue` for the next
-//!   entry.
-//! * The log (`log/`): what an `entry` is and its bytes on disk, the `store` that openraft reads and writes, and the
-//!   `retention` of what other members still need.
-//! * The state (`state/`): openraft comes in through `adapter`, entries are applied in `apply`, which answers the `waiters`,
-//!   and told to watchers by `history`. Members compare `hashes`. One that is too far behind gets a `snapshot`, for
-//!   which it needs `space`, and `install` puts it in place. `checkpoint` writes the index down, `pace` tells when a
-//!   snapshot is due, and `purger` lets the log go behind all that.
-//! * The others (`peers/`): frames on streams of bytes in `wire`, questions and answers in `link`, openraft's among them in
-//!   `network`.
-//! * The start (`start/`): what the flags say in `initial`, what the disk says in `data_dir` and `open`, what the others say
-//!   in `newcomer`. `founders` notes who begins the cluster where no flag says it, `pair` sees that log and engine belong
-//!   together, and `restore` makes a member from a snapshot.
+//! | [`node`] | [`Node`], the handle that the server uses, and the background tasks of a member |
+//! | [`propose`] | batches proposals into log entries, or forwards them to the leader |
+//! | [`log`] | openraft's entries on the write-ahead log |
+//! | [`state`] | applies committed entries; sends, receives and installs snapshots |
+//! | [`tail`] | follows the applied changes, for watchers |
+//! | [`peers`] | connections to the other members, and what is known about them |
+//! | [`role`] | the leader, as this member knows it |
+//! | [`placement`] [`tasks`] | which thread runs which task |
+//! | [`sole_voter`] | the fast path of a cluster of one, and why it is safe |
+//! | [`start`] | how a member founds or joins a cluster, or opens its data |
+//! | [`repair`] | replaces a member whose data is damaged |
+//! | [`options`] [`config`] | the options of a member, and the settings of openraft that follow from them |
 
 mod config;
 mod fatal;
@@ -41,6 +22,7 @@ mod log;
 mod node;
 mod options;
 mod peers;
+mod placement;
 mod propose;
 pub mod repair;
 mod role;
@@ -49,6 +31,7 @@ mod sole_voter;
 mod start;
 mod state;
 mod tail;
+mod tasks;
 #[cfg(test)]
 mod tests;
 
@@ -57,6 +40,7 @@ pub use fatal::Fatal;
 pub use identity::Identity;
 pub use node::Arrival;
 pub use node::Node;
+pub use node::Stall;
 pub use options::Environment;
 pub use options::Options;
 pub use options::Rules;

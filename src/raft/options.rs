@@ -16,6 +16,7 @@ use crate::storage::engine;
 use crate::storage::wal;
 use crate::util::clock::Clock;
 use crate::util::clock::RealClock;
+use crate::util::threads::Threads;
 
 /// How a member is to run.
 #[derive(Clone, Debug)]
@@ -106,6 +107,8 @@ pub struct Environment {
     pub disk: Arc<dyn Disk>,
     pub connect: Arc<dyn Connect>,
     pub fatal: Fatal,
+    /// With `None`, all tasks run on the runtime that starts the member.
+    pub threads: Option<Threads>,
 }
 
 impl Environment {
@@ -116,6 +119,7 @@ impl Environment {
             disk: Arc::new(RealDisk),
             connect,
             fatal: Fatal::exit(),
+            threads: None,
         }
     }
 }

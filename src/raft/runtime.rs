@@ -1,7 +1,5 @@
-//! openraft's runtime: tokio, with random numbers that follow from a seed where there is one.
-//!
-//! `fastrand` seeds itself from the clock and the thread, which is enough to keep elections apart; a simulation
-//! seeds it once for its thread.
+//! openraft's runtime: tokio, with two changes. `placement.rs` decides where tasks run. Random numbers come from
+//! `fastrand`, which a simulation can seed.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -11,6 +9,8 @@ use openraft::AsyncRuntime;
 use openraft::OptionalSend;
 use openraft_rt_tokio::TokioRuntime;
 use rand_core::TryRng;
+
+use super::placement;
 
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
@@ -54,7 +54,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        placement::spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

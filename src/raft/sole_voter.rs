@@ -18,6 +18,9 @@
 //! 4. **A crash changes nothing.** The next start applies what the log has and the engine has not, as always.
 //!
 //! With more than one request in flight all go openraft's way: there they share entries and syncs, which is quicker.
+//!
+//! The fast path applies entries from openraft's core task, so that task must be on the main thread, like the one that
+//! applies all other entries. The path therefore ends before the core task moves: see `placement.rs`.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
@@ -35,6 +38,7 @@ pub struct SoleVoter {
     member_id: u64,
     votes_alone: AtomicBool,
     is_alone: AtomicBool,
+    has_fast_path: AtomicBool,
     /// Memberships of the log by index: what holds from there on.
     memberships: Mutex<Vec<(u64, Standing)>>,
     /// Proposals that wait for an answer on this member.
@@ -58,6 +62,7 @@ impl SoleVoter {
             member_id,
             votes_alone: AtomicBool::new(false),
             is_alone: AtomicBool::new(false),
+            has_fast_path: AtomicBool::new(true),
             memberships: Mutex::default(),
             in_flight: AtomicUsize::new(0),
             applied_below: AtomicU64::new(0),
@@ -130,19 +135,16 @@ impl SoleVoter {
         InFlight(self)
     }
 
-    fn has_one_in_flight(&self) -> bool {
-        self.in_flight.load(Ordering::Relaxed) <= 1
+    /// Turns the fast path off until the next start.
+    pub fn end_fast_path(&self) {
+        self.has_fast_path.store(false, Ordering::Release);
     }
 
-    /// True if whoever appends a lone entry may write and sync it as well: to wake the log's thread is most of the time
-    /// that a lone put takes. Not where others wait for it: a leader sends it to them while the thread writes.
-    pub fn may_write_in_place(&self, leads: bool) -> bool {
-        self.has_one_in_flight() && (self.votes_alone() || !leads)
-    }
-
-    /// True if a lone entry is committed as soon as it is durable, and may go the short way.
+    /// Returns true if the core task may write and sync a lone entry itself, and apply it at once.
     pub fn commits_by_writing(&self) -> bool {
-        self.has_one_in_flight() && self.votes_alone()
+        self.has_fast_path.load(Ordering::Acquire)
+            && self.in_flight.load(Ordering::Relaxed) <= 1
+            && self.votes_alone()
     }
 
     /// The entry at `index` was applied before openraft has brought it.

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod exchange;
+mod isolation;
 mod joining;
 mod leading;
 mod refused;
@@ -36,6 +37,7 @@ use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWrite;
 use tokio::io::AsyncWriteExt;
 use tokio::io::DuplexStream;
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -43,6 +45,7 @@ use tokio_util::sync::CancellationToken;
 use super::log::entry;
 use super::log::store::LogStore;
 use super::propose::queue::Pending;
+use super::tasks::Tasks;
 use super::*;
 use crate::auth::Caller;
 use crate::auth::Who;
@@ -88,6 +91,7 @@ use crate::storage::engine;
 use crate::storage::engine::Kind;
 use crate::storage::engine::memory::Memory;
 use crate::util::clock::RealClock;
+use crate::util::threads::Threads;
 
 /// A temporary directory, removed on drop.
 struct Scratch(PathBuf);
@@ -136,6 +140,7 @@ fn environment() -> (Environment, Reasons) {
         disk: Arc::new(RealDisk),
         connect: Arc::new(Alone),
         fatal: Fatal::new(move |fault| heard.lock().push(fault.to_string())),
+        threads: None,
     };
     (environment, reasons)
 }
@@ -895,6 +900,18 @@ impl Connect for Net {
     }
 }
 
+/// The thread of the test is the main thread of all its members. All tests share the other threads.
+fn real_threads() -> Threads {
+    static SHARED: OnceLock<Threads> = OnceLock::new();
+    let start = || Threads::start(Handle::current(), 1).expect("threads");
+    let shared = SHARED.get_or_init(start).clone();
+    Threads {
+        consensus: shared.consensus,
+        monitor: shared.monitor,
+        ..Threads::current()
+    }
+}
+
 impl Net {
     /// Starts a member and makes it reachable.
     async fn start(&self, options: Options) -> Node {
@@ -905,6 +922,7 @@ impl Net {
         let (mut environment, _) = environment();
         environment.disk = disk;
         environment.connect = Arc::new(self.clone());
+        environment.threads = Some(real_threads());
         let node = Node::start(options, environment).await.expect("sound");
         let id = node.identity().member_id;
         self.0.lock().insert(id, node.clone());

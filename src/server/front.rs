@@ -10,6 +10,7 @@ use hyper::body::Incoming;
 use super::body::Body;
 use super::config::Config;
 use super::grpc::Grpc;
+use super::http;
 use super::http::Http;
 use crate::cli::headers;
 use crate::net;
@@ -26,6 +27,10 @@ pub struct Front {
 
 impl net::Service for Front {
     type Body = Body;
+
+    fn is_probe(&self, request: &Request<Incoming>) -> bool {
+        self.http.is_some() && http::is_probe(request.uri().path())
+    }
 
     async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
         headers::show(&request);

@@ -49,8 +49,6 @@ mod traces;
 mod version;
 
 use std::ffi::OsString;
-use std::hash::BuildHasher;
-use std::hash::RandomState;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -71,6 +69,8 @@ use crate::storage::engine;
 use crate::util::release::VERSION;
 use crate::util::task;
 use crate::util::telemetry;
+use crate::util::threads;
+use crate::util::threads::Threads;
 
 const OK: u8 = 0;
 const REFUSED: u8 = 1;
@@ -185,31 +185,23 @@ fn complain(reason: &str) -> ExitCode {
     cli::end(Voice::Own, Err(Failure::error(reason)))
 }
 
-/// Runs a configured server on one thread: connections, consensus and apply wake each other for nearly
-/// nothing there. The log and the engine have threads of their own.
+/// Runs a configured server. This thread becomes its main thread: see `util/threads.rs`.
 fn run(config: Config) -> ExitCode {
-    seed_random_numbers();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .on_thread_start(seed_random_numbers)
-        .build();
-    let runtime = match runtime {
-        Ok(runtime) => runtime,
-        Err(error) => return fail(&format!("cannot start the runtime: {error}")),
+    let started = threads::runtime().and_then(|runtime| {
+        let threads = Threads::start(runtime.handle().clone(), config.threads)?;
+        Ok((runtime, threads))
+    });
+    let (runtime, threads) = match started {
+        Ok(started) => started,
+        Err(error) => return fail(&format!("cannot start the threads: {error}")),
     };
-    let ended = task::run(&runtime, start::run(config));
+    let ended = task::run(&runtime, start::run(config, threads));
     // Storage calls that are still under way have nothing to answer any more.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match ended {
         Ok(ending) => ending.end_process(),
         Err(fault) => fail(&fault.to_string()),
     }
-}
-
-/// Seeds the random numbers of this thread from the operating system. By default their seed is the time since boot, so
-/// two members could draw the same IDs.
-fn seed_random_numbers() {
-    fastrand::seed(RandomState::new().hash_one(()));
 }
 
 fn fail(reason: &str) -> ExitCode {
@@ -223,19 +215,4 @@ fn fail(reason: &str) -> ExitCode {
     };
     error!(target: telemetry::FATAL, { error = reason }, "{message}");
     ExitCode::from(REFUSED)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn random_numbers_do_not_depend_on_the_clock() {
-        let numbers = [(); 2].map(|()| {
-            fastrand::seed(1);
-            seed_random_numbers();
-            fastrand::u64(..)
-        });
-        assert_ne!(numbers[0], numbers[1]);
-    }
 }

@@ -1,5 +1,5 @@
-//! Says that the cluster has no leader, again and again until it has one: since when, who is reached, how many are
-//! needed. And says when this member itself was too busy to lead.
+//! Logs that the cluster has no leader, repeatedly until it has one: since when, which members are reachable, and how many
+//! are needed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,10 @@ use tracing::info;
 use tracing::warn;
 
 use super::member::Member;
-use crate::util::metrics;
 use crate::util::telemetry::raw;
 use crate::util::text;
 
-/// How often it is looked whether there is a leader, and whether this very task was held up.
+/// The interval between two checks for a leader.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Without a leader for this long, it is more than an election.
@@ -32,7 +31,6 @@ pub async fn watch(member: Arc<Member>, stop: CancellationToken) {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(LOOK_EVERY) => {}
         }
-        note_delay(&member, start.elapsed().saturating_sub(LOOK_EVERY));
         match vacancy.look(member.node.has_leader(), start.elapsed()) {
             Some(News::None(since)) => Reached::of(&member).tell(since),
             Some(News::Again(after)) => info!(
@@ -42,20 +40,6 @@ pub async fn watch(member: Arc<Member>, stop: CancellationToken) {
             None => {}
         }
     }
-}
-
-/// Whatever held this task up has held up the heartbeats of a leader too.
-fn note_delay(member: &Member, delay: Duration) {
-    let heartbeat = member.config.heartbeat;
-    if !member.node.is_leader() || delay <= 2 * heartbeat {
-        return;
-    }
-    metrics::HEARTBEAT_FAILURES.inc();
-    warn!(
-        "heartbeat-interval" = %text::format_duration(heartbeat),
-        "exceeded-duration" = %text::format_duration(delay),
-        "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
-    );
 }
 
 /// How long there has been no leader, and when that was last said.

@@ -167,7 +167,8 @@ impl Running {
                 },
                 self.peers_stop.clone(),
             );
-            self.peers.spawn("peer listener", io_task(serve));
+            let thread = &self.member.node.threads().consensus;
+            self.peers.spawn_on(thread, "peer listener", io_task(serve));
         }
     }
 
@@ -184,7 +185,9 @@ impl Running {
                 },
                 self.member.stop.clone(),
             );
-            self.clients.spawn("metrics listener", io_task(serve));
+            let thread = &self.member.node.threads().monitor;
+            self.clients
+                .spawn_on(thread, "metrics listener", io_task(serve));
         }
     }
 
@@ -239,6 +242,8 @@ impl Running {
                 http: http.then(|| pages.clone()),
             })
         };
+        let threads = self.member.node.threads();
+        let pool = net::Pool::new(&threads.connections);
         let split = !client_http.is_empty();
         let listeners = [
             (client, front(true, !split), "grpc+http", !split, true),
@@ -266,7 +271,7 @@ impl Running {
                         "serving client traffic securely"
                     );
                 }
-                let serve = net::serve(
+                let serve = pool.clone().serve(
                     bound,
                     front.clone(),
                     Settings {
@@ -275,7 +280,8 @@ impl Running {
                     },
                     self.member.stop.clone(),
                 );
-                self.clients.spawn("client listener", io_task(serve));
+                self.clients
+                    .spawn_on(&threads.monitor, "client listener", io_task(serve));
             }
         }
         notify_init();
@@ -330,7 +336,7 @@ impl Running {
     async fn hand_over(&self) {
         let node = &self.member.node;
         let id = format!("{:x}", self.member.identity().member_id);
-        if node.machine().cluster.voters().count() < 2 {
+        if node.cluster().voters().count() < 2 {
             info!(
                 "local-member-id" = id,
                 "current-leader-member-id" = id,

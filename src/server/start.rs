@@ -50,8 +50,10 @@ use crate::util::clock::RealClock;
 use crate::util::release::VERSION;
 use crate::util::signals::Ending;
 use crate::util::signals::Signals;
+use crate::util::task;
 use crate::util::telemetry;
 use crate::util::telemetry::raw;
+use crate::util::threads::Threads;
 use crate::util::turns::blocking;
 
 /// How often a directory in use is tried again, and how often it is told that it is.
@@ -60,8 +62,14 @@ const LOCK_TOLD_EVERY: Duration = Duration::from_secs(10);
 /// A file limit at or below this leaves nothing for connections.
 const FEWEST_FILES: u64 = 150;
 
+/// How long a stalled member may try to shut down cleanly.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+
+/// How much longer any other member may. systemd waits for 90 s.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
+
 /// Runs until something asks it to end.
-pub async fn run(config: Config) -> Result<Ending, Fault> {
+pub async fn run(config: Config, threads: Threads) -> Result<Ending, Fault> {
     let mut signals = Signals::new().map_err(|error| Fault::Refused(error.to_string()))?;
     if old_proxy::is_wanted(&config).map_err(Fault::Refused)? {
         let ended = old_proxy::run(&config, None, &mut signals).await;
@@ -71,7 +79,7 @@ pub async fn run(config: Config) -> Result<Ending, Fault> {
     repair::prepare(&config, &directories);
     // Whatever the start waits for, a signal ends it.
     let begun = tokio::select! {
-        begun = begin(&config) => begun,
+        begun = begin(&config, threads) => begun,
         fault = directories.restart_if_covered() => return Err(fault),
         ending = signals.next() => {
             info!(signal = ending.name(), "received signal; shutting down");
@@ -91,6 +99,7 @@ pub async fn run(config: Config) -> Result<Ending, Fault> {
         }
         Err(Unbegun::Fault(fault)) => return Err(fault),
     };
+    exit_on_signal_if_stalled(&node)?;
     let (peer, metrics) = (sockets.peer, sockets.metrics);
     let mut running = Running::new(config, node, security, peer, metrics);
     let member = running.member.clone();
@@ -104,6 +113,30 @@ pub async fn run(config: Config) -> Result<Ending, Fault> {
         // A second signal does not wait for anybody.
         again = signals.next() => Ok(again),
     }
+}
+
+/// A shutdown waits for the disk and for the main thread. If one of them hangs, the monitor thread ends the process. That
+/// loses no acknowledged write, like any crash.
+fn exit_on_signal_if_stalled(node: &Node) -> Result<(), Fault> {
+    let monitor = &node.threads().monitor;
+    let _on_monitor = monitor.enter();
+    let mut signals = Signals::new().map_err(|error| Fault::Refused(error.to_string()))?;
+    let node = node.clone();
+    task::spawn(async move {
+        let ending = signals.next().await;
+        tokio::time::sleep(SHUTDOWN_GRACE).await;
+        let reason = match tokio::time::timeout(SHUTDOWN_TIMEOUT, node.stalled()).await {
+            Ok(stall) => stall.to_string(),
+            Err(_) => "the shutdown takes too long".to_string(),
+        };
+        error!(
+            signal = ending.name(),
+            "{reason}; exiting without a clean shutdown"
+        );
+        ending.end_process();
+        std::process::exit(1);
+    });
+    Ok(())
 }
 
 /// A member that takes part in consensus, and what else it needs to serve clients.
@@ -126,7 +159,7 @@ impl From<Fault> for Unbegun {
     }
 }
 
-async fn begin(config: &Config) -> Result<Begun, Unbegun> {
+async fn begin(config: &Config, threads: Threads) -> Result<Begun, Unbegun> {
     let logins = Logins::open(config).map_err(Fault::Refused)?;
     let has_data = announce_data_dir(config);
     let tls = Tls::new(config).map_err(Fault::Refused)?;
@@ -151,7 +184,7 @@ async fn begin(config: &Config) -> Result<Begun, Unbegun> {
     };
     start_line::log(config, has_data);
     wait_for_directory(config).await;
-    let node = start_member(config, &tls.dialer, initial).await?;
+    let node = start_member(config, &tls.dialer, initial, threads).await?;
     lobby.close().await;
     Ok(Begun {
         node,
@@ -333,8 +366,10 @@ async fn start_member(
     config: &Config,
     dialer: &Dialer,
     initial: raft::Initial,
+    threads: Threads,
 ) -> Result<Node, Fault> {
     let mut environment = raft::Environment::real(Arc::new(PeerDialer::new(dialer.clone())));
+    environment.threads = Some(threads);
     environment.fatal = Fatal::new(|fault| {
         error!(error = %fault, "stopping: this member cannot continue");
         repair::start_over(fault);

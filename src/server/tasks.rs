@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tracing::error;
 use tracing::warn;
@@ -23,6 +24,17 @@ impl Tasks {
         task: impl Future<Output = Result<(), Fault>> + Send + 'static,
     ) {
         self.running.spawn(boxed(async move { (name, task.await) }));
+    }
+
+    /// The same on another thread.
+    pub fn spawn_on(
+        &mut self,
+        thread: &Handle,
+        name: &'static str,
+        task: impl Future<Output = Result<(), Fault>> + Send + 'static,
+    ) {
+        let _on_thread = thread.enter();
+        self.spawn(name, task);
     }
 
     /// Returns once a task has failed, with its name and the reason. Never, if none does.

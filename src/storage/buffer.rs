@@ -13,6 +13,7 @@ mod record;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
@@ -96,6 +97,7 @@ impl Tables {
             buffer: RwLock::default(),
             waiting_bytes: AtomicUsize::new(0),
             flushed: AtomicU64::new(live.applied),
+            is_flushing: AtomicBool::new(false),
             live: Mutex::new(live),
             control: Mutex::default(),
             work: Condvar::new(),
@@ -186,6 +188,11 @@ impl Tables {
     /// Log index up to which the engine holds everything durably. Nothing beyond it may be purged.
     pub fn flushed(&self) -> u64 {
         self.shared.flushed.load(Ordering::Acquire)
+    }
+
+    /// Returns true while the engine writes a generation to its disk.
+    pub fn is_flushing(&self) -> bool {
+        self.shared.is_flushing.load(Ordering::Relaxed)
     }
 
     /// Blocks until everything written so far is durable in the engine. Fails if the disk is full.
@@ -356,6 +363,7 @@ struct Shared {
     /// `buffer.active.bytes`, to be read without the lock.
     waiting_bytes: AtomicUsize,
     flushed: AtomicU64,
+    is_flushing: AtomicBool,
     /// As of the last flush.
     live: Mutex<Live>,
     /// Requests to the engine thread, and its progress.

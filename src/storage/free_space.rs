@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering;
 
 use super::disk::Disk;
 use super::disk::File;
+use crate::util::metrics;
 
 /// Hidden, so that a listing of the directory looks like etcd's.
 const RESERVE: &str = ".reserve";
@@ -95,7 +96,8 @@ impl FreeSpace {
         let was_low = self.is_low();
         let needed = |size| low(size) + if was_low { low(size) / 4 } else { 0 };
         let (mut is_low, mut is_full) = (false, None);
-        if let Some((free, size)) = self.free_in(&self.data) {
+        let data = self.free_in(&self.data);
+        if let Some((free, size)) = data {
             let before = self.free.swap(free, Ordering::Relaxed);
             let is_shrinking = free < before;
             let mut free = free.saturating_sub(buffered.min(MAX_BUFFERED_BYTES));
@@ -112,7 +114,12 @@ impl FreeSpace {
                 self.restore(size);
             }
         }
-        if let Some((free, size)) = self.free_in(&self.log) {
+        // After the reserve may have been freed, because the log may be on the same disk.
+        let log = self.free_in(&self.log);
+        if let Some((least, _)) = data.into_iter().chain(log).min() {
+            metrics::DISK_FREE.set(i64::try_from(least).unwrap_or(i64::MAX));
+        }
+        if let Some((free, size)) = log {
             is_low |= free < needed(size);
             is_full = is_full.or((free < full(size)).then_some(&*self.log));
         }

@@ -13,5 +13,6 @@ pub mod table;
 pub mod task;
 pub mod telemetry;
 pub mod text;
+pub mod threads;
 pub mod turns;
 pub mod worker;

@@ -138,6 +138,8 @@ struct Tree {
     durable_dirs: BTreeMap<u64, Names>,
     next: u64,
     sync_duration: Duration,
+    /// The syncs that wait while the disk hangs.
+    hanging: Option<Vec<ReplyEmpty>>,
     /// Number of changes until the power fails.
     changes_left: u64,
 }
@@ -153,6 +155,7 @@ impl Tree {
             dirs,
             next: ROOT + 1,
             sync_duration: Duration::ZERO,
+            hanging: None,
             changes_left: u64::MAX,
         }
     }
@@ -287,6 +290,12 @@ impl LossyDisk {
         self.disk.tree().changes_left = changes;
     }
 
+    /// No sync returns until the result is dropped.
+    pub fn hang(&self) -> Hang<'_> {
+        self.disk.tree().hanging = Some(Vec::new());
+        Hang(self)
+    }
+
     pub fn has_power(&self) -> bool {
         self.disk.tree().changes_left > 0
     }
@@ -294,6 +303,15 @@ impl LossyDisk {
     /// Simulates a power cut and restores the power. Returns the number of written bytes that were lost.
     pub fn cut(&self) -> usize {
         self.disk.tree().cut()
+    }
+}
+
+pub struct Hang<'a>(&'a LossyDisk);
+
+impl Drop for Hang<'_> {
+    fn drop(&mut self) {
+        let hanging = self.0.disk.tree().hanging.take();
+        hanging.into_iter().flatten().for_each(ReplyEmpty::ok);
     }
 }
 
@@ -541,6 +559,9 @@ impl Filesystem for Disk {
             file.sync();
         }
         tree.sync_names();
+        if let Some(hanging) = &mut tree.hanging {
+            return hanging.push(reply);
+        }
         match tree.sync_duration {
             Duration::ZERO => reply.ok(),
             // Reply from another thread, so that concurrent writes do not wait.

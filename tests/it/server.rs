@@ -160,7 +160,7 @@ fn http(server: &Server, request: &str) -> String {
     answer
 }
 
-fn get(server: &Server, path: &str) -> String {
+pub fn get(server: &Server, path: &str) -> String {
     http(
         server,
         &format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"),
@@ -168,7 +168,7 @@ fn get(server: &Server, path: &str) -> String {
 }
 
 /// The value of a metric without labels.
-fn metric(server: &Server, name: &str) -> f64 {
+pub fn metric(server: &Server, name: &str) -> f64 {
     let text = get(server, "/metrics");
     let line = text
         .lines()

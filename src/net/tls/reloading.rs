@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::time::SystemTime;
 
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tracing::warn;
 
@@ -21,12 +22,13 @@ const SETTLED_AFTER: Duration = Duration::from_millis(100);
 pub struct Reloading<T> {
     paths: Vec<String>,
     load: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
-    /// The last valid value. The lock is held during a reload, so that only one caller reads the files.
-    cached: Mutex<Cached<T>>,
+    /// The last valid value.
+    value: ArcSwap<T>,
+    /// Held during a reload, so that only one caller reads the files.
+    cached: Mutex<Cached>,
 }
 
-struct Cached<T> {
-    value: Arc<T>,
+struct Cached {
     /// The files' metadata at the last attempt to load them; `None` if it cannot be trusted to show a change.
     stamps: Option<Vec<Stamp>>,
     /// The error that was logged last.
@@ -49,20 +51,20 @@ impl<T> Reloading<T> {
         let paths: Vec<String> = paths.into_iter().filter(|path| !path.is_empty()).collect();
         let stamps = stamps(&paths);
         let cached = Mutex::new(Cached {
-            value: Arc::new(load()?),
             stamps,
             logged_error: String::new(),
         });
         Ok(Reloading {
             paths,
+            value: ArcSwap::from_pointee(load()?),
             load: Box::new(load),
             cached,
         })
     }
 
-    /// The most recently loaded value, without checking the files.
+    /// The most recently loaded value, without checking the files. Never waits for a disk.
     pub fn last(&self) -> Arc<T> {
-        self.cached.lock().value.clone()
+        self.value.load_full()
     }
 
     /// Reloads the value if the files have changed. Returns the last valid value.
@@ -71,12 +73,12 @@ impl<T> Reloading<T> {
         // Take the metadata before reading, so that a concurrent change causes another reload.
         let stamps = stamps(&self.paths);
         if stamps.is_some() && stamps == cached.stamps {
-            return cached.value.clone();
+            return self.last();
         }
         cached.stamps = stamps;
         match (self.load)() {
             Ok(value) => {
-                cached.value = Arc::new(value);
+                self.value.store(Arc::new(value));
                 cached.logged_error.clear();
             }
             Err(reason) if reason != cached.logged_error => {
@@ -89,7 +91,7 @@ impl<T> Reloading<T> {
             }
             Err(_) => {}
         }
-        cached.value.clone()
+        self.last()
     }
 }
 

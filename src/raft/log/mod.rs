@@ -252,18 +252,12 @@ impl Log {
         self.wal.close()
     }
 
-    /// True if this member is the one it voted for, as only a leader is when it appends.
-    fn leads(&self, state: &State) -> bool {
-        let vote = state.vote.as_ref();
-        vote.is_some_and(|vote| *vote.leader_id().node_id() == self.member_id)
-    }
-
     /// Appends entries in memory, and queues them for the disk.
     fn write(&self, entries: impl IntoIterator<Item = Entry>, done: Done) {
         let entries = entries.into_iter();
         let mut records = Vec::with_capacity(entries.size_hint().0);
         let mut state = self.state.lock();
-        let mut in_place = self.sole_voter.may_write_in_place(self.leads(&state));
+        let mut in_place = self.sole_voter.commits_by_writing();
         for entry in entries {
             let record = entry::encode(&entry);
             if let Some(batch) = entry.payload.plain().filter(|_| !self.is_sole_voter()) {
@@ -305,8 +299,8 @@ impl Log {
         Some(newest.clone())
     }
 
-    /// openraft may tell of an entry that was known here before.
-    fn note_committed(&self, index: u64) {
+    /// Raises [`Log::committed`]. The leader calls this before any other member or client can learn of the commit.
+    pub fn note_committed(&self, index: u64) {
         self.committed.fetch_max(index, Ordering::AcqRel);
     }
 

@@ -27,7 +27,7 @@ impl Node {
 
     /// Returns true while the alarm about the member stands.
     pub(in crate::raft) fn has_alarm(&self, kind: AlarmType, member_id: u64) -> bool {
-        let alarms = self.machine().cluster.alarms(kind as i32);
+        let alarms = self.cluster().alarms(kind as i32);
         alarms.iter().any(|alarm| alarm.member_id == member_id)
     }
 

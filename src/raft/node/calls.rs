@@ -60,9 +60,9 @@ impl Node {
         caller: Caller,
     ) -> Result<Unfilled, Error> {
         let node = self.clone();
-        let submitted = self.0.tasks.spawn(boxed(async move {
+        let submitted = self.0.tasks.tracker.spawn(boxed(async move {
             let submitted = node.submit(command, caller);
-            let submitted = node.0.stop.run_until_cancelled(submitted).await;
+            let submitted = node.0.tasks.stop.run_until_cancelled(submitted).await;
             drop(permit);
             submitted
         }));
@@ -72,7 +72,7 @@ impl Node {
 
     async fn submit(&self, command: Command, caller: Caller) -> Result<Unfilled, Error> {
         let inner = &self.0;
-        if inner.stop.is_cancelled() {
+        if inner.tasks.stop.is_cancelled() {
             return Err(ApiError::Stopped.into());
         }
         let applied = inner.state.index();
@@ -141,16 +141,15 @@ impl Node {
     /// Returns once a linearizable read may be served from this member.
     pub async fn read_index(&self) -> Result<(), Error> {
         let inner = &self.0;
-        if inner.stop.is_cancelled() {
+        if inner.tasks.stop.is_cancelled() {
             return Err(ApiError::Stopped.into());
         }
         if self.misses_entries() {
             return Err(Unlisted::DiskFull.into());
         }
-        // Every answered write is committed, and a sole voter knows by itself what is committed. A learner, or a member
-        // that could vote a moment ago, may have answered a write that is not applied here yet. But it has learned of
-        // the commit from a task of this member, which notes the same commit here. Both happen before a client can ask
-        // only because the runtime has a single thread; with a second one, this would be wrong.
+        // Every acknowledged write is committed, and a sole voter has committed it itself. It raises `committed` before it
+        // applies the entry, and before it sends the commit to a learner (`peers/network.rs`). It stops being the sole
+        // voter before another leader can exist. So the order of these two lines makes `committed` cover all such writes.
         let alone = self.leads_alone();
         let committed = inner.log.committed();
         if alone && inner.state.index() >= committed {
@@ -160,7 +159,7 @@ impl Node {
             if alone {
                 let mut applied = self.applied();
                 let reached = applied.wait_for(|it| it.index >= committed);
-                let reached = inner.stop.run_until_cancelled(reached).await?;
+                let reached = inner.tasks.stop.run_until_cancelled(reached).await?;
                 return reached.ok().map(drop);
             }
             let (read, released) = oneshot::channel();
@@ -184,7 +183,7 @@ impl Node {
         let own = self.0.identity.member_id;
         let voters: Vec<u64> = self.0.raft.voter_ids().collect();
         let is_here = |id: &&u64| **id == own || self.0.peers.is_connected(**id);
-        self.has_leader()
+        self.0.leaders.live() == own
             && !self.is_handing_over()
             && voters.contains(&own)
             && voters.iter().filter(is_here).count() > voters.len() / 2

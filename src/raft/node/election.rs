@@ -12,6 +12,7 @@
 //! until another member leads, be it the chosen one or not.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::Node;
+use super::leaders;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Unlisted;
@@ -61,23 +63,26 @@ fn rank(id: u64, last: Option<LogId>) -> Rank {
 impl Node {
     /// The voter that is best prepared to lead in this member's place, if this one leads.
     pub fn successor(&self) -> Option<u64> {
-        let own = self.0.identity.member_id;
-        let metrics = self.0.raft.data_metrics();
-        let metrics = metrics.borrow_watched();
-        let progress = metrics.replication.as_ref()?;
+        self.successors().first().copied()
+    }
+
+    /// All voters that could, the best one first.
+    pub(super) fn successors(&self) -> Vec<u64> {
+        let (own, peers) = (self.0.identity.member_id, &self.0.peers);
+        let progress: BTreeMap<u64, u64> = self.progress().into_iter().collect();
         let voters = self.0.raft.voter_ids();
-        let others = voters.filter(|id| *id != own && self.0.peers.is_active(*id));
-        others.max_by_key(|id| {
-            let has_space = !self.0.peers.is_disk_low(*id);
-            (has_space, progress.get(id).copied().flatten())
-        })
+        let mut others: Vec<u64> = voters
+            .filter(|id| *id != own && progress.contains_key(id) && peers.is_active(*id))
+            .collect();
+        others.sort_by_cached_key(|id| Reverse((!peers.is_disk_low(*id), progress[id], *id)));
+        others
     }
 
     /// Hands the leadership to another voter, and returns once this member knows it leads. Must be called on
     /// the leader. A voter that is not ready to lead is refused, and nothing happens.
     pub async fn transfer_leader(&self, to: u64) -> Result<(), Error> {
         let inner = &self.0;
-        if !inner.role.leads() {
+        if self.leading_term().is_none() {
             return Err(ApiError::NotLeader.into());
         }
         let votes = || inner.raft.voter_ids().any(|id| id == to);
@@ -117,10 +122,10 @@ impl Node {
     /// Returns true while this member leads, and has asked another one to take over. That one may lead by now.
     pub(super) fn is_handing_over(&self) -> bool {
         let term = self.0.handed_over_in.load(Ordering::Relaxed);
-        *self.route().borrow() == Route::Here { term }
+        self.leading_term() == Some(term)
     }
 
-    /// Returns true if the member answers, and has nearly all of this one's log.
+    /// Returns true if the member answers, makes progress, and has nearly all of this one's log.
     pub(in crate::raft) async fn is_prepared(&self, id: u64) -> bool {
         let link = self.links().to(id, Lane::Control);
         let asked = link.ask_within(Ask::Ping(Ping {}), self.timing().election);
@@ -128,16 +133,14 @@ impl Node {
             return false;
         };
         let index = |last: Option<LogId>| last.map_or(0, |last| last.index);
-        index(pong.last) + ENTRIES_NEARLY_THERE >= index(self.log_end())
+        !pong.slow && index(pong.last) + ENTRIES_NEARLY_THERE >= index(self.log_end())
     }
 
     /// Has another member lead in place of this one.
     pub(in crate::raft) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
-        let Route::Here { term } = *self.route().borrow() else {
-            return Err(ApiError::NotLeader);
-        };
+        let term = self.leading_term().ok_or(ApiError::NotLeader)?;
         if self.note_handover(term) {
-            self.spawn_until_stopped(self.clone().insist(term));
+            self.0.tasks.spawn_consensus(self.clone().insist(term));
         }
         let asked = self.raft().trigger().transfer_leader(to).await;
         asked.map_err(|_| ApiError::Stopped)
@@ -146,9 +149,9 @@ impl Node {
     /// Asks whoever is best prepared by then, until another member leads: the chosen one may have ended, or never
     /// have heard of it.
     async fn insist(self, term: u64) {
-        let (mut route, start) = (self.route(), self.clock().uptime());
+        let (mut reports, start) = (self.raft().server_metrics(), self.clock().uptime());
         loop {
-            let over = route.wait_for(|route| *route != Route::Here { term });
+            let over = reports.wait_until(|report| leaders::leading_term(report) != Some(term));
             let over = tokio::time::timeout(self.timing().election, over);
             if over.await.is_ok() || self.is_replaced_since(start) {
                 return;
@@ -180,6 +183,12 @@ impl Node {
         }
         let now = self.clock().uptime();
         let election = self.timing().election;
+        // The others refuse their votes for one election timeout after their last heartbeat. The quarter on top is the
+        // delay after which the first of two followers of etcd campaigns, on average.
+        let silence = self.0.role.heard().map(|at| now.saturating_sub(at));
+        if silence.is_some_and(|silence| silence < election + election / 4) {
+            return;
+        }
         let state = self.raft().server_metrics().borrow_watched().state;
         let pause = match state {
             // Votes take their time on slow disks, and another election would drop them.
@@ -192,7 +201,9 @@ impl Node {
         let own = self.identity().member_id;
         let voters: Vec<u64> = self.raft().voter_ids().collect();
         let mut there = self.peers().active();
-        there.retain(|(id, _)| voters.contains(id));
+        // A silent leader still counts as active until a ping times out.
+        let silent_leader = silence.map(|_| self.leader());
+        there.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
         let mine = rank(own, self.log_end());
         let first = there.iter().all(|(id, last)| rank(*id, *last) < mine);
         // Each is asked first: it may know that this cluster was given up.
@@ -214,7 +225,7 @@ impl Node {
     /// The last connection from a member has ended.
     pub(in crate::raft) fn note_gone(&self, id: u64) {
         if id == self.leader() && self.has_vote(self.identity().member_id) {
-            self.spawn_until_stopped(self.clone().replace(id));
+            self.0.tasks.spawn_consensus(self.clone().replace(id));
         }
     }
 

@@ -14,6 +14,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::vote::RaftLeaderId;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
+use tracing::warn;
 
 use crate::error::ApiError;
 use crate::error::Error;
@@ -24,16 +25,20 @@ use crate::raft::log::Log;
 use crate::raft::log::entry::Types;
 use crate::raft::role::Report;
 use crate::raft::role::Role;
-use crate::raft::role::Route;
 use crate::raft::role::Transition;
 use crate::raft::state::State;
 use crate::raft::state::adapter::Adapter;
 use crate::util::clock::Clock;
 use crate::util::clock::Uptime;
 use crate::util::metrics;
+use crate::util::text;
 
 /// What openraft says about votes, leaders and memberships.
 type Reports = WatchReceiverOf<Types, RaftServerMetrics<Types>>;
+
+pub fn leading_term(report: &RaftServerMetrics<Types>) -> Option<u64> {
+    (report.state == ServerState::Leader).then(|| report.vote.leader_id().term())
+}
 
 pub struct Leaders {
     pub member_id: u64,
@@ -82,20 +87,36 @@ impl Leaders {
         }
     }
 
-    /// Sends heartbeats while this member leads others.
+    /// Sends heartbeats while this member leads others. Runs on the consensus thread, and depends on no other.
     pub async fn beat(self: Arc<Self>) {
         let mut reports = self.raft.server_metrics();
-        let mut route = self.role.route();
-        let leads = |route: &Route| matches!(route, Route::Here { .. });
-        while route.wait_for(leads).await.is_ok() {
-            let told = match self.leads_nobody(&reports) {
-                true => reports.changed().await.is_ok(),
-                false => self.raft.trigger().heartbeat().await.is_ok(),
-            };
-            if !told {
+        loop {
+            let leads = leading_term(&reports.borrow_watched()).is_some();
+            if !leads || self.leads_nobody(&reports) {
+                if reports.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            let start = self.clock.uptime();
+            if self.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
             tokio::time::sleep(self.heartbeat).await;
+            self.note_interval(self.clock.uptime().saturating_sub(start));
+        }
+    }
+
+    /// Logs etcd's warning if a heartbeat is more than two intervals late.
+    fn note_interval(&self, interval: Duration) {
+        let delay = interval.saturating_sub(self.heartbeat);
+        if delay > 2 * self.heartbeat {
+            metrics::HEARTBEAT_FAILURES.inc();
+            warn!(
+                "heartbeat-interval" = %text::format_duration(self.heartbeat),
+                "exceeded-duration" = %text::format_duration(delay),
+                "leader failed to send out heartbeat on time; took too long, leader is overloaded likely from slow disk"
+            );
         }
     }
 

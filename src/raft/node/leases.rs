@@ -115,11 +115,13 @@ impl Node {
             id: renewal.id,
             ttl,
         };
-        let mut confirmed = self.is_followed() && !self.is_behind();
+        let mut confirmed = false;
         loop {
             let outcome = {
-                // The clock is read under the lock. An earlier time could renew a lease whose revocation is proposed.
+                // Time and leadership can change while this thread waits for the lock, so both are read under it. An earlier
+                // time could renew a lease whose revocation is proposed.
                 let mut machine = self.machine_mut();
+                confirmed = confirmed || self.is_followed() && !self.is_behind();
                 machine.lessor.renew(id, self.clock().uptime())
             };
             match outcome {

@@ -434,14 +434,15 @@ impl Node {
         read_outcome(written.map(|it| it.log_id))
     }
 
-    /// Called at short intervals. Notes when this member was removed; and as the leader, lets an added member vote once
-    /// it has caught up.
-    pub(in crate::raft) async fn see_to_members(&self) {
-        let own = self.identity().member_id;
-        let removed = self.machine().cluster.is_removed(own);
-        if removed && !self.leads() {
-            self.note_removed();
+    /// As the leader, gives an added member its vote once it has caught up.
+    pub(super) async fn promote_added_members(self) {
+        loop {
+            self.0.pinged.notified().await;
+            self.promote_added_member().await;
         }
+    }
+
+    async fn promote_added_member(&self) {
         if !self.is_leader() {
             return;
         }

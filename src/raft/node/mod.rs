@@ -15,12 +15,12 @@ mod ranges;
 mod reads;
 mod serve;
 mod space;
+mod stalls;
 mod view;
 mod watches;
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 
 use openraft::Raft;
@@ -29,10 +29,11 @@ use openraft::errors::InitializeError;
 use openraft::errors::RaftError;
 use parking_lot::Mutex;
 use parking_lot::RwLock;
+use tokio::sync::Notify;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tracing::error;
 use tracing::info;
 
@@ -44,6 +45,7 @@ use self::parts::cannot_start;
 use self::ranges::Limits;
 use self::reads::LEADER_PATIENCE;
 use self::reads::Reads;
+pub use self::stalls::Stall;
 pub use self::watches::Arrival;
 use super::config;
 use super::config::Timing;
@@ -57,6 +59,7 @@ use super::options::Rules;
 use super::peers::Peers;
 use super::peers::link::Links;
 use super::peers::link::Sign;
+use super::placement::Placement;
 use super::propose;
 use super::propose::Proposer;
 use super::propose::queue;
@@ -74,12 +77,14 @@ use super::state::checkpoint::Checkpointer;
 use super::state::history::History;
 use super::state::install::Installer;
 use super::state::purger::Purger;
+use super::tasks::Tasks;
 use crate::error::Fault;
 use crate::proto::kvpb::Introduction;
 use crate::storage::disk::DirLock;
 use crate::storage::free_space::FreeSpace;
 use crate::util::clock::Clock;
 use crate::util::task::boxed;
+use crate::util::threads::Threads;
 use crate::util::turns::blocking;
 
 /// A running member. Cloning shares it.
@@ -112,12 +117,13 @@ struct Inner {
     rules: Rules,
     /// Held while this member, as the leader, changes the membership. Inside is how fast new members catch up.
     changing: tokio::sync::Mutex<Rounds>,
+    /// Notified after each round of pings.
+    pinged: Notify,
     /// Cancelled once this member was removed from the cluster.
     removed: CancellationToken,
     /// The last term in which this member was told to hand over the leadership.
     handed_over_in: AtomicU64,
-    /// Whether the log had waited for its disk for long when that was looked at last. See [`Node::disk_hangs`].
-    disk_hangs: AtomicBool,
+    progress: watch::Sender<stalls::Progress>,
     free_space: Arc<FreeSpace>,
     /// The members for which there is an alarm about a full disk.
     without_space: RwLock<Vec<u64>>,
@@ -133,8 +139,7 @@ struct Inner {
     queues: Queues,
     limits: Limits,
 
-    stop: CancellationToken,
-    tasks: TaskTracker,
+    tasks: Tasks,
     /// Held until the member has stopped. What comes in of a snapshot holds it as well.
     lock: Mutex<Option<Arc<DirLock>>>,
 }
@@ -179,7 +184,7 @@ fn sign(start: u64, state: Arc<State>, peers: Arc<Peers>) -> Sign {
         request.incarnation = state.incarnation();
         request.introduction = is_first.then(|| Introduction {
             process: start,
-            start: state.machine.read().cluster.last_start(to),
+            start: state.cluster().last_start(to),
             applied: peers.applied(to),
         });
     })
@@ -207,7 +212,8 @@ impl Node {
         let is_new = opened.plan.is_none() && opened.log.bounds().0.is_none();
         let is_forced = options.force_new_cluster;
         let parts = Parts::new(&opened, &options, &environment);
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let tasks = Tasks::new(environment.threads.unwrap_or_else(Threads::current));
+        let placement = Placement::new(tasks.threads.clone());
         let peers = Arc::<Peers>::default();
         let links = Arc::new(Links::new(
             identity,
@@ -215,9 +221,8 @@ impl Node {
             environment.connect,
             options.timing.election,
             tasks.clone(),
-            stop.clone(),
         ));
-        let raft = parts.build(config, &links).await?;
+        let raft = parts.build(config, &links, &placement).await?;
         let term = raft.metrics().borrow_watched().current_term;
         let role = Arc::new(Role::new(identity.member_id, term));
         let leaders = Leaders {
@@ -231,7 +236,7 @@ impl Node {
             silent_at: AtomicU64::new(0),
             clock: environment.clock.clone(),
             fatal: environment.fatal.clone(),
-            stop: stop.clone(),
+            stop: tasks.stop.clone(),
         };
         let (queues, ends) = Queues::new();
         let node = Node(Arc::new(Inner {
@@ -255,9 +260,10 @@ impl Node {
             given_up,
             rules: options.rules,
             changing: tokio::sync::Mutex::default(),
+            pinged: Notify::new(),
             removed: CancellationToken::new(),
             handed_over_in: AtomicU64::new(0),
-            disk_hangs: AtomicBool::new(false),
+            progress: watch::Sender::default(),
             free_space: opened.free_space,
             without_space: RwLock::default(),
             missed: AtomicU64::new(0),
@@ -266,30 +272,33 @@ impl Node {
             max_request_bytes: options.max_request_bytes,
             queues,
             limits: Limits::default(),
-            stop,
             tasks,
             lock: Mutex::new(Some(opened.dir.lock)),
         }));
         if node.is_given_up() {
             node.set_given_up(!is_forced);
         }
-        node.run(opened.plan).await?;
+        node.run(opened.plan, &placement).await?;
         node.spawn_tasks(parts, ends);
         if is_forced {
             // The others are refused from then on. One that leads would go on with its entries after this one's.
             node.apply_until(node.0.log.last_index()).await;
         }
         // Not before: until then, the members are those that were left out.
-        node.spawn_until_stopped(node.clone().watch_peers());
+        let tasks = &node.0.tasks;
+        tasks.spawn_consensus(node.clone().watch_peers());
+        tasks.spawn_consensus(node.clone().transfer_when_unfit());
+        tasks.spawn(node.clone().promote_added_members());
+        node.watch_stalls();
         Ok(node)
     }
 
     /// Starts openraft; with a plan, as the first configuration of a cluster.
-    async fn run(&self, plan: Option<Plan>) -> Result<(), Fault> {
+    async fn run(&self, plan: Option<Plan>, placement: &Arc<Placement>) -> Result<(), Fault> {
         let Inner { raft, log, .. } = &*self.0;
         // It would stand for election by itself as well, and in another term. `Leaders::follow` lets it.
         raft.runtime_config().tick(false);
-        raft.run();
+        placement.start(|| raft.run());
         if let Some(plan) = plan.filter(|plan| !plan.members.is_empty()) {
             let ids: Vec<String> = plan.members.keys().map(|id| format!("{id:x}")).collect();
             info!(
@@ -326,7 +335,7 @@ impl Node {
             links: inner.links.clone(),
             queue: ends.proposals,
             forwarded: ends.forwarded,
-            stop: inner.stop.clone(),
+            stop: inner.tasks.stop.clone(),
         };
         let reads = Reads {
             raft: inner.raft.clone(),
@@ -335,7 +344,7 @@ impl Node {
             patience: inner.timing.election.max(LEADER_PATIENCE),
             applied: inner.state.applied.subscribe(),
             queue: ends.reads,
-            stop: inner.stop.clone(),
+            stop: inner.tasks.stop.clone(),
         };
         let purger = Purger {
             raft: inner.raft.clone(),
@@ -345,10 +354,10 @@ impl Node {
             retention: parts.retention,
             clock: inner.clock.clone(),
         };
-        inner.tasks.spawn(boxed(proposer.run()));
-        inner.tasks.spawn(boxed(reads.run()));
+        inner.tasks.tracker.spawn(boxed(proposer.run()));
+        inner.tasks.tracker.spawn(boxed(reads.run()));
         self.spawn_until_stopped(inner.leaders.clone().follow());
-        self.spawn_until_stopped(inner.leaders.clone().beat());
+        inner.tasks.spawn_consensus(inner.leaders.clone().beat());
         // An engine that ends with the process has nothing but the log to begin with again.
         if inner.checkpoint.is_some() {
             self.spawn_until_stopped(purger.run());
@@ -357,7 +366,10 @@ impl Node {
         if let Some(checkpointer) = self.checkpointer() {
             let node = self.clone();
             let is_needed = move || !node.is_dispensable();
-            inner.tasks.spawn(boxed(checkpointer.run(is_needed)));
+            inner
+                .tasks
+                .tracker
+                .spawn(boxed(checkpointer.run(is_needed)));
         }
         self.spawn_until_stopped(self.clone().raise_space_alarms(parts.full));
         self.spawn_until_stopped(self.clone().watch_free_space());
@@ -371,7 +383,7 @@ impl Node {
             state: inner.state.clone(),
             installer: inner.installer.clone(),
             fatal: inner.fatal.clone(),
-            stop: inner.stop.clone(),
+            stop: inner.tasks.stop.clone(),
         })
     }
 
@@ -379,25 +391,19 @@ impl Node {
         &self,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        let stop = self.0.stop.clone();
-        self.0.tasks.spawn(boxed(async move {
-            tokio::select! {
-                () = stop.cancelled() => {}
-                () = task => {}
-            }
-        }));
+        self.0.tasks.spawn(task);
     }
 
     /// Stops the member: nothing is accepted any more, what is written is flushed, the directory is free. If a thread
     /// is busy with a snapshot, the directory is free only when that is done, and nobody waits for it here.
     pub async fn shutdown(&self) {
         let inner = &self.0;
-        inner.stop.cancel();
+        inner.tasks.stop.cancel();
         if let Err(error) = inner.raft.shutdown().await {
             error!(error = %error, "failed to stop consensus cleanly");
         }
-        inner.tasks.close();
-        inner.tasks.wait().await;
+        inner.tasks.tracker.close();
+        inner.tasks.tracker.wait().await;
         let (tables, log) = (inner.state.tables.clone(), inner.log.clone());
         let (checkpointer, installer) = (self.checkpointer(), inner.installer.clone());
         let closed = blocking(move || {

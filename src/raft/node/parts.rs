@@ -18,6 +18,7 @@ use crate::raft::options::Environment;
 use crate::raft::options::Options;
 use crate::raft::peers::link::Links;
 use crate::raft::peers::network::Network;
+use crate::raft::placement::Placement;
 use crate::raft::start::open::Opened;
 use crate::raft::state::adapter::Adapter;
 use crate::raft::state::apply::Answer;
@@ -90,13 +91,19 @@ impl Parts {
         &self,
         config: Config,
         links: &Arc<Links>,
+        placement: &Arc<Placement>,
     ) -> Result<Raft<Types, Adapter>, Fault> {
         let Applier { log, state, .. } = &*self.applier;
         let network = Network {
             links: links.clone(),
             state: state.clone(),
             retention: self.retention.clone(),
+            log: log.clone(),
+            placement: placement.clone(),
         };
+        if !log.sole_voter.is_alone() {
+            network.isolate();
+        }
         let applier = self.applier.clone();
         let store = LogStore {
             log: log.clone(),

@@ -1,8 +1,7 @@
-//! Asks the other members how they are at short intervals, whether the log has anything for them or not. It tells who
-//! is connected, and a member that was removed hears of it.
+//! Pings the other members, whether or not the log has entries for them. The responses show which members are reachable, and
+//! whether this one was removed. Runs on the consensus thread, because votes depend on what it learns.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -22,7 +21,6 @@ use crate::raft::peers::link::Ask;
 use crate::raft::peers::link::Unreached;
 use crate::raft::peers::wire::Lane;
 use crate::raft::state::hashes;
-use crate::util::clock::Uptime;
 use crate::util::metrics;
 use crate::util::telemetry::raw;
 use crate::util::text;
@@ -31,10 +29,6 @@ use crate::util::text;
 pub const INTERVAL: Duration = Duration::from_millis(500);
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A disk hangs if it has something to write and finishes nothing for so long, and for so many election time-outs.
-const HANGS_AFTER: Duration = Duration::from_secs(5);
-const HANGS_AFTER_ELECTIONS: u32 = 3;
-
 /// For how many election time-outs another process has to answer at the address of this member until this one ends.
 const DUPLICATE_ELECTIONS: u32 = 5;
 
@@ -42,8 +36,7 @@ impl Node {
     /// Asks the others until the member stops, or is told that it is none any more.
     pub(in crate::raft) async fn watch_peers(self) {
         let mut next = Instant::now();
-        let (mut campaigned, mut left) = (None, None);
-        let mut written = (0, self.clock().uptime());
+        let mut campaigned = None;
         let mut asked = BTreeSet::new();
         let mut answers = FuturesUnordered::new();
         loop {
@@ -57,9 +50,9 @@ impl Node {
                 () = self.peers().news.notified() => next = Instant::now(),
                 () = tokio::time::sleep_until(next) => {
                     let led = self.has_leader();
-                    next = Instant::now() + if led { INTERVAL } else { LEADERLESS_INTERVAL };
-                    self.watch_disk(&mut written);
-                    if !led && !self.disk_hangs() {
+                    let is_steady = led && !self.misses_heartbeats();
+                    next = Instant::now() + if is_steady { INTERVAL } else { LEADERLESS_INTERVAL };
+                    if !led && !self.is_slow() {
                         self.campaign(&mut campaigned).await;
                     }
                     self.log_foreign();
@@ -71,69 +64,25 @@ impl Node {
                             answers.push(self.ping(id));
                         }
                     }
-                    // In a task of its own, because it may wait for a majority that never answers.
-                    let node = self.clone();
-                    self.spawn_until_stopped(async move { node.see_to_members().await });
-                    self.make_way(&mut left);
+                    if self.cluster().is_removed(self.identity().member_id) && !self.leads() {
+                        self.note_removed();
+                    }
+                    self.0.pinged.notify_one();
                     self.drop_outdated_snapshot();
                 }
             }
         }
     }
 
-    /// Notes whether the log has waited for its disk for long, and no entry has become durable meanwhile. `written` is
-    /// how far the log was durable when that changed last, or when nothing had to wait, and when that was.
-    fn watch_disk(&self, written: &mut (u64, Uptime)) {
-        let now = self.clock().uptime();
-        let durable = self.log().durable();
-        if durable != written.0 || !self.log().is_writing() {
-            *written = (durable, now);
-        }
-        let patience = HANGS_AFTER.max(HANGS_AFTER_ELECTIONS * self.timing().election);
-        let hangs = now.saturating_sub(written.1) >= patience;
-        self.0.disk_hangs.store(hangs, Ordering::Relaxed);
-    }
-
-    /// Returns true while the log waits for a disk that hangs.
-    pub(in crate::raft) fn disk_hangs(&self) -> bool {
-        self.0.disk_hangs.load(Ordering::Relaxed) && self.log().is_writing()
-    }
-
-    /// Hands over if what clients write would wait for ever: most of the others cannot reach this leader, though it
-    /// reaches them, or its disk hangs, and soon it applies nothing more. `left` is when that was tried last.
-    fn make_way(&self, left: &mut Option<Uptime>) {
-        let now = self.clock().uptime();
-        let recent = |last| now.saturating_sub(last) < 2 * self.timing().request();
-        if !self.is_leader() || left.is_some_and(recent) {
-            return;
-        }
-        let voters: BTreeSet<u64> = self.raft().voter_ids().collect();
-        let reason = match self.peers().is_unheard(voters.into_iter()) {
-            true => "most members cannot reach this leader",
-            false if self.disk_hangs() && self.is_dispensable() => {
-                "disk writes of this leader hang"
-            }
-            false if self.is_disk_low() && !self.lacks_space() => {
-                "the disk of this leader is nearly full"
-            }
-            false if self.state().is_blocked.load(Ordering::Relaxed) => {
-                "this leader's data is damaged"
-            }
-            false => return,
-        };
-        let Some(to) = self.successor() else {
-            return;
-        };
-        *left = Some(now);
-        warn!("{reason}; transferring leadership");
-        let node = self.clone();
-        self.spawn_until_stopped(async move {
-            if let Err(error) = node.transfer_leader(to).await
-                && !node.is_replaced_since(now)
-            {
-                warn!(error = %error, "leadership transfer failed");
-            }
-        });
+    /// Returns true if the leader's silence could reach an election timeout before the next regular ping.
+    fn misses_heartbeats(&self) -> bool {
+        let (now, timing) = (self.clock().uptime(), self.timing());
+        let limit = timing
+            .election
+            .saturating_sub(INTERVAL)
+            .max(2 * timing.heartbeat);
+        let heard = self.0.role.heard();
+        heard.is_some_and(|at| now.saturating_sub(at) > limit)
     }
 
     /// The other members, also those that only the log tells of: who is removed before it applies anything would never
@@ -141,14 +90,14 @@ impl Node {
     fn others(&self) -> BTreeSet<u64> {
         let own = self.identity().member_id;
         let (_, effective) = self.effective();
-        let machine = self.machine();
+        let cluster = self.cluster();
         let mut others = BTreeSet::new();
         let mut learn = |id, urls: &[String]| {
             if id != own && others.insert(id) {
                 self.links().learn(id, urls);
             }
         };
-        for member in machine.cluster.members() {
+        for member in cluster.members() {
             learn(member.id, &member.peer_ur_ls);
         }
         for (id, peer) in effective.nodes() {
@@ -223,8 +172,8 @@ impl Node {
         let Some(foreign) = self.peers().foreign.take_due(now) else {
             return;
         };
-        let machine = self.machine();
-        let name = |id: &u64| match machine.cluster.member(*id) {
+        let cluster = self.cluster();
+        let name = |id: &u64| match cluster.member(*id) {
             Some(member) => format!("{id:x} ({})", member.peer_ur_ls.join(",")),
             None => format!("{id:x}"),
         };
@@ -289,7 +238,7 @@ impl Node {
                     info!("peer-id" = peer, "peer became active");
                     // openraft may have given it up for a while.
                     let raft = self.raft().clone();
-                    self.spawn_until_stopped(async move {
+                    self.0.tasks.spawn_consensus(async move {
                         raft.trigger().reset_backoff([id]).await.ok();
                     });
                 }
@@ -333,17 +282,12 @@ impl Node {
         if !self.is_leader() {
             return;
         }
-        // Members that are busy have some of the older marks in common, and members at rest the last one.
-        let last = self.last_mark().filter(|own| {
-            let mut theirs = theirs.iter();
-            theirs.any(|it| it.index == own.index && it.hash != own.hash)
-        });
-        let Some(own) = self.state().hashes.difference(theirs).or(last) else {
+        let Some(own) = self.state().hashes.difference(theirs) else {
             return;
         };
         let mut told = self.peers().hashes(own.index);
         told.push((self.identity().member_id, own.hash));
-        let members = self.machine().cluster.members().len();
+        let members = self.cluster().members().len();
         for member_id in hashes::offenders(&told, members) {
             if self.has_alarm(AlarmType::Corrupt, member_id) {
                 continue;

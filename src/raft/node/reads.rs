@@ -11,7 +11,6 @@ use openraft::Raft;
 use openraft::ReadPolicy;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::vote::RaftLeaderId;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
@@ -19,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::proto::kvpb::ReadIndex;
+use crate::raft::log::entry;
 use crate::raft::log::entry::Types;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
@@ -45,14 +45,15 @@ pub async fn read_index(raft: &Raft<Types, Adapter>, links: &Links) -> Result<u6
     let (followed, since) = (&links.followed, links.followed.now());
     let confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
     let confirmed = confirmed.map_err(|error| error.to_string())?;
-    let (vote, membership) = {
+    let (own, membership) = {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        (metrics.vote, metrics.membership_config.clone())
+        (metrics.id, metrics.membership_config.clone())
     };
-    // openraft has been told of the same answers, and may have taken one for another.
-    let (own, term) = (vote.leader_id().node_id(), vote.leader_id().term());
-    let followed = followed.by_majority(*own, membership.get_joint_config(), term, since);
+    // openraft has counted the same responses, and may have taken one for another. Its metrics can be older or newer than
+    // its confirmation, so the term comes from that.
+    let term = entry::term(confirmed.read_log_id().log_id());
+    let followed = followed.by_majority(own, membership.get_joint_config(), term, since);
     let mut reports = raft.server_metrics();
     let replaced = async {
         while reports.borrow_watched().state == ServerState::Leader {

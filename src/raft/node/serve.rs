@@ -1,4 +1,4 @@
-//! Answers to other members: what they ask over a connection of theirs, in the order in which it comes.
+//! Answers the requests of other members. Runs on the consensus thread, and passes what needs the store to the main thread.
 
 use std::io;
 use std::sync::Arc;
@@ -36,7 +36,6 @@ use crate::proto::kvpb::Pong;
 use crate::proto::kvpb::Proposal;
 use crate::proto::kvpb::Refusal;
 use crate::proto::kvpb::SnapshotPart;
-use crate::proto::kvpb::StateMark;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Snapshot;
 use crate::raft::peers::introduction::Objection;
@@ -53,6 +52,7 @@ use crate::raft::peers::wire::write_frame;
 use crate::raft::propose::queue;
 use crate::raft::state::snapshot::Content;
 use crate::util::metrics;
+use crate::util::threads::run_on;
 use crate::util::turns::blocking;
 
 /// Questions of one connection that may be without an answer; more are not read. Above the 128 appends that a leader
@@ -142,21 +142,11 @@ impl Node {
         }
     }
 
-    /// The hash of the state after the last applied entry. Members at rest all have the same.
-    pub(super) fn last_mark(&self) -> Option<StateMark> {
-        let machine = self.machine();
-        let index = machine.applied()?.index;
-        let hash = machine.state_hash();
-        Some(StateMark { index, hash })
-    }
-
     fn pong(&self, from: u64) -> Pong {
         let leader = self.0.role.leader();
-        let mut marks = self.0.state.hashes.newest();
-        marks.extend(self.last_mark());
         Pong {
             version: self.0.version.clone(),
-            marks,
+            marks: self.0.state.hashes.newest(),
             process: self.0.start,
             applied: self.0.state.index().min(self.log().durable()),
             leader: if self.peers().is_connected(leader) {
@@ -167,23 +157,24 @@ impl Node {
             last: self.log_end(),
             unheard: self.peers().is_silent(from),
             disk_low: self.is_disk_low(),
+            slow: self.is_slow(),
         }
     }
 
     /// What a founder without a log has to know.
     fn greet(&self, from: u64) -> Greeting {
-        let machine = self.machine();
+        let cluster = self.cluster();
         let vote = self.vote();
         let vote = vote.leader_id();
         Greeting {
             // The first entry is what founders agree on, before there is a leader. A member without any entry was added
             // later.
             begun: self.log_end().is_none_or(|last| last.term > 0),
-            known: machine.cluster.has_started(from),
+            known: cluster.has_started(from),
             // Where members ask before they vote, a majority was there also when this one voted for itself.
             voted: vote.term() > 0
                 && (self.timing().pre_vote || *vote.node_id() != self.identity().member_id),
-            members: machine.cluster.members().cloned().collect(),
+            members: cluster.members().cloned().collect(),
             stranger: false,
             member_id: self.identity().member_id,
             process: 0,
@@ -196,8 +187,7 @@ impl Node {
         if !self.log().is_sole_voter() {
             return false;
         }
-        let machine = self.machine();
-        let cluster = &machine.cluster;
+        let cluster = self.cluster();
         cluster.members().len() <= 1 && cluster.member(from).is_none() && !cluster.is_removed(from)
     }
 }
@@ -245,7 +235,7 @@ impl Connection {
 
     /// A member that was removed cannot come back, and must not disturb the others.
     fn is_removed(&self) -> bool {
-        self.node.machine().cluster.is_removed(self.from)
+        self.node.state().cluster().is_removed(self.from)
     }
 
     /// Refuses a request whose sender knows this `incarnation`, if the two members do not belong together.
@@ -257,16 +247,16 @@ impl Connection {
             last_index: node.log().last_index(),
             start: node.0.start,
             is_new: node.0.is_new,
-            is_alone: node.is_unheard_of(from) && !node.machine().cluster.has_given_up(incarnation),
+            is_alone: node.is_unheard_of(from) && !node.state().cluster().has_given_up(incarnation),
         };
-        let has_started = || node.machine().cluster.has_started(from);
+        let has_started = || node.state().cluster().has_started(from);
         match receiver.objection(incarnation, introduction, has_started)? {
             Objection::Foreign => {
                 node.note_foreign(from);
                 Some(Refusal {
                     reason: "the two members belong to different clusters with the same ID".into(),
                     foreign: true,
-                    given_up: node.machine().cluster.has_given_up(incarnation),
+                    given_up: node.state().cluster().has_given_up(incarnation),
                     ..Refusal::default()
                 })
             }
@@ -349,18 +339,30 @@ impl Connection {
                 if self.introduction.get().is_some() && !self.is_at_address().await {
                     return Err(ApiError::NoLeader.into());
                 }
-                Answer::Changed(node.lead_change(&change).await?)
+                let changed = self.on_main(async move |node| node.lead_change(&change).await);
+                Answer::Changed(changed.await?)
             }
             Ask::Hello(_) => Answer::Greeting(node.greet(self.from)),
-            Ask::Renew(request) => Answer::Renewed(self.in_time(node.renew_here(request)).await?),
+            Ask::Renew(request) => {
+                let renewed = self.on_main(async move |node| node.renew_here(request).await);
+                Answer::Renewed(self.in_time(renewed).await?)
+            }
             Ask::TimeToLive(request) => {
-                let answered = self.in_time(node.time_to_live_here(&request)).await;
-                Answer::TimeToLive(answered?)
+                let left = self.on_main(async move |node| node.time_to_live_here(&request).await);
+                Answer::TimeToLive(self.in_time(left).await?)
             }
             Ask::AppliedBefore(ago) => {
                 Answer::Applied(self.in_time(node.applied_before(ago)).await?)
             }
         })
+    }
+
+    /// Runs `work` on the main thread, because it takes the store's lock.
+    async fn on_main<F>(&self, work: impl FnOnce(Node) -> F) -> F::Output
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        run_on(&self.node.threads().main, work(self.node.clone())).await
     }
 
     /// Gives up shortly before the member that has asked. It will ask again, and old questions would keep new ones from
@@ -441,15 +443,19 @@ impl Connection {
         if proposals.is_empty() || !proposals.iter().all(is_known) || read.membership.is_some() {
             return Err(damaged(io::ErrorKind::InvalidData.into()));
         }
-        let load = async {
-            for command in proposals.iter().filter_map(command::of) {
-                // This member may not be able to apply it, but others may.
-                let _ = self.node.load_stored(command).await;
-            }
-        };
-        // The entry loads what is missing. The other member gives up this request after an election timeout.
-        let limit = self.node.timing().election / 2;
-        let _ = tokio::time::timeout(limit, load).await;
+        let commands = proposals.iter().filter_map(command::of);
+        let commands = commands.filter(|command| !command::stored(command).is_empty());
+        let commands: Vec<_> = commands.cloned().collect();
+        if !commands.is_empty() {
+            let load = self.on_main(async move |node| {
+                for command in &commands {
+                    // This member may not be able to apply it, but others may.
+                    let _ = node.load_stored(command).await;
+                }
+            });
+            // The entry loads what is missing. The other member gives up this request after an election timeout.
+            let _ = tokio::time::timeout(self.node.timing().election / 2, load).await;
+        }
         let (taken, told) = oneshot::channel();
         let forwarded = queue::Forwarded {
             term: forward.term,

@@ -10,7 +10,6 @@ use tracing::info;
 use tracing::warn;
 
 use super::Node;
-use crate::machine::Machine;
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::kvpb::LogId;
@@ -99,8 +98,8 @@ impl Node {
     }
 
     /// Returns all alarms: those in the log, and those for full disks.
-    pub fn alarms(&self, machine: &Machine) -> Vec<AlarmMember> {
-        let mut alarms = machine.cluster.alarms(AlarmType::None as i32);
+    pub fn alarms(&self) -> Vec<AlarmMember> {
+        let mut alarms = self.cluster().alarms(AlarmType::None as i32);
         self.add_disk_alarms(&mut alarms);
         alarms
     }

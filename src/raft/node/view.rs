@@ -13,7 +13,9 @@ use parking_lot::RwLockWriteGuard;
 use tokio::sync::watch;
 
 use super::Node;
+use super::leaders;
 use super::members::Rounds;
+use crate::cluster::Cluster;
 use crate::error::Fault;
 use crate::machine::Machine;
 use crate::proto::kvpb::LogId;
@@ -35,6 +37,7 @@ use crate::raft::state::install::Installer;
 use crate::raft::tail::Tail;
 use crate::storage::buffer::Tables;
 use crate::util::clock::Clock;
+use crate::util::threads::Threads;
 use crate::util::turns::blocking;
 
 /// Where a member stands.
@@ -61,6 +64,20 @@ impl Node {
     /// writes to the tables must be written before the guard is dropped.
     pub fn machine_mut(&self) -> RwLockWriteGuard<'_, Machine> {
         self.0.state.machine.write()
+    }
+
+    /// The same as [`Node::machine`], but gives up if a long entry is being applied.
+    pub fn try_machine(&self, timeout: Duration) -> Option<RwLockReadGuard<'_, Machine>> {
+        self.0.state.machine.try_read_for(timeout)
+    }
+
+    /// The members, alarms and versions as of the last applied entry. Never waits.
+    pub fn cluster(&self) -> Arc<Cluster> {
+        self.0.state.cluster().clone()
+    }
+
+    pub fn threads(&self) -> &Threads {
+        &self.0.tasks.threads
     }
 
     pub fn tables(&self) -> &Arc<Tables> {
@@ -238,7 +255,7 @@ impl Node {
 
     /// Returns once the member is told to stop.
     pub(in crate::raft) fn stopped(&self) -> impl Future<Output = ()> + Send + '_ {
-        self.0.stop.cancelled()
+        self.0.tasks.stop.cancelled()
     }
 
     pub(in crate::raft) fn raft(&self) -> &Raft<Types, Adapter> {
@@ -289,6 +306,12 @@ impl Node {
 
     pub(in crate::raft) fn vote(&self) -> Vote {
         self.0.raft.server_metrics().borrow_watched().vote
+    }
+
+    /// The term in which openraft has this member lead. Unlike [`Node::leads`], this is current while the main thread is
+    /// busy.
+    pub(in crate::raft) fn leading_term(&self) -> Option<u64> {
+        leaders::leading_term(&self.0.raft.server_metrics().borrow_watched())
     }
 
     /// True while openraft has this member lead, settled or not.

@@ -19,8 +19,6 @@ use tokio::io::WriteHalf;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::followed::Followed;
 use super::metered::Metered;
@@ -37,6 +35,7 @@ use crate::proto::kvpb::PeerResponse;
 pub use crate::proto::kvpb::peer_request::Ask;
 pub use crate::proto::kvpb::peer_response::Answer;
 use crate::raft::identity::Identity;
+use crate::raft::tasks::Tasks;
 use crate::util::metrics;
 
 /// Bytes gathered for one write.
@@ -125,8 +124,7 @@ pub struct Links {
     links: Mutex<HashMap<(u64, Lane), Link>>,
     pub appends: Arc<Appends>,
     pub followed: Arc<Followed>,
-    tasks: TaskTracker,
-    stop: CancellationToken,
+    tasks: Tasks,
 }
 
 /// Parts of a snapshot are answered when they are written, the last one when all of it is installed.
@@ -138,8 +136,7 @@ impl Links {
         sign: Sign,
         connect: Arc<dyn Connect>,
         patience: Duration,
-        tasks: TaskTracker,
-        stop: CancellationToken,
+        tasks: Tasks,
     ) -> Links {
         Links {
             own,
@@ -150,7 +147,6 @@ impl Links {
             appends: Arc::default(),
             followed: Arc::default(),
             tasks,
-            stop,
         }
     }
 
@@ -216,13 +212,7 @@ impl Links {
             questions,
             number: 0,
         };
-        let stop = self.stop.clone();
-        self.tasks.spawn(async move {
-            tokio::select! {
-                () = stop.cancelled() => {}
-                () = talk.run() => {}
-            }
-        });
+        self.tasks.spawn_consensus(talk.run());
         Link {
             to,
             queue,
@@ -415,6 +405,7 @@ mod tests {
     use crate::proto::kvpb::Append;
     use crate::proto::kvpb::Appended;
     use crate::proto::kvpb::EntryRecord;
+    use crate::util::threads::Threads;
 
     /// Connects once, to the test.
     struct Once(Mutex<Option<DuplexStream>>);
@@ -454,8 +445,7 @@ mod tests {
             Arc::new(|_, _, _| {}),
             Arc::new(Once(Mutex::new(Some(near)))),
             PATIENCE,
-            TaskTracker::new(),
-            CancellationToken::new(),
+            Tasks::new(Threads::current()),
         );
         (links, far)
     }

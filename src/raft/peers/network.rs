@@ -42,12 +42,14 @@ use super::message;
 use super::sender::Sender;
 use super::wire::Lane;
 use crate::proto::kvpb::Append;
+use crate::raft::log::Log;
 use crate::raft::log::entry::LogId;
 use crate::raft::log::entry::Peer;
 use crate::raft::log::entry::Snapshot;
 use crate::raft::log::entry::Types;
 use crate::raft::log::entry::Vote;
 use crate::raft::log::retention::Retention;
+use crate::raft::placement::Placement;
 use crate::raft::state::State;
 use crate::raft::state::snapshot::Content;
 
@@ -61,14 +63,24 @@ pub struct Network {
     pub links: Arc<Links>,
     pub state: Arc<State>,
     pub retention: Arc<Retention>,
+    pub log: Arc<Log>,
+    pub placement: Arc<Placement>,
 }
 
 impl Network {
+    /// Moves consensus to its own thread, because there are other members.
+    pub fn isolate(&self) {
+        self.log.sole_voter.end_fast_path();
+        self.placement.isolate();
+    }
+
     fn client(&self, to: u64, peer: &Peer, lane: Lane) -> Client {
+        self.isolate();
         self.links.learn(to, &peer.peer_urls);
         Client {
             to,
             link: self.links.to(to, lane),
+            log: self.log.clone(),
             state: self.state.clone(),
             retention: self.retention.clone(),
             heartbeats: lane == Lane::Control,
@@ -96,6 +108,7 @@ impl RaftNetworkFactory<Types> for Network {
 pub struct Client {
     to: u64,
     link: Link,
+    log: Arc<Log>,
     state: Arc<State>,
     retention: Arc<Retention>,
     /// It sends nothing else: whoever answers follows, however far it is behind.
@@ -145,7 +158,7 @@ impl RaftNetworkV2<Types> for Client {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        UnderWay::send(&self.link, &request).answer.await
+        UnderWay::send(&self.link, &self.log, &request).answer.await
     }
 
     fn stream_append<'s, S>(
@@ -161,6 +174,7 @@ impl RaftNetworkV2<Types> for Client {
     {
         let appends: BoxStream<'s, _> = Box::pin(Appends {
             link: self.link.clone(),
+            log: self.log.clone(),
             retention: (!self.heartbeats).then(|| self.retention.clone()),
             input: Some(input),
             under_way: VecDeque::new(),
@@ -231,7 +245,10 @@ struct UnderWay {
 }
 
 impl UnderWay {
-    fn send(link: &Link, request: &AppendEntriesRequest<Types>) -> UnderWay {
+    fn send(link: &Link, log: &Log, request: &AppendEntriesRequest<Types>) -> UnderWay {
+        // The receiver may acknowledge these writes before openraft reports the commit here. A read on another thread
+        // would then miss them: see `Node::read_index`.
+        log.note_committed(request.leader_commit.map_or(0, |id| id.index()));
         let append = message::append(request);
         let last = request.entries.last().map(|entry| entry.log_id);
         let bytes = bytes(&append);
@@ -274,6 +291,7 @@ async fn read_answer(to: u64, answer: impl Future<Output = Result<Answer, Unreac
 /// long as it sends them.
 struct Appends<S> {
     link: Link,
+    log: Arc<Log>,
     /// `None` for heartbeats.
     retention: Option<Arc<Retention>>,
     /// `None` once it has ended.
@@ -293,7 +311,7 @@ where
         {
             match input.poll_next_unpin(context) {
                 Poll::Ready(Some(request)) => {
-                    let sent = UnderWay::send(&self.link, &request);
+                    let sent = UnderWay::send(&self.link, &self.log, &request);
                     self.bytes += sent.bytes;
                     self.under_way.push_back(sent);
                 }

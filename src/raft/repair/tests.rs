@@ -379,6 +379,7 @@ async fn damage_must_be_found_twice_before_data_is_replaced() {
         disk: Arc::new(disk.clone()),
         connect: Arc::new(Alone),
         fatal: Fatal::new(|fault| panic!("{fault}")),
+        threads: None,
     };
     let start = || start(options(), environment.clone());
     let node = start().await.expect("a new member");

@@ -26,9 +26,9 @@ use tracing::error;
 use tracing::info;
 use tracing::warn;
 
-use super::Applied;
 use super::State;
 use super::history::Change;
+use super::history::History;
 use super::pace::SnapshotPace;
 use super::waiters::Waiters;
 use crate::cluster::Cluster;
@@ -78,8 +78,6 @@ struct Outcome {
     changes: Vec<Change>,
     answers: Vec<Answer>,
     out_of_space: Vec<Option<Answer>>,
-    last: Applied,
-    term: u64,
     /// False if all there was to apply had been applied ahead.
     applied: bool,
 }
@@ -129,6 +127,7 @@ impl Applier {
         let (mut outcome, mut pause) = (Outcome::default(), None);
         let start = self.clock.uptime();
         let mut responders: Vec<ApplyResponder<Types>> = Vec::new();
+        let (changed, _evicted);
         {
             let mut machine = state.machine.write();
             while let Some((entry, _)) = items.front() {
@@ -142,7 +141,8 @@ impl Applier {
                     if pause.is_some() {
                         break;
                     }
-                    state.hashes.note(outcome.last.index, machine.state_hash());
+                    let index = entry.log_id.index();
+                    state.hashes.note(index, machine.state_hash());
                 }
                 responders.extend(items.pop_front().and_then(|(_, responder)| responder));
             }
@@ -150,15 +150,11 @@ impl Applier {
                 let is_blocked = matches!(pause, Some(Pause::Blocked));
                 state.is_blocked.store(is_blocked, Ordering::Relaxed);
             }
-            outcome.last.revision = machine.store.revision();
-            state.note_limits(&machine);
-        }
-        let changed = !outcome.changes.is_empty();
-        if outcome.applied {
-            state.history.push(outcome.changes);
+            changed = !outcome.changes.is_empty();
             // Only now that the run has taken its waiters: when a later term shows, `take_lost` has everything proposed
             // again that still waits for an earlier one, and what is in this run must not be.
-            self.publish(outcome.last, outcome.term);
+            let push = |history: &History| history.push(outcome.changes);
+            _evicted = outcome.applied.then(|| self.publish(&machine, push));
         }
         for (waiter, result) in outcome.answers {
             // Whoever asked may have given up.
@@ -189,11 +185,17 @@ impl Applier {
         }
     }
 
-    /// Tells everybody how far this member is.
-    pub(super) fn publish(&self, now: Applied, term: u64) {
-        self.log.set_applied(now.index);
-        self.state.publish(now, term);
-        self.pace.passed(now.index, self.log.appended());
+    /// See [`State::publish`].
+    pub(super) fn publish<T>(
+        &self,
+        machine: &Machine,
+        extend_history: impl FnOnce(&History) -> T,
+    ) -> T {
+        let index = machine.applied().map_or(0, |last| last.index);
+        self.log.set_applied(index);
+        let result = self.state.publish(machine, extend_history);
+        self.pace.passed(index, self.log.appended());
+        result
     }
 
     /// Applies the next entry, or returns why that has to wait.
@@ -236,7 +238,6 @@ impl Applier {
                 let record = membership.as_ref().map(entry::membership_record);
                 let number = payload.incarnation;
                 let writes = machine.skip(context, record.as_ref(), number);
-                self.state.note_members(machine);
                 if let Some(before) = before {
                     self.tell_members(&before, &machine.cluster);
                 }
@@ -250,8 +251,6 @@ impl Applier {
         };
         self.state.tables.write(writes, context.index);
         outcome.applied = true;
-        outcome.last.index = context.index;
-        outcome.term = context.term;
         Ok(None)
     }
 

@@ -11,12 +11,12 @@ use std::thread;
 use std::time::Duration;
 use std::time::Instant;
 
-use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use tracing::warn;
 
 use super::State;
+use super::StoreLock;
 use super::install::Installer;
 use crate::error::Fault;
 use crate::machine::Machine;
@@ -337,7 +337,7 @@ impl Checkpointer {
         }
     }
 
-    fn machine(&self) -> &RwLock<Machine> {
+    fn machine(&self) -> &StoreLock {
         &self.state.machine
     }
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 
+use crate::machine::Machine;
 use crate::proto::kvpb::StateMark;
 
 /// Only the hash after every 64th entry is noted, so that busy members find some of the same entries.
@@ -16,18 +17,25 @@ const HASHES_KEPT: usize = 256;
 const HASHES_TOLD_AT_ONCE: usize = 16;
 const _: () = assert!(HASHES_TOLD_AT_ONCE <= HASHES_KEPT);
 
-/// The newest of them, in order: noted by who applies, read by who asks and answers other members.
+/// The newest marks, in order. The last one is that of the last applied entry, whatever its index: members at rest all have
+/// the same.
 #[derive(Default)]
 pub struct StateHashes(Mutex<VecDeque<StateMark>>);
 
 impl StateHashes {
-    /// Takes over the hash after the entry at `index`, if it is one of those to compare.
-    pub fn note(&self, index: u64, hash: u64) {
-        if !index.is_multiple_of(ENTRIES_PER_HASH) {
-            return;
+    /// Forgets all marks but that of `machine`.
+    pub fn restart(&self, machine: &Machine) {
+        self.0.lock().clear();
+        if let Some(last) = machine.applied() {
+            self.note(last.index, machine.state_hash());
         }
+    }
+
+    /// Records the hash after the entry at `index`.
+    pub fn note(&self, index: u64, hash: u64) {
         let mut marks = self.0.lock();
         debug_assert!(marks.back().is_none_or(|newest| newest.index < index));
+        marks.pop_back_if(|last| !last.index.is_multiple_of(ENTRIES_PER_HASH));
         marks.push_back(StateMark { index, hash });
         if marks.len() > HASHES_KEPT {
             marks.pop_front();
@@ -87,7 +95,8 @@ mod tests {
             // the other's entries, wrong from, told
             (0..100_000, u64::MAX, None),
             (0..99_500, 99_000, Some(99_008)),
-            (0..100_000, 99_999, None),
+            (0..100_000, 99_999, Some(99_999)),
+            (0..99_999, 99_998, None),
             (0..1000, 0, None),
         ];
         for (range, wrong, told) in cases {

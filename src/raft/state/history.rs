@@ -60,6 +60,11 @@ impl Drop for Link {
     }
 }
 
+/// Changes that have left the history.
+pub struct Evicted {
+    _links: Vec<Arc<Link>>,
+}
+
 /// The newest changes, in order.
 pub struct History {
     limit: usize,
@@ -109,12 +114,14 @@ impl History {
     /// Begins again after `start`: the changes in between are not known, so every reader is behind.
     pub fn restart(&self, start: Change) {
         let old = std::mem::replace(&mut *self.chain.lock(), Chain::new(start));
+        // Before the wake-up: a reader learns that it is behind only from its link being gone.
         drop(old);
         self.more.notify_waiters();
     }
 
-    /// Appends changes, oldest first. Who reads now finds them; who waits hears of them by [`History::tell`].
-    pub fn push(&self, changes: impl IntoIterator<Item = Change>) {
+    /// Appends changes, oldest first. Readers find them at once; [`History::tell`] wakes those that wait. Returns the
+    /// changes that no longer fit: freeing them can take long, so the caller drops them after its locks.
+    pub fn push(&self, changes: impl IntoIterator<Item = Change>) -> Evicted {
         let mut chain = self.chain.lock();
         for change in changes {
             let link = Arc::new(Link {
@@ -131,14 +138,13 @@ impl History {
             chain.bytes += link.bytes;
             chain.links.push_back(link);
         }
-        // To free them takes longer than others should wait.
         let mut dropped = Vec::new();
         while chain.bytes > self.limit && chain.links.len() > 2 {
             let oldest = chain.links.pop_front().expect("more than two");
             chain.bytes -= oldest.bytes;
             dropped.push(oldest);
         }
-        drop(chain);
+        Evicted { _links: dropped }
     }
 
     /// Wakes those who wait for more.

@@ -10,6 +10,7 @@ use tracing::info;
 
 use super::Applied;
 use super::apply::Applier;
+use super::history::History;
 use super::snapshot::Incoming;
 use super::snapshot::Received;
 use super::snapshot::Receiver;
@@ -72,8 +73,6 @@ impl Installer {
             // The quota is about these tables; that the others were full must not raise an alarm about them.
             state.measured.store(0, Ordering::Relaxed);
             log.set_membership(meta.last_membership.membership());
-            state.note_members(&machine);
-            state.note_limits(&machine);
             // Something may be left to reclaim in these tables, also if they were compacted as the others were.
             let compacted = machine.store.compacted();
             state.compacted.send_replace(compacted);
@@ -81,13 +80,13 @@ impl Installer {
                 index: meta.last_log_id.map_or(0, |id| id.index()),
                 revision: machine.store.revision(),
             };
+            state.hashes.restart(&machine);
+            waiters.fail_covered(meta.last_log_id.as_ref().map_or(0, entry::term));
+            let restart = |history: &History| history.restart(now.as_change(clock.uptime()));
+            self.applier.publish(&machine, restart);
             (now, (files, former))
         };
         info!("applySnapshot: opened snapshot backend");
-        state.history.restart(now.as_change(clock.uptime()));
-        let term = meta.last_log_id.as_ref().map_or(0, entry::term);
-        waiters.fail_covered(term);
-        self.applier.publish(now, term);
         metrics::SNAPSHOT_APPLY_IN_PROGRESS.set(0);
         info!(
             "applied-index" = now.index,

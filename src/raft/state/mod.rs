@@ -19,7 +19,11 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
+use arc_swap::Guard;
 use parking_lot::RwLock;
+use parking_lot::RwLockReadGuard;
+use parking_lot::RwLockWriteGuard;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
@@ -27,11 +31,13 @@ use self::hashes::StateHashes;
 use self::history::Change;
 use self::history::History;
 use super::fatal::Fatal;
+use crate::cluster::Cluster;
 use crate::error::Fault;
 use crate::machine::Machine;
 use crate::storage::buffer::Tables;
 use crate::util::clock::Uptime;
 use crate::util::metrics;
+use crate::util::threads;
 use crate::util::turns::blocking;
 
 /// How often the size of the tables on disk is measured.
@@ -59,8 +65,9 @@ impl Applied {
 /// What is applied, for all who read it. Beside the log only renewals of leases and slices of compaction change it.
 pub struct State {
     member_id: u64,
-    /// Written by who applies; held for a slice of work, never across an await.
-    pub machine: RwLock<Machine>,
+    pub machine: StoreLock,
+    /// The members, alarms and versions of `machine`, for threads that must not wait for its lock.
+    cluster: ArcSwap<Cluster>,
     pub tables: Arc<Tables>,
     pub history: History,
     /// To compare the state with that of others.
@@ -73,12 +80,30 @@ pub struct State {
     /// Moves with users and roles, before anything shows that comes after the change.
     pub auth: watch::Sender<u64>,
     is_learner: AtomicBool,
-    /// See [`Cluster::incarnation`](crate::cluster::Cluster::incarnation).
-    incarnation: AtomicU64,
     /// The next entry depends on a damaged record, and other members may apply it.
     pub is_blocked: AtomicBool,
     /// Bytes of the tables on disk, as last measured.
     pub measured: AtomicU64,
+}
+
+/// The lock around the state machine. It is never held across an `await`. A large deletion holds it for up to a second, so
+/// the consensus thread must not take it.
+pub struct StoreLock(RwLock<Machine>);
+
+impl StoreLock {
+    pub fn read(&self) -> RwLockReadGuard<'_, Machine> {
+        debug_assert!(!threads::is_consensus_thread(), "heartbeats would wait");
+        self.0.read()
+    }
+
+    pub fn write(&self) -> RwLockWriteGuard<'_, Machine> {
+        debug_assert!(!threads::is_consensus_thread(), "heartbeats would wait");
+        self.0.write()
+    }
+
+    pub fn try_read_for(&self, timeout: Duration) -> Option<RwLockReadGuard<'_, Machine>> {
+        self.0.try_read_for(timeout)
+    }
 }
 
 impl State {
@@ -103,14 +128,14 @@ impl State {
             term: watch::Sender::new(last.term),
             compacted: watch::Sender::new(machine.store.compacted()),
             auth: watch::Sender::new(machine.auth.epoch()),
-            is_learner: AtomicBool::new(false),
-            incarnation: AtomicU64::new(0),
+            is_learner: AtomicBool::new(is_learner(&machine.cluster, member_id)),
+            cluster: ArcSwap::new(machine.cluster.clone()),
             is_blocked: AtomicBool::new(false),
             measured: AtomicU64::new(0),
-            machine: RwLock::new(machine),
+            machine: StoreLock(RwLock::new(machine)),
             tables,
         };
-        state.note_members(&state.machine.read());
+        state.hashes.restart(&state.machine.read());
         state.measure()?;
         Ok(state)
     }
@@ -127,7 +152,12 @@ impl State {
 
     /// The incarnation of the cluster, or 0 while it is not known.
     pub fn incarnation(&self) -> u64 {
-        self.incarnation.load(Ordering::Acquire)
+        self.cluster.load().incarnation()
+    }
+
+    /// The members, alarms and versions as of the last applied entry. Never waits.
+    pub fn cluster(&self) -> Guard<Arc<Cluster>> {
+        self.cluster.load()
     }
 
     /// What the quota is about: bytes on disk as last measured, or of what is live, if that has grown beyond it.
@@ -162,29 +192,35 @@ impl State {
         }
     }
 
-    /// Tells how far the state is.
-    fn publish(&self, now: Applied, term: u64) {
-        let moved = |known: &mut u64| mem::replace(known, term) != term;
-        self.term.send_if_modified(moved);
-        self.applied.send_replace(now);
-        metrics::PROPOSALS_APPLIED.set(now.index as i64);
+    /// Publishes what can be read without the lock. The caller holds the write lock, so a thread that has seen a change
+    /// in `machine` also finds it here.
+    ///
+    /// The order matters. Permissions precede the events, which `extend_history` adds: the hub checks permissions after it
+    /// has read events. `applied` comes last, because a thread that waits for it then reads the rest.
+    pub fn publish<T>(&self, machine: &Machine, extend_history: impl FnOnce(&History) -> T) -> T {
+        if !Arc::ptr_eq(&self.cluster.load(), &machine.cluster) {
+            let is_learner = is_learner(&machine.cluster, self.member_id);
+            self.is_learner.store(is_learner, Ordering::Release);
+            self.cluster.store(machine.cluster.clone());
+        }
+        send_if_changed(&self.compacted, machine.store.compacted());
+        send_if_changed(&self.auth, machine.auth.epoch());
+        let result = extend_history(&self.history);
+        let last = machine.applied().unwrap_or_default();
+        send_if_changed(&self.term, last.term);
+        self.applied.send_replace(Applied {
+            index: last.index,
+            revision: machine.store.revision(),
+        });
+        metrics::PROPOSALS_APPLIED.set(last.index as i64);
+        result
     }
+}
 
-    fn note_members(&self, machine: &Machine) {
-        let own = machine.cluster.member(self.member_id);
-        let learner = own.is_some_and(|member| member.is_learner);
-        self.is_learner.store(learner, Ordering::Release);
-        let incarnation = machine.cluster.incarnation();
-        self.incarnation.store(incarnation, Ordering::Release);
-    }
+fn send_if_changed<T: Copy + PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|known| mem::replace(known, value) != value);
+}
 
-    /// Tells of compactions, and of changes of who may do what, before anybody can read what came after them.
-    fn note_limits(&self, machine: &Machine) {
-        let compacted = machine.store.compacted();
-        let moved = |known: &mut i64| mem::replace(known, compacted) != compacted;
-        self.compacted.send_if_modified(moved);
-        let epoch = machine.auth.epoch();
-        let moved = |known: &mut u64| mem::replace(known, epoch) != epoch;
-        self.auth.send_if_modified(moved);
-    }
+fn is_learner(cluster: &Cluster, id: u64) -> bool {
+    cluster.member(id).is_some_and(|member| member.is_learner)
 }

@@ -5,7 +5,6 @@ use openraft::RaftNetworkFactory;
 use openraft::RaftNetworkV2;
 use openraft::network::RPCOption;
 use openraft::raft::AppendEntriesRequest;
-use tokio_util::task::TaskTracker;
 
 use super::*;
 use crate::raft::log::entry::Peer;
@@ -13,6 +12,7 @@ use crate::raft::log::retention::Retention;
 use crate::raft::peers::link::Links;
 use crate::raft::peers::network::Client;
 use crate::raft::peers::network::Network;
+use crate::raft::placement::Placement;
 use crate::storage::wal;
 use crate::storage::wal::Wal;
 
@@ -305,14 +305,15 @@ async fn entries_due_for_purging_are_not_replicated() {
         Arc::new(|_, _, _| {}),
         Arc::new(net.clone()),
         Duration::from_secs(10),
-        TaskTracker::new(),
-        CancellationToken::new(),
+        Tasks::new(Threads::current()),
     );
     let retention = Arc::new(Retention::default());
     let mut network = Network {
         links: Arc::new(links),
         state: own.state().clone(),
         retention: retention.clone(),
+        log: own.log().clone(),
+        placement: Placement::new(Threads::current()),
     };
     let to = other.identity().member_id;
     let ask = async |client: &mut Client| {

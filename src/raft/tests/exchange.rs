@@ -2,7 +2,6 @@
 
 use bytes::BytesMut;
 use openraft::storage::RaftStateMachine;
-use tokio_util::task::TaskTracker;
 use tonic::Code;
 use tonic::Status;
 
@@ -221,8 +220,7 @@ async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
             Arc::new(|_, _, _| {}),
             Arc::new(net.clone()),
             Duration::from_secs(10),
-            TaskTracker::new(),
-            CancellationToken::new(),
+            Tasks::new(Threads::current()),
         );
         links.to(other.identity().member_id, Lane::Snapshot)
     };
@@ -293,8 +291,7 @@ fn transfer_with(node: &Node, retention: &Arc<Retention>) -> (Sender, Link, Dupl
         Arc::new(|_, _, _| {}),
         Arc::new(Once(Mutex::new(Some(near)))),
         Duration::from_secs(10),
-        TaskTracker::new(),
-        CancellationToken::new(),
+        Tasks::new(Threads::current()),
     );
     let meta = state::snapshot::meta(&node.machine()).expect("it has members");
     let sender = Sender::new(node.state(), retention, node.vote(), &meta, 2);

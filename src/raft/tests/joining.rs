@@ -1,7 +1,5 @@
 //! Members without a log: when they found a cluster, wait or are admitted, and under which ID.
 
-use tokio_util::task::TaskTracker;
-
 use super::*;
 use crate::raft::peers::link::Links;
 use crate::raft::repair::Receive;
@@ -368,8 +366,7 @@ async fn address_check_by_a_leader_does_not_count_as_a_waiting_founder() {
         Arc::new(|_, _, _| {}),
         Arc::new(net.clone()),
         Duration::from_secs(1),
-        TaskTracker::new(),
-        CancellationToken::new(),
+        Tasks::new(Threads::current()),
     );
     let waiting = net.newcomer(&founder(&scratch, 2, 3));
     let id = waiting.identity().member_id;

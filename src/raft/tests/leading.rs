@@ -342,7 +342,8 @@ fn disown(node: &Node, gone: u64) {
         nodes,
     };
     let mut batch = Batch::default();
-    machine.cluster.set_membership(&mut batch, &membership);
+    Arc::make_mut(&mut machine.cluster).set_membership(&mut batch, &membership);
+    node.state().publish(&machine, |_| ());
 }
 
 #[tokio::test]

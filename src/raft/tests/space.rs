@@ -30,7 +30,7 @@ fn is_refused(result: &Result<Reply, Error>) -> bool {
 
 /// The members with an alarm, as this member reports them.
 fn alarms(node: &Node) -> Vec<u64> {
-    let alarms = node.alarms(&node.machine());
+    let alarms = node.alarms();
     alarms.iter().map(|alarm| alarm.member_id).collect()
 }
 

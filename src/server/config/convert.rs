@@ -21,6 +21,7 @@ use crate::server::flags::Value;
 use crate::server::traces;
 use crate::storage::buffer;
 use crate::util::go;
+use crate::util::threads;
 
 /// Valid values of `--bcrypt-cost`. Any other value is replaced by the default.
 pub const BCRYPT_COSTS: RangeInclusive<u64> = 4..=31;
@@ -150,6 +151,10 @@ pub fn convert(typed: &Typed) -> Result<Config, String> {
         },
         storage_engine: typed.text("storage-engine").to_string(),
         cache_bytes: size("value-cache-bytes"),
+        threads: match size("threads") {
+            0 => threads::default_connection_threads(),
+            count => count.min(threads::MAX_CONNECTION_THREADS),
+        },
         checkpoint_records: typed.uint("index-checkpoint-records").max(1),
         typed: typed.clone(),
     })

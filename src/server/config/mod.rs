@@ -131,6 +131,8 @@ pub struct Config {
     pub storage_engine: String,
     pub cache_bytes: usize,
     pub checkpoint_records: u64,
+    /// Threads for client connections; at least one.
+    pub threads: usize,
     /// The raw flags, for the startup log line.
     pub typed: Typed,
 }

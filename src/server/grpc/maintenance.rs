@@ -96,7 +96,7 @@ impl Service {
         let (db_size, live) = self.member.sizes().await?;
         let mut response = {
             let machine = node.machine();
-            let alarms = node.alarms(&machine);
+            let alarms = node.alarms();
             machine.status(status.id, status.leader, &alarms)
         };
         response

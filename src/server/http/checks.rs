@@ -15,6 +15,7 @@ use super::not_found;
 use super::parameters;
 use crate::error::ApiError;
 use crate::proto::etcdserverpb::AlarmType;
+use crate::raft::Stall;
 use crate::server::body::Body;
 use crate::server::member::Member;
 use crate::util::metrics;
@@ -128,11 +129,12 @@ async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
             Err("this member is starting and does not accept clients yet".to_string())
         }
         "data_corruption" => {
-            let corrupt = member.node.machine().cluster.has_alarm(AlarmType::Corrupt);
+            let corrupt = member.node.cluster().has_alarm(AlarmType::Corrupt);
             let raised = "alarm activated: CORRUPT".to_string();
             (!corrupt).then_some(()).ok_or(raised)
         }
         "linearizable_read" => {
+            check_progress(member, false).map_err(|stall| stall.to_string())?;
             let read = member.node.read_index().await;
             read.map_err(|error| error.to_string())
         }
@@ -141,7 +143,14 @@ async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
             let refused = "not supported for learner".to_string();
             (!learner).then_some(()).ok_or(refused)
         }
-        // Local state can be read whenever the process can answer.
+        _ => check_progress(member, true).map_err(|stall| stall.to_string()),
+    }
+}
+
+/// Serializable reads need neither the log nor new entries.
+fn check_progress(member: &Member, is_serializable: bool) -> Result<(), Stall> {
+    match member.node.stall() {
+        Some(stall) if stall == Stall::Thread || !is_serializable => Err(stall),
         _ => Ok(()),
     }
 }
@@ -160,10 +169,7 @@ pub async fn health(member: Option<&Member>, query: &str) -> Response<Body> {
 
 async fn unwell(member: Option<&Member>, query: &str) -> Option<String> {
     let excluded: Vec<&str> = parameters(query, "exclude").collect();
-    let alarms = member.map(|member| {
-        let node = &member.node;
-        node.alarms(&node.machine())
-    });
+    let alarms = member.map(|member| member.node.alarms());
     for alarm in alarms.unwrap_or_default() {
         let kind = match AlarmType::try_from(alarm.alarm) {
             Ok(AlarmType::Nospace) => "NOSPACE",
@@ -175,7 +181,12 @@ async fn unwell(member: Option<&Member>, query: &str) -> Option<String> {
             return Some(format!("ALARM {kind}"));
         }
     }
-    if parameters(query, "serializable").next() == Some("true") {
+    let is_serializable = parameters(query, "serializable").next() == Some("true");
+    if let Some(Err(stall)) = member.map(|member| check_progress(member, is_serializable)) {
+        warn!(error = %stall, "serving /health false; this member is stalled");
+        return Some(format!("STALLED:{stall}"));
+    }
+    if is_serializable {
         return None;
     }
     let Some(member) = member.filter(|member| member.node.has_leader()) else {

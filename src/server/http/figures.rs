@@ -1,12 +1,14 @@
 //! What tools of operators read: metrics for Prometheus, and the variables that a Go program shows.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use http::HeaderMap;
 use http::HeaderValue;
 use http::Response;
 use http::StatusCode;
 use http::header;
 use serde_json::json;
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 use super::super::body::Body;
@@ -15,27 +17,38 @@ use super::super::process;
 use super::EXPOSITION;
 use super::Http;
 use super::answer;
+use crate::machine::Machine;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::util::metrics;
+use crate::util::threads::run_on;
 use crate::util::turns::blocking;
 
-pub async fn metrics(member: Option<&Member>, headers: &HeaderMap) -> Response<Body> {
-    // One page after the other, on a thread of its own: it takes milliseconds, and anybody may ask for many.
-    static PAGES: Semaphore = Semaphore::const_new(1);
+/// How long a scrape waits for the store. After that, the gauges of the store keep their last values.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// Renders one page at a time, on a blocking thread: it takes milliseconds, and any client may ask for many.
+async fn scrape(member: Option<Arc<Member>>) -> String {
+    static SCRAPES: Semaphore = Semaphore::const_new(1);
+    let _permit = SCRAPES.acquire().await;
+    match &member {
+        Some(member) => measure(member),
+        None => process::measure(),
+    }
+    let render = || {
+        metrics::SCRAPES_IN_FLIGHT.inc();
+        let text = metrics::text();
+        metrics::SCRAPES_IN_FLIGHT.dec();
+        text
+    };
+    blocking(render).await
+}
+
+pub async fn metrics(member: Option<&Arc<Member>>, headers: &HeaderMap) -> Response<Body> {
     let [good, ..] = ["200", "500", "503"].map(|code| metrics::SCRAPES.with_label_values(&[code]));
-    let text = {
-        let _turn = PAGES.acquire().await;
-        match member {
-            Some(member) => measure(member),
-            None => process::measure(),
-        }
-        let scrape = || {
-            metrics::SCRAPES_IN_FLIGHT.inc();
-            let text = metrics::text();
-            metrics::SCRAPES_IN_FLIGHT.dec();
-            text
-        };
-        blocking(scrape).await
+    let text = match member {
+        // Another thread could block while it has the permit.
+        Some(member) => run_on(&member.node.threads().monitor, scrape(Some(member.clone()))).await,
+        None => scrape(None).await,
     };
     good.inc();
     let zipped = headers
@@ -131,11 +144,7 @@ fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
 /// Sets the gauges that are worth asking for only when somebody looks.
 fn measure(member: &Member) {
     process::measure();
-    let tasks = Handle::current().metrics().num_alive_tasks();
-    metrics::TASKS.set(tasks as i64);
-    if let Some((_, free)) = member.node.free_space().least() {
-        metrics::DISK_FREE.set(i64::try_from(free).unwrap_or(i64::MAX));
-    }
+    metrics::TASKS.set(member.node.threads().tasks() as i64);
     member.tls.measure();
     let status = member.node.status();
     metrics::PROPOSALS_COMMITTED.set(status.committed as i64);
@@ -143,7 +152,23 @@ fn measure(member: &Member) {
     metrics::HAS_LEADER.set(i64::from(status.leader != 0));
     metrics::IS_LEADER.set(i64::from(status.leader == status.id));
     metrics::IS_LEARNER.set(i64::from(status.is_learner));
-    let machine = member.node.machine();
+    if let Some(machine) = member.node.try_machine(LOCK_TIMEOUT) {
+        measure_store(member, &machine);
+    }
+    metrics::ALARMS.reset();
+    for alarm in member.node.alarms() {
+        let member = format!("{:x}", alarm.member_id);
+        let kind = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
+        metrics::ALARMS.with_label_values(&[&member, kind]).set(1);
+    }
+    for known in member.node.cluster().members() {
+        let labels = [format!("{:x}", status.id), format!("{:x}", known.id)];
+        let labels = [labels[0].as_str(), labels[1].as_str()];
+        metrics::KNOWN_PEERS.with_label_values(&labels).set(1);
+    }
+}
+
+fn measure_store(member: &Member, machine: &Machine) {
     let store = &machine.store;
     metrics::KEYS.set(store.live_keys() as i64);
     metrics::CURRENT_REVISION.set(store.revision());
@@ -155,17 +180,6 @@ fn measure(member: &Member) {
         .with_label_values(&["values"])
         .set(store.cache_bytes() as f64);
     metrics::STORE_WATCHERS.set(machine.v2.watchers() as i64);
-    metrics::ALARMS.reset();
-    for alarm in member.node.alarms(&machine) {
-        let member = format!("{:x}", alarm.member_id);
-        let kind = AlarmType::try_from(alarm.alarm).map_or("UNKNOWN", |kind| kind.as_str_name());
-        metrics::ALARMS.with_label_values(&[&member, kind]).set(1);
-    }
-    for known in machine.cluster.members() {
-        let labels = [format!("{:x}", status.id), format!("{:x}", known.id)];
-        let labels = [labels[0].as_str(), labels[1].as_str()];
-        metrics::KNOWN_PEERS.with_label_values(&labels).set(1);
-    }
 }
 
 fn gzip(text: &[u8]) -> Vec<u8> {

@@ -172,7 +172,7 @@ impl Http {
             return moved(request.method(), "/v3/", request.uri().query());
         }
         if self.surface == Surface::Peer {
-            return peer::route(&self.member, request, &path).await;
+            return peer::serve(self.member.clone(), request, path).await;
         }
         let gateway = self.gateway.as_ref();
         if let Some(gateway) = gateway.filter(|_| path.starts_with("/v3/")) {
@@ -210,9 +210,14 @@ impl Http {
     }
 }
 
+/// Returns true for the paths of [`pages`]. They never wait for the store's lock or a disk.
+pub fn is_probe(path: &str) -> bool {
+    matches!(path, "/metrics" | "/health") || Root::of(path).is_some()
+}
+
 /// The pages of metrics addresses, which clients have too. They are there before the member has begun.
 pub async fn pages(
-    member: Option<&Member>,
+    member: Option<&Arc<Member>>,
     request: &Request<Incoming>,
     path: &str,
 ) -> Response<Body> {
@@ -228,6 +233,7 @@ pub async fn pages(
         return method_not_allowed("GET");
     }
     let query = request.uri().query().unwrap_or_default();
+    let member = member.map(|member| &**member);
     match root {
         Some(root) => checks::run(member, root, query).await,
         None => checks::health(member, query).await,

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::io;
+use std::sync::Arc;
 
 use http::Extensions;
 use http::HeaderMap;
@@ -49,11 +50,25 @@ use crate::server::dial::OTHER_CLUSTER;
 use crate::server::dial::PROTOCOL;
 use crate::server::dial::TO;
 use crate::server::member::Member;
+use crate::util::threads::run_on;
 
 /// Bytes that are read of a request. What is asked here is about one number, which takes far less.
 const MAX_BODY: usize = 64 << 10;
 
-pub async fn route(member: &Member, request: Request<Incoming>, path: &str) -> Response<Body> {
+/// Runs on the consensus thread, which only keeps the connections of other members. The main thread answers the rest.
+pub async fn serve(
+    member: Arc<Member>,
+    request: Request<Incoming>,
+    path: String,
+) -> Response<Body> {
+    if path == dial::PATH {
+        return route(&member, request, &path).await;
+    }
+    let main = member.node.threads().main.clone();
+    run_on(&main, async move { route(&member, request, &path).await }).await
+}
+
+async fn route(member: &Member, request: Request<Incoming>, path: &str) -> Response<Body> {
     let allowed = match path {
         "/version"
         | "/members"
@@ -180,7 +195,7 @@ fn visit(node: &Node, visits: &TaskTracker, request: Request<Incoming>) -> Respo
         node.note_foreign(from);
     }
     let is_meant = read_id(&request, TO) == Some(own.member_id);
-    let is_removed = |from| node.machine().cluster.is_removed(from);
+    let is_removed = |from| node.cluster().is_removed(from);
     let here = node.clone();
     let serve = async move |from, wire| match is_meant {
         true => here.serve(from, wire).await,

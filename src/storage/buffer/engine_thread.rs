@@ -191,8 +191,11 @@ impl Shared {
         }
         let mut live = self.live.lock().clone();
         let start = Instant::now();
-        live.advance(&generation, &self.engine)?;
-        self.engine.flush()?;
+        self.is_flushing.store(true, Ordering::Relaxed);
+        let written = live.advance(&generation, &self.engine);
+        let flushed = written.and_then(|()| self.engine.flush());
+        self.is_flushing.store(false, Ordering::Relaxed);
+        flushed?;
         metrics::BACKEND_COMMIT.observe(start.elapsed().as_secs_f64());
 
         {

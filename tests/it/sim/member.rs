@@ -261,6 +261,7 @@ impl Member {
                 noted(fault);
                 ended.lock().get_or_insert(fault.to_string());
             }),
+            threads: None,
         };
         self.computer.spawn(async move {
             let identified = server.identify(&repair, &initial, &environment, &arrivals);

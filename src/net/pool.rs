@@ -1,0 +1,260 @@
+//! Distributes accepted connections over threads.
+//!
+//! A connection goes to the thread with the fewest connections, and stays there. That thread may be blocked, by a disk that
+//! hangs or by a long log entry. Health checks and metrics must work then, and they share their port with gRPC. So the
+//! accepting thread takes back a connection that has waited too long, and answers its probes itself.
+
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Request;
+use http::Response;
+use http_body::Body;
+use http_body::Frame;
+use http_body_util::BodyExt;
+use http_body_util::Either;
+use http_body_util::StreamBody;
+use hyper::body::Incoming;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+
+use super::Bound;
+use super::Remote;
+use super::Service;
+use super::Settings;
+use super::http::Connection;
+use super::http::Failure;
+use super::listen;
+use super::listen::Accepted;
+use crate::util::task;
+use crate::util::task::boxed;
+use crate::util::threads::run_on;
+
+/// How long a connection waits for its thread. Kubernetes gives a probe one second by default.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// After this time, a connection that still waits for its thread is closed. Otherwise clients that reconnect would use up
+/// the open files.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Threads that serve connections. Each connection holds a clone of its thread's `Arc`, which therefore counts them.
+#[derive(Clone)]
+pub struct Pool(Arc<[Arc<Handle>]>);
+
+impl Pool {
+    pub fn new(threads: &[Handle]) -> Pool {
+        assert!(!threads.is_empty(), "a pool needs a thread");
+        Pool(threads.iter().cloned().map(Arc::new).collect())
+    }
+
+    /// The same as [`serve`](super::serve), but the calling thread only accepts.
+    pub async fn serve<S: Service>(
+        self,
+        bound: Bound,
+        service: Arc<S>,
+        settings: Settings,
+        stop: CancellationToken,
+    ) -> io::Result<()> {
+        let run = |connection, socket| self.hand_over(connection, socket);
+        listen::serve_with(bound, service, settings, stop, run).await
+    }
+
+    fn hand_over<S: Service>(
+        &self,
+        connection: Connection<S>,
+        socket: Accepted,
+    ) -> impl Future<Output = ()> + Send + use<S> {
+        let thread = self.0.iter().min_by_key(|it| Arc::strong_count(it));
+        let thread = thread.expect("a pool has a thread").clone();
+        async move {
+            // The thread that takes the connection out of this slot serves it.
+            let slot = Arc::new(Mutex::new(Some((connection, socket))));
+            let (offered, (running, mut ended)) = (slot.clone(), oneshot::channel::<()>());
+            thread.spawn(boxed(async move {
+                let taken = offered.lock().take();
+                if let Some((connection, socket)) = taken {
+                    listen::run(connection, socket).await;
+                }
+                drop(running);
+            }));
+            if tokio::time::timeout(HAND_OVER_TIMEOUT, &mut ended)
+                .await
+                .is_ok()
+            {
+                return;
+            }
+            // Plain HTTP/2 is always gRPC, which needs its thread anyway.
+            let waiting = slot.lock().take_if(|(_, socket)| !socket.is_plain_http2());
+            match waiting {
+                Some((connection, socket)) => {
+                    listen::run(Fallback::wrap(connection, &thread), socket).await;
+                }
+                None => {
+                    if tokio::time::timeout(ABANDON_TIMEOUT, &mut ended)
+                        .await
+                        .is_err()
+                    {
+                        let abandoned = slot.lock().take();
+                        if abandoned.is_none() {
+                            let _ = ended.await;
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Serves a connection on the accepting thread. Other requests than probes still run on the blocked thread, and the
+/// connection is closed after them, so that the client reconnects.
+struct Fallback<S> {
+    service: Arc<S>,
+    thread: Handle,
+    close: CancellationToken,
+}
+
+impl<S> Fallback<S> {
+    fn wrap(connection: Connection<S>, thread: &Handle) -> Connection<Fallback<S>> {
+        let close = connection.stop.child_token();
+        Connection {
+            service: Arc::new(Fallback {
+                service: connection.service,
+                thread: thread.clone(),
+                close: close.clone(),
+            }),
+            stop: close,
+            settings: connection.settings,
+            remote: connection.remote,
+            tls: connection.tls,
+            is_plain: connection.is_plain,
+        }
+    }
+}
+
+impl<S: Service> Service for Fallback<S> {
+    type Body = Either<S::Body, Piped<S::Body>>;
+
+    async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Self::Body> {
+        if self.service.is_probe(&request) {
+            return self.service.call(request, remote).await.map(Either::Left);
+        }
+        self.close.cancel();
+        let service = self.service.clone();
+        let call = async move {
+            let response = service.call(request, remote).await;
+            response.map(|body| match body.is_end_stream() {
+                true => Either::Left(body),
+                false => Either::Right(pipe(body)),
+            })
+        };
+        run_on(&self.thread, call).await
+    }
+}
+
+type Piped<B> = StreamBody<ReceiverStream<Result<Frame<<B as Body>::Data>, Failure>>>;
+
+/// Polls `body` on the calling thread, because the body of a stream does its work when it is polled.
+fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(body: B) -> Piped<B> {
+    let (frames, received) = mpsc::channel(1);
+    task::spawn(async move {
+        let mut body = pin!(body.map_err(Into::into));
+        while let Ok(capacity) = frames.reserve().await {
+            let frame = tokio::select! {
+                frame = body.frame() => frame,
+                () = frames.closed() => None,
+            };
+            let Some(frame) = frame else {
+                return;
+            };
+            capacity.send(frame);
+        }
+    });
+    StreamBody::new(ReceiverStream::new(received))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::sync::mpsc::channel;
+    use std::thread;
+
+    use bytes::Bytes;
+    use futures_util::StreamExt;
+    use futures_util::stream;
+    use http_body_util::combinators::UnsyncBoxBody;
+    use tokio::io::AsyncReadExt;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::UnixStream;
+
+    use super::*;
+    use crate::net::Url;
+    use crate::util::threads::Threads;
+
+    /// Responds with the name of the thread that polls the body.
+    struct ThreadName;
+
+    impl Service for ThreadName {
+        type Body = UnsyncBoxBody<Bytes, Infallible>;
+
+        async fn call(&self, _: Request<Incoming>, _: Arc<Remote>) -> Response<Self::Body> {
+            let name = |()| format!("<{}>", thread::current().name().unwrap_or_default());
+            let frames = stream::iter([()]).map(move |()| Ok(Frame::data(name(()).into())));
+            Response::new(StreamBody::new(frames).boxed_unsync())
+        }
+
+        fn is_probe(&self, request: &Request<Incoming>) -> bool {
+            request.uri().path() == "/health"
+        }
+    }
+
+    async fn get(socket: &mut UnixStream, path: &str) {
+        let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n");
+        socket.write_all(request.as_bytes()).await.unwrap();
+    }
+
+    async fn response(socket: &mut UnixStream) -> String {
+        let mut text = Vec::new();
+        while !text.ends_with(b"0\r\n\r\n") {
+            assert_ne!(socket.read_buf(&mut text).await.unwrap(), 0);
+        }
+        String::from_utf8(text).unwrap()
+    }
+
+    #[tokio::test]
+    async fn blocked_thread_delays_all_requests_but_probes() {
+        let threads = Threads::start(Handle::current(), 2).unwrap();
+        let (unblock, blocked) = channel::<()>();
+        threads.connections[0].spawn(async move { blocked.recv() });
+        let path = std::env::temp_dir().join(format!("kv-pool-{}:0", std::process::id()));
+        let url = Url::parse(&format!("unix://{}", path.display())).unwrap();
+        let settings = Settings {
+            max_concurrent_streams: 10,
+            keepalive_interval: Duration::ZERO,
+            keepalive_timeout: Duration::ZERO,
+            http1: true,
+            http2: true,
+            tls: None,
+        };
+        let (bound, stop) = (Bound::bind(&url, false).unwrap(), CancellationToken::new());
+        let pool = Pool::new(&threads.connections[..1]);
+        let served = pool.serve(bound, Arc::new(ThreadName), settings, stop.clone());
+        let served = threads.monitor.spawn(served);
+
+        let mut socket = UnixStream::connect(&path).await.unwrap();
+        get(&mut socket, "/health").await;
+        assert!(response(&mut socket).await.contains("<monitor>"));
+        get(&mut socket, "/other").await;
+        drop(unblock);
+        assert!(response(&mut socket).await.contains("<clients-1>"));
+        assert_eq!(socket.read(&mut [0]).await.unwrap(), 0, "it must be closed");
+
+        stop.cancel();
+        served.await.unwrap().unwrap();
+    }
+}

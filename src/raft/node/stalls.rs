@@ -1,0 +1,211 @@
+//! Detects that this member makes no progress, reports it, and transfers the leadership away from it.
+//!
+//! The consensus thread sends heartbeats whatever the rest of the process does. Without this file, a leader with a hanging
+//! disk would stay the leader, and the whole cluster would wait for it. The checks run on the monitor thread, and continue
+//! during a shutdown.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use tracing::error;
+use tracing::info;
+use tracing::warn;
+
+use super::Node;
+use crate::util::clock::Uptime;
+use crate::util::metrics;
+use crate::util::task;
+
+/// The interval between two checks. Waits are counted in checks, so that a pause of the whole process is no stall.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Work is stalled if it makes no progress for this long, and for this many election timeouts.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+const STALLED_AFTER_ELECTIONS: u32 = 3;
+
+/// A flush of the storage engine may take this many times as long. It is large, and no request waits for it.
+const FLUSH_FACTOR: u32 = 6;
+
+/// What makes no progress. If several things do not, the first one is the most likely cause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Stall {
+    #[error("disk writes of this member hang")]
+    Log,
+    #[error("a thread of this member does not respond")]
+    Thread,
+    #[error("disk writes of this member's storage engine hang")]
+    Engine,
+    #[error("this member does not apply committed entries")]
+    Apply,
+}
+
+/// The result of the last check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    pub stall: Option<Stall>,
+    /// Something has waited for half of the time that makes a stall. A long entry does this on all members together.
+    pub is_slow: bool,
+}
+
+/// Counts for how long one kind of work has waited without progress.
+#[derive(Default)]
+struct Wait {
+    position: u64,
+    time: Duration,
+}
+
+impl Wait {
+    fn check(&mut self, is_waiting: bool, position: u64) -> Duration {
+        self.time = match is_waiting && position == self.position {
+            true => self.time + CHECK_INTERVAL,
+            false => Duration::ZERO,
+        };
+        self.position = position;
+        self.time
+    }
+}
+
+#[derive(Default)]
+struct Watchdog {
+    log: Wait,
+    threads: Wait,
+    apply: Wait,
+    engine: Wait,
+    /// An empty task for each thread. A thread responds if it has run its task.
+    probes: Vec<JoinHandle<()>>,
+}
+
+impl Watchdog {
+    fn check(&mut self, node: &Node) -> Progress {
+        let is_responding = self.probes.iter().all(JoinHandle::is_finished);
+        if is_responding {
+            let threads = node.threads().serving().chain([&node.threads().consensus]);
+            self.probes = threads.map(|it| it.spawn(task::boxed(async {}))).collect();
+        }
+        // A shutdown leaves entries for the next start, which is no stall.
+        let is_running = !node.0.tasks.stop.is_cancelled();
+        let is_behind = node.is_behind() && (is_running || node.stall() == Some(Stall::Apply));
+        let (log, tables) = (node.log(), node.tables());
+        let flush = self.engine.check(tables.is_flushing(), tables.flushed());
+        let waits = [
+            (Stall::Log, self.log.check(log.is_writing(), log.durable())),
+            (Stall::Thread, self.threads.check(!is_responding, 0)),
+            (Stall::Engine, flush / FLUSH_FACTOR),
+            (
+                Stall::Apply,
+                self.apply.check(is_behind, node.state().index()),
+            ),
+        ];
+        let limit = STALLED_AFTER.max(STALLED_AFTER_ELECTIONS * node.timing().election);
+        Progress {
+            stall: waits.iter().find(|it| it.1 >= limit).map(|it| it.0),
+            is_slow: waits.iter().any(|it| it.1 >= limit / 2),
+        }
+    }
+}
+
+impl Node {
+    /// Starts the checks. They end when the node is dropped.
+    pub(super) fn watch_stalls(&self) {
+        let node = Arc::downgrade(&self.0);
+        self.threads().monitor.spawn(task::boxed(async move {
+            let mut watchdog = Watchdog::default();
+            while let Some(node) = node.upgrade().map(Node) {
+                node.report(watchdog.check(&node));
+                drop(node);
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        }));
+    }
+
+    fn report(&self, now: Progress) {
+        let before = self.0.progress.send_replace(now);
+        metrics::STALLED.set(i64::from(now.stall.is_some()));
+        match now.stall {
+            stall if stall == before.stall => {}
+            Some(stall) => error!(
+                "{stall}; check its disks. Clients should use the other members until it continues"
+            ),
+            None => info!("this member makes progress again"),
+        }
+    }
+
+    /// Returns what has made no progress for several seconds.
+    pub fn stall(&self) -> Option<Stall> {
+        self.0.progress.borrow().stall
+    }
+
+    /// See [`Progress::is_slow`].
+    pub(super) fn is_slow(&self) -> bool {
+        self.0.progress.borrow().is_slow
+    }
+
+    /// Returns once this member is stalled.
+    pub async fn stalled(&self) -> Stall {
+        let mut progress = self.0.progress.subscribe();
+        loop {
+            if let Some(stall) = progress.borrow_and_update().stall {
+                return stall;
+            }
+            // The node has the sender.
+            let _ = progress.changed().await;
+        }
+    }
+
+    /// Returns true while the log waits for a disk that hangs.
+    pub(in crate::raft) fn disk_hangs(&self) -> bool {
+        self.stall() == Some(Stall::Log) && self.log().is_writing()
+    }
+
+    /// Returns why writes would wait for as long as this member is the leader.
+    fn unfit_reason(&self) -> Option<&'static str> {
+        let voters: BTreeSet<u64> = self.raft().voter_ids().collect();
+        if self.peers().is_unheard(voters.into_iter()) {
+            return Some("most members cannot reach this leader");
+        }
+        if self.is_disk_low() && !self.lacks_space() {
+            return Some("the disk of this leader is nearly full");
+        }
+        if self.state().is_blocked.load(Ordering::Relaxed) {
+            return Some("this leader's data is damaged");
+        }
+        match self.stall()? {
+            // Without its disk, this member cannot vote for another one.
+            Stall::Log => self
+                .is_dispensable()
+                .then_some("disk writes of this leader hang"),
+            Stall::Thread | Stall::Engine | Stall::Apply => Some("this leader is stalled"),
+        }
+    }
+
+    /// Transfers the leadership whenever this member is unfit for it, and another one is fit.
+    pub(super) async fn transfer_when_unfit(self) {
+        let mut transferred: Option<Uptime> = None;
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            // The successor may have the same problem, unless it is a stall: `is_prepared` excludes that.
+            let now = self.clock().uptime();
+            let is_recent = |last| now.saturating_sub(last) < 2 * self.timing().request();
+            let pauses = transferred.is_some_and(is_recent) && self.stall().is_none();
+            if pauses || self.leading_term().is_none() || self.is_handing_over() {
+                continue;
+            }
+            let Some(reason) = self.unfit_reason() else {
+                continue;
+            };
+            for to in self.successors() {
+                if self.is_prepared(to).await && self.hand_over(to).await.is_ok() {
+                    warn!(
+                        "transferee-member-id" = format!("{to:x}"),
+                        "{reason}; transferring leadership"
+                    );
+                    transferred = Some(now);
+                    break;
+                }
+            }
+        }
+    }
+}

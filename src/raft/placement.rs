@@ -1,0 +1,145 @@
+//! Decides on which thread the tasks of openraft run.
+//!
+//! With other members, they run on the consensus thread, so that no client and no long entry delays a heartbeat. The only
+//! exception is the task that applies entries: it needs the store's lock, and stays on the main thread.
+//!
+//! A cluster of one has no heartbeats, and each change of thread would add about 15 µs to a write. Its tasks therefore
+//! start on the main thread. They move when a second member is added, and never move back.
+
+use std::future::Future;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+
+use crate::util::task;
+use crate::util::task::Boxed;
+use crate::util::task::boxed;
+use crate::util::threads::Threads;
+use crate::util::threads::run_on;
+
+tokio::task_local! {
+    /// Set while code of openraft runs on the main thread. Its `spawn` has no argument that names the member.
+    static CURRENT: Arc<Placement>;
+}
+
+pub struct Placement {
+    threads: Threads,
+    is_isolated: AtomicBool,
+    isolated: Notify,
+    /// Set when openraft has spawned its first task, which is the one that applies entries.
+    has_applier: AtomicBool,
+}
+
+impl Placement {
+    pub fn new(threads: Threads) -> Arc<Placement> {
+        Arc::new(Placement {
+            threads,
+            is_isolated: AtomicBool::new(false),
+            isolated: Notify::new(),
+            has_applier: AtomicBool::new(false),
+        })
+    }
+
+    /// Moves the tasks to the consensus thread, each before it is polled again.
+    pub fn isolate(&self) {
+        if !self.is_isolated.swap(true, Ordering::SeqCst) {
+            self.isolated.notify_waiters();
+        }
+    }
+
+    /// While this is false, all tasks run on the main thread.
+    pub fn is_isolated(&self) -> bool {
+        self.is_isolated.load(Ordering::SeqCst)
+    }
+
+    /// Calls `start`, in which openraft spawns its tasks. Must be called on the main thread.
+    pub fn start(self: &Arc<Self>, start: impl FnOnce()) {
+        CURRENT.sync_scope(self.clone(), start);
+    }
+
+    /// Runs `task` on the main thread until it ends or has to move.
+    async fn run_movable<T: Send + 'static>(self: Arc<Self>, mut task: Boxed<T>) -> T {
+        let result = {
+            let mut isolated = pin!(self.isolated.notified());
+            let mut is_registered = false;
+            let here = poll_fn(|context| {
+                // Once is enough, because the waker of a task does not change. A write polls about ten of these tasks.
+                if !std::mem::replace(&mut is_registered, true) {
+                    let _ = isolated.as_mut().poll(context);
+                }
+                match self.is_isolated() {
+                    true => Poll::Ready(None),
+                    false => task.as_mut().poll(context).map(Some),
+                }
+            });
+            CURRENT.scope(self.clone(), here).await
+        };
+        match result {
+            Some(result) => result,
+            None => run_on(&self.threads.consensus, task).await,
+        }
+    }
+}
+
+/// Spawns a task of openraft.
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    let task = boxed(task);
+    match CURRENT.try_with(Arc::clone) {
+        Ok(placement) if placement.has_applier.swap(true, Ordering::Relaxed) => {
+            match placement.is_isolated() {
+                true => placement.threads.consensus.spawn(task),
+                false => task::spawn(placement.run_movable(task)),
+            }
+        }
+        // The task that applies entries, or a task whose parent is on its final thread.
+        _ => tokio::spawn(task),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::runtime::Handle;
+    use tokio::sync::mpsc;
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::util::threads::is_consensus_thread;
+
+    type Queries = mpsc::UnboundedSender<oneshot::Sender<[bool; 2]>>;
+
+    /// Spawns a task that reports whether it, and a task that it spawns, run on the consensus thread.
+    fn spawn_reporter() -> Queries {
+        let (queries, mut received) = mpsc::unbounded_channel::<oneshot::Sender<_>>();
+        spawn(async move {
+            while let Some(reply) = received.recv().await {
+                let child = spawn(async { is_consensus_thread() }).await.unwrap();
+                reply.send([is_consensus_thread(), child]).unwrap();
+            }
+        });
+        queries
+    }
+
+    async fn query(queries: &Queries) -> [bool; 2] {
+        let (reply, replied) = oneshot::channel();
+        queries.send(reply).unwrap();
+        replied.await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn all_tasks_but_the_applier_move_to_the_consensus_thread() {
+        let placement = Placement::new(Threads::start(Handle::current(), 1).unwrap());
+        let mut tasks = Vec::new();
+        placement.start(|| tasks.extend([spawn_reporter(), spawn_reporter()]));
+        assert_eq!(query(&tasks[1]).await, [false, false]);
+
+        placement.isolate();
+        assert_eq!(query(&tasks[0]).await, [false, false]);
+        assert_eq!(query(&tasks[1]).await, [true, true]);
+    }
+}

@@ -1,0 +1,44 @@
+//! The background tasks of a member, which end when it stops.
+
+use std::future::Future;
+
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::util::task::boxed;
+use crate::util::threads::Threads;
+
+/// Clones share the same tasks.
+#[derive(Clone)]
+pub struct Tasks {
+    pub threads: Threads,
+    /// Waited for at shutdown.
+    pub tracker: TaskTracker,
+    pub stop: CancellationToken,
+}
+
+impl Tasks {
+    pub fn new(threads: Threads) -> Tasks {
+        Tasks {
+            threads,
+            tracker: TaskTracker::new(),
+            stop: CancellationToken::new(),
+        }
+    }
+
+    /// Runs `task` on the main thread until the member stops.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_on(&self.threads.main, task);
+    }
+
+    /// The same on the consensus thread. The task must not take the store's lock.
+    pub fn spawn_consensus(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_on(&self.threads.consensus, task);
+    }
+
+    fn spawn_on(&self, thread: &Handle, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.stop.clone().run_until_cancelled_owned(task);
+        self.tracker.spawn_on(boxed(task), thread);
+    }
+}

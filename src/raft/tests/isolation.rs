@@ -1,0 +1,117 @@
+//! Consensus does not depend on the main thread or on the store's lock.
+
+use openraft::RaftNetworkFactory;
+use openraft::RaftNetworkV2;
+use openraft::network::RPCOption;
+use openraft::raft::AppendEntriesRequest;
+
+use super::*;
+use crate::raft::log::entry::Peer;
+use crate::raft::peers::link::Links;
+use crate::raft::peers::network::Network;
+use crate::raft::placement::Placement;
+
+/// Blocks the main thread and the stores of all members, as a large deletion does. Returns when the leader has sent
+/// heartbeats for two election timeouts.
+fn block_main_threads(nodes: &[Node], leader: &Node) {
+    let _stores: Vec<_> = nodes.iter().map(Node::machine_mut).collect();
+    let timing = leader.timing();
+    let heartbeats = 2 * timing.election.div_duration_f64(timing.heartbeat) as u64;
+    let goal = leader.appends().0 + heartbeats * (nodes.len() as u64 - 1);
+    let deadline = std::time::Instant::now() + Duration::from_secs(60);
+    while leader.appends().0 < goal {
+        assert!(std::time::Instant::now() < deadline, "no heartbeats");
+        std::thread::sleep(timing.heartbeat);
+    }
+}
+
+#[tokio::test]
+async fn blocked_main_threads_cause_no_election() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let nodes = net.found_with(&scratch, 3, steady).await;
+    let leader = &nodes[leader(&nodes).await];
+    put_at(leader, "k", "v").await;
+    let vote = leader.vote();
+
+    block_main_threads(&nodes, leader);
+
+    for node in &nodes {
+        put_at(node, "k", "w").await;
+        assert_eq!(node.vote(), vote);
+    }
+    for node in nodes {
+        net.stop(node).await;
+    }
+}
+
+/// The leader has a main thread of its own, so that only this one is blocked.
+#[tokio::test]
+async fn leader_with_a_blocked_main_thread_is_replaced() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let options = |number| {
+        let mut options = founder(&scratch, number, 3);
+        steady(&mut options);
+        options
+    };
+    let main = Threads::start(Handle::current(), 2).expect("threads");
+    let main = &main.connections[0];
+    let (other_net, first) = (net.clone(), options(1));
+    let blocked = main.spawn(async move { other_net.start(first).await });
+    let blocked = blocked.await.expect("no panic");
+    let others = [net.start(options(2)).await, net.start(options(3)).await];
+    put_at(&blocked, "k", "v").await;
+    while !blocked.is_leader() {
+        for other in &others {
+            let _ = other.transfer_leader(blocked.identity().member_id).await;
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+
+    let (unblock, wait) = std::sync::mpsc::channel::<()>();
+    main.spawn(async move { wait.recv() });
+    assert_eq!(blocked.stalled().await, Stall::Thread);
+    until("another leader", || others.iter().any(Node::is_leader)).await;
+    put_at(&others[0], "k", "w").await;
+
+    drop(unblock);
+    until("it has caught up", || get(&blocked, "k") == "w").await;
+    until("it is not stalled", || blocked.stall().is_none()).await;
+    for node in others.into_iter().chain([blocked]) {
+        net.stop(node).await;
+    }
+}
+
+/// A read on the leader waits for `committed`, and must not miss a write that a learner has acknowledged.
+#[tokio::test]
+async fn commit_index_is_raised_before_it_is_sent() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    node.read_index().await.expect("it leads by itself");
+    let links = Links::new(
+        node.identity(),
+        Arc::new(|_, _, _| {}),
+        Arc::new(Alone),
+        Duration::from_secs(10),
+        Tasks::new(Threads::current()),
+    );
+    let mut network = Network {
+        links: Arc::new(links),
+        state: node.state().clone(),
+        retention: Arc::default(),
+        log: node.log().clone(),
+        placement: Placement::new(Threads::current()),
+    };
+    let next = entry::log_id(node.term(), node.status().applied + 1);
+    let request = AppendEntriesRequest {
+        vote: node.vote(),
+        prev_log_id: None,
+        entries: Vec::new(),
+        leader_commit: Some(next),
+    };
+    let mut learner = network.new_client(7, &Peer::default()).await;
+    let sent = learner.append_entries(request, RPCOption::new(Duration::ZERO));
+    sent.await.expect_err("there is no such member");
+
+    assert_eq!(node.status().committed, next.index());
+    node.shutdown().await;
+}

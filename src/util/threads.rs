@@ -1,0 +1,166 @@
+//! The threads of a member that run async tasks. Each has its own single-threaded runtime.
+//!
+//! | thread | runs | never does |
+//! |---|---|---|
+//! | main | proposals, apply, the watch hub, background tasks | |
+//! | `consensus` | openraft, and the connections to other members | take the store's lock |
+//! | `monitor` | accepts clients; serves the metrics addresses; handles signals; detects stalls | wait for the store's lock or a disk |
+//! | `clients-1` … | client connections. With `--threads=1`, the main thread serves them | |
+//!
+//! Simulations and most unit tests run all of this on one runtime: see [`Threads::current`].
+
+use std::future::Future;
+use std::hash::BuildHasher;
+use std::hash::RandomState;
+use std::io;
+use std::sync::Arc;
+use std::thread;
+
+use nix::sys::signal::SigSet;
+use nix::sys::signal::Signal;
+use tokio::runtime::Builder;
+use tokio::runtime::Handle;
+use tokio::runtime::Runtime;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::task;
+use super::task::boxed;
+
+/// The name of the consensus thread.
+const CONSENSUS: &str = "consensus";
+
+/// More connection threads would mostly compete for the store's lock. Each also takes four of the reserved open files.
+pub const MAX_CONNECTION_THREADS: usize = 32;
+
+#[derive(Clone)]
+pub struct Threads {
+    pub main: Handle,
+    pub consensus: Handle,
+    pub monitor: Handle,
+    /// Never empty.
+    pub connections: Arc<[Handle]>,
+}
+
+impl Threads {
+    /// Starts the other threads. Must be called on the main thread. They run until the process ends.
+    pub fn start(main: Handle, connections: usize) -> io::Result<Threads> {
+        // The kernel gives a signal to one thread, and that thread cannot handle it while it waits for a disk. So only the
+        // monitor thread accepts them: new threads inherit the mask of the thread that starts them.
+        let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
+        // A process that has executed itself again begins with the mask of the former one.
+        signals.thread_unblock()?;
+        let monitor = start("monitor".into())?;
+        signals.thread_block()?;
+        let connections = match connections {
+            0 | 1 => vec![main.clone()],
+            count => (1..=count)
+                .map(|number| start(format!("clients-{number}")))
+                .collect::<io::Result<_>>()?,
+        };
+        Ok(Threads {
+            main,
+            consensus: start(CONSENSUS.into())?,
+            monitor,
+            connections: connections.into(),
+        })
+    }
+
+    /// Uses the current runtime for everything.
+    pub fn current() -> Threads {
+        let current = Handle::current();
+        Threads {
+            main: current.clone(),
+            consensus: current.clone(),
+            monitor: current.clone(),
+            connections: Arc::new([current]),
+        }
+    }
+
+    /// The threads that requests of clients depend on, each once.
+    pub fn serving(&self) -> impl Iterator<Item = &Handle> {
+        let others = self.connections.iter();
+        std::iter::once(&self.main).chain(others.filter(|it| it.id() != self.main.id()))
+    }
+
+    /// The number of tasks on all threads.
+    pub fn tasks(&self) -> usize {
+        let all = self.serving().chain([&self.consensus, &self.monitor]);
+        all.map(|it| it.metrics().num_alive_tasks()).sum()
+    }
+}
+
+/// The default of `--threads` for the CPUs that affinity and cgroup allow this process.
+pub fn default_connection_threads() -> usize {
+    connection_threads_for(thread::available_parallelism().map_or(1, usize::from))
+}
+
+/// One CPU is left to the main thread. On two CPUs, a second thread would cost more in wake-ups than it gains.
+fn connection_threads_for(cpus: usize) -> usize {
+    (cpus - 1).clamp(1, MAX_CONNECTION_THREADS)
+}
+
+/// Builds a single-threaded runtime for the calling thread.
+pub fn runtime() -> io::Result<Runtime> {
+    seed_random_numbers();
+    Builder::new_current_thread()
+        .enable_all()
+        .thread_name("blocking")
+        .on_thread_start(seed_random_numbers)
+        .build()
+}
+
+fn start(name: String) -> io::Result<Handle> {
+    let runtime = runtime()?;
+    let handle = runtime.handle().clone();
+    thread::Builder::new().name(name).spawn(move || {
+        seed_random_numbers();
+        task::run(&runtime, std::future::pending::<()>());
+    })?;
+    Ok(handle)
+}
+
+/// Seeds the random numbers of this thread from the operating system. By default their seed is the time since boot, so
+/// two members could draw the same IDs.
+fn seed_random_numbers() {
+    fastrand::seed(RandomState::new().hash_one(()));
+}
+
+pub fn is_consensus_thread() -> bool {
+    thread::current().name() == Some(CONSENSUS)
+}
+
+/// Runs `work` on another thread, and returns its result. Dropping the future cancels the work. Never returns if that
+/// thread has stopped.
+pub async fn run_on<T: Send + 'static>(
+    thread: &Handle,
+    work: impl Future<Output = T> + Send + 'static,
+) -> T {
+    match AbortOnDropHandle::new(thread.spawn(boxed(work))).await {
+        Ok(result) => result,
+        Err(error) => match error.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            Err(_) => std::future::pending().await,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_is_one_connection_thread_on_up_to_two_cpus() {
+        let threads = [1, 2, 3, 4, 16, 128].map(connection_threads_for);
+        assert_eq!(threads, [1, 1, 2, 3, 15, 32]);
+    }
+
+    #[test]
+    fn random_numbers_do_not_depend_on_the_clock() {
+        let numbers = [(); 2].map(|()| {
+            fastrand::seed(1);
+            seed_random_numbers();
+            fastrand::u64(..)
+        });
+        assert_ne!(numbers[0], numbers[1]);
+    }
+}
