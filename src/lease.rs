@@ -79,6 +79,8 @@ struct Lease {
     checkpoint_at: Option<Uptime>,
     /// This member has proposed a checkpoint that is not applied yet.
     checkpoint_under_way: bool,
+    /// The deadline was moved after a pause. That happens once between two renewals, so that the lease does expire.
+    is_postponed: bool,
 }
 
 /// A lease as it is stored in [`Table::Leases`].
@@ -118,6 +120,8 @@ pub struct Lessor {
     /// The same keys, ordered by key. A hash map would stop all requests each time it grows.
     holders: BTreeMap<Key, LeaseId>,
     primary: bool,
+    /// The time of the last [`Lessor::scan`], and the longest gap after it that is no pause.
+    scanned: Option<(Uptime, Duration)>,
     deadlines: BTreeSet<(Uptime, LeaseId)>,
     checkpoints: BTreeSet<(Uptime, LeaseId)>,
 }
@@ -154,6 +158,7 @@ impl Lessor {
             deadline: None,
             checkpoint_at: None,
             checkpoint_under_way: false,
+            is_postponed: false,
         };
         self.leases.insert(id, lease);
     }
@@ -319,13 +324,15 @@ impl Lessor {
         if !self.primary {
             return Renewal::NotPrimary;
         }
-        let Some(lease) = self.leases.get(id) else {
+        self.postpone_after_pause(now);
+        let Some(lease) = self.leases.get_mut(id) else {
             return Renewal::NotFound;
         };
         if lease.deadline.is_some_and(|deadline| deadline <= now) {
             return Renewal::Expired;
         }
         let stale_checkpoint = lease.remaining > 0 || lease.checkpoint_under_way;
+        lease.is_postponed = false;
         let ttl = lease.ttl;
         self.schedule(id, now, Duration::from_secs(ttl.unsigned_abs()));
         Renewal::Renewed {
@@ -387,6 +394,7 @@ impl Lessor {
     /// Starts the deadlines on a new leader. Each lease gets its replicated remaining time, plus `extend`.
     pub fn promote(&mut self, now: Uptime, extend: Duration) {
         self.primary = true;
+        self.scanned = None;
         let mut order: Vec<(Uptime, LeaseId)> = self
             .leases
             .iter()
@@ -424,6 +432,33 @@ impl Lessor {
         if let Some(lease) = self.leases.get(id) {
             let left = lease.known_left() + extend;
             self.schedule(id, now, left);
+        }
+    }
+
+    /// Records that the leader checks for expired leases at `now`. If the next check is more than `max_gap` later, the
+    /// member was busy or paused, and clients could not renew their leases.
+    pub fn scan(&mut self, now: Uptime, max_gap: Duration) {
+        self.postpone_after_pause(now);
+        self.scanned = Some((now, max_gap));
+    }
+
+    /// Gives the renewals that waited during a pause time to arrive. Leases that had expired at the last scan stay expired,
+    /// because their revocation may be in the log.
+    fn postpone_after_pause(&mut self, now: Uptime) {
+        let is_pause = |(at, gap): &mut (Uptime, Duration)| now.saturating_sub(*at) > *gap;
+        let Some((scanned, gap)) = self.scanned.take_if(is_pause) else {
+            return;
+        };
+        let later = self.deadlines.iter().skip_while(|(at, _)| *at <= scanned);
+        let due: Vec<_> = later
+            .take_while(|(at, _)| *at < now + gap)
+            .copied()
+            .collect();
+        for (_, id) in due {
+            let lease = self.leases.get_mut(id).expect("it has a deadline");
+            if !std::mem::replace(&mut lease.is_postponed, true) {
+                self.schedule(id, now, gap);
+            }
         }
     }
 

@@ -36,6 +36,28 @@ fn granted(leases: &[(i64, i64)]) -> Lessor {
 }
 
 #[test]
+fn pause_of_the_leader_postpones_expiry_once() {
+    let gap = Duration::from_secs(1);
+    let mut lessor = granted(&[(1, 2), (2, 4), (3, 4), (4, 60)]);
+    lessor.promote(at(0), Duration::ZERO);
+    lessor.scan(at(3), gap);
+
+    // The revocation of the first lease may be proposed already.
+    assert!(matches!(lessor.renew(LeaseId(1), at(6)), Renewal::Expired));
+    assert!(matches!(
+        lessor.renew(LeaseId(2), at(6)),
+        Renewal::Renewed { .. }
+    ));
+    lessor.scan(at(6), gap);
+    assert_eq!(lessor.expired(at(6), 9), [LeaseId(1)]);
+
+    // The second pause postpones only the lease that was renewed.
+    lessor.scan(at(20), gap);
+    assert_eq!(lessor.expired(at(20), 9), [1, 3].map(LeaseId));
+    assert_eq!(lessor.expired(at(59), 9), [1, 3, 2].map(LeaseId));
+}
+
+#[test]
 fn grants_are_checked_in_etcds_order() {
     let cases = [
         // id, ttl, answer

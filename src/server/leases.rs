@@ -77,7 +77,13 @@ async fn propose(node: &Node, term: u64, command: Command) -> Result<(), Error> 
 
 /// Revokes as many expired leases as fit into one entry. Returns true if more have expired.
 async fn revoke(member: &Member, term: u64) -> bool {
-    let now = member.node.clock().uptime();
+    let now = {
+        let mut machine = member.node.machine_mut();
+        let now = member.node.clock().uptime();
+        let max_gap = SCAN_INTERVAL + member.config.election;
+        machine.lessor.scan(now, max_gap);
+        now
+    };
     let ended = expired(&member.node, now);
     if ended.is_empty() {
         return false;
