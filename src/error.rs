@@ -153,8 +153,6 @@ refusals! {
     UsersTooLarge ResourceExhausted "etcdserver: users and roles exceed their size limit; remove some roles or permissions first",
     WatcherUnknown Unavailable "etcdserver: watch stream closed: credentials are no longer valid; authenticate again",
     RequestUnfinished DeadlineExceeded "request timed out: the client did not send all of it; try again",
-    TooManyLongRequests ResourceExhausted "too many large requests in progress; try again later",
-    TooManyOpenCalls ResourceExhausted "too many open streams and waiting calls; close some or try again later",
     AnswerNotJson Internal "cannot convert the response to JSON; use gRPC for this request",
     KeyAbsent NotFound "key not found",
     ValueForPrefix InvalidArgument "PUT writes a single key: remove ?prefix from the URL",

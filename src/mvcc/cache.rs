@@ -46,6 +46,8 @@ pub struct Cache {
     first: u64,
     chunk_bits: u32,
     budget: usize,
+    /// Less than the budget while memory is short.
+    limit: usize,
     reread: Arc<Reread>,
 }
 
@@ -60,6 +62,7 @@ impl Cache {
             first: 1,
             chunk_bits,
             budget,
+            limit: budget,
             reread: Arc::new(reread),
         }
     }
@@ -137,9 +140,20 @@ impl Cache {
         (self.chunks.len() << self.chunk_bits) + self.reread.bytes()
     }
 
+    /// Limits the cache to a percentage of its budget, and returns the bytes that this frees.
+    pub fn limit(&mut self, percent: usize) -> usize {
+        let before = self.bytes();
+        self.limit = self.budget / 100 * percent + self.budget % 100;
+        self.reread.kept.lock().shrink(self.limit / REREAD_SHARE);
+        let excess = self.chunks.len().saturating_sub(self.capacity().max(1));
+        self.chunks.drain(..excess);
+        self.first += excess as u64;
+        before.saturating_sub(self.bytes())
+    }
+
     /// The maximum number of chunks.
     fn capacity(&self) -> usize {
-        self.budget.saturating_sub(self.reread.bytes()) >> self.chunk_bits
+        self.limit.saturating_sub(self.reread.bytes()) >> self.chunk_bits
     }
 
     fn open_chunk(&mut self) {
@@ -171,6 +185,18 @@ struct Kept {
     random: fastrand::Rng,
 }
 
+impl Kept {
+    /// Evicts random records until the others have at most `bytes`.
+    fn shrink(&mut self, bytes: usize) {
+        while self.bytes > bytes {
+            let any = self.random.usize(..self.revisions.len());
+            let evicted = self.revisions.swap_remove(any);
+            let kv = self.kvs.remove(&evicted).expect("both name the same");
+            self.bytes -= kv.len() + KEPT_OVERHEAD;
+        }
+    }
+}
+
 /// Bytes that a cached record takes in addition to its own.
 const KEPT_OVERHEAD: usize = 120;
 
@@ -200,13 +226,7 @@ impl Reread {
         if kept.kvs.insert(at, kv).is_some() {
             return;
         }
-        while kept.bytes + size > self.budget {
-            let all = kept.revisions.len();
-            let any = kept.random.usize(..all);
-            let given_up = kept.revisions.swap_remove(any);
-            let kv = kept.kvs.remove(&given_up).expect("both name the same");
-            kept.bytes -= kv.len() + KEPT_OVERHEAD;
-        }
+        kept.shrink(self.budget - size);
         kept.revisions.push(at);
         kept.bytes += size;
     }

@@ -155,11 +155,12 @@ impl Page {
         self.gaps.iter_mut().for_each(|gap| gap.item -= count);
     }
 
-    /// Loads the gaps among `items`. Stops after more than `enough` bytes.
+    /// Loads the gaps among `items`, until `is_enough` returns true for the bytes that are loaded. It is called
+    /// before each value, and after the last one.
     pub fn load(
         &mut self,
         items: Range<usize>,
-        enough: usize,
+        mut is_enough: impl FnMut(usize) -> bool,
         view: &dyn View,
         reader: &mut Reader,
     ) -> storage::Result<()> {
@@ -172,8 +173,8 @@ impl Page {
         missing.sort_unstable();
         let mut loaded = 0;
         for (at, gap) in missing {
-            if loaded > enough {
-                break;
+            if is_enough(loaded) {
+                return Ok(());
             }
             let kv = reader.shown(view, at)?;
             loaded += kv.len();
@@ -181,6 +182,7 @@ impl Page {
             self.gaps[gap].kv = Some(kv);
             self.missing -= 1;
         }
+        is_enough(loaded);
         Ok(())
     }
 
@@ -193,12 +195,12 @@ impl Page {
         reader: &mut Reader,
     ) -> storage::Result<usize> {
         // Usually all items fit, and they load faster in revision order.
-        self.load(items.clone(), most, view, reader)?;
+        self.load(items.clone(), |bytes| bytes > most, view, reader)?;
         let (start, mut gap) = (self.start(items.start), self.gaps_in(&items).start);
         let mut loaded = 0;
         for item in items.clone() {
             if self.gaps.get(gap).is_some_and(|gap| gap.item == item) {
-                self.load(item..item + 1, 0, view, reader)?;
+                self.load(item..item + 1, |_| false, view, reader)?;
                 loaded += self.gaps[gap].loaded().len();
                 gap += 1;
             }

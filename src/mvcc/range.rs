@@ -254,7 +254,7 @@ impl RangeScan {
             None => self.fetch.min(all),
             Some(_) => self.fetch,
         };
-        let (keys, bytes) = (self.len(), self.bytes());
+        let (keys, bytes) = (self.keys(), self.bytes());
         let range = KeyRange {
             start: from,
             end: self.range.end.clone(),
@@ -262,7 +262,7 @@ impl RangeScan {
         let (revision, before) = (self.revision, self.before);
         let (mut visited, mut next) = (0, None);
         let mut visit = |key: &[u8], version: Version, handle| {
-            if self.len() >= most {
+            if self.keys() >= most {
                 return ControlFlow::Break(());
             }
             if visited >= STEP_KEYS || self.bytes() - bytes >= STEP_BYTES {
@@ -279,7 +279,7 @@ impl RangeScan {
             None => store.index.walk(&range, revision, &mut visit),
             Some(before) => store.index.walk_before(&range, before, &mut visit),
         }
-        debug_assert!(self.len() - keys <= STEP_KEYS);
+        debug_assert!(self.keys() - keys <= STEP_KEYS);
         if keys == 0 && next.is_some() && self.sort.is_none() {
             self.page.expect(all.min(self.fetch));
         }
@@ -303,7 +303,8 @@ impl RangeScan {
         }
     }
 
-    fn len(&self) -> usize {
+    /// The number of keys that were found so far.
+    pub fn keys(&self) -> usize {
         self.page.len() + self.rows.len()
     }
 
@@ -346,29 +347,46 @@ impl RangeScan {
 
     /// Loads the missing values and builds the result. Needs no lock. Fails like [`RangeScan::step`], or if the
     /// response is too large for a message.
-    pub fn finish(mut self, view: &dyn View) -> Result<Found, Error> {
+    pub fn finish(self, view: &dyn View) -> Result<Found, Error> {
+        self.finish_within(view, |_| Ok(()))
+    }
+
+    /// The same, but fails if `reserve` does. It gets the bytes loaded so far, before each value and after the last.
+    pub fn finish_within(
+        mut self,
+        view: &dyn View,
+        mut reserve: impl FnMut(usize) -> Result<(), ApiError>,
+    ) -> Result<Found, Error> {
+        let mut reserved = Ok(());
+        let mut admit = |bytes| {
+            reserved = reserved.and_then(|()| reserve(bytes));
+            reserved.is_ok()
+        };
         assert!(self.next.is_none(), "a range was finished before its end");
         let count = self.count.expect("keys are counted in the first step");
         let more = if self.fetch == self.limit {
             count > self.limit as u64
         } else {
-            self.len() > self.limit
+            self.keys() > self.limit
         };
         let reader = &mut self.reader;
         let page = match self.sort {
             Some(sort) => {
                 let (limit, longest) = (self.limit, self.longest);
-                self.rows.into_page(sort, limit, longest, view, reader)
+                self.rows
+                    .into_page(sort, limit, longest, &mut admit, view, reader)
             }
             None => {
                 self.page.truncate(self.limit);
                 let all = 0..self.page.len();
                 let room = self.longest.saturating_sub(self.page.bytes());
-                let loaded = self.page.load(all, room, view, reader);
+                let is_enough = |bytes| bytes > room || !admit(bytes);
+                let loaded = self.page.load(all, is_enough, view, reader);
                 loaded.map(|()| self.page)
             }
         };
         let page = page.map_err(|fault| Pin::explain(self.pin.as_ref(), fault))?;
+        reserved?;
         if page.missing() > 0 {
             let status = message::too_long(self.longest + 1);
             return Err(Error::Status(Box::new(status)));

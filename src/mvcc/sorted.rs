@@ -97,12 +97,13 @@ impl Rows {
     }
 
     /// The first `limit` keys in the requested order. The sort is stable. If they have more than `longest` bytes, some
-    /// stay unloaded.
+    /// stay unloaded. Loading also stops if `admit` rejects the bytes loaded so far.
     pub fn into_page(
         mut self,
         sort: Sort,
         limit: usize,
         longest: usize,
+        admit: &mut dyn FnMut(usize) -> bool,
         view: &dyn View,
         reader: &mut Reader,
     ) -> storage::Result<Page> {
@@ -110,11 +111,11 @@ impl Rows {
             // All values are needed for sorting, even if the response has few or none of them.
             let all_shown = limit >= self.rows.len() && !reader.keys_only;
             let enough = if all_shown { longest } else { usize::MAX };
-            self.load(enough, true, view, reader)?;
+            self.load(enough, admit, true, view, reader)?;
         }
         self.rows.sort_by(|left, right| sort.compare(left, right));
         self.rows.truncate(limit);
-        self.load(longest, !reader.keys_only, view, reader)?;
+        self.load(longest, admit, !reader.keys_only, view, reader)?;
         let mut page = Page::default();
         for row in self.rows {
             let value = match reader.keys_only {
@@ -132,6 +133,7 @@ impl Rows {
     fn load(
         &mut self,
         enough: usize,
+        admit: &mut dyn FnMut(usize) -> bool,
         values: bool,
         view: &dyn View,
         reader: &mut Reader,
@@ -144,8 +146,9 @@ impl Rows {
         missing.sort_unstable();
         let held = self.rows.iter().map(|row| row.key.len() + row.value.len());
         let mut held: usize = held.sum();
+        let cached = held;
         for (revision, at) in missing {
-            if held > enough {
+            if held > enough || !admit(held - cached) {
                 break;
             }
             let kv = reader.load_kv(view, revision)?;
@@ -156,6 +159,8 @@ impl Rows {
                 row.value = kv.value;
             }
         }
+        // The last value counts too. The caller remembers a rejection.
+        admit(held - cached);
         Ok(())
     }
 }

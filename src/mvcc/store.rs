@@ -197,6 +197,11 @@ impl Store {
         self.cache.bytes()
     }
 
+    /// Limits the cache to a percentage of its budget, and returns the bytes that this frees.
+    pub fn limit_cache(&mut self, percent: usize) -> usize {
+        self.cache.limit(percent)
+    }
+
     pub(super) fn revision_at(&self, revision: i64, current: i64) -> Result<i64, ApiError> {
         match revision {
             ..=0 => Ok(current),

@@ -103,6 +103,19 @@ impl Chunks {
         })
     }
 
+    /// Limits a chunk, and the keys that are read ahead, to about `bytes` each. Returns the most memory that the stream
+    /// then takes while it builds a chunk.
+    pub fn limit(&mut self, bytes: usize) -> usize {
+        self.ahead_bytes = self.ahead_bytes.min(bytes);
+        self.chunk_bytes = self.chunk_bytes.min(bytes);
+        let keys = self.next.as_ref().map_or(0, |_| self.count as usize);
+        let all = keys
+            .min(self.remaining)
+            .saturating_mul(self.max_request_bytes);
+        let most = self.ahead_bytes + 2 * self.chunk_bytes;
+        most.min(all.saturating_mul(2))
+    }
+
     /// The store's revision when the read began.
     pub fn began_at(&self) -> i64 {
         self.current
@@ -259,7 +272,7 @@ impl Chunks {
         let (found, reader) = (&mut self.found, &mut self.reader);
         if aim.start == 0 {
             let room = self.ahead_bytes.saturating_sub(found.held());
-            found.load(0..all, room, view, reader)?;
+            found.load(0..all, |bytes| bytes > room, view, reader)?;
         }
         match is_whole {
             true if found.missing() > 0 => Ok(aim.start),

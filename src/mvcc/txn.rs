@@ -27,7 +27,6 @@ use super::put_cost;
 use super::range;
 use super::range::RangeScan;
 use super::range::header;
-use super::record::LOADED_INLINE;
 use super::store::Change;
 use super::store::Leases;
 use super::store::check_delete;
@@ -186,12 +185,6 @@ fn branches(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
 /// Returns true if the transaction can be answered without the log. A nested one never is.
 pub fn is_read_only(request: &TxnRequest) -> bool {
     branches(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
-}
-
-/// Returns true if the response to a read-only transaction may contain many keys.
-pub fn returns_many(request: &TxnRequest) -> bool {
-    let is_range = |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(range)) if !range.range_end.is_empty());
-    branches(request).count() >= LOADED_INLINE || branches(request).any(is_range)
 }
 
 /// Returns true if a read-only transaction may be served from local state: all its ranges must be serializable. A

@@ -22,6 +22,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
+use tracing::warn;
 
 use super::outgoing;
 use super::remote::Remote;
@@ -186,10 +187,22 @@ impl<S: Service> Connection<S> {
     }
 
     async fn speak_as(self, spoken: Spoken, stream: Stream) -> Result<(), Failure> {
-        match spoken {
-            Spoken::Http1 if self.settings.http1 => self.speak(stream, false).await,
-            Spoken::Http2 if self.settings.http2 => self.speak(stream, true).await,
-            _ => Ok(()),
+        let http2 = match spoken {
+            Spoken::Http1 if self.settings.http1 => false,
+            Spoken::Http2 if self.settings.http2 => true,
+            _ => return Ok(()),
+        };
+        let remote = self.remote.clone();
+        tokio::select! {
+            biased;
+            ended = self.speak(stream, http2) => ended,
+            () = remote.memory.stalled() => {
+                warn!(
+                    remote = remote.address,
+                    "closing a connection: the client does not read its responses, and memory is short"
+                );
+                Ok(())
+            }
         }
     }
 

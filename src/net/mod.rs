@@ -7,6 +7,7 @@ mod dial;
 pub mod dns;
 mod http;
 mod listen;
+pub mod memory;
 mod outgoing;
 mod pool;
 mod remote;

@@ -29,10 +29,11 @@ use crate::client::Forwarded;
 use crate::client::Relayed;
 use crate::client::ResponseBody;
 use crate::net::Remote;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::rpc::Encoding;
 use crate::rpc::head;
 use crate::rpc::message::PREFIX;
-use crate::rpc::pending::Share;
 use crate::util::task;
 
 /// HTTP/2 stream window towards the cluster: the bytes of one response that can arrive before the client reads them.
@@ -60,7 +61,7 @@ pub enum Body {
     },
     Stream {
         pieces: mpsc::Receiver<Result<Piece, Status>>,
-        _open: Share,
+        _open: Charge,
     },
     Done,
 }
@@ -77,8 +78,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 struct Remainder {
     received: std::vec::IntoIter<Bytes>,
     body: ResponseBody,
-    /// Charges the response to the client's budget for unread bytes.
-    _charge: Bytes,
+    /// Covers what has arrived, and what the member may send ahead.
+    charge: Option<Charge>,
     /// Holds the stream slot of a long-lived call.
     _ticket: Option<Arc<()>>,
 }
@@ -131,6 +132,10 @@ impl Streamed {
             Some(data) => Poll::Ready(Some(Ok(Frame::data(data)))),
             None => http_body::Body::poll_frame(Pin::new(&mut rest.body), cx),
         };
+        if let (Some(charge), Poll::Ready(Some(Ok(frame)))) = (&rest.charge, &polled) {
+            let bytes = frame.data_ref().map_or(0, Bytes::len);
+            charge.account().note_sent(bytes);
+        }
         self.is_waiting
             .store(polled.is_pending(), Ordering::Relaxed);
         self.polls.fetch_add(1, Ordering::Relaxed);
@@ -153,7 +158,7 @@ pub async fn relay(
     let (head, mut body) = answer.into_parts();
     let (mut frames, mut trailers) = (Vec::new(), None);
     let (mut received, mut size) = (0, 0);
-    let mut charge = Bytes::new();
+    let mut charge = urgent(remote);
     while let Some(frame) = body.frame().await {
         let frame = frame?;
         // The first frame contains the length of the message.
@@ -182,26 +187,34 @@ pub async fn relay(
         } else {
             size
         };
-        charge = owe_ahead(remote, kept)?;
+        reserve(&mut charge, kept)?;
         if is_large {
             let streamed = Streamed::watched(Remainder {
                 received: frames.into_iter(),
                 body,
-                _charge: charge,
+                charge: Some(charge.unsent(kept)),
                 _ticket: None,
             });
             return Ok(Response::from_parts(head, Body::Streamed(streamed, None)));
         }
     }
-    let frames = remote.owe_parts(frames);
-    drop(charge);
+    // The frames are sent in order, so the last one holds the charge.
+    if let Some(last) = frames.last_mut().filter(|_| charge.bytes() > 0) {
+        *last = charge.unsent(size).attach(std::mem::take(last));
+    }
     let body = Body::Messages(frames.into_iter(), trailers);
     Ok(Response::from_parts(head, body))
 }
 
-/// Charges an incoming response to the client's budget for unread bytes. Fails if the budget is exhausted.
-fn owe_ahead(remote: &Arc<Remote>, size: usize) -> Result<Bytes, Status> {
-    remote.owe_ahead(size).ok_or_else(|| {
+/// A charge for a response of the cluster. It cannot wait, because it would block a connection that all clients share.
+fn urgent(remote: &Remote) -> Charge {
+    let mut charge = remote.memory.charge(Kind::Responses);
+    charge.set_urgent();
+    charge
+}
+
+fn reserve(charge: &mut Charge, size: usize) -> Result<(), Status> {
+    charge.reserve(size, size).map_err(|_| {
         let text = "the proxy dropped this response: the client has too many unread responses; read them and try again";
         Status::resource_exhausted(text)
     })
@@ -216,7 +229,7 @@ pub fn follow(answer: Relayed, max_bytes: usize, ticket: Arc<()>) -> Response<Bo
                 received: Vec::new().into_iter(),
                 body,
                 // Not charged, so that a client with many open streams can still send other calls.
-                _charge: Bytes::new(),
+                charge: None,
                 _ticket: Some(ticket),
             });
             Body::Streamed(streamed, Some(max_bytes))
@@ -243,14 +256,14 @@ pub fn reply(
     encoding: Encoding,
     remote: &Arc<Remote>,
 ) -> Result<Response<Body>, Status> {
-    let _ahead = owe_ahead(remote, frame.len())?;
-    let frames = remote.owe_parts(vec![frame]);
+    reserve(&mut urgent(remote), frame.len())?;
+    let frames = vec![remote.memory.unsent(frame)];
     let trailers = trailers_for(&Status::ok(""));
     Ok(head::reply(encoding).map(|()| Body::Messages(frames.into_iter(), Some(trailers))))
 }
 
 /// Builds a streaming response from the proxy itself. An error in `pieces` ends the stream with that status.
-pub fn stream(pieces: mpsc::Receiver<Result<Piece, Status>>, open: Share) -> Response<Body> {
+pub fn stream(pieces: mpsc::Receiver<Result<Piece, Status>>, open: Charge) -> Response<Body> {
     let body = Body::Stream {
         pieces,
         _open: open,

@@ -12,10 +12,9 @@ use tonic::metadata::MetadataValue;
 
 use crate::client::Client;
 use crate::net::Remote;
+use crate::net::memory::Charge;
 use crate::rpc::Encoding;
 use crate::rpc::Inbound;
-use crate::rpc::message;
-use crate::rpc::pending::Share;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Caller {
@@ -64,9 +63,13 @@ pub type Requests = Inbound<Incoming>;
 pub fn messages(
     request: Request<Incoming>,
     remote: &Arc<Remote>,
-) -> Result<(Caller, Requests, Share), Status> {
+) -> Result<(Caller, Requests, Charge), Status> {
     let (head, body) = request.into_parts();
     let encoding = Encoding::of(&head.headers)?;
     let requests = Inbound::new(body, encoding, MAX_REQUEST_BYTES, remote);
-    Ok((Caller::of(&head.headers), requests, message::open(remote)?))
+    Ok((
+        Caller::of(&head.headers),
+        requests,
+        remote.memory.open_call(0)?,
+    ))
 }

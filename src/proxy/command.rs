@@ -272,6 +272,10 @@ pub struct Start {
     /// Maximum number of open streams on one client connection
     #[arg(long, value_name = "uint", default_value_t = u64::from(u32::MAX))]
     pub max_concurrent_streams: u64,
+
+    /// Memory limit, such as 512MiB; 0 means three quarters of the container's or the machine's memory
+    #[arg(long, value_name = "size", default_value = "0", value_parser = crate::util::text::parse_size)]
+    pub memory_limit: u64,
 }
 
 /// The program that the command line selects.

@@ -28,6 +28,7 @@ use crate::client::Client;
 use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::Service;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::rpc::Encoding;
 use crate::rpc::Method;
@@ -119,8 +120,9 @@ impl Front {
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
         let (head, mut body) = request.into_parts();
-        remote.has_read().await;
+        remote.memory.caught_up(Kind::Responses).await;
         let frame = message::receive_frame(&mut body, MAX_REQUEST_BYTES, remote).await?;
+        let _request = remote.memory.open_call(frame.len())?;
         let length = frame.len() - message::PREFIX;
         if length > self.max_send {
             return Err(Status::resource_exhausted(format!(

@@ -32,11 +32,11 @@ use crate::client;
 use crate::client::Client;
 use crate::error::ApiError;
 use crate::error::Unlisted;
+use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
 use crate::rpc::Encoding;
 use crate::rpc::message;
-use crate::rpc::pending::Share;
 use crate::util::task;
 
 /// Maximum number of renewals in flight per stream to the cluster, and per client.
@@ -91,7 +91,7 @@ impl Renewals {
         self: &Arc<Renewals>,
         caller: Caller,
         requests: Requests,
-        open: Share,
+        open: Charge,
         stop: CancellationToken,
     ) -> Response<Body> {
         let (sender, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);

@@ -142,6 +142,8 @@ async fn discover(
 /// Runs the proxy until it receives a signal.
 async fn run(mut start: Start) -> Result<Ending, String> {
     discover(&start.discovery, &mut start.endpoints).await?;
+    net::memory::set_limit(start.memory_limit);
+    task::spawn(net::memory::enforce(|_| 0));
     let mut signals = Signals::new().map_err(|error| error.to_string())?;
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };

@@ -41,6 +41,7 @@ pub use identity::Identity;
 pub use node::Arrival;
 pub use node::Node;
 pub use node::Stall;
+pub use node::response_memory;
 pub use options::Environment;
 pub use options::Options;
 pub use options::Rules;

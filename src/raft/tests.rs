@@ -57,6 +57,7 @@ use crate::machine::Command;
 use crate::machine::Reply;
 use crate::mvcc::RangeScan;
 use crate::mvcc::record::LOADED_INLINE;
+use crate::net::memory;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::CompactionRequest;
 use crate::proto::etcdserverpb::Compare;
@@ -721,14 +722,15 @@ async fn other_tasks_run_while_many_ranges_are_read() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     put_at(&node, "k", "v").await;
-    let read = |ranges: usize, most_bytes| {
+    let read = async |ranges: usize, most_bytes| {
         let range = RangeRequest {
             key: "k".into(),
             ..RangeRequest::default()
         };
         let start = |_| RangeScan::start(&node.machine().store, &range).expect("readable");
         let scans = (0..ranges).map(start).collect();
-        node.read_ranges(scans, most_bytes, &None)
+        let mut memory = node.limits().memory.charge(memory::Kind::Responses);
+        node.read_ranges(scans, most_bytes, &mut memory).await
     };
     assert!(read(10, usize::MAX).now_or_never().is_some());
     assert!(read(100, usize::MAX).now_or_never().is_none());
@@ -739,23 +741,29 @@ async fn other_tasks_run_while_many_ranges_are_read() {
 }
 
 #[tokio::test]
-async fn only_long_responses_to_writes_wait_for_each_other() {
+async fn only_long_responses_to_writes_wait_for_memory() {
     const KEYS: usize = 100;
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     for number in 0..KEYS {
         put_at(&node, &format!("{number:03}"), "v").await;
     }
-    let permits = node.limits().long_replies.available_permits() as u32;
-    let others = node.limits().long_replies.clone();
-    let others = others.acquire_many_owned(permits).await;
+    let [client, other] = memory::tests::accounts(1 << 20);
+    let mut others = other.charge(memory::Kind::Responses);
+    others.set(1 << 20);
+    let unread = client.charge(memory::Kind::Responses).unsent(64 << 10);
+    let (node, client) = (&node, &client);
     let delete = |key: &str, range_end: &str| {
         let delete = Command::DeleteRange(DeleteRangeRequest {
             key: key.into(),
             range_end: range_end.into(),
             prev_kv: true,
         });
-        Box::pin(node.propose(delete, Caller::default()))
+        Box::pin(async move {
+            let mut memory = client.charge(memory::Kind::Responses);
+            node.propose_for(delete, Caller::default(), &mut memory)
+                .await
+        })
     };
     let previous = |reply| match reply {
         Ok(Reply::DeleteRange(response)) => response.prev_kvs.len(),
@@ -764,9 +772,9 @@ async fn only_long_responses_to_writes_wait_for_each_other() {
     assert_eq!(previous(delete("000", "010").await), 10);
     let mut long = delete("0", "1");
     assert!((&mut long).now_or_never().is_none());
-    until("the keys are deleted", || live_keys(&node) == 0).await;
+    until("the keys are deleted", || live_keys(node) == 0).await;
     assert!((&mut long).now_or_never().is_none());
-    drop(others);
+    drop((others, unread));
     assert_eq!(previous(long.await), KEYS - 10);
     node.shutdown().await;
 }
@@ -1108,16 +1116,18 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
             ..Default::default()
         })),
     };
-    let update = |value: &str, ranges: usize| {
+    let [client] = memory::tests::accounts(10 << 20);
+    let update = async |value: &str, ranges: usize| {
         let mut success = vec![range.clone(); ranges];
         success.push(put_op("k", value));
         let txn = Command::Txn(TxnRequest {
             success,
             ..Default::default()
         });
-        node.propose(txn, Caller::default())
+        let mut memory = client.charge(memory::Kind::Responses);
+        node.propose_for(txn, Caller::default(), &mut memory).await
     };
-    let others = node.limits().replies.take(usize::MAX).await;
+    let others = memory::tests::fill(&client, memory::Kind::Requests, 1 << 10);
     let refused = update("new", 100).await.expect_err("there is no capacity");
     assert!(refused.to_string().contains("too large to return"));
     assert_eq!(get(&node, "k"), "new");

@@ -8,7 +8,6 @@ use std::io::Read;
 use std::io::Write;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Buf;
@@ -29,12 +28,11 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 use tonic::Status;
 
-use super::pending::Pending;
-use super::pending::SHORT_BYTES;
-use super::pending::Share;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::Remote;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::proto::txn;
 use crate::util::task::Boxed;
 use crate::util::task::boxed;
@@ -53,6 +51,9 @@ const LARGE_BYTES: usize = 64 << 10;
 
 /// A compressed message that takes time to be unpacked, even if nothing comes of it.
 const DENSE_BYTES: usize = 1 << 10;
+
+/// Messages up to this size are decompressed on the thread of their connection.
+const SHORT_BYTES: usize = 4 << 10;
 
 /// Turns to unpack long messages. More threads would take the processors from the one that does everything else.
 static UNPACKING: Semaphore = Semaphore::const_new(2);
@@ -99,42 +100,6 @@ impl Encoding {
 /// How long a message may take to arrive.
 pub const ARRIVAL_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Bytes of long messages that may be on their way, and as many that may wait for their answers. A connection alone has
-/// half of it: a thousand values of a megabyte, which a client may send side by side.
-const MOST_BYTES: usize = 2 << 30;
-
-/// What an open call counts for, and all of them together. It takes about as much even if nothing is said on it.
-const OPEN_BYTES: usize = 8 << 10;
-const MOST_OPEN_BYTES: usize = 4 << 30;
-
-static GATHERED: LazyLock<Pending> = LazyLock::new(|| Pending::new(MOST_BYTES));
-static WAITING: LazyLock<Pending> = LazyLock::new(|| Pending::new(MOST_BYTES));
-static OPEN: LazyLock<Pending> = LazyLock::new(|| Pending::new(MOST_OPEN_BYTES));
-
-/// Counts what is kept of a message that has come, for as long as the share is held. A cluster without a leader leaves
-/// calls without an answer for seconds, in which a client could send any number of them.
-pub fn wait(bytes: usize, remote: &Remote) -> Result<Option<Share>, Status> {
-    if bytes < SHORT_BYTES {
-        return Ok(None);
-    }
-    let mut share = WAITING.share_of(&remote.waiting);
-    share.keep(bytes)?;
-    Ok(Some(share))
-}
-
-/// Counts a call that may be open for long, for as long as the share is held.
-pub fn open(remote: &Remote) -> Result<Share, Status> {
-    let mut share = OPEN.share_of(&remote.open);
-    let kept = share.keep(OPEN_BYTES);
-    kept.map_err(|_| Unlisted::TooManyOpenCalls)?;
-    Ok(share)
-}
-
-/// What a message keeps that has come in part.
-pub fn share(remote: &Remote) -> Share {
-    GATHERED.share_of(&remote.coming)
-}
-
 /// Reads the first message of a body and leaves the rest alone.
 pub async fn receive<B>(
     body: &mut B,
@@ -171,7 +136,7 @@ where
     // Boxed, so that a short request does not carry the room for it.
     let rest = Box::pin(tokio::time::timeout(
         ARRIVAL_PATIENCE,
-        gather(body, &first, limit, share(remote)),
+        gather(body, &first, limit, remote.memory.charge(Kind::Requests)),
     ));
     rest.await
         .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
@@ -183,7 +148,7 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let _open = open(remote)?;
+    let _open = remote.memory.open_call(0)?;
     tokio::time::timeout(ARRIVAL_PATIENCE, next_data(body))
         .await
         .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
@@ -194,7 +159,7 @@ async fn gather<B>(
     body: &mut B,
     first: &[u8],
     limit: usize,
-    mut share: Share,
+    mut charge: Charge,
 ) -> Result<Bytes, Status>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -206,7 +171,7 @@ where
         if let Some(end) = frame_end(&gathered, limit)? {
             return Ok(gathered.split_to(end).freeze());
         }
-        share.keep(gathered.len())?;
+        charge.resize(gathered.len())?;
     }
     Err(cut_short(gathered.len()))
 }
@@ -235,7 +200,7 @@ pub struct Inbound<B> {
 }
 
 struct Partly {
-    share: Share,
+    charge: Charge,
     /// When the rest has to be there.
     until: Pin<Box<Sleep>>,
 }
@@ -291,10 +256,10 @@ where
             return next_data(&mut self.body).await;
         }
         let partly = self.partly.get_or_insert_with(|| Partly {
-            share: share(&self.remote),
+            charge: self.remote.memory.charge(Kind::Requests),
             until: Box::pin(tokio::time::sleep(ARRIVAL_PATIENCE)),
         });
-        partly.share.keep(self.gathered.len())?;
+        partly.charge.resize(self.gathered.len())?;
         tokio::select! {
             biased;
             data = next_data(&mut self.body) => data,
@@ -365,10 +330,10 @@ fn unpack_compressed(frame: Bytes, limit: usize, remote: &Remote) -> Boxed<Resul
             return boxed(std::future::ready(short));
         }
     }
-    let mut share = WAITING.share_of(&remote.waiting);
+    let mut charge = remote.memory.charge(Kind::Requests);
     // In a task of its own: a stream may turn to something else meanwhile, and would keep a turn that it does not use.
     let unpacked = AbortOnDropHandle::new(spawn(async move {
-        share.keep(frame.len())?;
+        charge.resize(frame.len())?;
         let turn = UNPACKING.acquire().await;
         let message = blocking(move || {
             // If the call is given up, the thread goes on, and its turn lasts as long.
@@ -376,12 +341,12 @@ fn unpack_compressed(frame: Bytes, limit: usize, remote: &Remote) -> Boxed<Resul
             unpack(frame, Encoding::Gzip, limit)
         });
         let message = message.await?;
-        share.keep(message.len())?;
-        Ok::<_, Status>((message, share))
+        charge.resize(message.len())?;
+        Ok::<_, Status>((message, charge))
     }));
     boxed(async move {
         let unpacked = unpacked.await;
-        let (message, _share) = unpacked.unwrap_or_else(|_| Err(ApiError::Stopped.into()))?;
+        let (message, _charge) = unpacked.unwrap_or_else(|_| Err(ApiError::Stopped.into()))?;
         Ok(message)
     })
 }
@@ -532,17 +497,6 @@ mod tests {
         let received = receive(&mut body, Encoding::Identity, LIMIT, &remote);
         let refused = received.await.expect_err("nothing came");
         assert_eq!(refused.code(), tonic::Code::DeadlineExceeded, "{refused}");
-    }
-
-    #[test]
-    fn there_is_an_end_to_open_calls() {
-        let remote = remote();
-        let calls: Vec<Share> = std::iter::from_fn(|| open(&remote).ok()).collect();
-        // Other tests may have a few.
-        let most = MOST_OPEN_BYTES / OPEN_BYTES / 2;
-        assert!((most - 100..=most).contains(&calls.len()));
-        drop(calls);
-        assert!(open(&remote).is_ok());
     }
 
     #[test]

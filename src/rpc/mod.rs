@@ -6,9 +6,7 @@ pub mod head;
 pub mod message;
 mod method;
 pub mod paths;
-pub mod pending;
 mod watch_ids;
-mod watch_room;
 
 pub use message::Encoded;
 pub use message::Encoding;
@@ -18,5 +16,4 @@ pub use method::Method;
 pub use method::Repeats;
 pub use method::Shape;
 pub use watch_ids::WatchIds;
-pub use watch_room::WatchPlace;
-pub use watch_room::WatchRoom;
+pub use watch_ids::charge_watch;

@@ -1,4 +1,23 @@
-//! The numbers by which a client knows the watchers of one stream.
+//! The numbers by which a client knows the watchers of one stream, and the memory that a watcher takes.
+
+use std::sync::Arc;
+
+use crate::net::memory::Account;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
+use crate::proto::etcdserverpb::WatchCreateRequest;
+
+/// Memory of a watch beside its keys, and the number of copies of these keys.
+const WATCH_BYTES: usize = 1024;
+const KEY_COPIES: usize = 5;
+
+/// Charges a new watch to a connection, if the budget allows it.
+pub fn charge_watch(account: &Arc<Account>, request: &WatchCreateRequest) -> Option<Charge> {
+    // There may be any number of filters, and a proxy keeps the whole request.
+    let kept = request.key.len() + request.range_end.len() + size_of_val(&request.filters[..]);
+    let bytes = WATCH_BYTES + KEY_COPIES * kept;
+    account.try_charge(Kind::Watches, bytes).ok()
+}
 
 /// Gives out the numbers of one stream, as etcd does.
 #[derive(Default)]

@@ -24,6 +24,8 @@ use crate::error::Unlisted;
 use crate::machine::Command;
 use crate::machine::Machine;
 use crate::machine::Reply;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::kvpb;
 use crate::rpc::Access;
@@ -191,6 +193,17 @@ impl Member {
 
     /// Has a command applied for somebody, if that would be allowed now.
     pub async fn submit(&self, command: Command, caller: Caller) -> Result<Reply, Error> {
+        let mut memory = self.node.limits().memory.charge(Kind::Responses);
+        self.submit_for(command, caller, &mut memory).await
+    }
+
+    /// The same for a command whose reply can be large. `memory` then covers it.
+    pub async fn submit_for(
+        &self,
+        command: Command,
+        caller: Caller,
+        memory: &mut Charge,
+    ) -> Result<Reply, Error> {
         if self.node.misses_entries() {
             // After this error, clients retry on another member.
             return Err(Unlisted::NotSent.into());
@@ -199,7 +212,7 @@ impl Member {
         if allowed(&self.node.machine()).is_err() {
             Box::pin(self.allow(allowed)).await?;
         }
-        self.node.propose(command, caller).await
+        self.node.propose_for(command, caller, memory).await
     }
 
     /// Refuses what `check` refuses, also on the newest state.

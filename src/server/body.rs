@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::Context;
 use std::task::Poll;
 
+use bytes::Buf;
 use bytes::Bytes;
 use http::HeaderMap;
 use http::HeaderValue;
@@ -16,10 +17,12 @@ use tonic::Status;
 
 use super::data::Data;
 use super::grpc::counted::Watched;
-use crate::net::Remote;
+use crate::net::memory::Account;
+use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
 
 pub enum Body {
-    Text(Option<Bytes>),
+    Text(Option<Data>),
     Unary(Unary),
     Grpc(Box<Watched>),
     /// Anything that becomes known bit by bit.
@@ -28,7 +31,7 @@ pub enum Body {
 
 /// What is still to be sent of a call that went well.
 pub enum Unary {
-    Message(Bytes),
+    Message(Data),
     Trailers,
     Done,
 }
@@ -38,7 +41,7 @@ impl Unary {
         match std::mem::replace(self, Unary::Done) {
             Unary::Message(message) => {
                 *self = Unary::Trailers;
-                Some(Frame::data(message.into()))
+                Some(Frame::data(message))
             }
             Unary::Trailers => Some(trailers()),
             Unary::Done => None,
@@ -58,14 +61,18 @@ impl Body {
         Body::Text(None)
     }
 
-    /// Counts what is sent until the client has read it. Calls do so by themselves.
-    pub fn owed(self, remote: &Arc<Remote>) -> Body {
+    /// Charges the body to a connection until the client has read it. gRPC calls charge their responses themselves.
+    pub fn charged(self, account: &Arc<Account>) -> Body {
+        let account = account.clone();
+        let charge = move |data: Data| match data.remaining() {
+            ..SMALL_BYTES => data,
+            _ => data.charged(account.charge(Kind::Responses)),
+        };
         match self {
-            Body::Text(text) => Body::Text(text.map(|text| remote.owe(text))),
+            Body::Text(text) => Body::Text(text.map(charge)),
             Body::Stream(stream) => {
-                let remote = remote.clone();
-                let owe = move |frame: Frame<Data>| frame.map_data(|data| data.owed(&remote));
-                Body::Stream(stream.map_frame(owe).boxed_unsync())
+                let charged = stream.map_frame(move |frame| frame.map_data(&charge));
+                Body::Stream(charged.boxed_unsync())
             }
             other => other,
         }
@@ -73,7 +80,7 @@ impl Body {
 
     pub fn text(text: impl Into<Bytes>) -> Body {
         let text = text.into();
-        Body::Text(Some(text).filter(|text| !text.is_empty()))
+        Body::Text(Some(text).filter(|text| !text.is_empty()).map(Data::from))
     }
 }
 
@@ -86,7 +93,7 @@ impl http_body::Body for Body {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Data>, Status>>> {
         match self.get_mut() {
-            Body::Text(text) => Poll::Ready(text.take().map(|text| Ok(Frame::data(text.into())))),
+            Body::Text(text) => Poll::Ready(text.take().map(|text| Ok(Frame::data(text)))),
             Body::Unary(rest) => Poll::Ready(rest.next().map(Ok)),
             Body::Grpc(watched) => watched.poll_frame(cx),
             Body::Stream(stream) => Pin::new(stream).poll_frame(cx),
@@ -105,7 +112,7 @@ impl http_body::Body for Body {
     fn size_hint(&self) -> SizeHint {
         match self {
             Body::Text(text) => {
-                SizeHint::with_exact(text.as_ref().map_or(0, |text| text.len() as u64))
+                SizeHint::with_exact(text.as_ref().map_or(0, |text| text.remaining() as u64))
             }
             // A length in the headers would be one more thing to disagree about.
             Body::Unary(_) | Body::Grpc(_) | Body::Stream(_) => SizeHint::default(),
@@ -115,7 +122,6 @@ impl http_body::Body for Body {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
     use futures_util::StreamExt;
     use futures_util::stream;
     use http_body_util::StreamBody;
@@ -123,17 +129,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_comes_bit_by_bit_counts_until_it_is_read() {
-        let remote = Remote::new("127.0.0.1:1".into());
+    async fn a_stream_is_charged_until_it_is_read() {
+        let account = Arc::<Account>::default();
         let bits = vec![Bytes::from(vec![7; 1 << 20]); 200];
         let frames = stream::iter(bits).map(|bit| Ok(Frame::data(bit.into())));
-        let mut body = Body::Stream(StreamBody::new(frames).boxed_unsync()).owed(&remote);
+        let mut body = Body::Stream(StreamBody::new(frames).boxed_unsync()).charged(&account);
         let mut unread = Vec::new();
         while let Some(frame) = body.frame().await {
             unread.push(frame);
         }
-        assert!(remote.has_read().now_or_never().is_none());
+        assert_eq!(account.used(Kind::Responses), 200 << 20);
         drop(unread);
-        assert!(remote.has_read().now_or_never().is_some());
+        assert_eq!(account.used(Kind::Responses), 0);
     }
 }

@@ -13,6 +13,8 @@ use crate::auth::Caller;
 use crate::auth::Who;
 use crate::error::ApiError;
 use crate::net::Remote;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::util::metrics;
 
 /// By this, what somebody hands on for others is known: the certificate, if there is one, says nothing about who asks.
@@ -78,6 +80,13 @@ pub fn of<T>(request: &tonic::Request<T>) -> Caller {
             .unwrap_or_default(),
         address: remote.map_or_else(String::new, |remote| remote.address.clone()),
     }
+}
+
+/// An empty charge for the response to a request.
+pub fn memory<T>(request: &tonic::Request<T>) -> Charge {
+    let remote = request.extensions().get::<Arc<Remote>>();
+    let account = remote.map(|remote| remote.memory.clone());
+    account.unwrap_or_default().charge(Kind::Responses)
 }
 
 /// Returns true if the caller wants to hear at once that there is no leader. Only the first value counts.

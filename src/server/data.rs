@@ -1,19 +1,18 @@
 //! The bytes that a response sends next. Large pieces are shared with other responses, small ones are copied together.
 
-use std::sync::Arc;
 use std::vec;
 
 use bytes::Buf;
 use bytes::BufMut;
 use bytes::Bytes;
 
-use crate::net::Remote;
+use crate::net::memory::Charge;
 
 /// Pieces from this size on are shared. To copy a smaller one costs less than another piece.
 const SHARED_BYTES: usize = 512;
 
 /// Bytes that follow each other and need not lie together.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Data {
     own: Bytes,
     /// Bytes of `own` before `next`.
@@ -22,10 +21,11 @@ pub struct Data {
     later: vec::IntoIter<Piece>,
     /// Bytes in all of them.
     left: usize,
+    /// Held until the socket has taken the last byte.
+    charge: Option<Charge>,
 }
 
 /// A piece that is shared, and how many of the own bytes come before it.
-#[derive(Debug)]
 struct Piece {
     gap: usize,
     shared: Bytes,
@@ -43,10 +43,9 @@ impl From<Bytes> for Data {
 }
 
 impl Data {
-    /// Counts all of it until the client has read it.
-    pub fn owed(mut self, remote: &Arc<Remote>) -> Data {
-        let shared = self.left - self.own.len();
-        self.own = remote.owe_with(self.own, shared);
+    /// Keeps `charge` until the client has read all bytes.
+    pub fn charged(mut self, charge: Charge) -> Data {
+        self.charge = Some(charge.unsent(self.left));
         self
     }
 
@@ -79,6 +78,9 @@ impl Buf for Data {
     fn advance(&mut self, mut count: usize) {
         assert!(count <= self.left, "{count} bytes of {}", self.left);
         self.left -= count;
+        if let Some(charge) = &self.charge {
+            charge.account().note_sent(count);
+        }
         loop {
             let own = count.min(self.gap);
             self.own.advance(own);

@@ -307,6 +307,7 @@ fn set(
             Value::Uint(1)
         }
         Kind::Uint => Value::Uint(value.as_u64().ok_or_else(|| wrong(uint))?),
+        Kind::Size if value.is_number() => Value::Uint(value.as_u64().ok_or_else(|| wrong(uint))?),
         Kind::Uint32 => {
             let number = value.as_u64().filter(|it| *it <= u32::MAX.into());
             Value::Uint(number.ok_or_else(|| wrong("uint32"))?)

@@ -20,6 +20,7 @@ use crate::net;
 use crate::net::Bound;
 use crate::net::Remote;
 use crate::net::Settings;
+use crate::net::memory::Kind;
 use crate::raft::Newcomer;
 
 /// Serves addresses for a while. They stay bound when it is gone.
@@ -110,8 +111,8 @@ impl net::Service for Probes {
 
     async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
         remote.calls.inc();
-        remote.has_read().await;
+        remote.memory.caught_up(Kind::Responses).await;
         let page = pages(None, &request, request.uri().path()).await;
-        page.map(|body| body.owed(&remote))
+        page.map(|body| body.charged(&remote.memory))
     }
 }

@@ -29,6 +29,7 @@ use crate::machine::command;
 use crate::mvcc::HashKv;
 use crate::mvcc::HashScan;
 use crate::mvcc::Store;
+use crate::net::memory::BUDGET;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Identity;
 use crate::raft::Node;
@@ -106,13 +107,16 @@ impl Member {
         *header = self.header_at(header.revision);
     }
 
-    /// Refuses what does not fit into the quota, and raises the alarm that says so.
+    /// Refuses what does not fit into the quota, and raises the alarm that says so. Also refuses new data at the memory limit.
     pub async fn check_space(
         &self,
         cost: u64,
         who: &Who,
         command: impl Fn() -> Command,
     ) -> Result<(), Error> {
+        if cost > 0 && BUDGET.is_full() {
+            return Err(ApiError::TooManyRequests.into());
+        }
         let quota = command::quota(self.config.quota);
         let fits = |quota| self.node.size().saturating_add(cost) < quota;
         if cost == 0 || quota.is_none_or(fits) {

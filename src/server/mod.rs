@@ -186,7 +186,9 @@ fn complain(reason: &str) -> ExitCode {
 }
 
 /// Runs a configured server. This thread becomes its main thread: see `util/threads.rs`.
-fn run(config: Config) -> ExitCode {
+fn run(mut config: Config) -> ExitCode {
+    let limit = net::memory::set_limit(config.memory_limit);
+    config.cache_bytes = config.cache_bytes.min(limit / 4);
     let started = threads::runtime().and_then(|runtime| {
         let threads = Threads::start(runtime.handle().clone(), config.threads)?;
         Ok((runtime, threads))

@@ -14,8 +14,10 @@ use super::process;
 use super::version;
 use crate::error::Error;
 use crate::machine::Command;
+use crate::net::memory;
 use crate::proto::kvpb::Attributes;
 use crate::proto::kvpb::ClusterMemberAttrSetRequest;
+use crate::raft::Node;
 use crate::util::metrics;
 use crate::util::release::VERSION;
 use crate::util::text;
@@ -118,6 +120,12 @@ pub async fn watch_files(stop: CancellationToken) {
             () = tokio::time::sleep(FILES_INTERVAL) => {}
         }
     }
+}
+
+/// Enforces `--memory-limit`, until `stop`.
+pub async fn watch_memory(node: Node, stop: CancellationToken) {
+    let limit_cache = |percent| node.machine_mut().store.limit_cache(percent);
+    stop.run_until_cancelled(memory::enforce(limit_cache)).await;
 }
 
 /// Gives space back at the start, if it is as much as the threshold.

@@ -310,7 +310,7 @@ impl Proxy {
         }
         let (mut head, body) = request.into_parts();
         // Buffer the body, because it may have to be sent to another member.
-        let Some(body) = read_body(body).await else {
+        let Some(body) = read_body(body, remote).await else {
             return error_response(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "failed to read request body",

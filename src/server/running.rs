@@ -193,6 +193,8 @@ impl Running {
 
     /// Lets clients in once the cluster counts on this member. Returns when a task has failed.
     pub async fn serve(&mut self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
+        let memory = monitor::watch_memory(self.member.node.clone(), self.keepers_stop.clone());
+        self.keepers.spawn("memory", endless(memory));
         if let Err(fault) = self.prepare().await {
             return fault;
         }

@@ -255,6 +255,7 @@ table! {
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");
     STALLED: IntGauge = gauge("kv_stalled", "1 if the log, a thread or the state machine has made no progress for several seconds");
     CLIENT_CALLS: IntCounterVec = counters("kv_client_calls_total", "Calls of each client, by its address", &["client"]);
+    MEMORY_LIMIT: IntGauge = gauge("kv_memory_limit_bytes", "The memory limit of this process");
     BUDGETS: GaugeVec = reals("kv_budget_used_bytes", "Memory used for clients, by what it is for", &["budget"]);
 }
 

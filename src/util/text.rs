@@ -86,6 +86,23 @@ pub fn format_duration(duration: Duration) -> String {
     }
 }
 
+/// Reads a number of bytes with an optional unit, such as `512MiB`, `2GB` or, as in Kubernetes, `1Gi`.
+pub fn parse_size(text: &str) -> Result<u64, String> {
+    let digits = text.find(|c: char| !c.is_ascii_digit());
+    let (number, unit) = text.split_at(digits.unwrap_or(text.len()));
+    let unit = unit.strip_suffix('B').unwrap_or(unit);
+    let (base, prefix) = match unit.strip_suffix('i') {
+        Some(prefix) if !prefix.is_empty() => (1024_u64, prefix),
+        _ => (1000, unit),
+    };
+    let prefixes = ["", "K", "M", "G", "T"];
+    let power = prefixes
+        .iter()
+        .position(|it| it.eq_ignore_ascii_case(prefix));
+    let size = power.and_then(|power| base.pow(power as u32).checked_mul(number.parse().ok()?));
+    size.ok_or_else(|| "expected a size such as 512MiB or 2GiB".to_string())
+}
+
 /// Formats a size with decimal units, such as `4.2 MB`.
 pub fn human_size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
@@ -131,6 +148,23 @@ mod tests {
         }
         assert_eq!(parse_duration_ns("-1s"), Some(-1_000_000_000));
         assert_eq!(parse_duration("-1s"), None);
+    }
+
+    #[test]
+    fn sizes_have_binary_or_decimal_units() {
+        let sizes = [
+            ("0", 0),
+            ("7B", 7),
+            ("2kB", 2000),
+            ("1Gi", 1 << 30),
+            ("3MiB", 3 << 20),
+        ];
+        for (text, bytes) in sizes {
+            assert_eq!(parse_size(text), Ok(bytes), "{text}");
+        }
+        for text in ["", "GiB", "-1", "1.5GiB", "1iB", "1X", "99999999999TiB"] {
+            assert!(parse_size(text).is_err(), "{text}");
+        }
     }
 
     #[test]

@@ -36,6 +36,7 @@ mod locks;
 mod machine;
 mod membership_disk_loss;
 mod membership_restore;
+mod memory;
 mod mvcc;
 mod mvcc_model;
 mod proxy;

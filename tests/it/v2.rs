@@ -188,7 +188,7 @@ fn extreme_ttls_and_indexes_are_handled() {
 fn large_forms_use_bounded_memory() {
     const GIGABYTE: usize = 1 << 30;
     let dir = TempDir::new("v2-forms");
-    let server = Server::start(dir.path(), &[]);
+    let server = Server::start(dir.path(), &["--memory-limit=1GiB"]);
     let begin = |length: usize| {
         let mut stream = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a server");
         let head = format!(

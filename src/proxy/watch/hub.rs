@@ -22,7 +22,6 @@ use crate::error::ApiError;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proxy::caller::Caller;
 use crate::rpc::Method;
-use crate::rpc::WatchRoom;
 use crate::rpc::message::PREFIX;
 
 /// Watchers can share a feed only if they have the same caller, range and `prev_kv` option.
@@ -37,8 +36,6 @@ struct GroupKey {
 pub struct Hub {
     client: Client,
     lanes: Lanes,
-    /// The limit on the watches of all clients together.
-    pub room: WatchRoom,
     /// The groups that have at least one watcher.
     groups: Mutex<HashMap<GroupKey, Weak<Group>>>,
     /// For each caller, the stream that carries all its feeds.
@@ -58,7 +55,6 @@ impl Hub {
         Arc::new(Hub {
             lanes: Lanes::new(client.clone()),
             client,
-            room: WatchRoom::default(),
             groups: Mutex::default(),
             upstreams: Mutex::default(),
         })

@@ -13,13 +13,13 @@ use super::hub::Hub;
 use super::notifier::Notifier;
 use super::watchers::Watchers;
 use crate::error::ApiError;
+use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::WatchRequest;
 use crate::proxy::body;
 use crate::proxy::body::Body;
 use crate::proxy::body::Piece;
 use crate::proxy::caller::Caller;
 use crate::proxy::caller::Requests;
-use crate::rpc::pending::Share;
 use crate::util::task;
 
 /// Maximum number of responses queued for the connection. A response of `LARGE_BYTES` or more waits for an empty queue.
@@ -36,7 +36,7 @@ pub fn call(
     hub: Arc<Hub>,
     caller: Caller,
     requests: Requests,
-    open: Share,
+    open: Charge,
     stop: CancellationToken,
 ) -> Response<Body> {
     let (responses, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);

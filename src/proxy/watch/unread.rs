@@ -1,9 +1,13 @@
 //! The queue of responses for one client. It is bounded by count and by bytes, because a response can exceed 1 MiB.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Buf;
 
+use crate::net::memory::Account;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::proxy::body::Piece;
 
 /// At this many queued responses or bytes, the proxy stops reading events for the client. This is enough to keep the
@@ -11,15 +15,25 @@ use crate::proxy::body::Piece;
 pub const MAX_UNREAD: usize = 16;
 pub const MAX_UNREAD_BYTES: u32 = 1 << 20;
 
-#[derive(Default)]
 pub struct Unread {
     pieces: VecDeque<Piece>,
-    bytes: usize,
+    /// Has the size of all pieces.
+    charge: Charge,
 }
 
 impl Unread {
+    pub fn new(account: &Arc<Account>) -> Unread {
+        Unread {
+            pieces: VecDeque::new(),
+            charge: account.charge(Kind::Events),
+        }
+    }
+
+    /// An empty queue is never full: the stream is only woken when the client reads.
     pub fn is_full(&self) -> bool {
-        self.pieces.len() >= MAX_UNREAD || self.bytes >= MAX_UNREAD_BYTES as usize
+        self.pieces.len() >= MAX_UNREAD
+            || self.charge.bytes() >= MAX_UNREAD_BYTES as usize
+            || !self.pieces.is_empty() && self.charge.account().is_exhausted(Kind::Events)
     }
 
     /// The size of the next response, in bytes.
@@ -28,14 +42,14 @@ impl Unread {
     }
 
     pub fn push(&mut self, piece: Piece) {
-        self.bytes += piece.remaining();
+        self.charge.set(self.charge.bytes() + piece.remaining());
         self.pieces.push_back(piece);
     }
 
     pub fn pop(&mut self) -> Option<Piece> {
         let piece = self.pieces.pop_front()?;
-        self.bytes -= piece.remaining();
-        debug_assert!(!self.pieces.is_empty() || self.bytes == 0);
+        self.charge.set(self.charge.bytes() - piece.remaining());
+        self.charge.account().note_sent(piece.remaining());
         Some(piece)
     }
 }
@@ -48,7 +62,7 @@ mod tests {
     #[test]
     fn queue_is_bounded_by_count_and_bytes() {
         for (size, most) in [(10, MAX_UNREAD), (300 << 10, 4), (16 << 20, 1)] {
-            let mut unread = Unread::default();
+            let mut unread = Unread::new(&Arc::default());
             let mut count = 0;
             while !unread.is_full() {
                 unread.push(piece(vec![7; size].into()));
@@ -57,7 +71,7 @@ mod tests {
             assert_eq!(count, most, "of {size} bytes");
             assert_eq!(unread.next_size(), Some(size));
             while unread.pop().is_some() {}
-            assert!(!unread.is_full() && unread.bytes == 0);
+            assert!(!unread.is_full() && unread.charge.bytes() == 0);
         }
     }
 }

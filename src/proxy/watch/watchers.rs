@@ -27,6 +27,7 @@ use crate::error::ApiError;
 use crate::error::DUPLICATE_WATCH;
 use crate::error::reason;
 use crate::net::Remote;
+use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchRequest;
@@ -35,7 +36,7 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proxy::body::Piece;
 use crate::proxy::caller::Caller;
 use crate::rpc::WatchIds;
-use crate::rpc::WatchPlace;
+use crate::rpc::charge_watch;
 
 /// Maximum number of pending create requests per client stream. Further requests are not read, which bounds memory.
 const MAX_CREATING: usize = 1024;
@@ -59,7 +60,7 @@ pub struct Watchers {
     numbers: HashMap<i64, i64>,
     /// Watchers on the dedicated stream that the cluster has not confirmed yet. Progress responses do not cover them.
     awaited: HashSet<i64>,
-    creating: HashMap<i64, (WatchCreateRequest, WatchPlace)>,
+    creating: HashMap<i64, (WatchCreateRequest, Charge)>,
     /// A request that must wait until the pending create requests are answered.
     held: Option<RequestUnion>,
     free: WatchIds,
@@ -87,7 +88,7 @@ struct Watcher {
     from: i64,
     group: Arc<Group>,
     source: Source,
-    _permit: WatchPlace,
+    _charge: Charge,
 }
 
 enum Source {
@@ -113,6 +114,7 @@ impl Watchers {
         notifier: Arc<Notifier>,
     ) -> Watchers {
         Watchers {
+            unread: Unread::new(&remote.memory),
             hub,
             caller,
             remote,
@@ -128,7 +130,6 @@ impl Watchers {
             progress_requested_at: Instant::now(),
             header: ResponseHeader::default(),
             sent: 0,
-            unread: Unread::default(),
         }
     }
 
@@ -164,15 +165,15 @@ impl Watchers {
 
     /// Handles a request from the client.
     pub fn handle_request(&mut self, request: WatchRequest) -> Result<(), Status> {
-        let own = &self.remote.watches;
+        let own = &self.remote.memory;
         match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => match self.hub.room.take(&request, own) {
-                Some(room) => {
+            Some(RequestUnion::CreateRequest(request)) => match charge_watch(own, &request) {
+                Some(charge) => {
                     let number = self.start_dedicated(WatchCreateRequest {
                         watch_id: 0,
                         ..request.clone()
                     })?;
-                    self.creating.insert(number, (request, room));
+                    self.creating.insert(number, (request, charge));
                 }
                 None if self.creating.is_empty() => {
                     let reason = reason(ApiError::TooManyRequests);
@@ -228,8 +229,8 @@ impl Watchers {
         }
         if response.watch_id == -1 {
             self.handle_progress(&response);
-        } else if let Some((request, room)) = self.creating.remove(&response.watch_id) {
-            self.created(request, room, response);
+        } else if let Some((request, charge)) = self.creating.remove(&response.watch_id) {
+            self.created(request, charge, response);
             self.handle_held_request()?;
         } else if let Some(id) = self.numbers.get(&response.watch_id).copied() {
             self.handle_watcher_response(id, response)?;
@@ -258,7 +259,7 @@ impl Watchers {
     fn created(
         &mut self,
         mut request: WatchCreateRequest,
-        room: WatchPlace,
+        charge: Charge,
         response: WatchResponse,
     ) {
         let number = response.watch_id;
@@ -284,7 +285,7 @@ impl Watchers {
             group: self.hub.group(&self.caller, &request),
             source: Source::Dedicated(number),
             request,
-            _permit: room,
+            _charge: charge,
         };
         self.all.insert(id, watcher);
         self.numbers.insert(number, id);

@@ -2,6 +2,7 @@
 //!
 //! Whoever asks hears in time, and in etcd's words, if nothing comes of it.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,6 +22,10 @@ use crate::machine::Reply;
 use crate::machine::Unfilled;
 use crate::machine::command;
 use crate::mvcc;
+use crate::net::memory::BUDGET;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Batch;
 use crate::raft::propose::queue::Pending;
@@ -34,6 +39,17 @@ const MAX_BACKLOG: u64 = 5000;
 impl Node {
     /// Puts a command into the log and answers with what it came to on this member.
     pub async fn propose(&self, command: Command, caller: Caller) -> Result<Reply, Error> {
+        let mut memory = self.0.limits.memory.charge(Kind::Responses);
+        self.propose_for(command, caller, &mut memory).await
+    }
+
+    /// The same for a client. `memory` then covers the reply.
+    pub async fn propose_for(
+        &self,
+        command: Command,
+        caller: Caller,
+        memory: &mut Charge,
+    ) -> Result<Reply, Error> {
         let permits = &self.0.limits.heavy_writes;
         let permit = match &command {
             Command::Txn(txn) => self.turn_to_run(txn, permits).await?,
@@ -46,8 +62,7 @@ impl Node {
         let Unfilled { mut reply, ranges } = submitted?;
         if !ranges.is_empty() {
             // Boxed, so that other calls do not carry the room for it.
-            let found = Box::pin(self.read_reply(ranges)).await;
-            reply.fill(found.map_err(Error::reply_lost)?);
+            reply.fill(Box::pin(self.read_reply(ranges, memory)).await?);
         }
         Ok(reply)
     }
@@ -100,12 +115,20 @@ impl Node {
         let (waiter, answer) = oneshot::channel();
         let start = inner.clock.uptime();
         let done = tokio::time::timeout(inner.timing.request(), async {
-            // Whatever becomes of the proposal, its room is taken until there is an answer.
-            let room = inner.limits.proposals.take(written).await;
+            // Both the queue and this call hold the charge, because a cancelled proposal stays in the queue.
+            let mut memory = None;
+            if written >= SMALL_BYTES {
+                let mut charge = inner.limits.memory.charge(Kind::Proposals);
+                let bytes = written.min(BUDGET.share(Kind::Proposals) / 2);
+                if let Err(error) = charge.wait(bytes).await {
+                    return Some(Err(error.into()));
+                }
+                memory = Some(Arc::new(charge));
+            }
             let pending = Pending {
                 proposal,
                 waiter,
-                room: room.clone(),
+                memory: memory.clone(),
             };
             inner.queues.proposals.send(pending).await.ok()?;
             // Who is removed may never hear what became of it. An answer that has come by then still counts.

@@ -43,6 +43,7 @@ use self::members::Rounds;
 use self::parts::Parts;
 use self::parts::cannot_start;
 use self::ranges::Limits;
+pub use self::ranges::response_memory;
 use self::reads::LEADER_PATIENCE;
 use self::reads::Reads;
 pub use self::stalls::Stall;
@@ -435,7 +436,11 @@ impl Node {
 
     /// Whether long proposals are on their way.
     pub fn has_long_proposals(&self) -> bool {
-        self.0.limits.proposals.is_taken()
+        self.0
+            .limits
+            .memory
+            .used(crate::net::memory::Kind::Proposals)
+            > 0
     }
 
     /// Queues a proposal as it is.

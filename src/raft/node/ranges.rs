@@ -1,48 +1,65 @@
-//! Reads ranges in steps, so that neither a writer nor another task waits for a long one.
+//! Reads keys for clients: waits for the read index, checks permissions, and reserves memory for the response.
+//!
+//! A range is read in steps, so that neither a writer nor another task waits for a long one. After each step and before
+//! each value that is loaded, the read reserves memory for its expected size. If the budget has none, the read frees
+//! what it has, waits, and restarts.
 
 use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
-use futures_util::FutureExt;
 use prost::Message;
 use tokio::sync::Semaphore;
 
 use super::Node;
+use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Unlisted;
 use crate::machine::Command;
 use crate::machine::command;
+use crate::mvcc::Chunks;
 use crate::mvcc::Found;
 use crate::mvcc::RangeScan;
 use crate::mvcc::Values;
 use crate::mvcc::record::LOADED_INLINE;
+use crate::mvcc::txn;
+use crate::mvcc::txn::Fill;
+use crate::net::memory::Account;
+use crate::net::memory::BUDGET;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
+use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::RangeResponse;
+use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::TxnRequest;
-use crate::raft::propose::room::Room;
+use crate::proto::etcdserverpb::TxnResponse;
+use crate::rpc::Encoded;
 use crate::rpc::message;
 use crate::util::turns::Permit;
 use crate::util::turns::blocking;
 
-/// A response to a write is long if it may have this many keys.
+/// The response to a write waits for memory if it may have this many keys.
 const LONG_REPLY_KEYS: usize = 64;
 
 /// Bytes after which no other range is read for the response to a write.
 const MOST_REPLY_BYTES: usize = 256 << 20;
 
-/// What a range takes that is not read yet.
+/// Memory of a range that is not read yet, and of each key of a response beside its bytes.
 const SCAN_BYTES: usize = 1 << 10;
+const KEY_BYTES: usize = 128;
 
-/// What bounds requests that take much time or memory.
+/// A stream reads ahead by at most this fraction of the memory for responses.
+const STREAM_FRACTION: usize = 16;
+
+/// Limits for requests that take much time.
 pub struct Limits {
-    /// For proposals that are not applied yet.
-    pub proposals: Room,
+    /// Charged for proposals, which can outlive their connection, and for the member's own requests.
+    pub memory: Arc<Account>,
     /// For [heavy](crate::mvcc::Store::is_heavy) transactions of clients, until they are applied or read.
     pub heavy_writes: Arc<Semaphore>,
     pub heavy_reads: Arc<Semaphore>,
-    /// For responses to writes that wait to be read.
-    pub replies: Room,
-    /// For the long ones that are read.
-    pub long_replies: Arc<Semaphore>,
     /// For loads on blocking threads: half of the threads that tokio starts. So there is always one for the values that a
     /// log entry needs.
     pub loads: Arc<Semaphore>,
@@ -52,19 +69,162 @@ impl Default for Limits {
     fn default() -> Limits {
         let permits = |most| Arc::new(Semaphore::new(most));
         Limits {
-            proposals: Room::default(),
+            memory: Arc::default(),
             heavy_writes: permits(4),
             heavy_reads: permits(4),
-            replies: Room::default(),
-            long_replies: permits(4),
             loads: permits(256),
         }
+    }
+}
+
+/// Memory that it takes to build a response. Its bytes are copied once: when they are encoded, sorted or compressed.
+pub fn response_memory(keys: usize, bytes: usize) -> usize {
+    let keys = keys.saturating_mul(KEY_BYTES);
+    keys.saturating_add(bytes.saturating_mul(2))
+}
+
+/// The size of `all` items, if the first `done` ones have `bytes`.
+fn extrapolate(bytes: usize, done: usize, all: usize) -> usize {
+    bytes.div_ceil(done.max(1)).saturating_mul(all)
+}
+
+/// Decides whether a read restarts after `error`. Nothing was sent yet, so it may read a newer revision.
+async fn restart(error: Error, memory: &mut Charge) -> Result<(), Error> {
+    match error {
+        // A snapshot has replaced the data during the read.
+        Error::Api(ApiError::Compacted) => Ok(()),
+        Error::Api(ApiError::TooManyRequests) => Ok(memory.retry().await?),
+        error => Err(error),
+    }
+}
+
+/// A RangeStream that has started.
+pub struct RangeStream {
+    node: Node,
+    chunks: Chunks,
+    /// Memory that it takes to build one chunk.
+    most: usize,
+    /// Between two chunks: the keys that were read ahead.
+    memory: Charge,
+}
+
+impl RangeStream {
+    /// The next chunk, its memory, and the rest of the stream. The last chunk gets the `header` for its revision.
+    pub async fn next(
+        mut self,
+        header: impl FnOnce(i64) -> ResponseHeader,
+    ) -> Result<(Encoded, Charge, Option<RangeStream>), Error> {
+        tokio::task::yield_now().await;
+        self.memory.wait(self.most).await?;
+        while self.node.machine().step_stream(&mut self.chunks)? {
+            tokio::task::yield_now().await;
+        }
+        let (node, missing) = (self.node.clone(), self.chunks.missing());
+        let header = header(self.chunks.began_at());
+        let encode = move || {
+            let chunk = self.chunks.encode(&**self.node.tables(), &header)?;
+            let mut memory = self.memory.account().charge(Kind::Responses);
+            memory.set(chunk.message().len());
+            self.memory.set(SMALL_BYTES + self.chunks.ahead());
+            Ok((chunk, memory, (!self.chunks.is_done()).then_some(self)))
+        };
+        node.load(missing, &None, encode).await
     }
 }
 
 impl Node {
     pub fn limits(&self) -> &Limits {
         &self.0.limits
+    }
+
+    /// Answers a Range. `memory` then covers the response. `observe` gets the time of the read without its waits, and the
+    /// number of keys unless the read was rejected.
+    pub async fn range(
+        &self,
+        who: &Who,
+        request: &RangeRequest,
+        memory: &mut Charge,
+        observe: impl FnOnce(Duration, Option<i64>),
+    ) -> Result<Found, Error> {
+        if !request.serializable {
+            self.read_index().await?;
+        }
+        loop {
+            let start = Instant::now();
+            let scan = self.machine().range(who, request);
+            let found = match scan {
+                Ok(scan) => self.read_range(scan, 0, memory).await,
+                Err(error) => {
+                    observe(start.elapsed(), None);
+                    return Err(error.into());
+                }
+            };
+            match found {
+                Ok(found) => {
+                    observe(start.elapsed(), Some(found.count()));
+                    return Ok(found);
+                }
+                Err(error) => restart(error, memory).await?,
+            }
+        }
+    }
+
+    /// Answers a transaction that only reads. `memory` then covers the response.
+    pub async fn read_txn(
+        &self,
+        who: &Who,
+        request: &TxnRequest,
+        memory: &mut Charge,
+    ) -> Result<TxnResponse, Error> {
+        if !txn::is_serializable(request) {
+            self.read_index().await?;
+        }
+        loop {
+            let heavy = self.turn_to_run(request, &self.0.limits.heavy_reads);
+            let heavy = heavy.await?;
+            let values = self.machine().compared_values(who, request)?;
+            let values = self.load_values(values, &heavy).await;
+            let begun = self.machine().store.read_txn(request, values);
+            if heavy.is_some() {
+                // The runtime checks its timers before the next one begins.
+                tokio::task::yield_now().await;
+            }
+            drop(heavy);
+            let Some((mut response, scans)) = begun? else {
+                continue;
+            };
+            match self
+                .read_ranges(scans, message::LONGEST_BYTES, memory)
+                .await
+            {
+                Ok(found) => {
+                    response.fill(&mut found.into_iter());
+                    return Ok(response);
+                }
+                Err(error) => restart(error, memory).await?,
+            }
+        }
+    }
+
+    /// Starts a RangeStream in key order. Its limit must not be negative: that would be a single chunk of any size.
+    pub async fn range_stream(
+        &self,
+        who: &Who,
+        request: &RangeRequest,
+        memory: Charge,
+    ) -> Result<RangeStream, Error> {
+        if !request.serializable {
+            self.read_index().await?;
+        }
+        let longest = self.0.max_request_bytes;
+        let mut chunks = self.machine().range_stream(who, request, longest)?;
+        let most = chunks.limit(BUDGET.share(Kind::Responses) / STREAM_FRACTION);
+        Ok(RangeStream {
+            node: self.clone(),
+            chunks,
+            most,
+            memory,
+        })
     }
 
     /// Waits until a transaction can run. Only heavy ones need one of `permits`.
@@ -82,15 +242,46 @@ impl Node {
         Ok(permit.map_err(|_| ApiError::Timeout)?.ok().map(Arc::new))
     }
 
-    /// Reads the rest of a range. Fails with `Compacted` if a snapshot has replaced the data meanwhile, and the revision
-    /// is compacted there.
-    pub async fn read_range(&self, mut scan: RangeScan, permit: &Permit) -> Result<Found, Error> {
-        while self.machine().step_range(&mut scan)? {
+    /// Reads the rest of a range. The first `used` bytes of `memory` are for other parts of the response.
+    ///
+    /// Fails with `TooManyRequests` if `memory` cannot grow. Fails with `Compacted` if a snapshot has replaced the data
+    /// meanwhile, and the revision is compacted there.
+    async fn read_range(
+        &self,
+        mut scan: RangeScan,
+        used: usize,
+        memory: &mut Charge,
+    ) -> Result<Found, Error> {
+        let needed = loop {
+            let more = self.machine().step_range(&mut scan)?;
+            let needed = response_memory(scan.keys(), scan.bytes());
+            let keys = scan.most_keys().filter(|_| more).unwrap_or(scan.keys());
+            let expected = extrapolate(needed, scan.keys(), keys);
+            memory.reserve(used + needed, used.saturating_add(expected))?;
+            if !more {
+                break used + needed;
+            }
             tokio::task::yield_now().await;
+        };
+        let (tables, missing) = (self.tables(), scan.missing());
+        if missing == 0 {
+            return scan.finish(&**tables);
         }
-        let (tables, missing) = (self.tables().clone(), scan.missing());
-        self.load(missing, permit, move || scan.finish(&*tables))
-            .await
+        // The charge moves with the work, which continues if the call is cancelled.
+        let (tables, mut charge) = (tables.clone(), memory.take());
+        let finish = move || {
+            let mut values = 0;
+            let found = scan.finish_within(&*tables, |bytes| {
+                let loaded = response_memory(0, bytes);
+                let expected = extrapolate(loaded, values, missing);
+                values += 1;
+                charge.reserve(needed + loaded, needed.saturating_add(expected))
+            });
+            (found, charge)
+        };
+        let found;
+        (found, *memory) = self.load(missing, &None, finish).await;
+        found
     }
 
     /// The same for several ranges, whose results go into one message. Fails before the next range if they have more than
@@ -99,9 +290,11 @@ impl Node {
         &self,
         scans: Vec<RangeScan>,
         most: usize,
-        permit: &Permit,
+        memory: &mut Charge,
     ) -> Result<Vec<RangeResponse>, Error> {
         let (mut found, mut bytes, mut keys) = (Vec::with_capacity(scans.len()), 0, 0);
+        // Single keys are copied when their scan starts.
+        let mut used: usize = scans.iter().map(RangeScan::bytes).sum();
         for scan in scans {
             if bytes > most {
                 return Err(Error::Status(Box::new(message::too_long(bytes))));
@@ -110,32 +303,44 @@ impl Node {
                 tokio::task::yield_now().await;
                 keys = 0;
             }
-            let response = self.read_range(scan, permit).await?.into_response();
-            bytes += response.encoded_len() + size_of_val(&response.kvs[..]);
+            used -= scan.bytes();
+            let response = self.read_range(scan, used, memory).await?.into_response();
+            let length = response.encoded_len();
+            used += response_memory(response.kvs.len(), length);
+            bytes += length + size_of_val(&response.kvs[..]);
             keys += response.kvs.len().max(1);
             found.push(response);
         }
         Ok(found)
     }
 
-    /// The same for the response to a write. Only a few long ones are read at the same time, because they take memory. If
-    /// those that wait take too much of it, the next one fails.
+    /// The same for the response to a write. It cannot restart, so a long one waits for its estimated size first.
     pub(super) async fn read_reply(
         &self,
         scans: Vec<RangeScan>,
+        memory: &mut Charge,
     ) -> Result<Vec<RangeResponse>, Error> {
-        let limits = &self.0.limits;
-        let held = scans.iter().map(|scan| SCAN_BYTES + scan.bytes()).sum();
-        let Some(_room) = limits.replies.take(held).now_or_never() else {
-            return Err(Unlisted::AnswerTooLong.into());
+        let read = async {
+            memory.set_urgent();
+            let keys = scans.iter().map(|scan| scan.most_keys());
+            let keys: usize = keys.map(|keys| keys.unwrap_or(LONG_REPLY_KEYS)).sum();
+            if keys >= LONG_REPLY_KEYS {
+                let held = scans.iter().map(|scan| SCAN_BYTES + scan.bytes()).sum();
+                let _scans = memory.account().try_charge(Kind::Requests, held)?;
+                let bytes = {
+                    let store = &self.machine().store;
+                    extrapolate(store.live_bytes() as usize, store.records() as usize, keys)
+                };
+                let most = BUDGET.share(Kind::Responses) / 2;
+                memory.wait(response_memory(keys, bytes).min(most)).await?;
+            }
+            self.read_ranges(scans, MOST_REPLY_BYTES, memory).await
         };
-        let keys: Option<usize> = scans.iter().map(RangeScan::most_keys).sum();
-        let permit = match keys {
-            Some(..LONG_REPLY_KEYS) => None,
-            _ => limits.long_replies.clone().acquire_owned().await.ok(),
-        };
-        let permit = permit.map(Arc::new);
-        self.read_ranges(scans, MOST_REPLY_BYTES, &permit).await
+        read.await.map_err(|error| match error {
+            // After `TooManyRequests`, a client would repeat the write.
+            Error::Api(ApiError::TooManyRequests) => Unlisted::AnswerTooLong.into(),
+            error => Error::reply_lost(error),
+        })
     }
 
     /// Loads the stored values on which the outcome of a command depends. Most of them are then in the cache when it is

@@ -10,7 +10,6 @@
 
 pub mod queue;
 pub mod request;
-pub mod room;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +45,7 @@ use crate::error::ApiError;
 use crate::proto::kvpb;
 
 /// Proposals that may wait for their turn, enough for 32 full entries; callers beyond that wait before they are queued.
-/// For long ones there is also [`room::Room`].
+/// Long ones are also charged to the memory budget.
 pub const QUEUED_PROPOSALS: usize = 8192;
 
 /// Entries on their way at a time. More would make smaller entries, not faster ones; and with other members each

@@ -4,6 +4,7 @@
 //! room in each entry. Whoever wants clients to share it otherwise changes this file alone.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
@@ -11,10 +12,10 @@ use tokio::sync::oneshot;
 
 use crate::machine::command;
 use crate::mvcc::txn::ENTRY_WEIGHT;
+use crate::net::memory::Charge;
 use crate::proto::kvpb;
 use crate::raft::log::entry::Batch;
 use crate::raft::log::entry::Waiter;
-use crate::raft::propose::room;
 use crate::raft::role::Route;
 
 /// What one entry holds at most of either kind.
@@ -29,16 +30,16 @@ pub struct Pending {
     pub proposal: kvpb::Proposal,
     pub waiter: Waiter,
     /// Held until it is in an entry, and by whoever waits for the answer.
-    pub room: Option<room::Held>,
+    pub memory: Option<Arc<Charge>>,
 }
 
 impl Pending {
-    /// One that takes no room of its own.
+    /// A proposal that is not charged to the memory budget.
     pub fn new(proposal: kvpb::Proposal, waiter: Waiter) -> Pending {
         Pending {
             proposal,
             waiter,
-            room: None,
+            memory: None,
         }
     }
 
@@ -133,7 +134,7 @@ impl Queue {
                 break;
             }
             let next = self.own.pop_front().expect("it has a front");
-            drop(next.room);
+            drop(next.memory);
             proposals.push(next.proposal);
             waiters.push(Some(next.waiter));
         }

@@ -150,6 +150,7 @@ pub fn convert(typed: &Typed) -> Result<Config, String> {
             _ => DEFAULT_BCRYPT_COST,
         },
         storage_engine: typed.text("storage-engine").to_string(),
+        memory_limit: typed.uint("memory-limit"),
         cache_bytes: size("value-cache-bytes"),
         threads: match size("threads") {
             0 => threads::default_connection_threads(),

@@ -129,6 +129,8 @@ pub struct Config {
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
     pub storage_engine: String,
+    /// In bytes; 0 stands for the default.
+    pub memory_limit: u64,
     pub cache_bytes: usize,
     pub checkpoint_records: u64,
     /// Threads for client connections; at least one.

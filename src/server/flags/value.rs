@@ -18,6 +18,8 @@ pub enum Kind {
     Int,
     Uint,
     Uint32,
+    /// Bytes, with an optional unit.
+    Size,
     Duration,
     Urls,
     /// A comma-separated list, sorted and deduplicated.
@@ -66,6 +68,7 @@ pub fn parse_value(kind: Kind, given: &str) -> Result<Value, String> {
                 return Err(format!("strconv.ParseUint: parsing {quoted}: {error}"));
             }
         },
+        Size => Value::Uint(text::parse_size(given)?),
         Duration => Value::Duration(text::parse_duration_ns(given).ok_or("parse error")?),
         Urls if given.is_empty() => Value::Urls(Vec::new()),
         Urls => Value::Urls(Url::parse_list(given)?),

@@ -19,8 +19,8 @@ use super::counted::Messages;
 use super::counted::Prefixes;
 use super::counted::Watched;
 use super::counted::note_received;
+use crate::net::memory::Charge;
 use crate::rpc::Method;
-use crate::rpc::pending::Share;
 
 /// The request side of a call.
 pub struct Received {
@@ -77,7 +77,7 @@ pub fn watch(
     response: http::Response<Messages>,
     mut call: Call,
     cut: Option<Cut>,
-    open: Share,
+    open: Charge,
 ) -> http::Response<Body> {
     // A refusal without messages has its status among the headers.
     if let Some(status) = Status::from_header_map(response.headers()) {

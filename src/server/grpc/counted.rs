@@ -22,9 +22,9 @@ use tonic::Status;
 
 use super::super::data::Data;
 use super::super::traces::Begun;
+use crate::net::memory::Charge;
 use crate::rpc::Method;
 use crate::rpc::Shape;
-use crate::rpc::pending::Share;
 use crate::util::metrics;
 
 /// The code names of Prometheus' gRPC metrics, by number.
@@ -228,11 +228,11 @@ pub struct Watched {
     call: Call,
     prefixes: Prefixes,
     cut: Option<Cut>,
-    _open: Share,
+    _open: Charge,
 }
 
 impl Watched {
-    pub(super) fn new(inner: Messages, call: Call, cut: Option<Cut>, open: Share) -> Watched {
+    pub(super) fn new(inner: Messages, call: Call, cut: Option<Cut>, open: Charge) -> Watched {
         Watched {
             inner: (!inner.is_end_stream()).then_some(inner),
             call,

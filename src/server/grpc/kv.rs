@@ -1,7 +1,7 @@
 //! KV: range, range stream, put, delete, txn, compact.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -22,14 +22,11 @@ use crate::auth::Caller;
 use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Error;
-use crate::error::Unlisted;
 use crate::machine::Command;
 use crate::machine::Reply;
 use crate::mvcc;
-use crate::mvcc::Chunks;
 use crate::mvcc::Found;
-use crate::mvcc::txn::Fill;
-use crate::net::Remote;
+use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::CompactionRequest;
 use crate::proto::etcdserverpb::CompactionResponse;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
@@ -47,7 +44,6 @@ use crate::rpc::Method;
 use crate::rpc::message;
 use crate::util::metrics;
 use crate::util::text;
-use crate::util::turns::Permit;
 use crate::util::turns::blocking;
 
 /// Comparisons and operations that a transaction may have together with those inside of it, if `--max-txn-ops` does not
@@ -103,74 +99,25 @@ impl Service {
         Ok(())
     }
 
-    /// Reads a range slice by slice, so that no writer waits for a long one.
     async fn read(
         &self,
         who: &Who,
         request: &RangeRequest,
-        permit: &Permit,
+        memory: &mut Charge,
     ) -> Result<Found, Error> {
-        let start = Instant::now();
-        let found = loop {
-            let scan = self.member.node.machine().range(who, request);
-            let scan = scan.inspect_err(|_| self.note_range(start, request, 0, false))?;
-            match self.member.node.read_range(scan, permit).await {
-                // It had begun: the data was exchanged for that of a snapshot. Nothing is sent yet, so it begins again.
-                Err(Error::Api(ApiError::Compacted)) => {}
-                found => break found?,
-            }
-        };
-        self.note_range(start, request, found.count(), true);
-        Ok(found)
-    }
-
-    /// Answers a transaction that only reads, slice by slice as well.
-    async fn read_txn(
-        &self,
-        who: &Who,
-        request: &TxnRequest,
-        permit: &Permit,
-    ) -> Result<TxnResponse, Error> {
-        let node = &self.member.node;
-        loop {
-            let heavy = node
-                .turn_to_run(request, &node.limits().heavy_reads)
-                .await?;
-            let values = node.machine().compared_values(who, request)?;
-            let values = node.load_values(values, &heavy).await;
-            let begun = node.machine().store.read_txn(request, values);
-            if heavy.is_some() {
-                // The runtime checks its timers before the next one begins.
-                tokio::task::yield_now().await;
-            }
-            drop(heavy);
-            let Some((mut response, ranges)) = begun? else {
-                continue;
-            };
-            match node
-                .read_ranges(ranges, message::LONGEST_BYTES, permit)
-                .await
-            {
-                // As for a range of its own.
-                Err(Error::Api(ApiError::Compacted)) => {}
-                found => {
-                    response.fill(&mut found?.into_iter());
-                    return Ok(response);
-                }
-            }
-        }
+        let observe = |took, count| self.note_range(took, request, count);
+        self.member.node.range(who, request, memory, observe).await
     }
 
     /// Answers a Range with the encoded message: for a long one, what a message is made of would take more
     /// memory than the message.
     pub async fn range_encoded(&self, request: Request<RangeRequest>) -> Result<Encoded, Status> {
         let stats = Stats::begin(&request, "/etcdserverpb.KV/Range");
-        let remote = request.extensions().get::<Arc<Remote>>().cloned();
+        let mut memory = caller::memory(&request);
         let who = caller::who(&request);
         let request = request.into_inner();
-        self.admit(&request).await?;
-        let permit = turn(remote.as_deref(), !request.range_end.is_empty()).await;
-        let found = self.read(&who, &request, &permit).await?;
+        self.admit(&request)?;
+        let found = self.read(&who, &request, &mut memory).await?;
         let header = self.member.header_at(found.revision());
         let count = found.count();
         let encoded = found.into_encoded(&header);
@@ -184,18 +131,15 @@ impl Service {
         Ok(encoded)
     }
 
-    /// Checks a range, and waits until it may be read.
-    async fn admit(&self, request: &RangeRequest) -> Result<(), Status> {
+    fn admit(&self, request: &RangeRequest) -> Result<(), Status> {
         if !request.serializable && self.member.node.is_learner() {
             return Err(ApiError::NotSupportedForLearner.into());
         }
-        mvcc::check_range(request).map_err(Status::from)?;
-        Ok(self.linearize(request.serializable).await?)
+        Ok(mvcc::check_range(request)?)
     }
 
-    fn note_range(&self, start: Instant, request: &RangeRequest, count: i64, good: bool) {
-        let took = start.elapsed();
-        let success = if good { "true" } else { "false" };
+    fn note_range(&self, took: Duration, request: &RangeRequest, count: Option<i64>) {
+        let success = if count.is_some() { "true" } else { "false" };
         metrics::RANGE_DURATION
             .with_label_values(&[success])
             .observe(took.as_secs_f64());
@@ -206,45 +150,49 @@ impl Service {
                 "expected-duration" = %text::format_duration(self.member.config.warn_apply),
                 prefix = "read-only range ",
                 request = range_text(request),
-                response = format!("range_response_count:{count}"),
+                response = format!("range_response_count:{}", count.unwrap_or(0)),
                 "apply request took too long"
             );
         }
     }
 
-    async fn linearize(&self, serializable: bool) -> Result<(), Error> {
-        if serializable {
-            return Ok(());
-        }
-        self.member.node.read_index().await
-    }
-
-    async fn propose_put(&self, caller: Caller, request: PutRequest) -> Result<PutResponse, Error> {
+    async fn propose_put(
+        &self,
+        caller: Caller,
+        request: PutRequest,
+        memory: &mut Charge,
+    ) -> Result<PutResponse, Error> {
         let (cost, command) = (mvcc::put_cost(&request), || Command::Put(request.clone()));
         self.member.check_space(cost, &caller.who, command).await?;
         mvcc::check_put(&request)?;
-        let reply = self.member.submit(Command::Put(request), caller).await?;
+        let reply = self
+            .member
+            .submit_for(Command::Put(request), caller, memory)
+            .await?;
         Ok(expect_reply!(reply, Put))
     }
 
     async fn answer_txn(
         &self,
         caller: Caller,
-        remote: Option<Arc<Remote>>,
+        memory: &mut Charge,
         request: TxnRequest,
     ) -> Result<TxnResponse, Error> {
         let (cost, command) = (mvcc::txn::cost(&request), || Command::Txn(request.clone()));
         self.member.check_space(cost, &caller.who, command).await?;
         mvcc::txn::check(&request, self.member.config.max_txn_ops)?;
         if mvcc::txn::is_read_only(&request) {
-            self.linearize(mvcc::txn::is_serializable(&request)).await?;
-            let permit = turn(remote.as_deref(), mvcc::txn::returns_many(&request)).await;
-            return self.read_txn(&caller.who, &request, &permit).await;
+            return self
+                .member
+                .node
+                .read_txn(&caller.who, &request, memory)
+                .await;
         }
-        let reply = self.member.submit(Command::Txn(request), caller).await?;
-        let response = expect_reply!(reply, Txn);
-        check_unread(remote.as_deref(), &response)?;
-        Ok(response)
+        let reply = self
+            .member
+            .submit_for(Command::Txn(request), caller, memory)
+            .await?;
+        Ok(expect_reply!(reply, Txn))
     }
 
     /// Waits until the engine has what the buffer had: then what was superseded is gone from it.
@@ -281,71 +229,46 @@ impl Service {
     }
 }
 
-/// Refuses a long answer to a change if the client has left too many of them unread. When the call began, they may not
-/// have been there yet.
-fn check_unread(remote: Option<&Remote>, answer: &impl Message) -> Result<(), Unlisted> {
-    match remote.is_none_or(|remote| remote.has_room_for_change(|| answer.encoded_len())) {
-        true => Ok(()),
-        false => Err(Unlisted::AnswerTooLong),
-    }
-}
-
-/// Waits until a client's range may be read, if it is a client's.
-async fn turn(remote: Option<&Remote>, many: bool) -> Permit {
-    remote?.range(many).await
-}
-
 impl Service {
-    /// Answers a RangeStream with its messages, each as one frame, and the bytes that are kept for those after it.
+    /// Answers a RangeStream with its messages, each as one frame with its memory.
     pub async fn range_stream(
         &self,
         who: Who,
         request: RangeRequest,
         encoding: Encoding,
-        remote: &Arc<Remote>,
-    ) -> Result<impl Stream<Item = Result<(Bytes, usize), Status>> + use<>, Status> {
+        mut memory: Charge,
+    ) -> Result<impl Stream<Item = Result<(Bytes, Charge), Status>> + use<>, Status> {
         mvcc::check_stream(&request)?;
         // Such a target without an order means ascending, as in a Range; chunks only come in key order.
-        if request.sort_target() != SortTarget::Key {
-            self.admit(&request).await?;
-            let permit = remote.range(true).await;
-            let found = self.read(&who, &request, &permit).await?;
+        if request.sort_target() != SortTarget::Key || request.limit < 0 {
+            self.admit(&request)?;
+            let found = self.read(&who, &request, &mut memory).await?;
             let header = self.member.header_at(found.revision());
             let frame = message::pack(found.into_chunk(&header), encoding).await;
-            let frame = frame.map(|frame| (frame, 0));
+            let frame = frame.map(|frame| (frame, memory));
             return Ok(stream::once(async { frame }).left_stream());
         }
-        self.linearize(request.serializable).await?;
-        let limit = self.member.config.max_request_bytes;
-        let machine = self.member.node.machine();
-        let chunks = machine.range_stream(&who, &request, limit);
-        drop(machine);
-        let chunks = chunks?;
-        let start = (self.member.clone(), Some(remote.clone()), Some(chunks));
-        let frames = stream::unfold(start, move |(member, remote, chunks)| async move {
-            // For the first chunk only: a client may read its streams one after another.
-            let permit = turn(remote.as_deref(), true).await;
-            let (chunks, frame) = match next_chunk(&member, chunks?, &permit).await {
-                Ok((chunks, chunk)) => {
-                    let ahead = chunks.as_ref().map_or(0, Chunks::ahead);
-                    let frame = message::pack(chunk, encoding).await;
-                    (chunks, frame.map(|frame| (frame, ahead)))
-                }
-                Err(status) => (None, Err(status)),
-            };
-            Some((frame, (member, None, chunks)))
-        });
+        let member = self.member.clone();
+        let chunks = member.node.range_stream(&who, &request, memory).await?;
+        let frames =
+            stream::try_unfold((member, Some(chunks)), move |(member, chunks)| async move {
+                let Some(chunks) = chunks else {
+                    return Ok(None);
+                };
+                let (chunk, memory, rest) = chunks.next(|at| member.header_at(at)).await?;
+                let frame = message::pack(chunk, encoding).await?;
+                Ok(Some(((frame, memory), (member, rest))))
+            });
         Ok(frames.right_stream())
     }
 
     pub async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let stats = Stats::begin(&request, "/etcdserverpb.KV/Put");
         let caller = caller::of(&request);
-        let remote = request.extensions().get::<Arc<Remote>>().cloned();
+        let mut memory = caller::memory(&request);
         let request = request.into_inner();
         let (key, value_bytes) = (request.key.clone(), request.value.len());
-        let response = self.propose_put(caller, request).await?;
-        check_unread(remote.as_deref(), &response)?;
+        let response = self.propose_put(caller, request, &mut memory).await?;
         stats.end(self.member.config.warn_unary, || Sizes {
             requests: 1,
             request_bytes: key.len() + value_bytes,
@@ -362,14 +285,13 @@ impl Service {
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let stats = Stats::begin(&request, "/etcdserverpb.KV/DeleteRange");
         let caller = caller::of(&request);
-        let remote = request.extensions().get::<Arc<Remote>>().cloned();
+        let mut memory = caller::memory(&request);
         let request = request.into_inner();
         mvcc::check_delete(&request).map_err(Status::from)?;
         let (key, size) = (request.key.clone(), request.encoded_len());
         let command = Command::DeleteRange(request);
-        let reply = self.member.submit(command, caller).await?;
+        let reply = self.member.submit_for(command, caller, &mut memory).await?;
         let response = expect_reply!(reply, DeleteRange);
-        check_unread(remote.as_deref(), &response)?;
         stats.end(self.member.config.warn_unary, || Sizes {
             requests: 0,
             request_bytes: size,
@@ -383,14 +305,14 @@ impl Service {
     pub async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
         let stats = Stats::begin(&request, "/etcdserverpb.KV/Txn");
         let caller = caller::of(&request);
-        let remote = request.extensions().get::<Arc<Remote>>().cloned();
+        let mut memory = caller::memory(&request);
         let request = request.into_inner();
         let (compares, successes, failures) = (
             request.compare.len(),
             request.success.len(),
             request.failure.len(),
         );
-        let response = self.answer_txn(caller, remote, request).await?;
+        let response = self.answer_txn(caller, &mut memory, request).await?;
         stats.end(self.member.config.warn_unary, || Sizes {
             requests: (successes + failures) as i64,
             request_bytes: 0,
@@ -411,28 +333,6 @@ impl Service {
     }
 }
 
-/// Finds keys under the lock, loads and encodes without it. Returns no chunks after the last one.
-async fn next_chunk(
-    member: &Member,
-    mut chunks: Chunks,
-    permit: &Permit,
-) -> Result<(Option<Chunks>, Encoded), Status> {
-    tokio::task::yield_now().await;
-    while member.node.machine().step_stream(&mut chunks)? {
-        tokio::task::yield_now().await;
-    }
-    let (tables, header) = (
-        member.node.tables().clone(),
-        member.header_at(chunks.began_at()),
-    );
-    let missing = chunks.missing();
-    let encode = move || {
-        let chunk = chunks.encode(&*tables, &header)?;
-        Ok::<_, Error>(((!chunks.is_done()).then_some(chunks), chunk))
-    };
-    Ok(member.node.load(missing, permit, encode).await?)
-}
-
 fn range_text(request: &RangeRequest) -> String {
     let end = match request.range_end.as_slice() {
         [] => String::new(),
@@ -444,7 +344,6 @@ fn range_text(request: &RangeRequest) -> String {
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::Ordering;
-    use std::time::Duration;
 
     use super::super::super::alone::with_member_on;
     use super::*;

@@ -29,7 +29,6 @@ use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::machine::Reply;
 use crate::machine::command;
-use crate::net::Remote;
 use crate::proto::etcdserverpb::LeaseGrantRequest;
 use crate::proto::etcdserverpb::LeaseGrantResponse;
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
@@ -41,10 +40,10 @@ use crate::proto::etcdserverpb::LeaseRevokeResponse;
 use crate::proto::etcdserverpb::LeaseStatus;
 use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
+use crate::raft::response_memory;
 use crate::rpc::Encoding;
 use crate::rpc::Inbound;
 use crate::rpc::head;
-use crate::rpc::message;
 use crate::util::ids::Ids;
 use crate::util::turns::blocking;
 
@@ -123,7 +122,7 @@ impl Service {
                 return Ok(None);
             };
             // Without a leader it waits as long as a call of its own, and takes as much.
-            let share = message::open(&inbound.remote)?;
+            let share = inbound.remote.memory.open_call(0)?;
             Ok::<_, Status>(Some(((request, share), inbound)))
         });
         let answers = requests.map(move |request| {
@@ -147,12 +146,21 @@ impl Service {
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let (node, caller) = (&self.member.node, caller::of(&request));
-        let remote = request.extensions().get::<Arc<Remote>>().cloned();
+        let mut memory = caller::memory(&request);
         let request = request.into_inner();
-        let _turn = match &remote {
-            Some(remote) if request.keys => remote.lease_keys().await,
-            _ => None,
-        };
+        if request.keys {
+            // The keys come from the leader. Those that this member knows are a good estimate.
+            let size = {
+                let machine = node.machine();
+                let keys = machine
+                    .lessor
+                    .keys(LeaseId(request.id))
+                    .into_iter()
+                    .flatten();
+                keys.map(|key| response_memory(1, key.len())).sum()
+            };
+            memory.wait(size).await?;
+        }
         let told = node.time_to_live(request).await?;
         if !told.keys.is_empty() {
             // They are the leader's, and this member may know less of who may see them, also whether anybody is asked.

@@ -48,6 +48,7 @@ use crate::error::plain_reason;
 use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::net::Remote;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::DeleteRangeResponse;
 use crate::proto::etcdserverpb::LeaseGrantRequest;
@@ -62,7 +63,6 @@ use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::mvccpb::KeyValue;
-use crate::rpc::message;
 use crate::util::task;
 
 /// Seconds that a lease lives which is granted for a caller that brings none. It is renewed while the call waits.
@@ -188,10 +188,7 @@ impl Lines {
 pub async fn win(calls: Inside, wish: Wish) -> Result<Won, Status> {
     let remote = calls.extensions.get::<Arc<Remote>>();
     let kept = wish.name.len() + wish.value.len();
-    let open = remote.map(|remote| message::open(remote)).transpose()?;
-    let share = remote
-        .map(|remote| message::wait(kept, remote))
-        .transpose()?;
+    let charge = remote.map(|it| it.memory.open_call(kept)).transpose()?;
     // In a task of its own, which ends no write in the middle and cleans up after itself.
     let (sender, won) = oneshot::channel();
     let given_up = CancellationToken::new();
@@ -199,7 +196,7 @@ pub async fn win(calls: Inside, wish: Wish) -> Result<Won, Status> {
     let member = calls.lines.member.clone();
     // The member's, so that it is not cut off when the server stops.
     member.streams.spawn(task::boxed(async move {
-        let _shares = (open, share);
+        let _charge = charge;
         let granted = wish.lease == 0;
         let lease = match calls.lease(wish.lease).await {
             Ok(lease) => lease,
@@ -416,14 +413,19 @@ impl Calls for Inside {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let answer = self.lines.kv.range_encoded(self.request(request)).await;
-        message::decode(answer.map_err(told)?.message())
+        let request = self.request(request);
+        let mut memory = super::super::caller::memory(&request);
+        let encoded = self.lines.kv.range_encoded(request).await.map_err(told)?;
+        memory.set(encoded.message().len());
+        // The decoded values point into these bytes, and so keep the charge.
+        let bytes = memory.attach(encoded.bytes.into()).slice(encoded.start..);
+        RangeResponse::decode(bytes).map_err(|error| Status::internal(error.to_string()))
     }
 
     async fn watch(&self, request: WatchCreateRequest) -> Result<Heard, Status> {
         let who: Who = self.extensions.get().cloned().unwrap_or_default();
         let remote = self.extensions.get::<Arc<Remote>>().cloned();
-        let watches = remote.as_ref().map(|it| it.watches.clone());
+        let watches = remote.as_ref().map(|it| it.memory.clone());
         let watches = watches.unwrap_or_default();
         // What it hears is read here, whatever else the client leaves unread.
         let (requests, responses) = self.lines.member.hub.open(None, watches).await?;
@@ -470,7 +472,7 @@ impl Heard {
         let frames = poll_fn(|cx| responses.poll(cx, TOGETHER_BYTES)).await;
         if let Some(remote) = &self.remote {
             // All who hear of a change share it until here, and each has a copy from here on.
-            remote.has_read().await;
+            remote.memory.caught_up(Kind::Responses).await;
         }
         for frame in frames.ok_or(ApiError::Stopped)?? {
             let mut encoded = Joined::default();

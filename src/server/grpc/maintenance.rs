@@ -32,7 +32,7 @@ use crate::machine::Command;
 use crate::machine::Machine;
 use crate::machine::Reply;
 use crate::machine::snapshot::Export;
-use crate::net::Remote;
+use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::AlarmRequest;
 use crate::proto::etcdserverpb::AlarmResponse;
 use crate::proto::etcdserverpb::AlarmType;
@@ -328,8 +328,7 @@ impl Maintenance for Service {
         &self,
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Snapshots>, Status> {
-        let remote = request.extensions().get::<Arc<Remote>>();
-        let sender = Sender::begin(self.member.clone(), remote.cloned()).await?;
+        let sender = Sender::begin(self.member.clone(), caller::memory(&request)).await?;
         let messages = stream::unfold(Some(sender), |sender| async move {
             let mut sender = sender?;
             let message = sender.next().await;
@@ -402,8 +401,7 @@ struct Sender {
     /// Gives it up should the client stand still.
     _patience: AbortOnDropHandle<()>,
     gathered: BytesMut,
-    /// Counts as an answer that the client has not read, with what is held for it.
-    _unread: Option<Bytes>,
+    _memory: Charge,
     /// Nothing more comes out of the export.
     drained: bool,
     remaining: u64,
@@ -414,12 +412,12 @@ struct Sender {
 }
 
 impl Sender {
-    async fn begin(member: Arc<Member>, remote: Option<Arc<Remote>>) -> Result<Sender, Error> {
+    async fn begin(member: Arc<Member>, mut memory: Charge) -> Result<Sender, Error> {
         let (export, version) = {
             let machine = member.node.machine();
             (Export::begin(&machine), machine.storage_version())
         };
-        let unread = remote.map(|remote| remote.owe_with(Bytes::new(), export.held()));
+        memory.set(export.held());
         let export = Arc::new(Mutex::new(export));
         while !read(&member, &export, Export::measure).await? {}
         let remaining = export.lock().total().unwrap_or(0);
@@ -432,7 +430,7 @@ impl Sender {
             _patience: AbortOnDropHandle::new(spawn(give_up_idle(export.clone()))),
             export,
             gathered: BytesMut::new(),
-            _unread: unread,
+            _memory: memory,
             drained: false,
             remaining,
             digest: digest::Context::new(&digest::SHA256),

@@ -54,6 +54,10 @@ use super::member::Member;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::Remote;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
+use crate::net::memory::call_bytes;
 use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::healthpb::health_server::HealthServer;
 use crate::rpc::Encoding;
@@ -118,7 +122,7 @@ impl Grpc {
         let (parts, body) = request.into_parts();
         match method.shape() {
             Shape::Unary => match self.unary(method, parts, body, timeout, &remote).await {
-                Ok((frame, encoding)) => reply(owe(method, &remote, frame, 0), encoding),
+                Ok((frame, encoding, charge)) => reply(Data::from(frame).charged(charge), encoding),
                 Err(status) => refuse(&status),
             },
             // Boxed, so that a unary call does not carry the room for it.
@@ -126,7 +130,7 @@ impl Grpc {
         }
     }
 
-    /// Answers a unary call with one frame, whichever way the call came.
+    /// Answers a unary call with one frame and its memory, whichever way the call came.
     pub async fn unary<B>(
         &self,
         method: Method,
@@ -134,41 +138,49 @@ impl Grpc {
         mut body: B,
         timeout: Option<Duration>,
         remote: &Arc<Remote>,
-    ) -> Result<(Bytes, Encoding), Status>
+    ) -> Result<(Bytes, Encoding, Charge), Status>
     where
         B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Unpin,
     {
         let mut call = self.begin(method, &parts.headers)?;
         parts.extensions.insert(remote.clone());
         let answer = async {
-            remote.has_read().await;
+            let mut charge = remote.memory.open_call(0)?;
+            remote.memory.caught_up(Kind::Responses).await;
             let encoding = Encoding::of(&parts.headers)?;
             let limit = self.member.config.max_receive_bytes();
             let message = message::receive(&mut body, encoding, limit, remote).await?;
             // What else comes is not kept while the call waits.
             drop(body);
-            let share = message::wait(message.len(), remote)?;
+            // These wait for hours, and charge what they keep of their request.
+            let is_lock = matches!(method, Method::Lock | Method::Campaign);
+            if !is_lock {
+                charge.resize(call_bytes(message.len()))?;
+            }
             counted::note_received(method, message.len());
             let ask = Ask {
                 headers: parts.headers,
                 extensions: parts.extensions,
                 message,
-                share,
             };
             let answer = self.unary.answer(method, ask).await?;
+            let length = answer.message().len();
+            if length >= SMALL_BYTES && !is_lock {
+                charge = remote.memory.charge(Kind::Responses);
+                charge.set_urgent();
+                charge.resize(length).map_err(|error| match method {
+                    Method::Put | Method::DeleteRange | Method::Txn => {
+                        Unlisted::AnswerTooLong.into()
+                    }
+                    _ => Status::from(error),
+                })?;
+            }
             let frame = match encoding {
                 Encoding::Identity => message::seal(answer, encoding)?,
                 // Boxed, so that other calls do not carry the room for it.
-                Encoding::Gzip => {
-                    Box::pin(async {
-                        // Many may wait to be packed.
-                        let _unread = owe(method, remote, Bytes::new(), answer.message().len());
-                        message::pack(answer, encoding).await
-                    })
-                    .await?
-                }
+                Encoding::Gzip => Box::pin(message::pack(answer, encoding)).await?,
             };
-            Ok((frame, encoding))
+            Ok((frame, encoding, charge))
         };
         // Pinned here: moved into each arm, it would make the call three times as large.
         let mut answer = pin!(answer);
@@ -180,7 +192,7 @@ impl Grpc {
             None => answer.await,
         };
         match &answered {
-            Ok((frame, _)) => {
+            Ok((frame, ..)) => {
                 call.end(Code::Ok);
                 counted::note_sent(method, frame.len() - message::PREFIX);
             }
@@ -208,7 +220,7 @@ impl Grpc {
         parts.extensions.insert(remote.clone());
         let open = match timeout {
             Some(Duration::ZERO) => Err(deadline_exceeded()),
-            _ => message::open(remote),
+            _ => remote.memory.open_call(0).map_err(Status::from),
         };
         let open = match open {
             Ok(open) => open,
@@ -300,10 +312,12 @@ impl Grpc {
             Err(status) => return status.into_http(),
         };
         // It takes as much as a range of all keys. Who loses the right while it waits for its turn is not let in.
-        let _turn = match method {
-            Method::Snapshot => remote.range(true).await,
-            _ => None,
-        };
+        let mut reserved = remote.memory.charge(Kind::Responses);
+        if method == Method::Snapshot
+            && let Err(error) = reserved.wait(4 << 20).await
+        {
+            return Status::from(error).into_http();
+        }
         let (headers, extensions) = (&parts.headers, &mut parts.extensions);
         let let_in = unary::let_in(&self.member, method, headers, extensions);
         if let Err(refused) = let_in.await {
@@ -342,17 +356,12 @@ impl Grpc {
         let who = parts.extensions.get().cloned().unwrap_or_default();
         let answer = async {
             let request = message::decode(message)?;
-            remote.has_read().await;
+            let memory = remote.memory.charge(Kind::Responses);
             let kv = &self.unary.kv;
-            kv.range_stream(who, request, encoding, remote).await
+            kv.range_stream(who, request, encoding, memory).await
         };
         match answer.await {
-            Ok(messages) => {
-                let remote = remote.clone();
-                // One message may be all of it, if it is sorted.
-                let owe = move |(frame, ahead)| remote.owe_with(frame, ahead);
-                frames(encoding, messages.map(move |frame| frame.map(&owe)))
-            }
+            Ok(messages) => frames(encoding, messages),
             Err(status) => Status::into_http(status),
         }
     }
@@ -372,7 +381,6 @@ impl Grpc {
         let request = tonic::Request::from_parts(metadata, parts.extensions, request);
         let leaders = self.unary.election.observe(request);
         let (member, remote) = (self.member.clone(), remote.clone());
-        let packing = remote.clone();
         frames(
             encoding,
             leaders
@@ -382,25 +390,14 @@ impl Grpc {
                     message::write(&leader)
                 })
                 .then(move |leader| {
-                    let remote = packing.clone();
+                    let mut memory = remote.memory.charge(Kind::Responses);
                     async move {
                         let leader = leader?;
-                        // Many may wait to be packed.
-                        let _ahead = remote.owe_with(Bytes::new(), leader.message().len());
-                        message::pack(leader, encoding).await
+                        memory.set(leader.message().len());
+                        Ok((message::pack(leader, encoding).await?, memory))
                     }
-                })
-                .map(move |frame| frame.map(|frame| remote.owe(frame))),
+                }),
         )
-    }
-}
-
-/// Counts the answer to a call, and `more` bytes that are kept with it, until the client has read it. A transaction
-/// counts as a change even if it only reads, and is never refused then.
-pub fn owe(method: Method, remote: &Arc<Remote>, answer: Bytes, more: usize) -> Bytes {
-    match method {
-        Method::Put | Method::DeleteRange | Method::Txn => remote.owe_change(answer, more),
-        _ => remote.owe_with(answer, more),
     }
 }
 
@@ -416,9 +413,10 @@ fn again(mut parts: Parts, message: &[u8]) -> Request<Full<Bytes>> {
 /// The body of an answer: its messages, each as one frame, and trailers.
 fn frames(
     encoding: Encoding,
-    frames: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+    frames: impl Stream<Item = Result<(Bytes, Charge), Status>> + Send + 'static,
 ) -> Response<Messages> {
-    let frames = frames.map(|frame| frame.map(|frame| Frame::data(frame.into())));
+    let frames = frames
+        .map(|frame| frame.map(|(frame, memory)| Frame::data(Data::from(frame).charged(memory))));
     let frames = frames.chain(stream::once(async { Ok(trailers()) }));
     head::reply(encoding).map(|()| StreamBody::new(frames).boxed_unsync())
 }
@@ -427,7 +425,7 @@ fn deadline_exceeded() -> Status {
     Unlisted::ContextDeadline.into()
 }
 
-fn reply(frame: Bytes, encoding: Encoding) -> Response<Body> {
+fn reply(frame: Data, encoding: Encoding) -> Response<Body> {
     head::reply(encoding).map(|()| Body::Unary(Unary::Message(frame)))
 }
 

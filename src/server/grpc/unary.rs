@@ -29,7 +29,6 @@ use crate::proto::healthpb::health_server::Health;
 use crate::rpc::Encoded;
 use crate::rpc::Method;
 use crate::rpc::message;
-use crate::rpc::pending::Share;
 
 /// What answers unary calls.
 pub struct Services {
@@ -49,8 +48,6 @@ pub struct Ask {
     pub headers: HeaderMap,
     pub extensions: Extensions,
     pub message: Bytes,
-    /// Counts the message, if it is long.
-    pub share: Option<Share>,
 }
 
 impl Services {
@@ -66,11 +63,6 @@ impl Services {
             lock,
             election,
         } = self;
-        let _share = match method {
-            // They wait for hours, and count by themselves what they keep of it.
-            Method::Lock | Method::Campaign => None,
-            _ => ask.share.take(),
-        };
         if method == Method::MemberAdd {
             cluster::check_length(&ask.message)?;
             // As in etcd: what makes no sense is refused before anybody is asked who they are.

@@ -33,7 +33,6 @@ use super::call::Received;
 use super::counted::Messages;
 use crate::auth::Who;
 use crate::error::Error;
-use crate::net::Remote;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchRequest;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -72,10 +71,9 @@ async fn open(
 ) -> Result<Responses, Status> {
     let opened = member.node.arrival();
     let claim = Claim::new(request.headers(), request.extensions());
-    let remote = request.extensions().get::<Arc<Remote>>().cloned();
     let inbound = request.into_body();
-    let watches = inbound.remote.watches.clone();
-    let (requests, responses) = member.hub.open(remote, watches).await?;
+    let account = inbound.remote.memory.clone();
+    let (requests, responses) = member.hub.open(Some(account.clone()), account).await?;
     let watching = Watching {
         member: member.clone(),
         claim,
@@ -317,6 +315,7 @@ mod tests {
     use crate::auth::Caller;
     use crate::machine::Command;
     use crate::mvcc::Event;
+    use crate::net::Remote;
     use crate::proto::etcdserverpb::PutRequest;
     use crate::proto::etcdserverpb::ResponseHeader;
     use crate::proto::etcdserverpb::WatchResponse;

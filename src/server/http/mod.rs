@@ -35,6 +35,7 @@ use super::grpc::Grpc;
 use super::member::Member;
 use crate::net::Remote;
 use crate::net::Service;
+use crate::net::memory::Kind;
 use crate::util::release::VERSION;
 
 /// Which paths a listener has.
@@ -178,10 +179,10 @@ impl Http {
         if let Some(gateway) = gateway.filter(|_| path.starts_with("/v3/")) {
             return gateway::serve(gateway, path, request, remote).await;
         }
-        remote.has_read().await;
+        remote.memory.caught_up(Kind::Responses).await;
         let answer = match self.surface {
             Surface::Client if path.starts_with("/v2/") && self.member.config.enable_v2 => {
-                let request = v2::hear(request).await;
+                let request = v2::hear(request, &remote).await;
                 v2::route(&self.member, request, remote.clone(), &path).await
             }
             Surface::Client if self.member.config.serves_discovery && registry::has(&path) => {
@@ -189,7 +190,7 @@ impl Http {
             }
             surface => self.route_client(&request, &path, surface).await,
         };
-        answer.map(|body| body.owed(&remote))
+        answer.map(|body| body.charged(&remote.memory))
     }
 
     async fn route_client(

@@ -39,7 +39,7 @@ use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::ranges::first_within;
 use crate::rpc::WatchIds;
-use crate::rpc::WatchRoom;
+use crate::rpc::charge_watch;
 use crate::util::metrics;
 
 const COMPACTED: &str = ApiError::Compacted.wire().1;
@@ -94,7 +94,6 @@ pub struct Core {
     identity: ResponseHeader,
     fragment_bytes: usize,
     tip: i64,
-    room: WatchRoom,
     /// Contiguous in memory, because a change is often sent to all watchers.
     watchers: Slab<Watcher>,
     /// The number of watchers with `prev_kv`.
@@ -118,7 +117,6 @@ impl Core {
             identity,
             fragment_bytes,
             tip,
-            room: WatchRoom::default(),
             watchers: Slab::new(),
             prev_kvs: 0,
             streams: HashMap::new(),
@@ -200,7 +198,7 @@ impl Core {
         let Some(of) = self.streams.get_mut(&stream) else {
             return false;
         };
-        let Some(place) = self.room.take(request, &of.outbox.watches) else {
+        let Some(charge) = charge_watch(&of.outbox.watches, request) else {
             self.refuse(stream, &reason(ApiError::TooManyRequests), now);
             return false;
         };
@@ -216,7 +214,7 @@ impl Core {
             ..WatchResponse::default()
         };
         of.outbox.push(Frame::control(header, watch_id, &created));
-        let watcher = Watcher::new(of.outbox.clone(), watch_id, request, who, now, place);
+        let watcher = Watcher::new(of.outbox.clone(), watch_id, request, who, now, charge);
         let progress = watcher.progress;
         of.latest = of.latest.max(watcher.start);
         self.prev_kvs += usize::from(watcher.prev_kv);

@@ -15,7 +15,6 @@ mod watcher;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::task::Poll;
@@ -39,7 +38,9 @@ use crate::error::reason;
 use crate::mvcc::Event;
 use crate::mvcc::Lookup;
 use crate::mvcc::record::LOADED_INLINE;
-use crate::net::Remote;
+use crate::net::memory::Account;
+use crate::net::memory::BUDGET;
+use crate::net::memory::Kind;
 use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchCreateRequest;
@@ -56,8 +57,7 @@ const ITEMS_PER_STEP: usize = 256;
 /// Limits of one slice of history. The number of revisions is etcd's.
 const SLICE_REVISIONS: usize = 1000;
 const SLICE_BYTES: usize = 16 << 20;
-/// Once slow readers have left this much unread, history is read in small slices, so that memory grows slowly.
-const CROWDED_BYTES: usize = 256 << 20;
+/// While memory for events is short, slices are smaller, but not smaller than this.
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
 /// Bytes of previous values that are loaded on a blocking thread. Further ones are loaded during dispatch.
@@ -136,15 +136,14 @@ impl Hub {
         (hub, task)
     }
 
-    /// Opens a stream, and returns its two directions. Responses are charged to the connection `remote`. `watches`
-    /// counts the memory of all watches of the client.
+    /// Opens a stream. Its unread events are charged to `client`, and its watches to `watches`.
     pub async fn open(
         &self,
-        remote: Option<Arc<Remote>>,
-        watches: Arc<AtomicUsize>,
+        client: Option<Arc<Account>>,
+        watches: Arc<Account>,
     ) -> Result<(Requests, Responses), Status> {
         let stream = self.streams.fetch_add(1, Ordering::Relaxed) + 1;
-        let mut outbox = Outbox::new(stream, self.drained.clone(), remote);
+        let mut outbox = Outbox::new(stream, self.drained.clone(), client);
         outbox.watches = watches;
         let outbox = Arc::new(outbox);
         let ended = CancellationToken::new();
@@ -263,7 +262,7 @@ impl HubTask {
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 () = self.tail.wait(), if !self.core.is_idle() => {}
-                () = self.drained.notify.notified() => {}
+                () = self.drained.wait() => {}
                 Ok(()) = self.auth.changed() => self.recheck_permissions(),
                 Some(stream) = self.closed.recv() => self.core.close(stream),
                 Some(command) = self.commands.recv() => {
@@ -388,11 +387,7 @@ impl HubTask {
         let Some(from) = self.core.wanted() else {
             return Ok(false);
         };
-        let bytes = if self.drained.waiting() > CROWDED_BYTES {
-            SMALL_SLICE_BYTES
-        } else {
-            SLICE_BYTES
-        };
+        let bytes = (BUDGET.available(Kind::Events) / 16).clamp(SMALL_SLICE_BYTES, SLICE_BYTES);
         let (tip, revisions) = (self.core.tip(), SLICE_REVISIONS);
         let slice = match self.tail.read_back(from, tip, revisions, bytes).await {
             Err(fault) if fault.is_damage() => {

@@ -1,25 +1,26 @@
 //! The bounded queue between the hub and one watch stream.
 //!
 //! The hub pushes while there is room. Once there is none, the stream's watchers fall behind, and the
-//! stream asks to be fed again when it has sent nearly everything it had. The streams of a client that leaves much unread
-//! on all of them get no history either, and take few requests, until it has read some.
+//! stream asks to be fed again when it has sent nearly everything it had. Queued events are charged to the client's
+//! connection. While the memory budget has no capacity for it, its streams get no history and take few requests.
 
-use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::task::Poll;
 use std::task::Waker;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::frame::Frame;
-use crate::net::Remote;
+use crate::net::memory::Account;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::util::metrics;
 
 /// Responses that may wait, and the bytes they may have. One response is taken whatever its size.
@@ -31,57 +32,60 @@ const LIGHT_BYTES: usize = 64 << 10;
 const _: () = assert!(LIGHT_FRAMES < MOST_FRAMES && LIGHT_BYTES < MOST_BYTES);
 /// What a frame costs beside its bytes.
 const FRAME_OVERHEAD: usize = 128;
-/// Smaller queues do not count against the connection: a stream takes as much memory by itself.
-const COUNTED_BYTES: usize = 16 << 10;
+/// Queues are charged in steps of this size, so that a single small event does not change the charge.
+const CHARGE_STEP_BYTES: usize = 4 << 10;
+/// How often streams that wait for the memory budget are checked again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Streams that have room again.
 #[derive(Default)]
 pub struct Drained {
     /// Their numbers: each outbox adds its own, the hub takes them all.
     streams: Mutex<Streams>,
-    pub notify: Notify,
-    /// Bytes that wait in all outboxes together.
-    waiting: AtomicUsize,
+    notify: Notify,
 }
 
 #[derive(Default)]
 struct Streams {
     drained: Vec<u64>,
-    /// Streams that get no history until their client has read from its other streams.
+    /// Streams that wait for the memory budget, and the time of their next check.
     held: BTreeSet<u64>,
-    /// Those that wait for the same to read their next request.
-    askers: BTreeMap<u64, Waker>,
+    retry: Option<Instant>,
 }
 
 impl Drained {
     pub fn take(&self) -> Vec<u64> {
-        std::mem::take(&mut self.streams.lock().drained)
+        let streams = &mut *self.streams.lock();
+        if streams.retry.take_if(|at| *at <= Instant::now()).is_some() {
+            streams.drained.extend(std::mem::take(&mut streams.held));
+        }
+        std::mem::take(&mut streams.drained)
     }
 
-    /// A client has read: all held streams may try again.
-    fn release(&self) {
+    /// Returns when there may be streams to take. Only the hub holds streams, so none is added during its wait.
+    pub async fn wait(&self) {
+        let retry = self.streams.lock().retry;
+        match retry {
+            Some(at) => drop(tokio::time::timeout_at(at, self.notify.notified()).await),
+            None => self.notify.notified().await,
+        }
+    }
+
+    fn hold(&self, stream: u64) {
         let mut streams = self.streams.lock();
-        let held = std::mem::take(&mut streams.held);
-        streams.drained.extend(held);
-        let askers = std::mem::take(&mut streams.askers);
-        askers.into_values().for_each(Waker::wake);
-        self.notify.notify_one();
-    }
-
-    /// Bytes that wait for streams to be read.
-    pub fn waiting(&self) -> usize {
-        self.waiting.load(Ordering::Relaxed)
+        streams.held.insert(stream);
+        let next = || Instant::now() + RETRY_INTERVAL;
+        streams.retry.get_or_insert_with(next);
     }
 }
 
-#[derive(Default)]
 struct Queue {
     frames: VecDeque<Frame>,
     bytes: usize,
     /// Bytes that were taken last. They count as being sent until the stream asks for more.
     sending: usize,
-    /// Bytes of both that the connection has counted.
-    counted: usize,
+    /// Covers both.
+    charge: Charge,
     reader: Option<Waker>,
     /// Woken when there is room for another answer, to read the client's next request.
     asker: Option<Waker>,
@@ -91,15 +95,18 @@ struct Queue {
     end: End,
 }
 
-#[derive(Default)]
 enum End {
-    #[default]
     Open,
     With(Status),
     Ended,
 }
 
 impl Queue {
+    fn update_charge(&mut self) {
+        let bytes = self.bytes + self.sending;
+        self.charge.set(bytes - bytes % CHARGE_STEP_BYTES);
+    }
+
     fn has_room(&self) -> bool {
         self.frames.len() < MOST_FRAMES && self.bytes < MOST_BYTES
     }
@@ -114,34 +121,32 @@ pub struct Outbox {
     /// The hub puts responses in, the stream takes them out.
     queue: Mutex<Queue>,
     drained: Arc<Drained>,
-    /// Who reads, if that is a client.
-    remote: Option<Arc<Remote>>,
-    /// Bytes that all watches of whoever has asked take.
-    pub watches: Arc<AtomicUsize>,
+    /// Charged for the queue.
+    events: Arc<Account>,
+    /// Charged for the watches.
+    pub watches: Arc<Account>,
 }
 
 impl Outbox {
-    pub fn new(stream: u64, drained: Arc<Drained>, remote: Option<Arc<Remote>>) -> Outbox {
+    /// `client` is the account of the connection that reads the stream, if it is not read inside the member.
+    pub fn new(stream: u64, drained: Arc<Drained>, client: Option<Arc<Account>>) -> Outbox {
+        let events = client.unwrap_or_default();
+        let queue = Queue {
+            frames: VecDeque::new(),
+            bytes: 0,
+            sending: 0,
+            charge: events.charge(Kind::Events),
+            reader: None,
+            asker: None,
+            starved: false,
+            end: End::Open,
+        };
         Outbox {
             stream,
-            queue: Mutex::default(),
+            queue: Mutex::new(queue),
             drained,
-            remote,
-            watches: Arc::default(),
-        }
-    }
-
-    fn count(&self, queue: &mut Queue) {
-        let unread = match queue.bytes + queue.sending {
-            ..COUNTED_BYTES => 0,
-            bytes => bytes,
-        };
-        let counted = std::mem::replace(&mut queue.counted, unread);
-        if counted != unread
-            && let Some(remote) = &self.remote
-            && remote.recount(counted, unread)
-        {
-            self.drained.release();
+            watches: events.clone(),
+            events,
         }
     }
 
@@ -149,10 +154,9 @@ impl Outbox {
         let mut queue = self.queue.lock();
         let bytes = frame.size() + FRAME_OVERHEAD;
         queue.bytes += bytes;
-        self.drained.waiting.fetch_add(bytes, Ordering::Relaxed);
         metrics::PENDING_EVENTS.add(frame.events.as_slice().len() as i64);
         queue.frames.push_back(frame);
-        self.count(&mut queue);
+        queue.update_charge();
         if let Some(reader) = queue.reader.take() {
             reader.wake();
         }
@@ -160,17 +164,14 @@ impl Outbox {
 
     /// Returns true if another response may be queued; if not, the stream reports when it is light.
     pub fn has_room(&self) -> bool {
-        self.check(Queue::has_room)
+        !self.events.is_exhausted(Kind::Events) && self.check(Queue::has_room)
     }
 
     /// Waits until another response may be queued. A client that does not read its answers can make no more requests,
     /// and only few on each stream while too much is unread on all of them.
     pub fn poll_room(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut queue = self.queue.lock();
-        let wait = |streams: &mut Streams| {
-            streams.askers.insert(self.stream, cx.waker().clone());
-        };
-        if queue.is_light() || queue.has_room() && !self.is_held(wait) {
+        if queue.is_light() || queue.has_room() && self.events.has_capacity(Kind::Events) {
             return Poll::Ready(());
         }
         queue.asker = Some(cx.waker().clone());
@@ -179,23 +180,11 @@ impl Outbox {
 
     /// Returns true if nearly everything has been sent, and the client reads; if not, the stream reports when it is so.
     pub fn is_light(&self) -> bool {
-        let hold = |streams: &mut Streams| {
-            streams.held.insert(self.stream);
-        };
-        !self.is_held(hold) && self.check(Queue::is_light)
-    }
-
-    /// Returns true if too much waits for the client on all of its streams. `add` notes who hears when it has read.
-    fn is_held(&self, add: impl FnOnce(&mut Streams)) -> bool {
-        let Some(remote) = &self.remote else {
-            return false;
-        };
-        if !remote.hears_nothing() {
+        if !self.events.has_capacity(Kind::Events) {
+            self.drained.hold(self.stream);
             return false;
         }
-        add(&mut self.drained.streams.lock());
-        // The client may have read just before the stream was added.
-        remote.hears_nothing()
+        self.check(Queue::is_light)
     }
 
     fn check(&self, holds: impl Fn(&Queue) -> bool) -> bool {
@@ -221,9 +210,12 @@ impl Outbox {
         bytes: usize,
     ) -> Poll<Option<Result<Vec<Frame>, Status>>> {
         let mut queue = self.queue.lock();
+        if queue.charge.bytes() > 0 {
+            self.events.note_sent(queue.sending);
+        }
         queue.sending = 0;
         if queue.frames.is_empty() {
-            self.count(&mut queue);
+            queue.update_charge();
             return match std::mem::replace(&mut queue.end, End::Ended) {
                 End::With(status) => Poll::Ready(Some(Err(status))),
                 End::Ended => Poll::Ready(None),
@@ -246,13 +238,12 @@ impl Outbox {
         debug_assert!(freed <= queue.bytes, "{freed} bytes of {}", queue.bytes);
         queue.bytes -= freed;
         queue.sending = freed;
-        self.count(&mut queue);
+        queue.update_charge();
         debug_assert_eq!(
             queue.bytes == 0,
             queue.frames.is_empty(),
             "bytes without a frame"
         );
-        self.drained.waiting.fetch_sub(freed, Ordering::Relaxed);
         metrics::PENDING_EVENTS.sub(events as i64);
         if queue.has_room()
             && let Some(asker) = queue.asker.take()
@@ -271,18 +262,6 @@ impl Outbox {
 impl Drop for Outbox {
     fn drop(&mut self) {
         let queue = self.queue.get_mut();
-        if let Some(remote) = &self.remote
-            && remote.recount(queue.counted, 0)
-        {
-            self.drained.release();
-        }
-        let mut streams = self.drained.streams.lock();
-        streams.held.remove(&self.stream);
-        streams.askers.remove(&self.stream);
-        drop(streams);
-        self.drained
-            .waiting
-            .fetch_sub(queue.bytes, Ordering::Relaxed);
         let events: usize = queue
             .frames
             .iter()
@@ -294,33 +273,32 @@ impl Drop for Outbox {
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
-
     use bytes::Bytes;
 
     use super::super::frame::Events;
     use super::*;
+    use crate::net::memory::tests::accounts;
 
-    /// Streams on each of which a client has a mebibyte unread.
-    fn unread(drained: &Arc<Drained>, remote: &Arc<Remote>) -> Vec<Outbox> {
+    /// Opens streams of a client, and queues one mebibyte on each.
+    fn unread(drained: &Arc<Drained>, client: &Arc<Account>, streams: u64) -> Vec<Outbox> {
         let event = Bytes::from(vec![7; 1 << 20]);
         let full = |stream| {
-            let outbox = Outbox::new(stream, drained.clone(), Some(remote.clone()));
+            let outbox = Outbox::new(stream, drained.clone(), Some(client.clone()));
             let events = Events::One(event.clone());
             outbox.push(Frame::events(Bytes::new(), 1, events));
             outbox
         };
-        (1..1000).map(full).collect()
+        (1..=streams).map(full).collect()
     }
 
-    #[test]
-    fn a_client_that_reads_nothing_is_told_nothing_old() {
-        let remote = Remote::new("127.0.0.1:1".into());
-        let drained = Arc::<Drained>::default();
-        let last = Outbox::new(0, drained.clone(), Some(remote.clone()));
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_does_not_read_gets_no_history() {
+        let ([client], drained) = (accounts(16 << 30), Arc::<Drained>::default());
+        let last = Outbox::new(0, drained.clone(), Some(client.clone()));
         assert!(last.is_light());
-        let others = unread(&drained, &remote);
+        let others = unread(&drained, &client, 1000);
         assert!(!last.is_light());
+        assert!(last.has_room(), "it still gets new events");
         let mut context = Context::from_waker(Waker::noop());
         let mut read = || {
             for outbox in &others {
@@ -331,43 +309,34 @@ mod tests {
         assert!(!last.is_light(), "all of it may still be here");
         assert!(drained.take().is_empty());
         read();
-        assert_eq!(drained.take(), [0]);
-        assert!(last.is_light());
-
-        let others = unread(&drained, &remote);
-        assert!(!last.is_light());
-        drop(others);
+        drained.wait().await;
         assert_eq!(drained.take(), [0]);
         assert!(last.is_light());
     }
 
-    #[tokio::test]
-    async fn a_client_that_reads_nothing_makes_few_requests() {
-        let remote = Remote::new("127.0.0.1:1".into());
-        let drained = Arc::<Drained>::default();
-        let outbox = Outbox::new(0, drained.clone(), Some(remote.clone()));
-        let outbox = Arc::new(outbox);
-        let ask = || {
-            let outbox = outbox.clone();
-            tokio::spawn(async move {
-                poll_fn(|cx| outbox.poll_room(cx)).await;
-                outbox.push(Frame::events(Bytes::new(), 1, Events::None));
-            })
-        };
-        let others = unread(&drained, &remote);
-        for _ in 0..LIGHT_FRAMES {
-            ask().await.expect("no panic");
-        }
-        let waiting = ask();
-        tokio::task::yield_now().await;
-        assert!(!waiting.is_finished());
-        let _ = outbox.poll(&mut Context::from_waker(Waker::noop()), 0);
-        waiting.await.expect("no panic");
+    #[test]
+    fn an_exhausted_budget_stops_new_events_only_for_clients_with_unread_ones() {
+        let ([slow, other], drained) = (accounts(100 << 20), Arc::<Drained>::default());
+        let outbox = |client: &Arc<Account>| Outbox::new(0, drained.clone(), Some(client.clone()));
+        let queues = unread(&drained, &slow, 11);
+        assert!(!outbox(&slow).has_room());
+        assert!(outbox(&other).has_room() && !outbox(&other).is_light());
+        drop(queues);
+        assert!(outbox(&slow).has_room() && outbox(&other).is_light());
+    }
 
-        let waiting = ask();
-        tokio::task::yield_now().await;
-        assert!(!waiting.is_finished());
-        drop(others);
-        waiting.await.expect("no panic");
+    #[test]
+    fn a_client_that_does_not_read_can_send_few_requests() {
+        let ([client], drained) = (accounts(16 << 30), Arc::<Drained>::default());
+        let outbox = Outbox::new(0, drained.clone(), Some(client.clone()));
+        let mut context = Context::from_waker(Waker::noop());
+        let _others = unread(&drained, &client, 1000);
+        for _ in 0..LIGHT_FRAMES {
+            assert!(outbox.poll_room(&mut context).is_ready());
+            outbox.push(Frame::events(Bytes::new(), 1, Events::None));
+        }
+        assert!(outbox.poll_room(&mut context).is_pending());
+        let _ = outbox.poll(&mut context, 0);
+        assert!(outbox.poll_room(&mut context).is_ready());
     }
 }

@@ -12,10 +12,10 @@ use super::outbox::Outbox;
 use crate::auth::Who;
 use crate::mvcc::Event;
 use crate::mvcc::EventType;
+use crate::net::memory::Charge;
 use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
-use crate::rpc::WatchPlace;
 use crate::util::metrics;
 
 /// Where a watcher is listed.
@@ -50,7 +50,7 @@ pub struct Watcher {
     pub progress: bool,
     /// Had events since the last tick.
     pub busy: bool,
-    _place: WatchPlace,
+    _charge: Charge,
 }
 
 /// The key range of a watch request. An empty key stands for the lowest key.
@@ -69,7 +69,7 @@ impl Watcher {
         request: &WatchCreateRequest,
         who: Option<Arc<Who>>,
         now: i64,
-        place: WatchPlace,
+        charge: Charge,
     ) -> Watcher {
         let filters = |kind: FilterType| request.filters.contains(&(kind as i32));
         Watcher {
@@ -90,7 +90,7 @@ impl Watcher {
             fragment: request.fragment,
             progress: request.progress_notify,
             busy: false,
-            _place: place,
+            _charge: charge,
         }
     }
 

@@ -142,9 +142,9 @@ async fn watch_over_the_limit_is_rejected_in_request_order() {
         watchers.request(RequestUnion::CreateRequest(request));
     };
     create(&mut watchers);
-    let (room, own) = (watchers.hub.room.clone(), watchers.remote.watches.clone());
+    let own = watchers.remote.memory.clone();
     let request = WatchCreateRequest::default();
-    let taken: Vec<_> = std::iter::from_fn(|| room.take(&request, &own)).collect();
+    let taken: Vec<_> = std::iter::from_fn(|| charge_watch(&own, &request)).collect();
     create(&mut watchers);
     assert!(watchers.received().is_empty() && !watchers.takes_requests());
     let created = WatchResponse {

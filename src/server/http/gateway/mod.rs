@@ -34,6 +34,8 @@ use super::answer;
 use crate::error::Unlisted;
 use crate::net;
 use crate::net::Remote;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::proto::json;
 use crate::proto::json::Escape;
 use crate::proto::json::Type;
@@ -44,16 +46,14 @@ use crate::rpc::Shape;
 use crate::rpc::message;
 use crate::rpc::paths;
 use crate::rpc::paths::Route;
-use crate::rpc::pending::Share;
 use crate::server::body::Body;
+use crate::server::data::Data;
 use crate::server::grpc::Grpc;
-use crate::server::grpc::owe;
 use crate::server::member::Member;
 use crate::util::turns::blocking_if;
 
 pub use self::stream::Answers;
 pub use self::stream::Written;
-use crate::rpc::pending::Pending;
 
 /// The body of a request, from wherever it comes.
 pub type Input = UnsyncBoxBody<Bytes, Failure>;
@@ -69,7 +69,6 @@ pub struct Gateway {
     member: Arc<Member>,
     grpc: Arc<Grpc>,
     sockets: Arc<Semaphore>,
-    pending: Pending,
 }
 
 /// Answers a request whose path begins with `/v3/`.
@@ -94,7 +93,6 @@ impl Gateway {
             sockets: Arc::new(Semaphore::new(
                 MOST_SOCKETS.min(net::places() / net::UPGRADED_SHARE),
             )),
-            pending: Pending::default(),
         }
     }
 
@@ -123,7 +121,8 @@ impl Gateway {
     ) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
         let (parts, timeout) = metadata::translate(parts, route.method)?;
-        let values = Values::new(body, self.member.config.max_receive_bytes(), self.share());
+        let charge = remote.memory.charge(Kind::Requests);
+        let values = Values::new(body, self.member.config.max_receive_bytes(), charge);
         if route.method.shape() != Shape::Unary {
             // Boxed, so that a unary call does not carry the room for it.
             return Box::pin(stream::call(self, route, parts, values, timeout, remote)).await;
@@ -132,21 +131,20 @@ impl Gateway {
         let called = self
             .grpc
             .unary(route.method, parts, Full::new(frame), timeout, remote);
-        let (frame, _) = called.await?;
-        // Many may wait to be written.
-        let frame = owe(route.method, remote, frame, 0);
+        let (frame, _, charge) = called.await?;
         let text = write(route.gives, frame.slice(message::PREFIX..)).await?;
-        Ok(reply(owe(route.method, remote, text.into(), 0)))
+        let text = Data::from(Bytes::from(text)).charged(charge);
+        Ok(reply(Bytes::new()).map(|_| Body::Text(Some(text))))
     }
 
-    /// Calls a method with a message that did not come as JSON.
+    /// Calls a method with a message that did not come as JSON. The charge covers the response.
     pub async fn ask<Q, A>(
         &self,
         method: Method,
         parts: Parts,
         request: &Q,
         remote: &Arc<Remote>,
-    ) -> Result<A, Status>
+    ) -> Result<(A, Charge), Status>
     where
         Q: prost::Message,
         A: prost::Message + Default,
@@ -154,9 +152,10 @@ impl Gateway {
         let (parts, timeout) = metadata::translate(parts, method)?;
         let body = Full::new(message::encode(request, Encoding::Identity)?);
         let called = self.grpc.unary(method, parts, body, timeout, remote);
-        let (frame, _) = called.await?;
+        let (frame, _, charge) = called.await?;
         let answer = A::decode(frame.slice(message::PREFIX..));
-        answer.map_err(|error| Status::internal(error.to_string()))
+        let answer = answer.map_err(|error| Status::internal(error.to_string()))?;
+        Ok((answer, charge))
     }
 
     /// The same for a method that answers with a stream.
@@ -171,11 +170,6 @@ impl Gateway {
         let body = Full::new(message::encode(request, Encoding::Identity)?);
         let called = self.grpc.stream(method, parts, body, timeout, remote);
         stream::answers(called.await)
-    }
-
-    /// Counts what is kept of a request while it comes.
-    pub fn share(&self) -> Share {
-        self.pending.share()
     }
 
     /// Bytes that a request may have.

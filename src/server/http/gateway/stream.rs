@@ -87,7 +87,7 @@ pub async fn call(
             };
             let response = respond(lines).await;
             match remote {
-                Some(remote) => response.map(|body| body.owed(remote)),
+                Some(remote) => response.map(|body| body.charged(&remote.memory)),
                 None => response,
             }
         }
@@ -280,7 +280,10 @@ impl<T: Send + 'static> Written<T> {
                 let mut messages: Vec<Bytes> = std::iter::from_fn(|| self.answers.take()).collect();
                 let bytes: usize = messages.iter().map(Bytes::len).sum();
                 if let Some(remote) = &self.remote {
-                    messages = remote.owe_parts(messages);
+                    messages = messages
+                        .into_iter()
+                        .map(|it| remote.memory.unsent(it))
+                        .collect();
                 }
                 let writing = blocking_if(bytes >= LARGE_BYTES, move || write(&messages));
                 self.writing.insert(boxed(writing))
@@ -337,9 +340,8 @@ impl http_body::Body for Lines {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
-
     use super::*;
+    use crate::net::memory::Kind;
 
     /// A message of `size` bytes that has come.
     fn come(size: usize) -> Answers {
@@ -371,8 +373,8 @@ mod tests {
             let next = poll_fn(|cx| written.poll_next(cx, |messages| Ok(messages.to_vec())));
             held.push(next.await.expect("a message").expect("its bytes"));
         }
-        assert!(remote.has_read().now_or_never().is_none());
+        assert_eq!(remote.memory.used(Kind::Responses), 160 << 20);
         drop(held);
-        assert!(remote.has_read().now_or_never().is_some());
+        assert_eq!(remote.memory.used(Kind::Responses), 0);
     }
 }

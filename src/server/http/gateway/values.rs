@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::Input;
 use super::within;
+use crate::net::memory::Charge;
 use crate::proto::json::Extent;
-use crate::rpc::pending::Share;
 
 /// Text for each byte of the longest message. Base64 takes a third more, and short fields some times as much.
 const TEXT_PER_BYTE: usize = 4;
@@ -33,12 +33,12 @@ pub struct Values {
     /// Bytes of a value that is too long.
     dropped: usize,
     longest: usize,
-    share: Share,
+    charge: Charge,
 }
 
 impl Values {
     /// `longest` is that of a message.
-    pub fn new(body: Input, longest: usize, share: Share) -> Values {
+    pub fn new(body: Input, longest: usize, charge: Charge) -> Values {
         Values {
             body,
             ended: false,
@@ -47,7 +47,7 @@ impl Values {
             extent: Extent::default(),
             dropped: 0,
             longest,
-            share,
+            charge,
         }
     }
 
@@ -78,7 +78,7 @@ impl Values {
                 Some(Ok(frame)) => {
                     let data = frame.into_data().unwrap_or_default();
                     self.text.extend_from_slice(&data);
-                    self.share.keep(self.text.len())?;
+                    self.charge.resize(self.text.len())?;
                 }
                 Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error)))),
                 None => self.ended = true,
@@ -98,6 +98,11 @@ impl Values {
     /// Takes the value that ends `end` bytes behind what was seen.
     fn take(&mut self, end: usize) -> Result<Bytes, Status> {
         let value = self.text.split_to(self.seen + end).freeze();
+        // A short rest would keep the whole buffer.
+        if self.text.len() < value.len() {
+            self.text = BytesMut::from(&self.text[..]);
+        }
+        self.charge.set(self.text.len());
         self.seen = 0;
         self.extent = Extent::default();
         match std::mem::take(&mut self.dropped) {
@@ -115,7 +120,8 @@ impl Values {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rpc::pending::Pending;
+    use crate::net::memory::Kind;
+    use crate::net::memory::tests::accounts;
     use futures_util::FutureExt;
     use futures_util::stream;
     use http_body::Frame;
@@ -125,7 +131,8 @@ mod tests {
     fn values(pieces: Vec<Bytes>, longest: usize) -> Vec<Result<Bytes, String>> {
         let frames = pieces.into_iter().map(|piece| Ok(Frame::data(piece)));
         let body = StreamBody::new(stream::iter(frames)).boxed_unsync();
-        let mut values = Values::new(body, longest, Pending::default().share());
+        let [account] = accounts(1 << 30);
+        let mut values = Values::new(body, longest, account.charge(Kind::Requests));
         let next = || {
             let next = poll_fn(|cx| values.poll_next(cx)).now_or_never();
             let next = next.expect("all of the body is there");

@@ -38,8 +38,7 @@ use super::super::error;
 use super::super::origins::origin_allowed;
 use super::Gateway;
 use crate::net::Remote;
-use crate::rpc::message;
-use crate::rpc::pending::Share;
+use crate::net::memory::Kind;
 use crate::server::body::Body;
 use crate::util::task::boxed;
 
@@ -111,6 +110,7 @@ pub fn accept(
         };
         tokio::select! {
             () = serve => {}
+            () = remote.memory.stalled() => {}
             () = stop.cancelled() => {}
         }
         drop(place);
@@ -194,6 +194,7 @@ async fn serve(
             for line in String::from_utf8_lossy(&text).lines() {
                 // If the client is gone, `read` ends.
                 let _ = output.send(Message::text(line)).await;
+                remote.memory.note_sent(line.len());
             }
         }
         CloseCode::Normal
@@ -228,28 +229,12 @@ async fn read(
         }
         let mut payload = Vec::from(message.into_data());
         payload.push(b'\n');
-        let mut share = message::share(remote);
-        if share.keep(payload.len()).is_err() {
+        let Ok(charge) = remote.memory.try_charge(Kind::Requests, payload.len()) else {
             return CloseCode::Size;
-        }
-        let waiting = Bytes::from_owner(Waiting {
-            payload,
-            _share: share,
-        });
+        };
+        let waiting = charge.attach(payload.into());
         // The call may not need any more messages.
         let _ = texts.send(waiting).await;
-    }
-}
-
-/// A message that the call has not read yet. It counts towards the memory for unfinished requests.
-struct Waiting {
-    payload: Vec<u8>,
-    _share: Share,
-}
-
-impl AsRef<[u8]> for Waiting {
-    fn as_ref(&self) -> &[u8] {
-        &self.payload
     }
 }
 

@@ -32,6 +32,8 @@ use super::gateway::within;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::Remote;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
@@ -45,6 +47,7 @@ use crate::proto::etcdserverpb::response_op::Response as Done;
 use crate::proto::mvccpb::KeyValue;
 use crate::rpc::Method;
 use crate::server::body::Body;
+use crate::server::data::Data;
 use crate::util::go;
 
 /// What a value is, as far as anybody knows here.
@@ -58,7 +61,7 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    async fn call<Q, A>(&self, method: Method, request: &Q) -> Result<A, Status>
+    async fn call<Q, A>(&self, method: Method, request: &Q) -> Result<(A, Charge), Status>
     where
         Q: prost::Message,
         A: prost::Message + Default,
@@ -102,7 +105,7 @@ async fn get(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, Statu
         revision: asked.revision,
         ..Default::default()
     };
-    let found: RangeResponse = client.call(Method::Range, &request).await?;
+    let (found, charge): (RangeResponse, _) = client.call(Method::Range, &request).await?;
     let pair = found.kvs.into_iter().next();
     let revision = pair.as_ref().map_or(0, |pair| pair.mod_revision);
     if let Some(failed) = asked.conditions.iter().find(|it| !it.holds(revision)) {
@@ -115,11 +118,8 @@ async fn get(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, Statu
     let Some(pair) = pair else {
         return Err(Unlisted::KeyAbsent.into());
     };
-    let mut response = answer(
-        StatusCode::OK,
-        OCTETS,
-        client.remote.owe(pair.value.clone()),
-    );
+    let value = Data::from(pair.value.clone()).charged(charge);
+    let mut response = answer(StatusCode::OK, OCTETS, "").map(|_| Body::Text(Some(value)));
     describe(&mut response, &pair, found.header);
     Ok(response)
 }
@@ -158,7 +158,7 @@ async fn put(client: &Client<'_>, asked: &Asked, body: Incoming) -> Result<Respo
     if asked.prefix {
         return Err(Unlisted::ValueForPrefix.into());
     }
-    let value = receive(body, client.gateway).await?;
+    let value = receive(body, client).await?;
     let request = PutRequest {
         key: asked.key.clone(),
         value: value.into(),
@@ -173,10 +173,11 @@ async fn put(client: &Client<'_>, asked: &Asked, body: Incoming) -> Result<Respo
 }
 
 /// Reads a value. One that is too long is taken for a while and dropped, so that its sender gets to hear why.
-async fn receive(mut body: Incoming, gateway: &Gateway) -> Result<Bytes, Status> {
+async fn receive(mut body: Incoming, client: &Client<'_>) -> Result<Bytes, Status> {
     /// How many times the longest value is read in all. Most who send more are done by then; others are cut off.
     const MOST_TIMES_LONGEST: usize = 16;
-    let (longest, mut share) = (gateway.longest_request(), gateway.share());
+    let longest = client.gateway.longest_request();
+    let mut charge = client.remote.memory.charge(Kind::Requests);
     let gather = async {
         let (mut value, mut dropped) = (BytesMut::new(), 0);
         while dropped <= longest * MOST_TIMES_LONGEST
@@ -188,7 +189,7 @@ async fn receive(mut body: Incoming, gateway: &Gateway) -> Result<Bytes, Status>
                 dropped += value.len();
                 value.clear();
             }
-            share.keep(value.len())?;
+            charge.resize(value.len())?;
         }
         match dropped {
             0 => Ok(value.freeze()),
@@ -244,7 +245,7 @@ async fn change(
         success: operations(operation),
         failure: operations(Operation::RequestRange(look)),
     };
-    let done: TxnResponse = client.call(Method::Txn, &request).await?;
+    let (done, _): (TxnResponse, _) = client.call(Method::Txn, &request).await?;
     let revision = done.header.map_or(0, |header| header.revision);
     let first = done.responses.into_iter().next();
     Ok(match first.and_then(|first| first.response) {

@@ -1,5 +1,6 @@
 //! Keys with a prefix, page by page, and how a key looks in JSON.
 
+use bytes::Bytes;
 use http::Response;
 use http::StatusCode;
 use tonic::Status;
@@ -15,6 +16,7 @@ use crate::proto::json::Json;
 use crate::proto::mvccpb::KeyValue;
 use crate::rpc::Method;
 use crate::server::body::Body;
+use crate::server::data::Data;
 use crate::util::go;
 use crate::util::turns::blocking;
 
@@ -31,7 +33,7 @@ pub async fn get(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, S
         limit: asked.limit,
         ..Default::default()
     };
-    let found: RangeResponse = client.call(Method::Range, &request).await?;
+    let (found, charge): (RangeResponse, _) = client.call(Method::Range, &request).await?;
     let read_at = found.header.map_or(0, |header| header.revision);
     let revision = match asked.revision {
         0 => read_at,
@@ -43,7 +45,8 @@ pub async fn get(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, S
     });
     // A page can be long, and writing it must not hold up others.
     let text = blocking(move || write(&found.kvs, revision, next)).await;
-    Ok(answer(StatusCode::OK, JSON, client.remote.owe(text.into())))
+    let text = Data::from(Bytes::from(text)).charged(charge);
+    Ok(answer(StatusCode::OK, JSON, "").map(|_| Body::Text(Some(text))))
 }
 
 fn write(pairs: &[KeyValue], revision: i64, next: Option<String>) -> String {

@@ -39,9 +39,9 @@ use crate::error::Error;
 use crate::machine::Command;
 use crate::machine::Reply;
 use crate::net::Remote;
+use crate::net::memory::Kind;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
-use crate::rpc::pending::Pending;
 use crate::server::body::Body;
 use crate::server::caller::Claim;
 use crate::server::dial::CLUSTER_ID;
@@ -50,25 +50,21 @@ use crate::v2::Code;
 use crate::v2::Refusal;
 
 use std::sync::Arc;
-use std::sync::LazyLock;
 
 const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 
 /// Go's size limit for a form body.
 const MAX_FORM_BYTES: usize = 10 << 20;
 
-/// The memory budget for request bodies that are still arriving.
-static BODIES: LazyLock<Pending> = LazyLock::new(Pending::default);
-
 /// A request with its complete body. The body is `None` for GET and HEAD, or if it could not be read.
 pub type BufferedRequest = Request<Option<Bytes>>;
 
 /// Reads the body of a request. This can take a minute, so permissions are checked afterwards.
-pub async fn hear(request: Request<Incoming>) -> BufferedRequest {
+pub async fn hear(request: Request<Incoming>, remote: &Remote) -> BufferedRequest {
     let (head, body) = request.into_parts();
     let body = match head.method {
         Method::GET | Method::HEAD => None,
-        _ => read_body(body).await,
+        _ => read_body(body, remote).await,
     };
     Request::from_parts(head, body)
 }
@@ -80,6 +76,8 @@ pub async fn route(
     remote: Arc<Remote>,
     path: &str,
 ) -> Response<Body> {
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    let mut memory = remote.memory.charge(Kind::Responses);
     request.extensions_mut().insert(remote);
     let rest = path.strip_prefix("/v2/").unwrap_or_default();
     let (page, rest) = rest.split_once('/').unwrap_or((rest, ""));
@@ -104,6 +102,11 @@ pub async fn route(
         "auth" => auth::serve(member, request, rest).await,
         _ => return not_found(),
     };
+    // A response has at most one value, or is a listing that is written while it is sent.
+    let size = http_body::Body::size_hint(response.body()).lower() as usize;
+    if is_read && let Err(error) = memory.reserve(size, size) {
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());
+    }
     let id = format!("{:x}", member.identity().cluster_id);
     let id = HeaderValue::try_from(id).expect("hex digits make a header value");
     response.headers_mut().insert(CLUSTER_ID, id);
@@ -142,15 +145,15 @@ fn no_credentials() -> Response<Body> {
     error_response(StatusCode::UNAUTHORIZED, "Insufficient credentials")
 }
 
-/// Reads a whole body. Returns `None` if it exceeds the form limit, arrives too slowly, or the memory budget for bodies
+/// Reads a whole body. Returns `None` if it exceeds the form limit, arrives too slowly, or the memory budget for requests
 /// is exhausted.
-pub async fn read_body(mut body: Incoming) -> Option<Bytes> {
-    let (mut bytes, mut share) = (BytesMut::new(), BODIES.share());
+pub async fn read_body(mut body: Incoming, remote: &Remote) -> Option<Bytes> {
+    let (mut bytes, mut charge) = (BytesMut::new(), remote.memory.charge(Kind::Requests));
     let read = async {
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| Status::from_error(error.into()))?;
             bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
-            share.keep(bytes.len())?;
+            charge.resize(bytes.len())?;
             if bytes.len() > MAX_FORM_BYTES {
                 return Err(ApiError::RequestTooLarge.into());
             }
@@ -158,7 +161,7 @@ pub async fn read_body(mut body: Incoming) -> Option<Bytes> {
         Ok(())
     };
     gateway::within(read).await.ok()?;
-    Some(bytes.freeze())
+    Some(charge.attach(bytes.freeze()))
 }
 
 /// Proposes a write to the v2 store and waits until it is applied.

@@ -70,7 +70,7 @@ pub async fn serve(
     request: Request<Incoming>,
     remote: Arc<Remote>,
 ) -> Response<Body> {
-    let mut request = hear(request).await;
+    let mut request = hear(request, &remote).await;
     let path = request.uri().path().to_string();
     if path == "/new" {
         return create(member, &request, &remote).await;

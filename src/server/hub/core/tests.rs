@@ -9,6 +9,8 @@ use prost::Message;
 use super::super::super::data::Joined;
 use super::super::outbox::Drained;
 use super::*;
+use crate::net::memory::Account;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::mvccpb::KeyValue;
 
@@ -24,7 +26,8 @@ struct Bench {
 impl Bench {
     fn new() -> Bench {
         let drained = Arc::new(Drained::default());
-        let outbox = Arc::new(Outbox::new(1, drained.clone(), None));
+        let [client] = crate::net::memory::tests::accounts(16 << 30);
+        let outbox = Arc::new(Outbox::new(1, drained.clone(), Some(client)));
         let mut core = Core::new(ResponseHeader::default(), 1 << 20, 1);
         core.open(1, outbox.clone());
         Bench {
@@ -456,10 +459,10 @@ fn refused_creates_take_no_id() {
 #[test]
 fn a_watch_that_there_is_no_room_for_is_refused() {
     let mut bench = Bench::new();
-    let (room, own) = (bench.core.room.clone(), bench.outbox.watches.clone());
+    let own = bench.outbox.watches.clone();
     let places = |length: usize| {
         let request = Bench::request(&"k".repeat(length), 0);
-        std::iter::from_fn(|| room.take(&request, &own)).collect::<Vec<_>>()
+        std::iter::from_fn(|| charge_watch(&own, &request)).collect::<Vec<_>>()
     };
     let taken = [places(1 << 20), places(0)];
     bench.create("a", 0);
@@ -622,8 +625,13 @@ fn filters_drop_kinds_of_events() {
 #[test]
 fn ten_thousand_watches_leave_nothing_behind() {
     let mut bench = Bench::new();
+    let client = Arc::<Account>::default();
     for stream in 2..102 {
-        let outbox = Arc::new(Outbox::new(stream, bench.drained.clone(), None));
+        let outbox = Arc::new(Outbox::new(
+            stream,
+            bench.drained.clone(),
+            Some(client.clone()),
+        ));
         bench.core.open(stream, outbox);
         for key in 0..100 {
             let request = Bench::request(&format!("k{key}"), key % 3);
@@ -637,5 +645,8 @@ fn ten_thousand_watches_leave_nothing_behind() {
     assert!(bench.core.watchers.is_empty() && bench.core.behind.iter().all(Backlog::is_empty));
     assert_eq!(bench.core.matching.len(), 0);
     assert_eq!(bench.core.streams.len(), 1);
-    assert_eq!(bench.drained.waiting(), 0);
+    assert_eq!(
+        [Kind::Watches, Kind::Events].map(|it| client.used(it)),
+        [0, 0]
+    );
 }

@@ -1,0 +1,144 @@
+//! Derives the capacity of the budget from `--memory-limit` and the measured size of the process.
+//!
+//! The index, leases, the storage engine and the buffers of connections are not charged. They are measured instead: they
+//! are the part of the resident memory that no charge explains.
+
+use std::fs::read_to_string;
+use std::path::Path;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use mimalloc as _;
+use tracing::warn;
+
+use super::BUDGET;
+use super::TABLE;
+use crate::util::metrics;
+use crate::util::turns::blocking;
+
+const INTERVAL: Duration = Duration::from_millis(100);
+
+#[expect(unsafe_code, reason = "the crate mimalloc has no wrapper for it")]
+unsafe extern "C" {
+    /// Returns free pages to the kernel. Otherwise an idle process keeps them.
+    safe fn mi_collect(force: bool);
+}
+
+/// Sets the limit of this process in bytes, and returns it. 0 means three quarters of the memory that it may use.
+pub fn set_limit(bytes: u64) -> usize {
+    let bytes = match bytes {
+        0 => installed(Path::new("/")).map_or(u64::MAX, |bytes| bytes / 4 * 3),
+        bytes => bytes,
+    };
+    let limit = usize::try_from(bytes).unwrap_or(usize::MAX);
+    BUDGET.limit.store(limit, SeqCst);
+    BUDGET.capacity.store(capacity(limit, resident()), SeqCst);
+    limit
+}
+
+/// The lowest limit of the process's cgroup and its parents, or the memory of the machine if that is less.
+fn installed(root: &Path) -> Option<u64> {
+    let read = |path: &Path| read_to_string(root.join(path)).unwrap_or_default();
+    let mut limits = Vec::from_iter(field(&read("proc/meminfo".as_ref()), "MemTotal:"));
+    for line in read("proc/self/cgroup".as_ref()).lines() {
+        let (mount, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("sys/fs/cgroup", "memory.max", group),
+            [_, "memory", group] => ("sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+            _ => continue,
+        };
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            let limit = read(&Path::new(mount).join(group).join(file));
+            limits.extend(limit.trim().parse::<u64>());
+        }
+    }
+    limits.into_iter().min()
+}
+
+/// A size in bytes from a file in `/proc`, which lists it in KiB.
+fn field(text: &str, name: &str) -> Option<u64> {
+    let kib = text.split_once(name)?.1.split_whitespace().next()?;
+    Some(kib.parse::<u64>().ok()? << 10)
+}
+
+/// `statm` would need the page size, and rustix crashes under valgrind when it reads that.
+fn resident() -> usize {
+    let status = read_to_string("/proc/self/status").unwrap_or_default();
+    field(&status, "VmRSS:").unwrap_or(0) as usize
+}
+
+/// A fifth of the limit stays free for the allocator, and for growth between two measurements. Clients always get a
+/// sixteenth, so that an operator can still read and delete data.
+fn capacity(limit: usize, data: usize) -> usize {
+    (limit / 5 * 4).saturating_sub(data).max(limit / 16)
+}
+
+/// Keeps the capacity up to date, and never returns. `limit_caches` sets the caches to a percentage of their configured
+/// size, and returns the bytes that this has freed.
+pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
+    let limit = BUDGET.limit.load(SeqCst);
+    let used = |pool: &super::Pool| pool.used.load(SeqCst);
+    let gauges = TABLE.map(|(name, ..)| metrics::BUDGETS.with_label_values(&[name]));
+    metrics::MEMORY_LIMIT.set(i64::try_from(limit).unwrap_or(i64::MAX));
+    let (mut data, mut cache_percent) = (0_usize, 100);
+    loop {
+        let mut size = resident();
+        let mut is_short = size > limit / 5 * 4;
+        for (pool, gauge) in BUDGET.pools.iter().zip(&gauges) {
+            is_short |= pool.was_short.swap(false, SeqCst);
+            gauge.set(used(pool) as f64);
+        }
+        if is_short || cache_percent < 100 {
+            // Caches shrink within a second, and grow back within ten.
+            cache_percent = match is_short {
+                true => cache_percent / 2,
+                false => cache_percent + 1,
+            };
+            data = data.saturating_sub(limit_caches(cache_percent));
+        }
+        if is_short || size > limit / 2 {
+            blocking(|| mi_collect(true)).await;
+            size = resident();
+        }
+        // Reserved memory may not be resident yet, so the measurement only gives a range for the size of the data.
+        let charged: usize = BUDGET.pools.iter().map(used).sum();
+        data = data.clamp(size.saturating_sub(charged), size);
+        BUDGET.capacity.store(capacity(limit, data), SeqCst);
+        for pool in &BUDGET.pools {
+            pool.released.notify_waiters();
+        }
+        let is_full = size > limit / 20 * 19;
+        let was_full = BUDGET.is_full.swap(is_full, SeqCst);
+        if is_full && !was_full {
+            warn!(
+                "resident-bytes" = size,
+                "memory-limit" = limit,
+                "memory limit nearly reached: rejecting writes; delete keys and compact, or raise --memory-limit"
+            );
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_cgroups_and_machine_applies() {
+        let root = std::env::temp_dir().join(format!("kv-cgroup-{}", std::process::id()));
+        let write = |path: &str, text: &str| {
+            let path = root.join(path);
+            std::fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+            std::fs::write(path, text).expect("a file");
+            installed(&root)
+        };
+        assert_eq!(write("proc/self/cgroup", "4:memory:/c\n0::/a/b\n"), None);
+        assert_eq!(write("proc/meminfo", "MemTotal:   8 kB\n"), Some(8192));
+        assert_eq!(write("sys/fs/cgroup/a/b/memory.max", "max\n"), Some(8192));
+        assert_eq!(write("sys/fs/cgroup/a/memory.max", "5000\n"), Some(5000));
+        // In a container, the root of the mount is the container's own group.
+        let version_1 = "sys/fs/cgroup/memory/memory.limit_in_bytes";
+        assert_eq!(write(version_1, "4000\n"), Some(4000));
+        std::fs::remove_dir_all(root).expect("removed");
+    }
+}

@@ -1,0 +1,469 @@
+//! The memory budget: one limit for everything that clients can make this process hold.
+//!
+//! The capacity is what `--memory-limit` leaves beside the data (`limit.rs`). Each [`Kind`] has a fixed share of it, so
+//! a call that waits for one kind never blocks another kind:
+//!
+//! | kind | what is charged, and until when | share | beyond it |
+//! |---|---|---|---|
+//! | requests | 8 KiB for each call and its message, until the response is sent | 20 % | rejected |
+//! | proposals | writes of 16 KiB or more, until they are applied | 5 % | wait |
+//! | responses | reserved before they are built, until the socket has taken them | 50 % | wait for 30 s, then rejected |
+//! | watches | 1 KiB and five times the key, until the watch ends | 15 % | rejected |
+//! | events | queued for a watch stream, until they are sent | 10 % | the watcher catches up later |
+//!
+//! Each connection has an [`Account`]. It may hold as much of a share as it leaves to the others. Its first
+//! [`FREE_BYTES`] of each kind are always granted, and touch no shared counter.
+//!
+//! These rules prevent a deadlock:
+//!
+//! 1. Consensus, apply and the watch hub never wait for memory.
+//! 2. A read that needs more than it can get frees what it has built, waits, and restarts ([`Charge::retry`]).
+//! 3. Every wait for a share has a timeout.
+//! 4. If a share runs short, connections that do not read are closed ([`Account::stalled`]).
+
+mod limit;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+pub use self::limit::enforce;
+pub use self::limit::set_limit;
+use crate::error::ApiError;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Requests,
+    Proposals,
+    Responses,
+    Watches,
+    Events,
+}
+
+/// For each kind: its name in metrics, its share in percent, and the backlog of one account in bytes. An account with a
+/// larger backlog gets no more, even if the share has space.
+const TABLE: [(&str, usize, usize); 5] = [
+    ("requests", 20, usize::MAX),
+    ("proposals", 5, 256 << 20),
+    ("responses", 50, 128 << 20),
+    ("watches", 15, usize::MAX),
+    ("events", 10, 512 << 20),
+];
+
+/// An account has no backlog with this many charges or fewer: a client can read a long list and send other requests.
+const FEW_CHARGES: usize = 16;
+
+/// Responses that cannot wait are admitted up to this many times the backlog.
+const URGENT_BACKLOGS: usize = 4;
+
+/// Enough for a few small calls, so that a new client is served while others exhaust the budget.
+const FREE_BYTES: usize = 64 << 10;
+
+/// Memory of an open call: its task, its headers and its HTTP/2 stream.
+const CALL_BYTES: usize = 8 << 10;
+
+/// Smaller responses and proposals never wait. They are charged as part of their request.
+pub const SMALL_BYTES: usize = 16 << 10;
+
+/// Larger charges leave an eighth of the share free, so that reads of single values need not wait for long lists.
+const LARGE_BYTES: usize = 4 << 20;
+
+/// Longer than it takes to close a stalled connection.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A connection is stalled if it reads less than this many bytes in this time.
+const STALL_BYTES: usize = 1 << 20;
+const STALL_TIME: Duration = Duration::from_secs(5);
+
+/// Memory of a call that keeps `bytes` of a message. Rounded, so that a small message does not change a charge.
+pub fn call_bytes(bytes: usize) -> usize {
+    CALL_BYTES + bytes - bytes % (CALL_BYTES / 2)
+}
+
+/// The budget of this process. Until [`set_limit`] is called, as in simulations, it has 16 GiB.
+pub static BUDGET: Budget = Budget::new(16 << 30);
+
+pub struct Budget {
+    /// `--memory-limit`, and the part of it that is available to clients now.
+    limit: AtomicUsize,
+    capacity: AtomicUsize,
+    is_full: AtomicBool,
+    pools: [Pool; TABLE.len()],
+}
+
+struct Pool {
+    used: AtomicUsize,
+    /// Set by each rejection, and cleared by [`enforce`].
+    was_short: AtomicBool,
+    waiters: AtomicUsize,
+    released: Notify,
+}
+
+impl Budget {
+    pub const fn new(capacity: usize) -> Budget {
+        Budget {
+            limit: AtomicUsize::new(capacity),
+            capacity: AtomicUsize::new(capacity),
+            is_full: AtomicBool::new(false),
+            pools: [const {
+                Pool {
+                    used: AtomicUsize::new(0),
+                    was_short: AtomicBool::new(false),
+                    waiters: AtomicUsize::new(0),
+                    released: Notify::const_new(),
+                }
+            }; TABLE.len()],
+        }
+    }
+
+    pub fn share(&self, kind: Kind) -> usize {
+        self.capacity.load(SeqCst) / 100 * TABLE[kind as usize].1
+    }
+
+    pub fn available(&self, kind: Kind) -> usize {
+        let used = self.pools[kind as usize].used.load(SeqCst);
+        self.share(kind).saturating_sub(used)
+    }
+
+    /// True if the process has nearly reached its limit, so that it must not store more data.
+    pub fn is_full(&self) -> bool {
+        self.is_full.load(SeqCst)
+    }
+
+    fn is_short(&self, kind: Kind) -> bool {
+        self.pools[kind as usize].waiters.load(SeqCst) > 0
+            || self.available(kind) < self.share(kind) / 4
+    }
+}
+
+/// The memory that is charged to one connection.
+pub struct Account {
+    budget: &'static Budget,
+    held: Mutex<Held>,
+    /// Bytes that the client has read since the last check for a stall.
+    sent: AtomicUsize,
+    released: Notify,
+    /// Only the first waiting call of a connection is woken by other connections. The others wait for this lock.
+    queue: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct Held {
+    bytes: [usize; TABLE.len()],
+    charges: [usize; TABLE.len()],
+    /// Bytes that only wait for the client to read them.
+    unsent: usize,
+}
+
+impl Held {
+    fn is_behind(&self, kind: Kind, backlogs: usize) -> bool {
+        let kind = kind as usize;
+        self.bytes[kind] / backlogs >= TABLE[kind].2 && self.charges[kind] > FEW_CHARGES
+    }
+}
+
+impl Default for Account {
+    fn default() -> Account {
+        Account::new(&BUDGET)
+    }
+}
+
+impl Account {
+    pub fn new(budget: &'static Budget) -> Account {
+        Account {
+            budget,
+            held: Mutex::default(),
+            sent: AtomicUsize::new(0),
+            released: Notify::new(),
+            queue: tokio::sync::Mutex::new(()),
+        }
+    }
+
+    /// An empty charge.
+    pub fn charge(self: &Arc<Account>, kind: Kind) -> Charge {
+        Charge {
+            account: self.clone(),
+            kind,
+            bytes: 0,
+            wanted: 0,
+            is_urgent: false,
+            is_unsent: kind == Kind::Events,
+        }
+    }
+
+    pub fn try_charge(self: &Arc<Account>, kind: Kind, bytes: usize) -> Result<Charge, ApiError> {
+        let mut charge = self.charge(kind);
+        charge.resize(bytes).map(|()| charge)
+    }
+
+    /// Charges an open call that keeps `bytes` of its request.
+    pub fn open_call(self: &Arc<Account>, bytes: usize) -> Result<Charge, ApiError> {
+        self.try_charge(Kind::Requests, call_bytes(bytes))
+    }
+
+    /// Charges a part of a response that exists already, until it is dropped.
+    pub fn unsent(self: &Arc<Account>, bytes: Bytes) -> Bytes {
+        match bytes.len() {
+            ..SMALL_BYTES => bytes,
+            size => self.charge(Kind::Responses).unsent(size).attach(bytes),
+        }
+    }
+
+    pub fn used(&self, kind: Kind) -> usize {
+        self.held.lock().bytes[kind as usize]
+    }
+
+    /// True if the account has no backlog, and holds less than it leaves to the others.
+    pub fn has_capacity(&self, kind: Kind) -> bool {
+        let held = self.held.lock();
+        let own = held.bytes[kind as usize].saturating_sub(FREE_BYTES);
+        own < self.budget.available(kind) && !held.is_behind(kind, 1)
+    }
+
+    /// True if the whole share is in use, and so are the free bytes of this account.
+    pub fn is_exhausted(&self, kind: Kind) -> bool {
+        self.budget.available(kind) == 0 && self.used(kind) > FREE_BYTES
+    }
+
+    /// Waits until the account has no backlog. This blocks only its own client, so there is no timeout.
+    pub async fn caught_up(&self, kind: Kind) {
+        let is_behind = || self.held.lock().is_behind(kind, 1);
+        while is_behind() {
+            // Boxed, so that the futures of calls stay small.
+            let released = Box::pin(self.released.notified());
+            if is_behind() {
+                released.await;
+            }
+        }
+    }
+
+    pub fn note_sent(&self, bytes: usize) {
+        self.sent.fetch_add(bytes, SeqCst);
+    }
+
+    /// Returns when the client does not read its responses or events while memory for them is short. A blocked socket
+    /// would not show this: with a flow-control window of zero, nothing is written.
+    pub async fn stalled(&self) {
+        loop {
+            let before = self.held.lock().unsent;
+            self.sent.store(0, SeqCst);
+            tokio::time::sleep(STALL_TIME).await;
+            let blocks = |kind| self.used(kind) > FREE_BYTES && self.budget.is_short(kind);
+            if self.sent.load(SeqCst) < before.min(STALL_BYTES)
+                && (blocks(Kind::Responses) || blocks(Kind::Events))
+            {
+                return;
+            }
+        }
+    }
+}
+
+/// Memory that is charged to an account until this is dropped.
+pub struct Charge {
+    account: Arc<Account>,
+    kind: Kind,
+    bytes: usize,
+    /// The size that [`Charge::reserve`] could not get.
+    wanted: usize,
+    is_urgent: bool,
+    is_unsent: bool,
+}
+
+impl Charge {
+    pub fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Marks a response that cannot wait until the client has read others, such as the response to an applied write.
+    pub fn set_urgent(&mut self) {
+        self.is_urgent = true;
+    }
+
+    /// Moves the memory to a new charge, and leaves this one empty.
+    pub fn take(&mut self) -> Charge {
+        let mut empty = self.account.charge(self.kind);
+        empty.is_urgent = self.is_urgent;
+        std::mem::replace(self, empty)
+    }
+
+    /// Changes the size without a check, for memory that is allocated already.
+    pub fn set(&mut self, bytes: usize) {
+        self.change(bytes, false);
+    }
+
+    /// Changes the size, if the budget allows it. Never waits.
+    pub fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
+        match self.change(bytes, true) {
+            true => Ok(()),
+            false => Err(ApiError::TooManyRequests),
+        }
+    }
+
+    /// Makes sure that `needed` bytes are reserved. If the charge must grow, it grows to the `expected` final size at
+    /// once, so that concurrent reads do not each get a part of what they need. Never waits.
+    pub fn reserve(&mut self, needed: usize, expected: usize) -> Result<(), ApiError> {
+        if needed <= self.bytes.max(SMALL_BYTES) {
+            return Ok(());
+        }
+        // An estimate can be far too high. It must not be the reason for a rejection.
+        let most = self.account.budget.share(self.kind) / 2;
+        self.wanted = expected.min(most).max(needed);
+        self.resize(self.wanted)
+    }
+
+    /// After [`Charge::reserve`] has failed: frees the charge, and waits for the size that it could not get.
+    pub async fn retry(&mut self) -> Result<(), ApiError> {
+        self.set(0);
+        self.wait(self.wanted).await
+    }
+
+    /// Changes the size, and waits until the budget allows it.
+    pub async fn wait(&mut self, bytes: usize) -> Result<(), ApiError> {
+        match self.resize(bytes) {
+            Ok(()) => Ok(()),
+            // Boxed, so that the futures of calls stay small.
+            Err(_) => Box::pin(self.wait_in_queue(bytes)).await,
+        }
+    }
+
+    async fn wait_in_queue(&mut self, bytes: usize) -> Result<(), ApiError> {
+        let (account, kind) = (self.account.clone(), self.kind);
+        if bytes > account.budget.limit.load(SeqCst) / 100 * TABLE[kind as usize].1 {
+            return Err(ApiError::TooManyRequests);
+        }
+        let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
+        // A stream that has started must not wait for other responses: its client may read those only afterwards.
+        let is_new = self.bytes == 0 && !self.is_urgent;
+        let _first = match is_new {
+            true => Some(account.queue.lock().await),
+            false => None,
+        };
+        let pool = &account.budget.pools[kind as usize];
+        loop {
+            if is_new {
+                account.caught_up(kind).await;
+            }
+            // Registered before the check, so that no release between the check and the wait is missed.
+            let (_waiter, released) = (Waiter::new(pool), pool.released.notified());
+            if self.resize(bytes).is_ok() {
+                return Ok(());
+            }
+            if !(is_new && account.held.lock().is_behind(kind, 1)) {
+                let released = tokio::time::timeout_at(deadline, released).await;
+                released.map_err(|_| ApiError::TooManyRequests)?;
+            }
+        }
+    }
+
+    /// Sets the size to that of a finished response, which now only waits for the client.
+    pub fn unsent(mut self, bytes: usize) -> Charge {
+        if self.kind == Kind::Requests {
+            self.set(call_bytes(bytes));
+            return self;
+        }
+        self.set(bytes);
+        if !std::mem::replace(&mut self.is_unsent, true) {
+            self.account.held.lock().unsent += bytes;
+        }
+        self
+    }
+
+    /// Keeps the charge until `bytes` and all slices of them are dropped.
+    pub fn attach(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(Charged(bytes, self))
+    }
+
+    /// Returns false, and changes nothing, if the size is `checked` and too large.
+    fn change(&mut self, bytes: usize, checked: bool) -> bool {
+        if bytes == self.bytes {
+            return true;
+        }
+        let (account, kind) = (&*self.account, self.kind as usize);
+        let pool = &account.budget.pools[kind];
+        let mut held = account.held.lock();
+        let backlogs = if self.is_urgent { URGENT_BACKLOGS } else { 1 };
+        if checked && self.bytes == 0 && held.is_behind(self.kind, backlogs) {
+            return false;
+        }
+        let others = held.bytes[kind] - self.bytes;
+        let shared = |bytes: usize| others.saturating_add(bytes).saturating_sub(FREE_BYTES);
+        let (before, after) = (shared(self.bytes), shared(bytes));
+        if after > before {
+            let share = account.budget.share(self.kind);
+            let most = match bytes {
+                _ if !checked => usize::MAX,
+                ..=LARGE_BYTES => share.saturating_sub(others),
+                _ => (share - share / 8).saturating_sub(others),
+            };
+            let add = |used: usize| used.checked_add(after - before).filter(|it| *it <= most);
+            if pool.used.fetch_update(SeqCst, SeqCst, add).is_err() {
+                pool.was_short.store(true, SeqCst);
+                return false;
+            }
+        } else if after < before {
+            pool.used.fetch_sub(before - after, SeqCst);
+        }
+        held.bytes[kind] = others + bytes;
+        let was_behind = held.charges[kind] > FEW_CHARGES && others + self.bytes >= TABLE[kind].2;
+        held.charges[kind] =
+            held.charges[kind] + usize::from(bytes > 0) - usize::from(self.bytes > 0);
+        if self.is_unsent {
+            held.unsent = held.unsent + bytes - self.bytes;
+        }
+        drop(held);
+        if after < before && pool.waiters.load(SeqCst) > 0 {
+            pool.released.notify_waiters();
+        }
+        if bytes < self.bytes && was_behind {
+            account.released.notify_waiters();
+        }
+        self.bytes = bytes;
+        true
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        if self.is_unsent {
+            self.account.note_sent(self.bytes);
+        }
+        self.set(0);
+    }
+}
+
+struct Charged(Bytes, #[expect(dead_code, reason = "only dropped")] Charge);
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+/// Counts a call that waits for a pool.
+struct Waiter<'a>(&'a Pool);
+
+impl Waiter<'_> {
+    fn new(pool: &Pool) -> Waiter<'_> {
+        pool.waiters.fetch_add(1, SeqCst);
+        Waiter(pool)
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.waiters.fetch_sub(1, SeqCst);
+    }
+}
+
+#[cfg(test)]
+pub mod tests;

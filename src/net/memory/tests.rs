@@ -1,0 +1,126 @@
+use std::pin::pin;
+
+use futures_util::FutureExt;
+use tokio::time::Instant;
+use tokio::time::timeout;
+
+use super::Kind::*;
+use super::*;
+
+const MIB: usize = 1 << 20;
+
+/// Accounts of a separate budget with this capacity.
+pub fn accounts<const N: usize>(capacity: usize) -> [Arc<Account>; N] {
+    let budget = Box::leak(Box::new(Budget::new(capacity)));
+    [(); N].map(|()| Arc::new(Account::new(budget)))
+}
+
+/// Takes as many charges of this size as the account gets.
+pub fn fill(account: &Arc<Account>, kind: Kind, bytes: usize) -> Vec<Charge> {
+    std::iter::from_fn(|| account.try_charge(kind, bytes).ok()).collect()
+}
+
+#[test]
+fn a_connection_leaves_as_much_as_it_holds() {
+    let [one, other] = accounts(1000 * MIB);
+    let (first, second) = (fill(&one, Requests, MIB), fill(&other, Requests, MIB));
+    assert_eq!((first.len(), second.len()), (100, 50));
+    drop((first, second));
+    assert_eq!(one.budget.available(Requests), one.budget.share(Requests));
+}
+
+#[test]
+fn small_calls_and_single_values_are_served_while_lists_wait() {
+    let [greedy, lists, values, small] = accounts(100 * MIB);
+    let _list = greedy.try_charge(Responses, 43 * MIB).expect("alone");
+    assert!(lists.try_charge(Responses, 5 * MIB).is_err());
+    assert!(values.try_charge(Responses, 3 * MIB).is_ok());
+    let mut requests = greedy.charge(Requests);
+    requests.set(100 * MIB);
+    assert_eq!(fill(&small, Requests, CALL_BYTES).len(), 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backlog_blocks_only_its_own_connection() {
+    let [slow, other] = accounts(16 << 30);
+    assert_eq!(fill(&slow, Responses, 100 * MIB).len(), FEW_CHARGES + 1);
+    let mut unread = fill(&slow, Responses, MIB);
+    assert_eq!(unread.len(), 128);
+    assert!(other.try_charge(Responses, MIB).is_ok());
+    let mut urgent = slow.charge(Responses);
+    urgent.set_urgent();
+    assert!(urgent.resize(MIB).is_ok());
+    drop(urgent);
+    let mut next = slow.charge(Responses);
+    let mut waiting = pin!(next.wait(MIB));
+    assert!(timeout(2 * WAIT_TIMEOUT, &mut waiting).await.is_err());
+    unread.pop();
+    assert_eq!(waiting.await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_read_frees_its_memory_while_it_waits() {
+    let [one, other] = accounts(100 * MIB);
+    let (mut first, mut second) = (one.charge(Responses), other.charge(Responses));
+    assert!(first.reserve(MIB, 20 * MIB).is_ok() && second.reserve(MIB, 20 * MIB).is_ok());
+    assert!(first.reserve(30 * MIB, 30 * MIB).is_err());
+    assert!(second.reserve(30 * MIB, 30 * MIB).is_err());
+    assert_eq!(first.retry().now_or_never(), None);
+    assert_eq!(second.retry().await, Ok(()));
+    let start = Instant::now();
+    assert_eq!(first.retry().await, Err(ApiError::TooManyRequests));
+    assert_eq!(start.elapsed(), WAIT_TIMEOUT);
+    drop(second);
+    assert!(first.wait(60 * MIB).await.is_err(), "it can never fit");
+    assert_eq!(start.elapsed(), WAIT_TIMEOUT);
+    assert!(first.reserve(MIB, usize::MAX).is_ok(), "only an estimate");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_connections_that_do_not_read_stall_and_only_under_pressure() {
+    let [idle, reading, building] = accounts(100 * MIB);
+    let is_stalled = async |account: &Account| {
+        let stalled = timeout(10 * STALL_TIME, account.stalled());
+        stalled.await.is_ok()
+    };
+    let _unread = [&idle, &reading].map(|it| it.charge(Responses).unsent(10 * MIB));
+    assert!(!is_stalled(&idle).await);
+    let _reserved = building.try_charge(Responses, 20 * MIB).expect("it fits");
+    assert!(is_stalled(&idle).await);
+    assert!(!is_stalled(&building).await);
+    let read = async {
+        loop {
+            tokio::time::sleep(STALL_TIME / 4).await;
+            reading.note_sent(STALL_BYTES / 2);
+        }
+    };
+    tokio::select! {
+        is_stalled = is_stalled(&reading) => assert!(!is_stalled),
+        () = read => {}
+    }
+}
+
+/// Only one charge fits at a time, so a lost wake-up ends in a timeout.
+#[test]
+fn threads_neither_exceed_a_share_nor_miss_a_release() {
+    let accounts: [_; 4] = accounts(100 * MIB);
+    let holders = AtomicUsize::new(0);
+    let run = async |account: &Arc<Account>| {
+        for _ in 0..2000 {
+            let mut charge = account.charge(Responses);
+            charge.wait(30 * MIB).await.expect("in time");
+            assert_eq!(holders.fetch_add(1, SeqCst), 0);
+            tokio::task::yield_now().await;
+            holders.fetch_sub(1, SeqCst);
+        }
+    };
+    std::thread::scope(|scope| {
+        for account in &accounts {
+            let mut runtime = tokio::runtime::Builder::new_current_thread();
+            let runtime = runtime.enable_time().build().expect("a runtime");
+            scope.spawn(move || runtime.block_on(run(account)));
+        }
+    });
+    let budget = accounts[0].budget;
+    assert_eq!(budget.available(Responses), budget.share(Responses));
+}

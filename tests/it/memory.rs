@@ -1,0 +1,233 @@
+//! `--memory-limit` holds, whatever clients request and leave unread, and other clients are still served.
+//!
+//! `MEMORY_SCALE=10` runs the tests at full size: 300 connections request 100 MB each, with a limit of 1 GiB.
+
+use std::io::Write;
+use std::net::TcpStream;
+
+use kv::error::ApiError;
+use kv::proto::etcdserverpb::DeleteRangeRequest;
+use kv::proto::etcdserverpb::PutRequest;
+use kv::proto::etcdserverpb::RangeRequest;
+use kv::proto::etcdserverpb::RequestOp;
+use kv::proto::etcdserverpb::TxnRequest;
+use kv::proto::etcdserverpb::kv_client::KvClient;
+use kv::proto::etcdserverpb::request_op::Request;
+use kv::rpc::Encoding;
+use kv::rpc::message;
+use prost::Message;
+
+use crate::auth::create;
+use crate::auth::watch;
+use crate::limits::peak;
+use crate::proxy::eventually;
+use crate::proxy::metric;
+use crate::support::LONG_REQUESTS;
+use crate::support::Server;
+use crate::support::TempDir;
+use crate::support::number;
+
+const VALUE_BYTES: usize = 100_000;
+
+/// A member with a memory limit and with data.
+struct Limited {
+    server: Server,
+    limit: usize,
+    keys: usize,
+    connections: usize,
+    _dir: TempDir,
+}
+
+impl Limited {
+    async fn start(name: &str, flags: &[&str]) -> Limited {
+        let scale = number("MEMORY_SCALE").unwrap_or(1) as usize;
+        let limit = (214 + 81 * scale) << 20;
+        let dir = TempDir::new(name);
+        let flag = format!("--memory-limit={}MiB", limit >> 20);
+        let own = [&flag, LONG_REQUESTS, "--unsafe-no-fsync"];
+        let limited = Limited {
+            server: Server::start(dir.path(), &[&own, flags].concat()),
+            limit,
+            keys: 100 * scale,
+            connections: 50 + 25 * scale,
+            _dir: dir,
+        };
+        let mut kv = KvClient::new(limited.server.channel());
+        for key in 0..limited.keys {
+            let stored = kv.put(put(&format!("k{key}"), VALUE_BYTES)).await;
+            stored.expect("it fits");
+        }
+        limited
+    }
+
+    /// Sends `bytes` on each of many connections, and reads nothing.
+    fn flood(&self, bytes: &[u8]) -> Vec<TcpStream> {
+        let connect = |_| {
+            let stream = TcpStream::connect(("127.0.0.1", self.server.client_port()));
+            let mut stream = stream.expect("a connection");
+            stream.write_all(bytes).expect("an open connection");
+            stream
+        };
+        (0..self.connections).map(connect).collect()
+    }
+
+    /// Waits until the member has closed a connection because its memory was short, and then checks that it serves others.
+    async fn check(&self, flood: Vec<TcpStream>) {
+        let mut kv = KvClient::new(self.server.channel()).max_decoding_message_size(usize::MAX);
+        eventually("a connection is closed", async || {
+            assert!(peak(&self.server) < self.limit, "{}", self.report());
+            kv.clone().put(put("other", 10)).await.expect("served");
+            let value = RangeRequest {
+                key: "k0".into(),
+                ..RangeRequest::default()
+            };
+            let found = kv.clone().range(value).await.expect("served");
+            assert_eq!(found.into_inner().kvs[0].value.len(), VALUE_BYTES);
+            self.server.log().contains("does not read its responses")
+        })
+        .await;
+        drop(flood);
+        let found = kv.range(everything()).await.expect("memory is free again");
+        assert_eq!(found.into_inner().kvs.len(), self.keys);
+        assert!(peak(&self.server) < self.limit, "{}", self.report());
+        println!("{}", self.report());
+    }
+
+    fn report(&self) -> String {
+        let (peak, limit) = (peak(&self.server) >> 20, self.limit >> 20);
+        format!("peak of {peak} MiB with a limit of {limit} MiB")
+    }
+}
+
+fn put(key: &str, bytes: usize) -> PutRequest {
+    PutRequest {
+        key: key.into(),
+        value: std::iter::repeat_with(|| fastrand::u8(..))
+            .take(bytes)
+            .collect(),
+        ..PutRequest::default()
+    }
+}
+
+fn everything() -> RangeRequest {
+    RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..RangeRequest::default()
+    }
+}
+
+/// An HTTP/2 connection with this flow-control window and one call.
+fn call(window: u32, path: &str, request: &impl Message) -> Vec<u8> {
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        let length = (payload.len() as u32).to_be_bytes();
+        [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    };
+    let field = |name: &[u8], value: &str| [name, &[value.len() as u8], value.as_bytes()].concat();
+    // POST, http, and then the path, the authority and the content type, by their numbers in the static table.
+    let head = [
+        vec![0x83, 0x86],
+        field(&[0x04], path),
+        field(&[0x01], "x"),
+        field(&[0x0f, 0x10], "application/grpc"),
+    ];
+    let message = message::encode(request, Encoding::Identity).expect("a frame");
+    [
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+        // The window of each stream, and that of the connection.
+        frame(4, 0, 0, &[&[0, 4], &window.to_be_bytes()[..]].concat()),
+        frame(8, 0, 0, &window.max(1).to_be_bytes()),
+        frame(1, 4, 1, &head.concat()),
+        frame(0, 1, 1, &message),
+    ]
+    .concat()
+}
+
+async fn unread(name: &str, flags: &[&str], bytes: &[u8]) {
+    let member = Limited::start(name, flags).await;
+    member.check(member.flood(bytes)).await;
+}
+
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const NO_CACHE: &str = "--value-cache-bytes=0";
+
+#[tokio::test]
+async fn unread_ranges_stay_below_the_limit() {
+    unread("memory-socket", &[], &call(1 << 30, RANGE, &everything())).await;
+}
+
+#[tokio::test]
+async fn ranges_from_disk_with_a_window_of_zero_stay_below_the_limit() {
+    unread("memory-window", &[NO_CACHE], &call(0, RANGE, &everything())).await;
+}
+
+#[tokio::test]
+async fn unread_sorted_transactions_stay_below_the_limit() {
+    let sorted = RangeRequest {
+        sort_target: 4,
+        ..everything()
+    };
+    let txn = TxnRequest {
+        success: vec![RequestOp {
+            request: Some(Request::RequestRange(sorted)),
+        }],
+        ..TxnRequest::default()
+    };
+    let call = call(0, "/etcdserverpb.KV/Txn", &txn);
+    unread("memory-txn", &[NO_CACHE], &call).await;
+}
+
+#[tokio::test]
+async fn unread_range_streams_stay_below_the_limit() {
+    let call = call(1 << 20, "/etcdserverpb.KV/RangeStream", &everything());
+    unread("memory-stream", &[NO_CACHE], &call).await;
+}
+
+#[tokio::test]
+async fn unread_json_stays_below_the_limit() {
+    let body = r#"{"key":"aw==","range_end":"bA=="}"#;
+    let length = body.len();
+    let head = format!("POST /v3/kv/range HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");
+    unread("memory-json", &[], (head + body).as_bytes()).await;
+}
+
+/// Each watch starts at another revision, so that they share no events.
+#[tokio::test]
+async fn unread_history_stays_below_the_limit() {
+    let member = Limited::start("memory-watch", &[]).await;
+    let mut flood = member.flood(&[]);
+    for (number, stream) in flood.iter_mut().enumerate() {
+        let mut request = watch("k", "l");
+        request.start_revision = 2 + number as i64;
+        let call = call(0, "/etcdserverpb.Watch/Watch", &create(request));
+        stream.write_all(&call).expect("an open connection");
+    }
+    member.check(flood).await;
+}
+
+/// The index is not charged, and long keys fill it quickly.
+#[tokio::test]
+async fn a_member_at_its_limit_rejects_puts_and_accepts_deletions() {
+    let dir = TempDir::new("memory-full");
+    let flags = ["--memory-limit=160MiB", "--unsafe-no-fsync", LONG_REQUESTS];
+    let server = Server::start(dir.path(), &flags);
+    let mut kv = KvClient::new(server.channel());
+    let mut refusal = None;
+    for number in 0..4000 {
+        let key = format!("k{number}{}", "x".repeat(50_000));
+        refusal = kv.put(put(&key, 0)).await.err();
+        if refusal.is_some() {
+            break;
+        }
+    }
+    let refusal = ApiError::from_status(&refusal.expect("200 MB do not fit"));
+    assert_eq!(refusal, Some(ApiError::TooManyRequests));
+    let limit = metric(&server, "kv_memory_limit_bytes").await;
+    assert_eq!(limit, f64::from(160 << 20));
+    let delete = DeleteRangeRequest {
+        key: "k1".into(),
+        range_end: "k11".into(),
+        ..DeleteRangeRequest::default()
+    };
+    kv.delete_range(delete).await.expect("deletions still work");
+}
