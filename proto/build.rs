@@ -20,6 +20,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?).join("kv.bin");
     fs::write(out, compiler.encode_file_descriptor_set())?;
     tonic_prost_build::configure()
+        .build_server(false)
         .bytes(".mvccpb.KeyValue")
         .bytes(".kvpb.EntryRecord")
         .bytes(".kvpb.Forward")

@@ -14,22 +14,20 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use super::config::Config;
+use super::grpc::Services;
 use super::hub::Hub;
 use super::logins::Logins;
 use super::tls::Tls;
 use super::traces::Traces;
 use crate::auth::Caller;
-use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
 use crate::machine::Command;
 use crate::machine::Reply;
-use crate::machine::command;
 use crate::mvcc::HashKv;
 use crate::mvcc::HashScan;
 use crate::mvcc::Store;
-use crate::net::memory::BUDGET;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Identity;
 use crate::raft::Node;
@@ -48,6 +46,7 @@ pub struct Member {
     /// Takes the calls that are traced, if any are.
     pub traces: Option<Traces>,
     pub logins: Logins,
+    pub services: Services,
     /// Set once clients are let in.
     pub is_open: AtomicBool,
     /// Cancelled when clients are to be let go.
@@ -105,32 +104,6 @@ impl Member {
     /// Says in a header who answers, and in which term. The revision is the answer's own.
     pub fn sign(&self, header: &mut ResponseHeader) {
         *header = self.header_at(header.revision);
-    }
-
-    /// Refuses what does not fit into the quota, and raises the alarm that says so. Also refuses new data at the memory limit.
-    pub async fn check_space(
-        &self,
-        cost: u64,
-        who: &Who,
-        command: impl Fn() -> Command,
-    ) -> Result<(), Error> {
-        if cost > 0 && BUDGET.is_full() {
-            return Err(ApiError::TooManyRequests.into());
-        }
-        let quota = command::quota(self.config.quota);
-        let fits = |quota| self.node.size().saturating_add(cost) < quota;
-        if cost == 0 || quota.is_none_or(fits) {
-            return Ok(());
-        }
-        // The alarm stops everybody, so nobody raises it who may not write.
-        let allowed = self.allow(|machine| machine.check_access(who, &command()));
-        if allowed.await.is_err() {
-            return Err(ApiError::NoSpace.into());
-        }
-        match self.node.raise_space_alarm(cost).await {
-            true => Err(ApiError::NoSpace.into()),
-            false => Ok(()),
-        }
     }
 
     /// Proposes on the member's own behalf.

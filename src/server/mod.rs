@@ -10,11 +10,9 @@
 //! | what all of these share | [`member`], `tasks`, [`body`], `data`, `process` |
 //! | what is no member, and a member without sockets | `old_proxy`, [`inside`] |
 
-mod admission;
 #[cfg(test)]
 mod alone;
 pub mod body;
-mod caller;
 mod compactor;
 pub mod config;
 mod configure;
@@ -41,6 +39,7 @@ mod process;
 mod quorum;
 mod repair;
 mod running;
+mod session;
 mod start;
 mod start_line;
 mod tasks;

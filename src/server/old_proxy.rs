@@ -33,7 +33,6 @@ use tracing::info;
 use tracing::warn;
 
 use super::body::Body;
-use super::caller::HANDED_ON;
 use super::config::Config;
 use super::config::proxy::Mode;
 use super::config::proxy::Options;
@@ -41,6 +40,7 @@ use super::discovery;
 use super::front::settings;
 use super::http::EXPOSITION;
 use super::http::read_body;
+use super::session::HANDED_ON;
 use super::tls::Tls;
 use crate::net;
 use crate::net::Bound;

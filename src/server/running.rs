@@ -23,6 +23,7 @@ use super::front::Front;
 use super::front::greet;
 use super::front::settings;
 use super::grpc::Grpc;
+use super::grpc::Services;
 use super::http::Http;
 use super::http::Surface;
 use super::hub::Hub;
@@ -101,6 +102,7 @@ impl Running {
             hub,
             tls: security.tls,
             logins: security.logins,
+            services: Services::new(&node),
             is_open: AtomicBool::new(false),
             stop: CancellationToken::new(),
             streams: TaskTracker::new(),

@@ -131,3 +131,13 @@ fn sources_contain_no_unfinished_code_markers() {
     }
     assert!(found.is_empty(), "leftover marks:\n{}", found.join("\n"));
 }
+
+/// Services read through `Node`, which holds the lock only for one short step.
+#[test]
+fn grpc_services_do_not_lock_the_store() {
+    for path in rust_files(Path::new("src/server/grpc")) {
+        let text = fs::read_to_string(&path).expect("readable source");
+        let locks = text.contains(".machine()") || text.contains(".machine_mut()");
+        assert!(!locks, "{}", path.display());
+    }
+}

@@ -153,7 +153,12 @@ const NO_CACHE: &str = "--value-cache-bytes=0";
 
 #[tokio::test]
 async fn unread_ranges_stay_below_the_limit() {
-    unread("memory-socket", &[], &call(1 << 30, RANGE, &everything())).await;
+    let member = Limited::start("memory-socket", &[]).await;
+    let cached = async || metric(&member.server, r#"kv_budget_used_bytes{budget="values"}"#).await;
+    let before = cached().await;
+    let flood = member.flood(&call(1 << 30, RANGE, &everything()));
+    eventually("the cache shrinks", async || cached().await < before / 2.0).await;
+    member.check(flood).await;
 }
 
 #[tokio::test]

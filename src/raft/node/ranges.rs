@@ -16,7 +16,9 @@ use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Unlisted;
+use crate::lease::LeaseId;
 use crate::machine::Command;
+use crate::machine::Machine;
 use crate::machine::command;
 use crate::mvcc::Chunks;
 use crate::mvcc::Found;
@@ -49,6 +51,9 @@ const MOST_REPLY_BYTES: usize = 256 << 20;
 /// Memory of a range that is not read yet, and of each key of a response beside its bytes.
 const SCAN_BYTES: usize = 1 << 10;
 const KEY_BYTES: usize = 128;
+
+/// Keys of a lease that are counted in one step, which takes well under a millisecond.
+const COUNTED_KEYS: usize = 4096;
 
 /// A stream reads ahead by at most this fraction of the memory for responses.
 const STREAM_FRACTION: usize = 16;
@@ -135,6 +140,18 @@ impl RangeStream {
 impl Node {
     pub fn limits(&self) -> &Limits {
         &self.0.limits
+    }
+
+    /// Runs a linearizable query: it sees every write that was acknowledged before. It holds the store's lock, so it must
+    /// be short. The queries in `machine/read.rs` check permissions.
+    pub async fn query<T>(&self, query: impl FnOnce(&Machine) -> T) -> Result<T, Error> {
+        self.read_index().await?;
+        Ok(self.query_local(query))
+    }
+
+    /// The same on this member's data, which may be stale.
+    pub fn query_local<T>(&self, query: impl FnOnce(&Machine) -> T) -> T {
+        query(&self.machine())
     }
 
     /// Answers a Range. `memory` then covers the response. `observe` gets the time of the read without its waits, and the
@@ -225,6 +242,24 @@ impl Node {
             most,
             memory,
         })
+    }
+
+    /// Memory for a response with the keys of a lease. They are counted in steps, because there may be millions.
+    pub async fn lease_keys_memory(&self, id: LeaseId) -> usize {
+        let (mut memory, mut from) = (0, Vec::new());
+        loop {
+            {
+                let machine = self.machine();
+                let mut keys = machine.lessor.keys_from(id, &from).into_iter().flatten();
+                let step = keys.by_ref().take(COUNTED_KEYS);
+                memory += step.map(|key| response_memory(1, key.len())).sum::<usize>();
+                let Some(next) = keys.next().map(|key| key.to_vec()) else {
+                    return memory;
+                };
+                from = next;
+            }
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Waits until a transaction can run. Only heavy ones need one of `permits`.

@@ -1,256 +1,214 @@
-//! Auth: users, roles, logging in. Everything that changes something goes through the log.
-
-use std::sync::Arc;
+//! The Auth service: users, roles and logins. Every change goes through the log.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use prost::Message;
-use tonic::Request;
-use tonic::Response;
 use tonic::Status;
+use tracing::warn;
 
-use super::super::caller;
-use super::super::member::Member;
+use super::Result;
+use super::expect_reply;
+use crate::auth::Caller;
+use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Unlisted;
 use crate::machine::Command;
 use crate::proto::etcdserverpb::*;
+use crate::proto::kvpb;
+use crate::server::logins::Tokens;
+use crate::server::logins::letters;
+use crate::server::session::Session;
+use crate::util::turns::blocking;
 
-/// The longest name of a user or a role.
-const LONGEST_NAME: usize = 4096;
+/// Bytes in the name of a user or a role.
+const MAX_NAME_BYTES: usize = 4096;
 
-pub struct Service {
-    member: Arc<Member>,
+/// Submits a change, and returns the header of its response.
+async fn change(session: &mut Session, command: Command) -> Result<Option<ResponseHeader>> {
+    session.submit(command).await?;
+    Ok(Some(session.member.header()))
 }
 
-impl Service {
-    pub fn new(member: Arc<Member>) -> Service {
-        Service { member }
-    }
+/// Defines methods that only submit their request. With `if fits`, the size of the named user and role is checked first.
+macro_rules! changes {
+    ($($name:ident($request:ident) -> $response:ident = $command:ident $(if fits($it:ident: $user:expr, $role:expr))?;)*) => {
+        $(pub async fn $name(session: &mut Session, request: $request) -> Result<$response> {
+            $(let $it = &request;
+            check_size(session, $user, $role, request.encoded_len())?;)?
+            let header = change(session, Command::$command(request)).await?;
+            Ok($response { header })
+        })*
+    };
+}
 
-    fn header(&self) -> Option<ResponseHeader> {
-        Some(self.member.header())
-    }
+changes! {
+    enable(AuthEnableRequest) -> AuthEnableResponse = AuthEnable;
+    disable(AuthDisableRequest) -> AuthDisableResponse = AuthDisable;
+    user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse = AuthUserDelete;
+    user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse = AuthUserGrantRole
+        if fits(request: &request.user, "");
+    user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse = AuthUserRevokeRole;
+    role_add(AuthRoleAddRequest) -> AuthRoleAddResponse = AuthRoleAdd
+        if fits(request: "", &request.name);
+    role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse = AuthRoleDelete;
+    role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse = AuthRoleGrantPermission
+        if fits(request: "", &request.name);
+    role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse = AuthRoleRevokePermission;
+}
 
-    /// Has a change made, which answers with a header and nothing else.
-    async fn change<Q>(
-        &self,
-        request: Request<Q>,
-        command: impl FnOnce(Q) -> Command,
-    ) -> Result<Option<ResponseHeader>, Status> {
-        let caller = caller::of(&request);
-        let command = command(request.into_inner());
-        self.member.submit(command, caller).await?;
-        Ok(self.header())
+/// Rejects a change that would take too much memory on every member, before it is in the log.
+fn check_size(session: &Session, user: &str, role: &str, bytes: usize) -> Result<()> {
+    if user.len().max(role.len()) > MAX_NAME_BYTES {
+        let text = format!("etcdserver: a name has more than {MAX_NAME_BYTES} bytes");
+        return Err(Status::invalid_argument(text));
     }
-
-    /// Refuses what would take too much memory on every member, before it is in the log.
-    fn check_room(&self, user: &str, role: &str, bytes: usize) -> Result<(), Status> {
-        if user.len().max(role.len()) > LONGEST_NAME {
-            let text = format!("etcdserver: a name has more than {LONGEST_NAME} bytes");
-            return Err(Status::invalid_argument(text));
-        }
-        match self.member.node.machine().auth.has_room(user, role, bytes) {
-            true => Ok(()),
-            false => Err(Unlisted::UsersTooLarge.into()),
-        }
-    }
-
-    /// The hash of a password, as it travels to those who keep it.
-    async fn hash(&self, password: String) -> Result<String, Error> {
-        let hash = self.member.logins.passwords.hash(password).await?;
-        Ok(BASE64_STANDARD.encode(hash))
+    let node = &session.member.node;
+    match node.query_local(|machine| machine.auth.has_room(user, role, bytes)) {
+        true => Ok(()),
+        false => Err(Unlisted::UsersTooLarge.into()),
     }
 }
 
-#[tonic::async_trait]
-impl auth_server::Auth for Service {
-    async fn auth_enable(
-        &self,
-        request: Request<AuthEnableRequest>,
-    ) -> Result<Response<AuthEnableResponse>, Status> {
-        let header = self.change(request, Command::AuthEnable).await?;
-        Ok(Response::new(AuthEnableResponse { header }))
-    }
+/// The hash of a password, encoded for the log.
+async fn hash(session: &Session, password: String) -> Result<String, Error> {
+    let hash = session.member.logins.passwords.hash(password).await?;
+    Ok(BASE64_STANDARD.encode(hash))
+}
 
-    async fn auth_disable(
-        &self,
-        request: Request<AuthDisableRequest>,
-    ) -> Result<Response<AuthDisableResponse>, Status> {
-        let header = self.change(request, Command::AuthDisable).await?;
-        Ok(Response::new(AuthDisableResponse { header }))
-    }
+pub async fn user_add(
+    session: &mut Session,
+    mut request: AuthUserAddRequest,
+) -> Result<AuthUserAddResponse> {
+    check_size(session, &request.name, "", request.encoded_len())?;
+    let password = std::mem::take(&mut request.password);
+    request.hashed_password = match request.options.is_some_and(|it| it.no_password) {
+        true => String::new(),
+        false => hash(session, password).await?,
+    };
+    let header = change(session, Command::AuthUserAdd(request)).await?;
+    Ok(AuthUserAddResponse { header })
+}
 
-    async fn auth_status(
-        &self,
-        _request: Request<AuthStatusRequest>,
-    ) -> Result<Response<AuthStatusResponse>, Status> {
-        self.member.node.read_index().await?;
-        let header = self.header();
-        let machine = self.member.node.machine();
-        Ok(Response::new(AuthStatusResponse {
-            header,
-            enabled: machine.auth.is_enabled(),
-            auth_revision: machine.auth.revision(),
-        }))
+pub async fn user_change_password(
+    session: &mut Session,
+    mut request: AuthUserChangePasswordRequest,
+) -> Result<AuthUserChangePasswordResponse> {
+    check_size(session, &request.name, "", request.encoded_len())?;
+    let password = std::mem::take(&mut request.password);
+    if !password.is_empty() {
+        request.hashed_password = hash(session, password).await?;
     }
+    let header = change(session, Command::AuthUserChangePassword(request)).await?;
+    Ok(AuthUserChangePasswordResponse { header })
+}
 
-    async fn authenticate(
-        &self,
-        request: Request<AuthenticateRequest>,
-    ) -> Result<Response<AuthenticateResponse>, Status> {
-        let (caller, request) = (caller::of(&request), request.into_inner());
-        if request.name.len() > LONGEST_NAME {
-            // Nobody is called that, and it would be kept until it is his turn.
+pub async fn status(session: &Session, _: AuthStatusRequest) -> Result<AuthStatusResponse> {
+    let node = &session.member.node;
+    let (enabled, auth_revision) = node
+        .query(|it| (it.auth.is_enabled(), it.auth.revision()))
+        .await?;
+    Ok(AuthStatusResponse {
+        header: Some(session.member.header()),
+        enabled,
+        auth_revision,
+    })
+}
+
+pub async fn user_get(
+    session: &Session,
+    request: AuthUserGetRequest,
+) -> Result<AuthUserGetResponse> {
+    let Session { member, who, .. } = session;
+    let roles = member
+        .node
+        .query(|it| it.user_get(who, &request.name))
+        .await??;
+    let header = Some(member.header());
+    Ok(AuthUserGetResponse { header, roles })
+}
+
+pub async fn user_list(session: &Session, _: AuthUserListRequest) -> Result<AuthUserListResponse> {
+    let Session { member, who, .. } = session;
+    let users = member.node.query(|it| it.user_list(who)).await??;
+    let header = Some(member.header());
+    Ok(AuthUserListResponse { header, users })
+}
+
+pub async fn role_get(
+    session: &Session,
+    request: AuthRoleGetRequest,
+) -> Result<AuthRoleGetResponse> {
+    let Session { member, who, .. } = session;
+    let perm = member
+        .node
+        .query(|it| it.role_get(who, &request.role))
+        .await??;
+    let header = Some(member.header());
+    Ok(AuthRoleGetResponse { header, perm })
+}
+
+pub async fn role_list(session: &Session, _: AuthRoleListRequest) -> Result<AuthRoleListResponse> {
+    let Session { member, who, .. } = session;
+    let roles = member.node.query(|it| it.role_list(who)).await??;
+    let header = Some(member.header());
+    Ok(AuthRoleListResponse { header, roles })
+}
+
+/// Checks a password, and responds with a token.
+pub async fn authenticate(
+    session: &Session,
+    request: AuthenticateRequest,
+) -> Result<AuthenticateResponse> {
+    let (member, AuthenticateRequest { name, password }) = (&session.member, request);
+    if name.len() > MAX_NAME_BYTES {
+        // No user has such a name, and the request would keep it while it waits.
+        return Err(ApiError::AuthFailed.into());
+    }
+    let token = loop {
+        let secret = member
+            .node
+            .query(|machine| machine.auth.secret(&name))
+            .await??;
+        let (revision, address) = (secret.revision, &session.remote.address);
+        if !member
+            .logins
+            .passwords
+            .check(address, password.clone(), secret)
+            .await?
+        {
+            warn!("user-name" = name, "invalid authentication request");
             return Err(ApiError::AuthFailed.into());
         }
-        let token = self.member.authenticate(request, caller).await?;
-        Ok(Response::new(AuthenticateResponse {
-            header: self.header(),
-            token,
-        }))
-    }
-
-    async fn user_add(
-        &self,
-        mut request: Request<AuthUserAddRequest>,
-    ) -> Result<Response<AuthUserAddResponse>, Status> {
-        let asked = request.get_mut();
-        self.check_room(&asked.name, "", asked.encoded_len())?;
-        let password = std::mem::take(&mut asked.password);
-        let no_password = asked.options.is_some_and(|options| options.no_password);
-        asked.hashed_password = match no_password {
-            true => String::new(),
-            false => self.hash(password).await?,
-        };
-        let header = self.change(request, Command::AuthUserAdd).await?;
-        Ok(Response::new(AuthUserAddResponse { header }))
-    }
-
-    async fn user_change_password(
-        &self,
-        mut request: Request<AuthUserChangePasswordRequest>,
-    ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        let asked = request.get_mut();
-        self.check_room(&asked.name, "", asked.encoded_len())?;
-        let password = std::mem::take(&mut asked.password);
-        if !password.is_empty() {
-            asked.hashed_password = self.hash(password).await?;
+        match issue_token(session, name.clone(), revision).await {
+            // The password was changed during the check.
+            Err(Error::Api(ApiError::AuthOldRevision)) => {}
+            token => break token?,
         }
-        let header = self
-            .change(request, Command::AuthUserChangePassword)
-            .await?;
-        Ok(Response::new(AuthUserChangePasswordResponse { header }))
-    }
+    };
+    let header = Some(member.header());
+    Ok(AuthenticateResponse { header, token })
+}
 
-    async fn user_get(
-        &self,
-        request: Request<AuthUserGetRequest>,
-    ) -> Result<Response<AuthUserGetResponse>, Status> {
-        let (who, request) = (caller::who(&request), request.into_inner());
-        self.member.node.read_index().await?;
-        let roles = self.member.node.machine().user_get(&who, &request.name)?;
-        let header = self.header();
-        Ok(Response::new(AuthUserGetResponse { header, roles }))
-    }
-
-    async fn user_list(
-        &self,
-        request: Request<AuthUserListRequest>,
-    ) -> Result<Response<AuthUserListResponse>, Status> {
-        let who = caller::who(&request);
-        self.member.node.read_index().await?;
-        let users = self.member.node.machine().user_list(&who)?;
-        let header = self.header();
-        Ok(Response::new(AuthUserListResponse { header, users }))
-    }
-
-    async fn user_delete(
-        &self,
-        request: Request<AuthUserDeleteRequest>,
-    ) -> Result<Response<AuthUserDeleteResponse>, Status> {
-        let header = self.change(request, Command::AuthUserDelete).await?;
-        Ok(Response::new(AuthUserDeleteResponse { header }))
-    }
-
-    async fn user_grant_role(
-        &self,
-        request: Request<AuthUserGrantRoleRequest>,
-    ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
-        let asked = request.get_ref();
-        self.check_room(&asked.user, "", asked.encoded_len())?;
-        let header = self.change(request, Command::AuthUserGrantRole).await?;
-        Ok(Response::new(AuthUserGrantRoleResponse { header }))
-    }
-
-    async fn user_revoke_role(
-        &self,
-        request: Request<AuthUserRevokeRoleRequest>,
-    ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
-        let header = self.change(request, Command::AuthUserRevokeRole).await?;
-        Ok(Response::new(AuthUserRevokeRoleResponse { header }))
-    }
-
-    async fn role_add(
-        &self,
-        request: Request<AuthRoleAddRequest>,
-    ) -> Result<Response<AuthRoleAddResponse>, Status> {
-        let asked = request.get_ref();
-        self.check_room("", &asked.name, asked.encoded_len())?;
-        let header = self.change(request, Command::AuthRoleAdd).await?;
-        Ok(Response::new(AuthRoleAddResponse { header }))
-    }
-
-    async fn role_get(
-        &self,
-        request: Request<AuthRoleGetRequest>,
-    ) -> Result<Response<AuthRoleGetResponse>, Status> {
-        let (who, request) = (caller::who(&request), request.into_inner());
-        self.member.node.read_index().await?;
-        let perm = self.member.node.machine().role_get(&who, &request.role)?;
-        let header = self.header();
-        Ok(Response::new(AuthRoleGetResponse { header, perm }))
-    }
-
-    async fn role_list(
-        &self,
-        request: Request<AuthRoleListRequest>,
-    ) -> Result<Response<AuthRoleListResponse>, Status> {
-        let who = caller::who(&request);
-        self.member.node.read_index().await?;
-        let roles = self.member.node.machine().role_list(&who)?;
-        let header = self.header();
-        Ok(Response::new(AuthRoleListResponse { header, roles }))
-    }
-
-    async fn role_delete(
-        &self,
-        request: Request<AuthRoleDeleteRequest>,
-    ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
-        let header = self.change(request, Command::AuthRoleDelete).await?;
-        Ok(Response::new(AuthRoleDeleteResponse { header }))
-    }
-
-    async fn role_grant_permission(
-        &self,
-        request: Request<AuthRoleGrantPermissionRequest>,
-    ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
-        let asked = request.get_ref();
-        self.check_room("", &asked.name, asked.encoded_len())?;
-        let header = self
-            .change(request, Command::AuthRoleGrantPermission)
-            .await?;
-        Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
-    }
-
-    async fn role_revoke_permission(
-        &self,
-        request: Request<AuthRoleRevokePermissionRequest>,
-    ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
-        let header = self
-            .change(request, Command::AuthRoleRevokePermission)
-            .await?;
-        Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
+async fn issue_token(session: &Session, name: String, revision: u64) -> Result<String, Error> {
+    let node = &session.member.node;
+    match &session.member.logins.tokens {
+        Tokens::Off => Err(ApiError::AuthFailed.into()),
+        Tokens::Signed(jwt) => {
+            let (jwt, now) = (jwt.clone(), node.clock().wall_ms());
+            blocking(move || jwt.sign(&name, revision, now)).await
+        }
+        Tokens::Simple => {
+            let caller = Caller {
+                who: Who::user(&name, revision),
+                ..session.caller()
+            };
+            let simple_token = letters();
+            let command = Command::Authenticate(kvpb::AuthenticateRequest { name, simple_token });
+            Ok(expect_reply!(
+                node.propose(command, caller).await?,
+                Authenticate
+            ))
+        }
     }
 }

@@ -1,7 +1,7 @@
-//! What is counted of each call: that it came, its messages, and how it ended.
+//! The metrics and log lines of calls: their start, their messages and their end.
 //!
-//! The response side of a streaming call passes through here frame by frame. It learns the status from the trailers, and
-//! can end a stream from outside (deadline, no leader, server stop).
+//! The frames of a streaming call pass through here in both directions. The response side reads the status from the
+//! trailers, and can end the stream early.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -9,23 +9,35 @@ use std::sync::LazyLock;
 use std::sync::OnceLock;
 use std::task::Context;
 use std::task::Poll;
+use std::time::Duration;
 use std::time::Instant;
 
 use bytes::Buf;
+use bytes::Bytes;
+use http::HeaderMap;
 use http_body::Body as _;
 use http_body::Frame;
+use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
+use parking_lot::RwLock;
 use prometheus::Histogram;
 use prometheus::IntCounter;
 use tonic::Code;
 use tonic::Status;
+use tracing::debug;
+use tracing::warn;
 
 use super::super::data::Data;
 use super::super::traces::Begun;
+use crate::error::ApiError;
 use crate::net::memory::Charge;
+use crate::proto::etcdserverpb::RangeRequest;
 use crate::rpc::Method;
 use crate::rpc::Shape;
+use crate::server::member::Member;
+use crate::server::session::Session;
 use crate::util::metrics;
+use crate::util::text;
 
 /// The code names of Prometheus' gRPC metrics, by number.
 const CODES: [&str; 17] = [
@@ -56,13 +68,13 @@ fn label(shape: Shape) -> &'static str {
     }
 }
 
-/// What is counted for a method.
+/// The metrics of a method.
 struct Counters {
     started: IntCounter,
     received: IntCounter,
     sent: IntCounter,
     handled: Vec<IntCounter>,
-    /// Of calls that failed, and of those that went well.
+    /// For failed calls, and for successful ones.
     duration: Option<[Histogram; 2]>,
 }
 
@@ -106,17 +118,17 @@ pub fn register() {
 
 /// Follows the length prefixes through a stream of frames.
 #[derive(Default)]
-pub(super) struct Prefixes {
-    /// The prefix of the next message, as far as it has come.
+struct Prefixes {
+    /// The prefix of the next message, as far as it has arrived.
     prefix: [u8; 5],
     seen: usize,
-    /// How much of the current message is still to come.
+    /// Bytes of the current message that have not arrived yet.
     rest: usize,
 }
 
 impl Prefixes {
     /// Visits the length of each message that begins in `data`.
-    pub(super) fn scan(&mut self, mut data: &[u8], mut begins: impl FnMut(usize)) {
+    fn scan(&mut self, mut data: &[u8], mut begins: impl FnMut(usize)) {
         while !data.is_empty() {
             if self.rest > 0 {
                 let take = self.rest.min(data.len());
@@ -150,7 +162,109 @@ pub fn note_sent(method: Method, bytes: usize) {
     metrics::GRPC_SENT_BYTES.inc_by(bytes as u64);
 }
 
-/// One call from its start to its end. Dropped without an end, it was cancelled.
+/// Client versions that get their own series. There are fewer real ones, and a series is never removed.
+const MAX_VERSIONS: usize = 100;
+
+/// The versions that were seen so far.
+static VERSIONS: RwLock<Vec<String>> = RwLock::new(Vec::new());
+
+/// Checks and counts the API version that clients name.
+pub fn note_version(headers: &HeaderMap, unary: bool) -> Result<(), ApiError> {
+    let given = match headers.get("client-api-version") {
+        Some(value) => {
+            let text = std::str::from_utf8(value.as_bytes());
+            Some(text.map_err(|_| ApiError::InvalidClientAPIVersion)?)
+        }
+        None => None,
+    };
+    let version = given.filter(|text| has_series(text)).unwrap_or("unknown");
+    let kind = if unary { "unary" } else { "stream" };
+    metrics::CLIENT_REQUESTS
+        .with_label_values(&[kind, version])
+        .inc();
+    Ok(())
+}
+
+fn has_series(version: &str) -> bool {
+    let is_known = |versions: &[String]| versions.iter().any(|known| known == version);
+    if is_known(&VERSIONS.read()) {
+        return true;
+    }
+    if version.len() > 16 || !version.bytes().all(|b| b.is_ascii_digit() || b == b'.') {
+        return false;
+    }
+    let mut versions = VERSIONS.write();
+    if !is_known(&versions) && versions.len() < MAX_VERSIONS {
+        versions.push(version.to_string());
+    }
+    is_known(&versions)
+}
+
+/// The fields of etcd's log line "request stats".
+pub struct Sizes {
+    pub requests: i64,
+    pub request_bytes: usize,
+    pub responses: i64,
+    pub response_bytes: usize,
+    pub content: String,
+}
+
+/// Logs a call that was slow. At level debug, logs every call.
+pub fn log_stats(session: &Session, method: Method, start: Instant, sizes: impl FnOnce() -> Sizes) {
+    let took = start.elapsed();
+    let is_slow = took > session.member.config.warn_unary;
+    if !is_slow && !tracing::enabled!(tracing::Level::DEBUG) {
+        return;
+    }
+    let (sizes, began) = (sizes(), jiff::Timestamp::now() - took);
+    macro_rules! log {
+        ($level:ident) => {
+            $level!(
+                "start time" = %began,
+                "time spent" = %text::format_duration(took),
+                remote = session.remote.address,
+                "response type" = method.path(),
+                "request count" = sizes.requests,
+                "request size" = sizes.request_bytes,
+                "response count" = sizes.responses,
+                "response size" = sizes.response_bytes,
+                "request content" = sizes.content,
+                "request stats"
+            )
+        };
+    }
+    if is_slow { log!(warn) } else { log!(debug) }
+}
+
+/// A key range in the text form of Go's protobuf.
+pub fn describe(key: &[u8], end: &[u8]) -> String {
+    let key = format!("key:\"{}\" ", key.escape_ascii());
+    match end {
+        [] => key,
+        _ => format!("{key}range_end:\"{}\" ", end.escape_ascii()),
+    }
+}
+
+/// Records the duration of a range. It has no `count` if it was rejected.
+pub fn note_range(member: &Member, request: &RangeRequest, took: Duration, count: Option<i64>) {
+    let success = if count.is_some() { "true" } else { "false" };
+    metrics::RANGE_DURATION
+        .with_label_values(&[success])
+        .observe(took.as_secs_f64());
+    if took > member.config.warn_apply {
+        metrics::SLOW_APPLIES.inc();
+        warn!(
+            took = %text::format_duration(took),
+            "expected-duration" = %text::format_duration(member.config.warn_apply),
+            prefix = "read-only range ",
+            request = describe(&request.key, &request.range_end),
+            response = format!("range_response_count:{}", count.unwrap_or(0)),
+            "apply request took too long"
+        );
+    }
+}
+
+/// One call from its start to its end. If it is dropped before its end, it counts as cancelled.
 pub struct Call {
     method: Method,
     start: Instant,
@@ -170,10 +284,6 @@ impl Call {
             span,
             ended: false,
         }
-    }
-
-    pub fn method(&self) -> Method {
-        self.method
     }
 
     pub fn end(&mut self, code: Code) {
@@ -215,11 +325,53 @@ impl Drop for Call {
     }
 }
 
-/// What ends a stream from outside, with the status that it ends with.
+/// Completes when a stream must end early, and returns its status.
 pub type Cut = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 /// The messages of a response, and its trailers.
 pub type Messages = UnsyncBoxBody<Data, Status>;
+
+/// The request side of a call.
+pub struct Received {
+    inner: UnsyncBoxBody<Bytes, Status>,
+    method: Method,
+    prefixes: Prefixes,
+}
+
+impl Received {
+    pub fn new<B>(inner: B, method: Method) -> Received
+    where
+        B: http_body::Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        let inner = inner.map_err(|error| Status::from_error(error.into()));
+        Received {
+            inner: inner.boxed_unsync(),
+            method,
+            prefixes: Prefixes::default(),
+        }
+    }
+}
+
+impl http_body::Body for Received {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let frame = std::task::ready!(Pin::new(&mut self.inner).poll_frame(cx));
+        if let Some(Ok(frame)) = &frame
+            && let Some(data) = frame.data_ref()
+        {
+            let method = self.method;
+            self.prefixes
+                .scan(data, |length| note_received(method, length));
+        }
+        Poll::Ready(frame)
+    }
+}
 
 /// The response side of a call.
 pub struct Watched {
@@ -281,11 +433,11 @@ impl Watched {
         Poll::Ready(Some(Ok(frame)))
     }
 
-    /// Ends the stream with trailers of our own.
+    /// Ends the stream with this status.
     fn finish(&mut self, status: &Status) -> Option<Result<Frame<Data>, Status>> {
         self.inner = None;
         self.call.end(status.code());
-        let mut trailers = http::HeaderMap::new();
+        let mut trailers = HeaderMap::new();
         Some(
             status
                 .add_header(&mut trailers)
@@ -296,7 +448,29 @@ impl Watched {
 
 #[cfg(test)]
 mod tests {
+    use http::HeaderValue;
+
     use super::*;
+
+    #[test]
+    fn versions_must_be_text() {
+        let cases: &[(&[u8], bool)] = &[(b"3.7", true), ("3.é".as_bytes(), true), (b"\xff", false)];
+        for (value, good) in cases {
+            let mut headers = HeaderMap::new();
+            let value = HeaderValue::from_bytes(value).expect("a header value");
+            headers.insert("client-api-version", value);
+            assert_eq!(note_version(&headers, true).is_ok(), *good);
+        }
+    }
+
+    #[test]
+    fn invented_versions_get_a_limited_number_of_series() {
+        assert!(has_series("3.7"));
+        assert!(!has_series("3.7-mine"));
+        let invented = (0..1000).map(|n| format!("9.{n}"));
+        assert!(invented.filter(|text| has_series(text)).count() < MAX_VERSIONS);
+        assert!(has_series("3.7"));
+    }
 
     #[test]
     fn message_lengths_are_found_across_frames() {

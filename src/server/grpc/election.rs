@@ -1,17 +1,11 @@
-//! Election: who leads, with a value for others to see.
+//! The Election service: like a lock, with a value that other clients can read.
 
-use std::sync::Arc;
-
+use futures_util::Stream;
 use futures_util::stream;
-use tokio_stream::Stream;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
 
-use super::line;
-use super::line::Inside;
-use super::line::Lines;
-use super::line::Wish;
+use super::Result;
+use super::lock_queue::LocalClient;
+use super::lock_queue::acquire;
 use crate::client::Observer;
 use crate::client::concurrency;
 use crate::client::concurrency::Calls;
@@ -21,121 +15,77 @@ use crate::error::Unlisted;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::compare::TargetUnion;
-use crate::proto::v3electionpb::CampaignRequest;
-use crate::proto::v3electionpb::CampaignResponse;
-use crate::proto::v3electionpb::LeaderKey;
-use crate::proto::v3electionpb::LeaderRequest;
-use crate::proto::v3electionpb::LeaderResponse;
-use crate::proto::v3electionpb::ProclaimRequest;
-use crate::proto::v3electionpb::ProclaimResponse;
-use crate::proto::v3electionpb::ResignRequest;
-use crate::proto::v3electionpb::ResignResponse;
+use crate::proto::v3electionpb::*;
+use crate::rpc::Encoded;
+use crate::server::session::Session;
 
-pub struct Service {
-    lines: Arc<Lines>,
+/// Waits until the client is the leader.
+pub async fn campaign(session: &Session, request: CampaignRequest) -> Result<CampaignResponse> {
+    let CampaignRequest { name, lease, value } = request;
+    let acquired = acquire(session, name.clone(), lease, value).await?;
+    let leader = LeaderKey {
+        name,
+        key: acquired.key,
+        rev: acquired.revision,
+        lease: acquired.lease,
+    };
+    Ok(CampaignResponse {
+        header: acquired.queued,
+        leader: Some(leader),
+    })
 }
 
-impl Service {
-    pub fn new(lines: Arc<Lines>) -> Service {
-        Service { lines }
-    }
-
-    /// Waits until the caller leads.
-    pub async fn campaign(
-        &self,
-        request: Request<CampaignRequest>,
-    ) -> Result<Response<CampaignResponse>, Status> {
-        let calls = self.lines.calls(&request);
-        let CampaignRequest { name, lease, value } = request.into_inner();
-        let wish = Wish {
-            name: name.clone(),
-            lease,
-            value,
-        };
-        let won = line::win(calls, wish).await?;
-        let leader = LeaderKey {
-            name,
-            key: won.key,
-            rev: won.revision,
-            lease: won.lease,
-        };
-        Ok(Response::new(CampaignResponse {
-            header: won.taken,
-            leader: Some(leader),
-        }))
-    }
-
-    /// Changes the value of whoever leads still.
-    pub async fn proclaim(
-        &self,
-        request: Request<ProclaimRequest>,
-    ) -> Result<Response<ProclaimResponse>, Status> {
-        let calls = self.lines.calls(&request);
-        let ProclaimRequest { leader, value } = request.into_inner();
-        let leader = leader.ok_or(Unlisted::ElectionLeaderMissing)?;
-        // A key without a lease would lead for ever.
-        let lease = calls.lease(leader.lease).await?;
-        let put = PutRequest {
-            key: leader.key,
-            value,
-            lease,
-            ..PutRequest::default()
-        };
-        let request = put_if(put, TargetUnion::CreateRevision(leader.rev));
-        let response = calls.txn(request).await?;
-        if !response.succeeded {
-            return Err(Unlisted::ElectionNotLeader.into());
-        }
-        Ok(Response::new(ProclaimResponse {
-            header: response.header,
-        }))
-    }
-
-    pub async fn leader(
-        &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Response<LeaderResponse>, Status> {
-        let calls = self.lines.calls(&request);
-        let first = concurrency::first(&request.into_inner().name);
-        let found = calls.range(first).await?;
-        match found.kvs.is_empty() {
-            true => Err(Unlisted::ElectionNoLeader.into()),
-            false => Ok(Response::new(told(found))),
-        }
-    }
-
-    /// Gives the lead up. Whoever does not have it any more hears no complaint.
-    pub async fn resign(
-        &self,
-        request: Request<ResignRequest>,
-    ) -> Result<Response<ResignResponse>, Status> {
-        let calls = self.lines.calls(&request);
-        let leader = request
-            .into_inner()
-            .leader
-            .ok_or(Unlisted::ElectionLeaderMissing)?;
-        let request = delete_if(&leader.key, TargetUnion::CreateRevision(leader.rev));
-        let header = calls.txn(request).await?.header;
-        Ok(Response::new(ResignResponse { header }))
-    }
-
-    /// Every leader from now on, with each value, until the caller has enough. Whoever may not read them is told nothing,
-    /// as in etcd.
-    pub fn observe(
-        &self,
-        request: Request<LeaderRequest>,
-    ) -> impl Stream<Item = Result<LeaderResponse, Status>> + Send + use<> {
-        let calls = self.lines.calls(&request);
-        let observer = Observer::of(calls, &request.into_inner().name);
-        stream::unfold(Some(observer), |observer| async move {
-            let mut observer: Observer<Inside> = observer?;
-            let found = observer.next().await.ok()?;
-            Some((Ok(told(found)), Some(observer)))
-        })
+/// Changes the value of a client that is still the leader.
+pub async fn proclaim(session: &Session, request: ProclaimRequest) -> Result<ProclaimResponse> {
+    let client = LocalClient::new(session);
+    let leader = request.leader.ok_or(Unlisted::ElectionLeaderMissing)?;
+    let put = PutRequest {
+        key: leader.key,
+        value: request.value,
+        // A key without a lease would stay the leader forever.
+        lease: client.lease(leader.lease).await?,
+        ..PutRequest::default()
+    };
+    let response = client
+        .txn(put_if(put, TargetUnion::CreateRevision(leader.rev)))
+        .await?;
+    let header = response.header;
+    match response.succeeded {
+        true => Ok(ProclaimResponse { header }),
+        false => Err(Unlisted::ElectionNotLeader.into()),
     }
 }
 
-fn told(found: RangeResponse) -> LeaderResponse {
+pub async fn leader(session: &Session, request: LeaderRequest) -> Result<LeaderResponse> {
+    let client = LocalClient::new(session);
+    let found = client.range(concurrency::first(&request.name)).await?;
+    match found.kvs.is_empty() {
+        true => Err(Unlisted::ElectionNoLeader.into()),
+        false => Ok(leader_response(found)),
+    }
+}
+
+/// Gives up the leadership. Also succeeds if the client has lost it already.
+pub async fn resign(session: &Session, request: ResignRequest) -> Result<ResignResponse> {
+    let leader = request.leader.ok_or(Unlisted::ElectionLeaderMissing)?;
+    let delete = delete_if(&leader.key, TargetUnion::CreateRevision(leader.rev));
+    let header = LocalClient::new(session).txn(delete).await?.header;
+    Ok(ResignResponse { header })
+}
+
+/// Sends each new leader and each new value. As in etcd, an error ends the stream without a status.
+pub fn observe(session: Session, request: LeaderRequest) -> impl Stream<Item = Result<Encoded>> {
+    let observer = Observer::of(LocalClient::new(&session), &request.name);
+    stream::unfold((session, observer), |(session, mut observer)| async move {
+        let found = observer.next().await.ok()?;
+        Some((
+            super::encode(&session, leader_response(found)),
+            (session, observer),
+        ))
+    })
+}
+
+fn leader_response(found: RangeResponse) -> LeaderResponse {
     LeaderResponse {
         header: found.header,
         kv: found.kvs.into_iter().next(),

@@ -1,58 +1,29 @@
-//! Lock: a named lock that belongs to a lease.
+//! The Lock service: a named lock that is held by a lease.
 
-use std::sync::Arc;
-
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
-
-use super::line;
-use super::line::Lines;
-use super::line::Wish;
+use super::Result;
+use super::kv;
+use super::lock_queue::acquire;
+use super::lock_queue::without_code;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
-use crate::proto::v3lockpb::LockRequest;
-use crate::proto::v3lockpb::LockResponse;
-use crate::proto::v3lockpb::UnlockRequest;
-use crate::proto::v3lockpb::UnlockResponse;
+use crate::proto::v3lockpb::*;
+use crate::server::session::Session;
 
-pub struct Service {
-    lines: Arc<Lines>,
+pub async fn lock(session: &Session, request: LockRequest) -> Result<LockResponse> {
+    let acquired = acquire(session, request.name, request.lease, Vec::new()).await?;
+    Ok(LockResponse {
+        header: acquired.header,
+        key: acquired.key,
+    })
 }
 
-impl Service {
-    pub fn new(lines: Arc<Lines>) -> Service {
-        Service { lines }
-    }
-
-    /// Waits until the lock is free for the caller.
-    pub async fn lock(
-        &self,
-        request: Request<LockRequest>,
-    ) -> Result<Response<LockResponse>, Status> {
-        let calls = self.lines.calls(&request);
-        let LockRequest { name, lease } = request.into_inner();
-        let wish = Wish {
-            name,
-            lease,
-            value: Vec::new(),
-        };
-        let won = line::win(calls, wish).await?;
-        Ok(Response::new(LockResponse {
-            header: won.header,
-            key: won.key,
-        }))
-    }
-
-    pub async fn unlock(
-        &self,
-        request: Request<UnlockRequest>,
-    ) -> Result<Response<UnlockResponse>, Status> {
-        let calls = self.lines.calls(&request);
-        let delete = DeleteRangeRequest {
-            key: request.into_inner().key,
-            ..DeleteRangeRequest::default()
-        };
-        let header = calls.delete(delete).await?.header;
-        Ok(Response::new(UnlockResponse { header }))
-    }
+pub async fn unlock(session: &mut Session, request: UnlockRequest) -> Result<UnlockResponse> {
+    let delete = DeleteRangeRequest {
+        key: request.key,
+        ..DeleteRangeRequest::default()
+    };
+    let header = kv::delete_range(session, delete)
+        .await
+        .map_err(without_code)?
+        .header;
+    Ok(UnlockResponse { header })
 }

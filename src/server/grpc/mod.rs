@@ -1,56 +1,46 @@
-//! The gRPC front: finds the method, checks what holds for every call, hands over to the service.
+//! The gRPC API: finds the method of a call, creates its [`Session`], and passes it to the service.
+//!
+//! A unary call is received, authorised, decoded, run and encoded here. `streams.rs` does the same for the other calls.
+//! Each service is a file of plain functions.
 
 mod auth;
-mod call;
 mod cluster;
 pub mod counted;
+mod downgrade;
 mod election;
 mod health;
 mod kv;
 mod lease;
-mod line;
 mod lock;
+mod lock_queue;
 mod maintenance;
-mod stats;
-mod unary;
+mod snapshot;
+mod streams;
 mod watch;
 
-use std::convert::Infallible;
+use std::pin::Pin;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream;
 use http::HeaderMap;
 use http::Request;
 use http::Response;
-use http::request::Parts;
-use http_body::Frame;
-use http_body_util::BodyExt;
-use http_body_util::Full;
-use http_body_util::StreamBody;
 use hyper::body::Incoming;
-use tokio_stream::Stream;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tonic::Code;
 use tonic::Status;
-use tonic::metadata::MetadataMap;
-use tower_service::Service;
 
-use self::call::Received;
 use self::counted::Call;
-use self::counted::Cut;
-use self::counted::Messages;
-use self::line::Lines;
-use self::unary::Ask;
-use self::unary::Services;
 use super::body::Body;
 use super::body::Unary;
-use super::body::trailers;
-use super::caller;
 use super::data::Data;
+use super::member::MOST_HASHES;
 use super::member::Member;
+use super::session::Session;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::Remote;
@@ -58,57 +48,60 @@ use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
 use crate::net::memory::call_bytes;
-use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
-use crate::proto::healthpb::health_server::HealthServer;
+use crate::proto::Answer;
+use crate::raft::Node;
+use crate::rpc::Encoded;
 use crate::rpc::Encoding;
-use crate::rpc::Inbound;
 use crate::rpc::Method;
 use crate::rpc::Shape;
 use crate::rpc::head;
 use crate::rpc::message;
+use crate::util::ids::Ids;
 
-/// Every gRPC service of a member.
-pub struct Grpc {
-    member: Arc<Member>,
-    unary: Services,
-    /// These are asked for their streams only.
-    maintenance: MaintenanceServer<maintenance::Service>,
-    health: HealthServer<health::Service>,
-}
+type Result<T, E = Status> = std::result::Result<T, E>;
 
-/// Why a body did not come to its end.
+/// An error of a request body.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Sizes are checked before messages are gathered; tonic's own limit must not interfere.
-const NO_LIMIT: usize = usize::MAX;
+/// Unwraps the reply to a command. The state machine never returns another variant.
+macro_rules! expect_reply {
+    ($reply:expr, $variant:ident) => {
+        match $reply {
+            crate::machine::Reply::$variant(response) => response,
+            other => unreachable!("the reply to a {} is {other:?}", stringify!($variant)),
+        }
+    };
+}
+use expect_reply;
+
+/// The state that services keep between calls.
+pub struct Services {
+    lease_ids: Ids,
+    lease_lists: Arc<Semaphore>,
+    /// Permits to compute a hash. Other members have their own: [`Member::peer_hashes`].
+    hashes: Semaphore,
+    /// Held while a call for a lock or an election starts or ends, not while it waits.
+    lock_keys: Mutex<lock_queue::Keys>,
+}
+
+impl Services {
+    pub fn new(node: &Node) -> Services {
+        Services {
+            lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
+            lease_lists: Arc::new(Semaphore::new(lease::MAX_LISTS)),
+            hashes: Semaphore::new(MOST_HASHES),
+            lock_keys: Mutex::default(),
+        }
+    }
+}
+
+/// Serves the gRPC calls of a member, also for the JSON gateway.
+pub struct Grpc(Arc<Member>);
 
 impl Grpc {
     pub fn new(member: Arc<Member>) -> Grpc {
         counted::register();
-        let kv = Arc::new(kv::Service::new(member.clone()));
-        let lease = Arc::new(lease::Service::new(member.clone()));
-        let lines = Lines::new(member.clone(), kv.clone(), lease.clone());
-        let lines = Arc::new(lines);
-        let unary = Services {
-            member: member.clone(),
-            kv,
-            lease,
-            cluster: Arc::new(cluster::Service::new(member.clone())),
-            maintenance: Arc::new(maintenance::Service::new(member.clone())),
-            auth: Arc::new(auth::Service::new(member.clone())),
-            health: Arc::new(health::Service {
-                stops_for_defrag: member.config.gate("StopGRPCServiceOnDefrag"),
-            }),
-            lock: lock::Service::new(lines.clone()),
-            election: election::Service::new(lines),
-        };
-        let maintenance = MaintenanceServer::from_arc(unary.maintenance.clone());
-        Grpc {
-            maintenance: maintenance.max_decoding_message_size(NO_LIMIT),
-            health: HealthServer::from_arc(unary.health.clone()),
-            unary,
-            member,
-        }
+        Grpc(member)
     }
 
     pub async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
@@ -120,315 +113,245 @@ impl Grpc {
             return refuse(&head::unknown(request.uri().path()));
         };
         let (parts, body) = request.into_parts();
-        match method.shape() {
-            Shape::Unary => match self.unary(method, parts, body, timeout, &remote).await {
-                Ok((frame, encoding, charge)) => reply(Data::from(frame).charged(charge), encoding),
-                Err(status) => refuse(&status),
-            },
-            // Boxed, so that a unary call does not carry the room for it.
-            _ => Box::pin(self.stream(method, parts, body, timeout, &remote)).await,
+        let headers = parts.headers;
+        if method.shape() != Shape::Unary {
+            // Boxed, so that the future of a unary call stays small.
+            return Box::pin(self.stream(method, headers, body, timeout, &remote)).await;
+        }
+        match self.unary(method, headers, body, timeout, &remote).await {
+            Ok((frame, encoding, charge)) => {
+                let message = Unary::Message(Data::from(frame).charged(charge));
+                head::reply(encoding).map(|()| Body::Unary(message))
+            }
+            Err(status) => refuse(&status),
         }
     }
 
-    /// Answers a unary call with one frame and its memory, whichever way the call came.
+    /// Answers a unary call with one frame, and the charge for its memory.
     pub async fn unary<B>(
         &self,
         method: Method,
-        mut parts: Parts,
+        headers: HeaderMap,
         mut body: B,
         timeout: Option<Duration>,
         remote: &Arc<Remote>,
-    ) -> Result<(Bytes, Encoding, Charge), Status>
+    ) -> Result<(Bytes, Encoding, Charge)>
     where
         B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Unpin,
     {
-        let mut call = self.begin(method, &parts.headers)?;
-        parts.extensions.insert(remote.clone());
-        let answer = async {
-            let mut charge = remote.memory.open_call(0)?;
+        let (mut call, mut session, mut charge) = self.begin(method, &headers, timeout, remote)?;
+        let (encoding, deadline) = (Encoding::of(&headers), session.deadline);
+        drop(headers);
+        let answered = pin!(async {
             remote.memory.caught_up(Kind::Responses).await;
-            let encoding = Encoding::of(&parts.headers)?;
-            let limit = self.member.config.max_receive_bytes();
+            let (encoding, limit) = (encoding?, self.0.config.max_receive_bytes());
             let message = message::receive(&mut body, encoding, limit, remote).await?;
-            // What else comes is not kept while the call waits.
+            // Further data is not buffered while the call waits.
             drop(body);
-            // These wait for hours, and charge what they keep of their request.
+            // These can wait for hours, and charge only the part of their request that they keep.
             let is_lock = matches!(method, Method::Lock | Method::Campaign);
             if !is_lock {
                 charge.resize(call_bytes(message.len()))?;
             }
             counted::note_received(method, message.len());
-            let ask = Ask {
-                headers: parts.headers,
-                extensions: parts.extensions,
-                message,
-            };
-            let answer = self.unary.answer(method, ask).await?;
-            let length = answer.message().len();
-            if length >= SMALL_BYTES && !is_lock {
-                charge = remote.memory.charge(Kind::Responses);
-                charge.set_urgent();
-                charge.resize(length).map_err(|error| match method {
-                    Method::Put | Method::DeleteRange | Method::Txn => {
-                        Unlisted::AnswerTooLong.into()
-                    }
-                    _ => Status::from(error),
-                })?;
+            let response = run(&mut session, method, message).await?;
+            if response.message().len() >= SMALL_BYTES && !is_lock {
+                charge = session.memory.take();
+                cover(&mut charge, method, response.message().len())?;
             }
             let frame = match encoding {
-                Encoding::Identity => message::seal(answer, encoding)?,
-                // Boxed, so that other calls do not carry the room for it.
-                Encoding::Gzip => Box::pin(message::pack(answer, encoding)).await?,
+                Encoding::Identity => message::seal(response, encoding)?,
+                // Boxed, so that the futures of other calls stay small.
+                Encoding::Gzip => Box::pin(message::pack(response, encoding)).await?,
             };
+            counted::note_sent(method, frame.len() - message::PREFIX);
             Ok((frame, encoding, charge))
-        };
-        // Pinned here: moved into each arm, it would make the call three times as large.
-        let mut answer = pin!(answer);
-        let answered = match timeout {
-            Some(Duration::ZERO) => Err(deadline_exceeded()),
-            Some(timeout) => tokio::time::timeout(timeout, answer.as_mut())
-                .await
-                .unwrap_or_else(|_| Err(deadline_exceeded())),
-            None => answer.await,
-        };
-        match &answered {
-            Ok((frame, ..)) => {
-                call.end(Code::Ok);
-                counted::note_sent(method, frame.len() - message::PREFIX);
-            }
-            Err(status) => call.end(status.code()),
-        }
+        });
+        let answered = until(deadline, answered).await;
+        call.end(answered.as_ref().map_or_else(Status::code, |_| Code::Ok));
         answered
     }
 
-    /// Answers any other call with a stream of frames, whichever way the call came.
-    pub async fn stream<B>(
+    /// Starts the metrics of a call, does the checks that apply to every call, and charges its memory.
+    fn begin(
         &self,
         method: Method,
-        mut parts: Parts,
-        body: B,
+        headers: &HeaderMap,
         timeout: Option<Duration>,
         remote: &Arc<Remote>,
-    ) -> Response<Body>
-    where
-        B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Send + 'static,
-    {
-        let mut call = match self.begin(method, &parts.headers) {
-            Ok(call) => call,
-            Err(status) => return refuse(&status),
-        };
-        parts.extensions.insert(remote.clone());
-        let open = match timeout {
-            Some(Duration::ZERO) => Err(deadline_exceeded()),
-            _ => remote.memory.open_call(0).map_err(Status::from),
-        };
-        let open = match open {
-            Ok(open) => open,
-            Err(status) => {
-                call.end(status.code());
-                return refuse(&status);
+    ) -> Result<(Call, Session, Charge)> {
+        let member = &self.0;
+        let span = member.traces.as_ref();
+        let span = span.and_then(|traces| traces.begin(method, headers));
+        let mut call = Call::start(method, member.config.extensive_metrics, span);
+        let admit = || -> Result<Charge> {
+            if member.node.is_learner() && !method.is_for_learners() {
+                return Err(ApiError::NotSupportedForLearner.into());
             }
-        };
-        let cut = self.cut(method, caller::needs_leader(&parts.headers), timeout);
-        let body = Received::new(body, method);
-        let answer = self.dispatch(method, Request::from_parts(parts, body), remote);
-        let response = match timeout {
-            Some(timeout) => tokio::time::timeout(timeout, answer)
-                .await
-                .unwrap_or_else(|_| deadline_exceeded().into_http()),
-            None => answer.await,
-        };
-        call::watch(response, call, cut, open)
-    }
-
-    /// Starts to count a call, and looks whether it may go on.
-    fn begin(&self, method: Method, headers: &HeaderMap) -> Result<Call, Status> {
-        let traces = self.member.traces.as_ref();
-        let span = traces.and_then(|traces| traces.begin(method, headers));
-        let mut call = Call::start(method, self.member.config.extensive_metrics, span);
-        let admitted = self.admit(method, headers).map_err(Status::from);
-        match admitted {
-            Ok(()) => Ok(call),
-            Err(status) => {
-                call.end(status.code());
-                Err(status)
+            counted::note_version(headers, method.shape() == Shape::Unary)?;
+            if needs_leader(headers) && !member.node.has_leader() {
+                return Err(ApiError::NoLeader.into());
             }
-        }
-    }
-
-    /// The checks before any service sees the call.
-    fn admit(&self, method: Method, headers: &HeaderMap) -> Result<(), ApiError> {
-        if self.member.node.is_learner() && !method.is_for_learners() {
-            return Err(ApiError::NotSupportedForLearner);
-        }
-        caller::note_version(headers, method.shape() == Shape::Unary)?;
-        if caller::needs_leader(headers) && !self.member.node.has_leader() {
-            return Err(ApiError::NoLeader);
-        }
-        Ok(())
-    }
-
-    /// What ends a stream from outside.
-    fn cut(&self, method: Method, needs_leader: bool, timeout: Option<Duration>) -> Option<Cut> {
-        // Streams that end by themselves are let finish when the server stops.
-        let endless = method.shape() == Shape::Bidirectional
-            || matches!(method, Method::HealthWatch | Method::Observe);
-        if !(endless || needs_leader || timeout.is_some()) {
-            return None;
-        }
-        let member = self.member.clone();
-        Some(Box::pin(async move {
-            tokio::select! {
-                () = member.stop.cancelled(), if endless => ApiError::Stopped.into(),
-                status = member.leader_lost(), if needs_leader => status,
-                () = tokio::time::sleep(timeout.unwrap_or_default()), if timeout.is_some() => deadline_exceeded(),
+            if timeout == Some(Duration::ZERO) {
+                return Err(Unlisted::ContextDeadline.into());
             }
-        }))
-    }
-
-    /// Answers the calls that are no unary ones.
-    async fn dispatch(
-        &self,
-        method: Method,
-        request: Request<Received>,
-        remote: &Arc<Remote>,
-    ) -> Response<Messages> {
-        let encoding = match Encoding::of(request.headers()) {
-            Ok(encoding) => encoding,
-            Err(status) => return status.into_http(),
+            Ok(remote.memory.open_call(0)?)
         };
-        let limit = self.member.config.max_receive_bytes();
-        let one_by_one = |body: Received| Inbound::new(body, encoding, limit, remote);
-        // Where requests come one by one, each is refused by itself.
-        match method {
-            Method::Watch => return watch::call(&self.member, request.map(one_by_one)).await,
-            Method::LeaseKeepAlive => return self.unary.lease.keep_alive(request.map(one_by_one)),
-            _ => {}
-        }
-        let (mut parts, mut body) = request.into_parts();
-        // Who asks is asked about when the question is there: until then he may lose the right.
-        let message = match message::receive(&mut body, encoding, limit, remote).await {
-            Ok(message) => message,
-            Err(status) => return status.into_http(),
-        };
-        // It takes as much as a range of all keys. Who loses the right while it waits for its turn is not let in.
-        let mut reserved = remote.memory.charge(Kind::Responses);
-        if method == Method::Snapshot
-            && let Err(error) = reserved.wait(4 << 20).await
-        {
-            return Status::from(error).into_http();
-        }
-        let (headers, extensions) = (&parts.headers, &mut parts.extensions);
-        let let_in = unary::let_in(&self.member, method, headers, extensions);
-        if let Err(refused) = let_in.await {
-            return match method {
-                // etcd's own client asks there, and ends without a word.
-                Method::Observe => frames(Encoding::Identity, stream::empty()),
-                _ => {
-                    let checked = self.unary.kv.check(method, &message);
-                    checked.err().unwrap_or(refused).into_http()
-                }
-            };
-        }
-        let answered = match method {
-            Method::RangeStream => {
-                return self.range_stream(parts, &message, encoding, remote).await;
-            }
-            Method::Observe => return self.observe(parts, &message, encoding, remote),
-            Method::Snapshot => self.maintenance.clone().call(again(parts, &message)).await,
-            Method::HealthWatch => self.health.clone().call(again(parts, &message)).await,
-            _ => return unary::unimplemented(method).into_http(),
-        };
-        let response = answered.unwrap_or_else(|never: Infallible| match never {});
-        response.map(|body| {
-            body.map_frame(|frame| frame.map_data(Data::from))
-                .boxed_unsync()
-        })
-    }
-
-    async fn range_stream(
-        &self,
-        parts: Parts,
-        message: &[u8],
-        encoding: Encoding,
-        remote: &Arc<Remote>,
-    ) -> Response<Messages> {
-        let who = parts.extensions.get().cloned().unwrap_or_default();
-        let answer = async {
-            let request = message::decode(message)?;
-            let memory = remote.memory.charge(Kind::Responses);
-            let kv = &self.unary.kv;
-            kv.range_stream(who, request, encoding, memory).await
-        };
-        match answer.await {
-            Ok(messages) => frames(encoding, messages),
-            Err(status) => Status::into_http(status),
-        }
-    }
-
-    fn observe(
-        &self,
-        parts: Parts,
-        message: &[u8],
-        encoding: Encoding,
-        remote: &Arc<Remote>,
-    ) -> Response<Messages> {
-        let request = match message::decode(message) {
-            Ok(request) => request,
-            Err(status) => return status.into_http(),
-        };
-        let metadata = MetadataMap::from_headers(parts.headers);
-        let request = tonic::Request::from_parts(metadata, parts.extensions, request);
-        let leaders = self.unary.election.observe(request);
-        let (member, remote) = (self.member.clone(), remote.clone());
-        frames(
-            encoding,
-            leaders
-                .map(move |leader| {
-                    let mut leader = leader?;
-                    leader.header.iter_mut().for_each(|it| member.sign(it));
-                    message::write(&leader)
-                })
-                .then(move |leader| {
-                    let mut memory = remote.memory.charge(Kind::Responses);
-                    async move {
-                        let leader = leader?;
-                        memory.set(leader.message().len());
-                        Ok((message::pack(leader, encoding).await?, memory))
-                    }
-                }),
-        )
+        let charge = admit().inspect_err(|status| call.end(status.code()))?;
+        let deadline = timeout.map(|timeout| Instant::now() + timeout);
+        let session = Session::new(member, remote, headers, deadline);
+        Ok((call, session, charge))
     }
 }
 
-/// A call whose message was read, for tonic to read it again.
-fn again(mut parts: Parts, message: &[u8]) -> Request<Full<Bytes>> {
-    // tonic reads plain messages only, and believes the header.
-    parts.headers.remove("grpc-encoding");
-    let length = (message.len() as u32).to_be_bytes();
-    let frame = [&[0][..], &length[..], message].concat();
-    Request::from_parts(parts, Full::new(frame.into()))
+/// Authorises a unary call, and runs its service.
+async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<Encoded> {
+    match method {
+        Method::MemberAdd => cluster::check_add(&message)?,
+        Method::Txn => kv::check_count(session, &message)?,
+        _ => {}
+    }
+    authorize(session, method, &message).await?;
+    // Futures are boxed unless they are `inline`, so that the future of a put stays small.
+    macro_rules! serve {
+        (inline $service:path) => {{
+            let response = $service(session, decode(message)?).await?;
+            encode(session, response)
+        }};
+        ($service:path) => {{
+            let response = Box::pin($service(session, decode(message)?)).await?;
+            encode(session, response)
+        }};
+    }
+    match method {
+        Method::Range => Box::pin(kv::range(session, decode(message)?)).await,
+        Method::Put => serve!(inline kv::put),
+        Method::DeleteRange => serve!(inline kv::delete_range),
+        Method::Txn => serve!(inline kv::txn),
+        Method::Compact => serve!(kv::compact),
+        Method::LeaseGrant => serve!(lease::grant),
+        Method::LeaseRevoke => serve!(lease::revoke),
+        Method::LeaseTimeToLive => serve!(lease::time_to_live),
+        Method::LeaseLeases => serve!(lease::list),
+        Method::MemberAdd => serve!(cluster::add),
+        Method::MemberRemove => serve!(cluster::remove),
+        Method::MemberUpdate => serve!(cluster::update),
+        Method::MemberList => serve!(cluster::list),
+        Method::MemberPromote => serve!(cluster::promote),
+        Method::Alarm => serve!(maintenance::alarm),
+        Method::Status => serve!(maintenance::status),
+        Method::Defragment => serve!(maintenance::defragment),
+        Method::Hash => serve!(maintenance::hash),
+        Method::HashKv => serve!(maintenance::hash_kv),
+        Method::MoveLeader => serve!(maintenance::move_leader),
+        Method::Downgrade => serve!(downgrade::downgrade),
+        Method::Lock => serve!(lock::lock),
+        Method::Unlock => serve!(lock::unlock),
+        Method::Campaign => serve!(election::campaign),
+        Method::Proclaim => serve!(election::proclaim),
+        Method::Leader => serve!(election::leader),
+        Method::Resign => serve!(election::resign),
+        Method::HealthCheck => serve!(health::check),
+        Method::HealthList => serve!(health::list),
+        Method::AuthEnable => serve!(auth::enable),
+        Method::AuthDisable => serve!(auth::disable),
+        Method::AuthStatus => serve!(auth::status),
+        Method::Authenticate => serve!(auth::authenticate),
+        Method::UserAdd => serve!(auth::user_add),
+        Method::UserGet => serve!(auth::user_get),
+        Method::UserList => serve!(auth::user_list),
+        Method::UserDelete => serve!(auth::user_delete),
+        Method::UserChangePassword => serve!(auth::user_change_password),
+        Method::UserGrantRole => serve!(auth::user_grant_role),
+        Method::UserRevokeRole => serve!(auth::user_revoke_role),
+        Method::RoleAdd => serve!(auth::role_add),
+        Method::RoleGet => serve!(auth::role_get),
+        Method::RoleList => serve!(auth::role_list),
+        Method::RoleDelete => serve!(auth::role_delete),
+        Method::RoleGrantPermission => serve!(auth::role_grant_permission),
+        Method::RoleRevokePermission => serve!(auth::role_revoke_permission),
+        Method::RangeStream
+        | Method::Watch
+        | Method::LeaseKeepAlive
+        | Method::Snapshot
+        | Method::Observe
+        | Method::HealthWatch => Err(unimplemented(method)),
+    }
 }
 
-/// The body of an answer: its messages, each as one frame, and trailers.
-fn frames(
-    encoding: Encoding,
-    frames: impl Stream<Item = Result<(Bytes, Charge), Status>> + Send + 'static,
-) -> Response<Messages> {
-    let frames = frames
-        .map(|frame| frame.map(|(frame, memory)| Frame::data(Data::from(frame).charged(memory))));
-    let frames = frames.chain(stream::once(async { Ok(trailers()) }));
-    head::reply(encoding).map(|()| StreamBody::new(frames).boxed_unsync())
+/// Applies the rule of a method. As in etcd, an invalid request is reported before a missing permission.
+async fn authorize(session: &mut Session, method: Method, message: &[u8]) -> Result<()> {
+    let Err(refusal) = session.authorize(method).await else {
+        return Ok(());
+    };
+    kv::check(session, method, message)?;
+    Err(match method.service() {
+        "v3lockpb.Lock" | "v3electionpb.Election" => lock_queue::without_code(refusal.into()),
+        _ => refusal.into(),
+    })
 }
 
-fn deadline_exceeded() -> Status {
-    Unlisted::ContextDeadline.into()
+/// Takes the message by value, so that its buffer is freed before the service runs.
+fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M> {
+    message::decode(&message)
 }
 
-fn reply(frame: Data, encoding: Encoding) -> Response<Body> {
-    head::reply(encoding).map(|()| Body::Unary(Unary::Message(frame)))
+fn encode(session: &Session, mut response: impl prost::Message + Answer) -> Result<Encoded> {
+    if let Some(header) = response.header_mut() {
+        session.member.sign(header);
+    }
+    message::write(&response)
+}
+
+/// Makes `charge` cover a large response that its service has not reserved, such as a list of users.
+fn cover(charge: &mut Charge, method: Method, bytes: usize) -> Result<()> {
+    charge.set_urgent();
+    charge.reserve(bytes, bytes).map_err(|error| match method {
+        Method::Put | Method::DeleteRange | Method::Txn => Unlisted::AnswerTooLong.into(),
+        _ => error.into(),
+    })
+}
+
+/// Cancels a call at its deadline. `work` is pinned, because a copy in each arm would triple the size of the future.
+async fn until<T>(
+    deadline: Option<Instant>,
+    work: Pin<&mut impl Future<Output = Result<T>>>,
+) -> Result<T> {
+    match deadline {
+        Some(deadline) => tokio::time::timeout_at(deadline, work)
+            .await
+            .unwrap_or_else(|_| Err(Unlisted::ContextDeadline.into())),
+        None => work.await,
+    }
+}
+
+/// True if the client wants an immediate error while there is no leader. Only the first value counts.
+fn needs_leader(headers: &HeaderMap) -> bool {
+    headers.get("hasleader").is_some_and(|it| it == "true")
+}
+
+fn unimplemented(method: Method) -> Status {
+    Status::unimplemented(format!("method {} not implemented", method.name()))
 }
 
 fn refuse(status: &Status) -> Response<Body> {
     head::refuse(status).map(|()| Body::empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn only_the_first_hasleader_header_counts() {
+        let mut headers = HeaderMap::new();
+        assert!(!needs_leader(&headers));
+        headers.append("hasleader", HeaderValue::from_static("false"));
+        headers.append("hasleader", HeaderValue::from_static("true"));
+        assert!(!needs_leader(&headers));
+        headers.insert("hasleader", HeaderValue::from_static("true"));
+        assert!(needs_leader(&headers));
+    }
 }

@@ -1,4 +1,4 @@
-//! Watch: one stream, many watchers. Requests go to the hub, responses come from its outbox.
+//! The Watch service: one stream has many watchers. Requests go to the hub, responses come from its outbox.
 //!
 //! Requests are read by a task of their own, so that a client that does not read its events can still
 //! create and cancel. The end of the requests is not the end of the stream.
@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::pin::pin;
-use std::sync::Arc;
 use std::task::Context;
 use std::task::Poll;
 use std::time::Duration;
@@ -14,23 +13,20 @@ use std::time::Instant;
 
 use bytes::BufMut;
 use futures_util::FutureExt;
-use http::Request;
-use http::Response;
 use http_body_util::BodyExt;
 use tokio::time::Interval;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
 
-use super::super::caller::Claim;
 use super::super::data::Data;
 use super::super::data::Joined;
 use super::super::hub;
 use super::super::hub::Requests;
 use super::super::hub::Responses;
 use super::super::hub::frame::Frame;
-use super::super::member::Member;
-use super::call::Received;
+use super::super::session::Session;
 use super::counted::Messages;
+use super::counted::Received;
 use crate::auth::Who;
 use crate::error::Error;
 use crate::proto::etcdserverpb::WatchCreateRequest;
@@ -38,9 +34,7 @@ use crate::proto::etcdserverpb::WatchRequest;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::raft::Arrival;
 use crate::raft::Node;
-use crate::rpc::Encoding;
 use crate::rpc::Inbound;
-use crate::rpc::head;
 use crate::util::metrics;
 use crate::util::task::boxed;
 
@@ -57,32 +51,18 @@ const AHEAD_BYTES: usize = 64 << 10;
 /// What was read from a stream of requests, and what this member knew then.
 type Arrived = (Result<Option<WatchRequest>, Status>, Arrival);
 
-/// Answers a Watch call.
-pub async fn call(member: &Arc<Member>, request: Request<Inbound<Received>>) -> Response<Messages> {
-    match open(member, request).await {
-        Ok(responses) => head::reply(Encoding::Identity).map(|()| Sent(responses).boxed_unsync()),
-        Err(status) => status.into_http(),
-    }
-}
-
-async fn open(
-    member: &Arc<Member>,
-    request: Request<Inbound<Received>>,
-) -> Result<Responses, Status> {
+pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messages, Status> {
+    let (member, account) = (session.member.clone(), session.remote.memory.clone());
     let opened = member.node.arrival();
-    let claim = Claim::new(request.headers(), request.extensions());
-    let inbound = request.into_body();
-    let account = inbound.remote.memory.clone();
     let (requests, responses) = member.hub.open(Some(account.clone()), account).await?;
     let watching = Watching {
-        member: member.clone(),
-        claim,
+        session,
         requests,
         ticker: None,
     };
     let arrivals = Arrivals::new(inbound, &member.node, opened);
     member.streams.spawn(boxed(watching.follow(arrivals)));
-    Ok(responses)
+    Ok(Sent(responses).boxed_unsync())
 }
 
 /// The body of a response: what is ready goes out together. It ends with an error, which becomes the trailers.
@@ -132,10 +112,9 @@ fn messages(responses: Vec<Frame>) -> Data {
     out.finish()
 }
 
-/// One stream of requests, and whose it says it is.
+/// The request side of a stream.
 struct Watching {
-    member: Arc<Member>,
-    claim: Claim,
+    session: Session,
     requests: Requests,
     ticker: Option<Interval>,
 }
@@ -168,11 +147,11 @@ impl Watching {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => {
                 if request.progress_notify && self.ticker.is_none() {
-                    self.ticker = Some(jittered(self.member.config.progress_interval));
+                    self.ticker = Some(jittered(self.session.member.config.progress_interval));
                 }
                 let now = match request.start_revision {
-                    // Boxed, so that a stream does not carry the room for it.
-                    0 => Box::pin(self.member.node.watch_start(arrival)).await,
+                    // Boxed, so that the future of a stream stays small.
+                    0 => Box::pin(self.session.member.node.watch_start(arrival)).await,
                     _ => arrival.revision(),
                 };
                 let who = match self.identify(&request).await {
@@ -190,14 +169,12 @@ impl Watching {
         }
     }
 
-    /// Who wants a watch. Whether it may be is decided by the hub, from which this member must not be behind if it is to
-    /// say no.
+    /// The user of a new watch. The hub checks the permission, but may only reject it after this member has caught up.
     async fn identify(&self, request: &WatchCreateRequest) -> Result<Who, Error> {
-        let who = self.member.identify(&self.claim).await?;
+        let member = &self.session.member;
+        let who = member.identify(&self.session.credentials).await?;
         let range = hub::range(request);
-        let allowed = self
-            .member
-            .allow(|machine| machine.watch(&who, &range).map(drop));
+        let allowed = member.allow(|machine| machine.watch(&who, &range).map(drop));
         allowed.await?;
         Ok(who.lasting())
     }
@@ -320,6 +297,7 @@ mod tests {
     use crate::proto::etcdserverpb::ResponseHeader;
     use crate::proto::etcdserverpb::WatchResponse;
     use crate::proto::mvccpb::KeyValue;
+    use crate::rpc::Encoding;
     use crate::rpc::Method;
 
     fn decode(message: impl Buf) -> WatchResponse {

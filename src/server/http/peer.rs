@@ -4,7 +4,6 @@ use std::future::Future;
 use std::io;
 use std::sync::Arc;
 
-use http::Extensions;
 use http::HeaderMap;
 use http::HeaderName;
 use http::HeaderValue;
@@ -29,7 +28,6 @@ use super::answer;
 use super::error;
 use super::method_not_allowed;
 use super::not_found;
-use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
@@ -50,6 +48,7 @@ use crate::server::dial::OTHER_CLUSTER;
 use crate::server::dial::PROTOCOL;
 use crate::server::dial::TO;
 use crate::server::member::Member;
+use crate::server::session::Credentials;
 use crate::util::threads::run_on;
 
 /// Bytes that are read of a request. What is asked here is about one number, which takes far less.
@@ -299,10 +298,10 @@ async fn promote(member: &Member, headers: &HeaderMap, text: &str) -> Response<B
         return with_cluster(member.identity(), error(StatusCode::NOT_FOUND, &text));
     };
     let allowed = async {
-        let mut caller = Extensions::new();
-        let let_in = member.let_in(Method::MemberPromote, headers, &mut caller);
-        let_in.await?;
-        let who = caller.get::<Who>().cloned().unwrap_or_default();
+        let credentials = Credentials::new(headers, None);
+        let who = member
+            .authorize(Method::MemberPromote, &credentials)
+            .await?;
         member.allow_root(&who).await
     };
     if let Err(refusal) = allowed.await {

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::rpc::Method;
 use crate::rpc::head;
-use crate::server::caller::HANDED_ON;
+use crate::server::session::HANDED_ON;
 
 /// Headers with this prefix are passed on without it.
 const PREFIX: &str = "grpc-metadata-";

@@ -128,9 +128,13 @@ impl Gateway {
             return Box::pin(stream::call(self, route, parts, values, timeout, remote)).await;
         }
         let frame = first(route, values).await?;
-        let called = self
-            .grpc
-            .unary(route.method, parts, Full::new(frame), timeout, remote);
+        let called = self.grpc.unary(
+            route.method,
+            parts.headers,
+            Full::new(frame),
+            timeout,
+            remote,
+        );
         let (frame, _, charge) = called.await?;
         let text = write(route.gives, frame.slice(message::PREFIX..)).await?;
         let text = Data::from(Bytes::from(text)).charged(charge);
@@ -151,7 +155,9 @@ impl Gateway {
     {
         let (parts, timeout) = metadata::translate(parts, method)?;
         let body = Full::new(message::encode(request, Encoding::Identity)?);
-        let called = self.grpc.unary(method, parts, body, timeout, remote);
+        let called = self
+            .grpc
+            .unary(method, parts.headers, body, timeout, remote);
         let (frame, _, charge) = called.await?;
         let answer = A::decode(frame.slice(message::PREFIX..));
         let answer = answer.map_err(|error| Status::internal(error.to_string()))?;
@@ -168,7 +174,9 @@ impl Gateway {
     ) -> Result<Answers, Status> {
         let (parts, timeout) = metadata::translate(parts, method)?;
         let body = Full::new(message::encode(request, Encoding::Identity)?);
-        let called = self.grpc.stream(method, parts, body, timeout, remote);
+        let called = self
+            .grpc
+            .stream(method, parts.headers, body, timeout, remote);
         stream::answers(called.await)
     }
 

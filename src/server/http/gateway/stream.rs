@@ -69,11 +69,13 @@ pub async fn call(
                 begun: false,
                 reading: None,
             };
-            grpc.stream(method, parts, messages, timeout, remote).await
+            grpc.stream(method, parts.headers, messages, timeout, remote)
+                .await
         }
         _ => {
             let message = Full::new(first(route, values).await?);
-            grpc.stream(method, parts, message, timeout, remote).await
+            grpc.stream(method, parts.headers, message, timeout, remote)
+                .await
         }
     };
     Ok(match answers(response) {

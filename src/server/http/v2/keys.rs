@@ -30,11 +30,11 @@ use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
 use crate::server::body::Body;
-use crate::server::caller::Claim;
 use crate::server::http::JSON;
 use crate::server::http::answer;
 use crate::server::http::method_not_allowed;
 use crate::server::member::Member;
+use crate::server::session::Credentials;
 use crate::v2;
 use crate::v2::Code;
 use crate::v2::NodePath;
@@ -93,7 +93,7 @@ async fn run(
     method: &Method,
 ) -> Result<Response<Body>, Refusal> {
     let login = Login::of(&request);
-    let claim = Claim::new(request.headers(), request.extensions());
+    let credentials = Credentials::new(request.headers(), request.extensions().get());
     let path = request.uri().path();
     let path = key(path.strip_prefix("/v2/keys").unwrap_or(path))?;
     if member.config.serves_discovery && registry::is_list(&path) {
@@ -113,7 +113,7 @@ async fn run(
             let listener = Listener {
                 member: member.clone(),
                 login,
-                claim,
+                credentials,
                 path,
                 recursive,
             };
@@ -291,7 +291,7 @@ fn changed(member: &Member, event: &V2Event, quiet: bool) -> Response<Body> {
 struct Listener {
     member: Arc<Member>,
     login: Login,
-    claim: Claim,
+    credentials: Credentials,
     path: String,
     recursive: bool,
 }
@@ -301,7 +301,7 @@ impl Listener {
     async fn may_read(&self) -> bool {
         let member = &self.member;
         let path = v2::shown(&self.path);
-        super::v3_auth_permits(member, &self.claim, false).await
+        super::v3_auth_permits(member, &self.credentials, false).await
             && auth::may_use(member, &self.login, path, false, self.recursive).await
     }
 }

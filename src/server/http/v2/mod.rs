@@ -43,9 +43,9 @@ use crate::net::memory::Kind;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
 use crate::server::body::Body;
-use crate::server::caller::Claim;
 use crate::server::dial::CLUSTER_ID;
 use crate::server::member::Member;
+use crate::server::session::Credentials;
 use crate::v2::Code;
 use crate::v2::Refusal;
 
@@ -90,8 +90,8 @@ pub async fn route(
             _ => error_response(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error"),
         };
     }
-    let claim = Claim::new(request.headers(), request.extensions());
-    if !v3_auth_permits(member, &claim, page == "members").await {
+    let credentials = Credentials::new(request.headers(), request.extensions().get());
+    if !v3_auth_permits(member, &credentials, page == "members").await {
         return no_credentials();
     }
     let mut response = match page {
@@ -124,11 +124,15 @@ fn is_plain_read(request: &BufferedRequest) -> bool {
 
 /// Returns true if v3 authentication permits the request. While it is enabled, `/v2/members` requires the v3 root role.
 /// So do all other paths, unless v2 authentication is enabled too.
-async fn v3_auth_permits(member: &Member, claim: &Claim, is_about_members: bool) -> bool {
+async fn v3_auth_permits(
+    member: &Member,
+    credentials: &Credentials,
+    is_about_members: bool,
+) -> bool {
     if !member.node.machine().auth.is_enabled() || auth::is_enabled(member) && !is_about_members {
         return true;
     }
-    let Ok(who) = member.identify(claim).await else {
+    let Ok(who) = member.identify(credentials).await else {
         return false;
     };
     let allowed = member.allow(|machine| machine.auth.check_root(&who));

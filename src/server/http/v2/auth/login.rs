@@ -17,8 +17,8 @@ use super::roles::Role;
 use super::roles::User;
 use crate::auth::Secret;
 use crate::net::Remote;
-use crate::server::caller;
 use crate::server::member::Member;
+use crate::server::session::Credentials;
 
 /// The credentials of a request. The password is not verified yet.
 pub enum Login {
@@ -41,7 +41,8 @@ impl Login {
             let from = remote.map_or("", |remote| &remote.address);
             return Login::basic(value, from).unwrap_or(Login::Malformed);
         }
-        let name = caller::certificate(request.headers(), remote);
+        let credentials = Credentials::new(request.headers(), remote);
+        let name = credentials.certificate().map(String::from);
         name.map_or(Login::Anonymous, Login::Certificate)
     }
 
@@ -125,7 +126,9 @@ mod tests {
         let login = Login::of(&request);
         assert!(matches!(login, Login::Certificate(name) if name == "someone"));
         let mark = HeaderValue::from_static("");
-        request.headers_mut().insert(caller::HANDED_ON, mark);
+        request
+            .headers_mut()
+            .insert(crate::server::session::HANDED_ON, mark);
         assert!(matches!(Login::of(&request), Login::Anonymous));
     }
 }

@@ -1,0 +1,491 @@
+//! The queue of clients that wait for a lock or an election: the recipe of `client/concurrency.rs`, run by the member.
+//!
+//! Each client has a key in the queue, and the oldest key holds the lock. Every step calls this member's services as the
+//! client's user, so a user without permission for the keys gets no lock. A cancelled call deletes its key.
+//!
+//! A client that has lost its connection retries with the same lease, possibly on another member, while its first call is
+//! still being cleaned up. So the retry rewrites the key before it relies on it, and the clean-up deletes a key only if
+//! it is unchanged (etcd's does not check: etcd#22613). The retry may be cancelled as well. So the first call also
+//! rewrites a changed key before it reports success. Only a lock that this member has granted is granted again without
+//! a write.
+
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::collections::hash_map::RandomState;
+use std::future::poll_fn;
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::MutexGuard;
+use prost::Message;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+use tonic::Status;
+
+use super::super::data::Joined;
+use super::super::hub::Requests;
+use super::super::hub::Responses;
+use super::super::session::Session;
+use super::kv;
+use super::lease;
+use crate::client::concurrency;
+use crate::client::concurrency::Calls;
+use crate::client::concurrency::Events;
+use crate::client::concurrency::Turn;
+use crate::client::concurrency::compare;
+use crate::client::concurrency::delete_if;
+use crate::client::concurrency::put_if;
+use crate::error::ApiError;
+use crate::error::Unlisted;
+use crate::error::plain_reason;
+use crate::lease::LeaseId;
+use crate::machine::Command;
+use crate::net::memory::Account;
+use crate::net::memory::Kind;
+use crate::proto::etcdserverpb::LeaseGrantRequest;
+use crate::proto::etcdserverpb::LeaseRevokeRequest;
+use crate::proto::etcdserverpb::PutRequest;
+use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::etcdserverpb::RangeResponse;
+use crate::proto::etcdserverpb::ResponseHeader;
+use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::etcdserverpb::TxnResponse;
+use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::proto::etcdserverpb::WatchResponse;
+use crate::proto::etcdserverpb::compare::TargetUnion;
+use crate::proto::mvccpb::KeyValue;
+use crate::raft::response_memory;
+use crate::util::task;
+
+/// TTL in seconds of the lease that is granted if the client has none. It is renewed while the call waits.
+const TTL: i64 = 60;
+const RENEWAL: Duration = Duration::from_secs(TTL as u64 / 3);
+
+/// Granted locks that are remembered. Requesting a forgotten one again costs a write.
+const MAX_GRANTED: usize = 10_000;
+
+/// Bytes of watch responses that are taken from the hub at once.
+const BATCH_BYTES: usize = 32 << 10;
+
+/// The queue keys that calls on this member use, by their hashes.
+#[derive(Default)]
+pub struct Keys {
+    hasher: RandomState,
+    states: HashMap<u64, KeyState>,
+}
+
+#[derive(Default)]
+struct KeyState {
+    /// Calls in progress.
+    calls: usize,
+    /// The create revision of the key, if a client was granted the lock with it.
+    granted: Option<i64>,
+    /// The last change of the key by a waiting call. The last call to be cancelled deletes the key at this revision.
+    written: Option<i64>,
+}
+
+impl KeyState {
+    /// Returns true if no other member may undo the last write of the key.
+    fn is_safe(&self, key: &KeyValue) -> bool {
+        self.granted == Some(key.create_revision) || self.written == Some(key.mod_revision)
+    }
+}
+
+impl Keys {
+    fn at(&mut self, key: &[u8]) -> &mut KeyState {
+        let hash = self.hasher.hash_one(key);
+        if self.states.len() >= MAX_GRANTED && !self.states.contains_key(&hash) {
+            self.states.retain(|_, state| state.calls > 0);
+        }
+        self.states.entry(hash).or_default()
+    }
+
+    /// Records a change by a waiting call. The highest revision counts, in whatever order the responses arrive.
+    fn note(&mut self, key: &[u8], written: Option<i64>) {
+        let state = self.at(key);
+        state.written = state.written.max(written);
+    }
+
+    /// Ends a call, which may have acquired the lock. Returns the revision at which it must delete the key, if any.
+    fn leave(&mut self, key: &[u8], acquired: Option<&Acquired>) -> Option<i64> {
+        let state = self.at(key);
+        debug_assert!(state.calls > 0, "more calls ended than started");
+        state.calls -= 1;
+        if let Some(acquired) = acquired {
+            state.granted = Some(acquired.revision);
+            state.written = None;
+        }
+        if state.calls > 0 {
+            return None;
+        }
+        let written = state.written.take();
+        if state.granted.is_none() {
+            let hash = self.hasher.hash_one(key);
+            self.states.remove(&hash);
+        }
+        written
+    }
+}
+
+/// A lock that a client has acquired.
+pub struct Acquired {
+    pub key: Vec<u8>,
+    /// The create revision of the key.
+    pub revision: i64,
+    pub lease: i64,
+    /// The header of the response that created the key, and of the last response.
+    pub queued: Option<ResponseHeader>,
+    pub header: Option<ResponseHeader>,
+}
+
+/// Waits until the client is first in the queue `name`. With `lease` 0, it gets a new lease. A cancelled call leaves
+/// nothing behind.
+pub async fn acquire(
+    session: &Session,
+    name: Vec<u8>,
+    lease: i64,
+    value: Vec<u8>,
+) -> Result<Acquired, Status> {
+    let charge = session.remote.memory.open_call(name.len() + value.len())?;
+    let client = LocalClient::new(session);
+    let (sender, acquired) = oneshot::channel();
+    let cancelled = CancellationToken::new();
+    let _guard = cancelled.clone().drop_guard();
+    // A separate task completes its writes and cleans up, also if the call is cancelled or the member stops.
+    session.member.streams.spawn(task::boxed(async move {
+        let _charge = charge;
+        let owns_lease = lease == 0;
+        let lease = match client.lease(lease).await {
+            Ok(lease) => lease,
+            Err(status) => return drop(sender.send(Err(status))),
+        };
+        let attempt = Attempt {
+            key: concurrency::key(&name, lease),
+            client: &client,
+            lease,
+            owns_lease,
+            cancelled,
+        };
+        let outcome = attempt.run(&name, &value).await;
+        let has_failed = outcome.is_err();
+        let _ = sender.send(outcome);
+        if owns_lease && has_failed {
+            let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: lease });
+            let _ = client.0.member.propose(revoke).await;
+        }
+    }));
+    acquired
+        .await
+        .unwrap_or_else(|_| Err(ApiError::Stopped.into()))
+}
+
+/// The position of a key in the queue.
+enum Position {
+    First(Acquired),
+    /// With the header of the response that created the key.
+    Behind(Turn<LocalClient>, Option<ResponseHeader>),
+}
+
+/// One call that tries to acquire a lock.
+struct Attempt<'a> {
+    client: &'a LocalClient,
+    key: Vec<u8>,
+    lease: i64,
+    /// The lease was granted for this call.
+    owns_lease: bool,
+    cancelled: CancellationToken,
+}
+
+impl Attempt<'_> {
+    fn keys(&self) -> MutexGuard<'_, Keys> {
+        self.client.0.member.services.lock_keys.lock()
+    }
+
+    async fn run(&self, name: &[u8], value: &[u8]) -> Result<Acquired, Status> {
+        self.keys().at(&self.key).calls += 1;
+        let mut outcome = match self.enqueue(name, value).await {
+            Ok(Position::First(acquired)) => Ok(acquired),
+            Ok(Position::Behind(turn, header)) => self.wait(turn, header).await,
+            Err(status) => Err(status),
+        };
+        // A cancelled call fails, and its key is deleted unless another call still uses it.
+        if self.cancelled.is_cancelled() {
+            outcome = Err(ApiError::Canceled.into());
+        }
+        let written = self.keys().leave(&self.key, outcome.as_ref().ok());
+        if let Some(written) = written {
+            let delete = delete_if(&self.key, TargetUnion::ModRevision(written));
+            let _ = self.client.0.member.propose(Command::Txn(delete)).await;
+        }
+        outcome
+    }
+
+    /// Creates the key, or takes over the key of another call with the same lease.
+    async fn enqueue(&self, name: &[u8], value: &[u8]) -> Result<Position, Status> {
+        loop {
+            let queued = Turn::take(self.client.clone(), self.lease, name, value);
+            let (turn, line) = queued.await?;
+            let since = turn.revision();
+            let first = line.first.as_ref();
+            let is_first = first.is_none_or(|kv| kv.create_revision == since);
+            let granted = self.keys().at(&self.key).granted == Some(since);
+            let written = match line.own {
+                None => Some(since),
+                Some(own) if granted && own.value == value => None,
+                Some(own) => match self.rewrite(&own, value, first).await? {
+                    // If the key is first, another member may have granted the lock already: never delete it.
+                    Some(header) => (!is_first).then_some(header.revision),
+                    None => continue,
+                },
+            };
+            self.keys().note(&self.key, written);
+            let acquired = self.acquired(since, line.header, line.header);
+            return Ok(match is_first {
+                true => Position::First(acquired),
+                false => Position::Behind(turn, line.header),
+            });
+        }
+    }
+
+    /// Writes the key again, so that a cancelled call does not delete it. Returns `None` if the key has changed, or if
+    /// `first`, which held the lock, is deleted.
+    async fn rewrite(
+        &self,
+        own: &KeyValue,
+        value: &[u8],
+        first: Option<&KeyValue>,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        let put = PutRequest {
+            key: self.key.clone(),
+            value: value.to_vec(),
+            lease: self.lease,
+            ..PutRequest::default()
+        };
+        let mut request = put_if(put, TargetUnion::ModRevision(own.mod_revision));
+        if let Some(kv) = first {
+            let target = TargetUnion::CreateRevision(kv.create_revision);
+            request.compare.push(compare(&kv.key, target));
+        }
+        let response = self.client.txn(request).await?;
+        let header = response.header.unwrap_or_default();
+        Ok(response.succeeded.then_some(header))
+    }
+
+    async fn wait(
+        &self,
+        mut turn: Turn<LocalClient>,
+        queued: Option<ResponseHeader>,
+    ) -> Result<Acquired, Status> {
+        loop {
+            let own = tokio::select! {
+                // A cancelled call must not rewrite its key: no call would delete it afterwards.
+                biased;
+                () = self.cancelled.cancelled() => return Err(ApiError::Canceled.into()),
+                () = self.client.0.member.stop.cancelled() => return Err(ApiError::Stopped.into()),
+                own = turn.come() => own?,
+                () = self.keep_alive() => RangeResponse::default(),
+            };
+            let kv = own.kvs.first().ok_or(Unlisted::SessionExpired)?;
+            let is_safe = self.keys().at(&self.key).is_safe(kv);
+            let header = match is_safe {
+                true => own.header,
+                false => match self.rewrite(kv, &kv.value, None).await? {
+                    None => continue,
+                    written => written,
+                },
+            };
+            return Ok(self.acquired(kv.create_revision, queued, header));
+        }
+    }
+
+    /// Renews a lease that was granted for this call. Returns when the lease has expired.
+    async fn keep_alive(&self) {
+        let node = &self.client.0.member.node;
+        loop {
+            match self.owns_lease {
+                true => tokio::time::sleep(RENEWAL).await,
+                false => std::future::pending().await,
+            }
+            if let Ok(..=0) = node.renew(LeaseId(self.lease), None).await {
+                return;
+            }
+        }
+    }
+
+    fn acquired(
+        &self,
+        revision: i64,
+        queued: Option<ResponseHeader>,
+        header: Option<ResponseHeader>,
+    ) -> Acquired {
+        Acquired {
+            key: self.key.clone(),
+            revision,
+            lease: self.lease,
+            queued,
+            header,
+        }
+    }
+}
+
+/// Calls the services of this member as the user of a session.
+#[derive(Clone)]
+pub struct LocalClient(Arc<Session>);
+
+impl LocalClient {
+    pub fn new(session: &Session) -> LocalClient {
+        LocalClient(Arc::new(session.fork()))
+    }
+
+    /// Returns `id`, or grants a lease if it is 0.
+    pub async fn lease(&self, id: i64) -> Result<i64, Status> {
+        if id != 0 {
+            return Ok(id);
+        }
+        let granted = lease::grant(&mut self.0.fork(), LeaseGrantRequest { ttl: TTL, id }).await;
+        Ok(granted.map_err(without_code)?.id)
+    }
+}
+
+/// An error as etcd returns it from these services. They use its client library, which keeps only the text.
+pub fn without_code(status: Status) -> Status {
+    match status.code() {
+        Code::Cancelled | Code::DeadlineExceeded => status,
+        _ => Status::unknown(status.message()),
+    }
+}
+
+impl Calls for LocalClient {
+    type Error = Status;
+    type Events = LocalWatch;
+
+    async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
+        let response = kv::txn(&mut self.0.fork(), request).await;
+        response.map_err(without_code)
+    }
+
+    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
+        let mut session = self.0.fork();
+        let encoded = kv::range(&mut session, request)
+            .await
+            .map_err(without_code)?;
+        session.memory.set(encoded.message().len());
+        // The decoded values point into these bytes, and so keep the charge.
+        let bytes = session
+            .memory
+            .attach(encoded.bytes.into())
+            .slice(encoded.start..);
+        RangeResponse::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+    }
+
+    async fn watch(&self, request: WatchCreateRequest) -> Result<LocalWatch, Status> {
+        let (member, account) = (&self.0.member, self.0.remote.memory.clone());
+        // The member reads these events itself, so the client's unread events must not delay them.
+        let (requests, responses) = member.hub.open(None, account.clone()).await?;
+        let now = member.node.query_local(|machine| machine.store.revision());
+        requests
+            .create(request, Ok(self.0.who.clone().lasting()), now)
+            .await?;
+        Ok(LocalWatch {
+            _requests: requests,
+            responses,
+            account,
+            ready: VecDeque::new(),
+        })
+    }
+}
+
+/// A watch that the member reads for a client.
+pub struct LocalWatch {
+    _requests: Requests,
+    responses: Responses,
+    account: Arc<Account>,
+    ready: VecDeque<WatchResponse>,
+}
+
+impl Events for LocalWatch {
+    type Error = Status;
+
+    async fn next(&mut self) -> Result<WatchResponse, Status> {
+        loop {
+            match self.ready.pop_front() {
+                Some(response) if response.canceled && response.compact_revision == 0 => {
+                    return Err(Status::unknown(plain_reason(&response.cancel_reason)));
+                }
+                Some(response) if response.created && !response.canceled => {}
+                Some(response) => return Ok(response),
+                None => self.receive().await?,
+            }
+        }
+    }
+}
+
+impl LocalWatch {
+    async fn receive(&mut self) -> Result<(), Status> {
+        let responses = &self.responses;
+        let frames = poll_fn(|cx| responses.poll(cx, BATCH_BYTES)).await;
+        let frames = frames.ok_or(ApiError::Stopped)??;
+        // Watchers share the bytes of an event until here. From here on, each has a copy.
+        let bytes = response_memory(0, frames.iter().map(|frame| frame.size()).sum());
+        let mut memory = self.account.charge(Kind::Responses);
+        if memory.reserve(bytes, bytes).is_err() {
+            memory.retry().await?;
+        }
+        for frame in frames {
+            let mut encoded = Joined::default();
+            frame.encode(&mut encoded);
+            let response = WatchResponse::decode(encoded.finish());
+            let response = response.map_err(|error| Status::internal(error.to_string()))?;
+            self.ready.push_back(response);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn acquired(revision: i64) -> Acquired {
+        Acquired {
+            key: b"k".to_vec(),
+            revision,
+            lease: 1,
+            queued: None,
+            header: None,
+        }
+    }
+
+    #[test]
+    fn only_the_last_call_deletes_a_key_that_was_not_granted() {
+        let mut keys = Keys::default();
+        let begin = |keys: &mut Keys, written| {
+            keys.at(b"k").calls += 1;
+            keys.note(b"k", Some(written));
+        };
+        begin(&mut keys, 6);
+        begin(&mut keys, 5);
+        assert_eq!(keys.leave(b"k", None), None, "another call waits");
+        assert_eq!(keys.leave(b"k", None), Some(6));
+        assert!(keys.states.is_empty());
+
+        begin(&mut keys, 7);
+        begin(&mut keys, 8);
+        assert_eq!(keys.leave(b"k", Some(&acquired(7))), None);
+        assert_eq!(keys.leave(b"k", None), None, "the lock is held");
+        assert_eq!(keys.at(b"k").granted, Some(7));
+    }
+
+    #[test]
+    fn the_number_of_remembered_keys_is_limited() {
+        let mut keys = Keys::default();
+        for name in 0..2 * MAX_GRANTED {
+            let key = name.to_be_bytes();
+            keys.at(&key).calls += 1;
+            keys.leave(&key, Some(&acquired(1)));
+        }
+        assert!(keys.states.len() <= MAX_GRANTED);
+    }
+}

@@ -1,0 +1,179 @@
+//! The method Snapshot of the Maintenance service.
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
+
+use aws_lc_rs::digest;
+use bytes::Bytes;
+use bytes::BytesMut;
+use futures_util::Stream;
+use futures_util::stream;
+use parking_lot::Mutex;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::info;
+
+use super::Result;
+use crate::error::Error;
+use crate::machine::snapshot::Export;
+use crate::proto::etcdserverpb::SnapshotRequest;
+use crate::proto::etcdserverpb::SnapshotResponse;
+use crate::rpc::Encoded;
+use crate::rpc::message;
+use crate::server::session::Session;
+use crate::storage::View;
+use crate::util::metrics;
+use crate::util::task::spawn;
+use crate::util::text;
+use crate::util::turns::blocking;
+
+/// Bytes of one message.
+const CHUNK_BYTES: usize = 32 << 10;
+/// Memory that is reserved for the buffers of a snapshot, and for each lease in it.
+const BUFFER_BYTES: usize = 4 << 20;
+const LEASE_BYTES: usize = 32;
+/// How long a client may read nothing, and how many times its progress is checked meanwhile.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+const IDLE_CHECKS: u32 = 10;
+
+/// Waits for the memory of a snapshot.
+pub async fn reserve(session: &mut Session) -> Result<()> {
+    let leases = session.member.node.query_local(|it| it.lessor.len());
+    Ok(session
+        .memory
+        .wait(BUFFER_BYTES + leases * LEASE_BYTES)
+        .await?)
+}
+
+pub async fn snapshot(
+    mut session: Session,
+    _: SnapshotRequest,
+) -> Result<impl Stream<Item = Result<Encoded>>> {
+    let node = &session.member.node;
+    let (export, version) = node.query_local(|it| (Export::begin(it), it.storage_version()));
+    session.memory.set(export.held());
+    let export = Arc::new(Mutex::new(export));
+    while !read(&session, &export, Export::measure).await? {}
+    let remaining = export.lock().total().unwrap_or(0);
+    info!(
+        "total-bytes" = remaining,
+        "sending database snapshot to client"
+    );
+    let sender = Sender {
+        session,
+        _idle_timer: AbortOnDropHandle::new(spawn(give_up_idle(export.clone()))),
+        export,
+        gathered: BytesMut::new(),
+        drained: false,
+        remaining,
+        digest: digest::Context::new(&digest::SHA256),
+        version,
+        start: Instant::now(),
+        done: false,
+    };
+    Ok(stream::unfold(Some(sender), |sender| async move {
+        let mut sender = sender?;
+        let message = sender.next().await;
+        let next = (message.is_ok() && !sender.done).then_some(sender);
+        Some((message, next))
+    }))
+}
+
+/// Runs a step of `export` on a blocking thread.
+async fn read<T: Send + 'static>(
+    session: &Session,
+    export: &Arc<Mutex<Export>>,
+    step: fn(&mut Export, &dyn View) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let (export, tables) = (export.clone(), session.member.node.tables().clone());
+    blocking(move || step(&mut export.lock(), &*tables)).await
+}
+
+/// Ends `export` if the client stops reading it, because it keeps compaction from deleting records.
+async fn give_up_idle(export: Arc<Mutex<Export>>) {
+    let (mut left, mut checks) = (None, 0);
+    while checks < IDLE_CHECKS {
+        tokio::time::sleep(IDLE_TIMEOUT / IDLE_CHECKS).await;
+        // If it is locked, it is being read.
+        let now = export.try_lock().and_then(|export| export.remaining());
+        checks = if now.is_some() && now == left {
+            checks + 1
+        } else {
+            0
+        };
+        left = now;
+    }
+    export.lock().give_up();
+}
+
+struct Sender {
+    session: Session,
+    /// Shared with the blocking threads that read it, and with the idle timer.
+    export: Arc<Mutex<Export>>,
+    _idle_timer: AbortOnDropHandle<()>,
+    gathered: BytesMut,
+    /// The export has returned all of its bytes.
+    drained: bool,
+    remaining: u64,
+    digest: digest::Context,
+    version: String,
+    start: Instant,
+    done: bool,
+}
+
+impl Sender {
+    async fn next(&mut self) -> Result<Encoded> {
+        while self.gathered.len() < CHUNK_BYTES && !self.drained {
+            match read(&self.session, &self.export, Export::next).await? {
+                Some(bytes) => self.gathered.extend_from_slice(&bytes),
+                None => self.drained = true,
+            }
+        }
+        let blob = if self.gathered.is_empty() {
+            self.finish()
+        } else {
+            let length = self.gathered.len().min(CHUNK_BYTES);
+            let blob = self.gathered.split_to(length);
+            self.digest.update(&blob);
+            self.remaining -= length as u64;
+            blob.freeze()
+        };
+        message::write(&SnapshotResponse {
+            header: self.session.member.late_header(),
+            remaining_bytes: self.remaining,
+            blob: blob.into(),
+            version: self.version.clone(),
+        })
+    }
+
+    /// The last message carries the digest of all the others.
+    fn finish(&mut self) -> Bytes {
+        self.done = true;
+        let took = self.start.elapsed();
+        metrics::BACKEND_SNAPSHOT.observe(took.as_secs_f64());
+        info!(took = %text::format_duration(took), "successfully sent database snapshot to client");
+        Bytes::copy_from_slice(self.digest.clone().finish().as_ref())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Status;
+
+    use super::*;
+    use crate::machine::Machine;
+    use crate::storage::engine::memory::Memory;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unread_snapshot_times_out() {
+        let tables = Memory::new();
+        let machine = Machine::restore(&tables, &Default::default()).expect("no tables");
+        let mut export = Export::begin(&machine);
+        while !export.measure(&tables).expect("readable") {}
+        assert!(export.next(&tables).expect("its header").is_some());
+        let export = Arc::new(Mutex::new(export));
+        give_up_idle(export.clone()).await;
+        let status = Status::from(export.lock().next(&tables).expect_err("more was to come"));
+        assert_eq!(status.code(), tonic::Code::DeadlineExceeded, "{status}");
+    }
+}

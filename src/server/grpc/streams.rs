@@ -1,0 +1,173 @@
+//! Calls that respond with a stream of messages.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::Stream;
+use futures_util::StreamExt;
+use futures_util::stream;
+use http::HeaderMap;
+use http::Response;
+use http_body::Frame;
+use http_body_util::BodyExt;
+use http_body_util::StreamBody;
+use tonic::Status;
+
+use super::Failure;
+use super::Grpc;
+use super::Result;
+use super::counted::Cut;
+use super::counted::Messages;
+use super::counted::Received;
+use super::counted::Watched;
+use super::decode;
+use super::election;
+use super::health;
+use super::kv;
+use super::lease;
+use super::snapshot;
+use super::watch;
+use crate::error::ApiError;
+use crate::error::Unlisted;
+use crate::net::Remote;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
+use crate::rpc::Encoded;
+use crate::rpc::Encoding;
+use crate::rpc::Inbound;
+use crate::rpc::Method;
+use crate::rpc::Shape;
+use crate::rpc::head;
+use crate::rpc::message;
+use crate::server::body::Body;
+use crate::server::body::trailers;
+use crate::server::data::Data;
+use crate::server::session::Session;
+
+impl Grpc {
+    /// Answers a call that is not unary.
+    pub async fn stream<B>(
+        &self,
+        method: Method,
+        headers: HeaderMap,
+        body: B,
+        timeout: Option<Duration>,
+        remote: &Arc<Remote>,
+    ) -> Response<Body>
+    where
+        B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Send + 'static,
+    {
+        let (mut call, session, charge) = match self.begin(method, &headers, timeout, remote) {
+            Ok(begun) => begun,
+            Err(status) => return super::refuse(&status),
+        };
+        let cut = cut(&session, method, super::needs_leader(&headers));
+        let (encoding, deadline) = (Encoding::of(&headers), session.deadline);
+        drop(headers);
+        let body = Received::new(body, method);
+        let opened = pin!(async { open(session, method, body, encoding?).await });
+        let response = super::until(deadline, opened)
+            .await
+            .unwrap_or_else(|status| {
+                call.end(status.code());
+                status.into_http()
+            });
+        response.map(|messages| Body::Grpc(Box::new(Watched::new(messages, call, cut, charge))))
+    }
+}
+
+/// Returns a future that ends the stream: at its deadline, without a leader, or when the member stops.
+fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<Cut> {
+    // A stream that ends by itself may finish while the member stops.
+    let is_endless = method.shape() == Shape::Bidirectional
+        || matches!(method, Method::HealthWatch | Method::Observe);
+    let (member, deadline) = (session.member.clone(), session.deadline);
+    if !(is_endless || needs_leader || deadline.is_some()) {
+        return None;
+    }
+    Some(Box::pin(async move {
+        let expired = async {
+            tokio::time::sleep_until(deadline?).await;
+            Some(())
+        };
+        tokio::select! {
+            () = member.stop.cancelled(), if is_endless => ApiError::Stopped.into(),
+            status = member.leader_lost(), if needs_leader => status,
+            Some(()) = expired => Unlisted::ContextDeadline.into(),
+        }
+    }))
+}
+
+/// Authorises a call, and starts its service.
+async fn open(
+    mut session: Session,
+    method: Method,
+    mut body: Received,
+    encoding: Encoding,
+) -> Result<Response<Messages>> {
+    let limit = session.member.config.max_receive_bytes();
+    if method.shape() == Shape::Bidirectional {
+        // These services authorise each request of the stream.
+        let requests = Inbound::new(body, encoding, limit, &session.remote);
+        let responses = match method {
+            Method::Watch => watch::watch(session, requests).await?,
+            _ => lease::keep_alive(session, requests),
+        };
+        return Ok(head::reply(Encoding::Identity).map(|()| responses));
+    }
+    // The permission is checked after these waits, because the user may lose it meanwhile.
+    let message = message::receive(&mut body, encoding, limit, &session.remote).await?;
+    drop(body);
+    let _message = session
+        .remote
+        .memory
+        .try_charge(Kind::Requests, message.len())?;
+    if method == Method::Snapshot {
+        snapshot::reserve(&mut session).await?;
+    }
+    match super::authorize(&mut session, method, &message).await {
+        // etcd ends this stream without an error.
+        Err(_) if method == Method::Observe => {
+            return Ok(frames(Encoding::Identity, stream::empty()));
+        }
+        authorized => authorized?,
+    }
+    let account = session.remote.memory.clone();
+    let charged = move |encoded: Result<Encoded>| {
+        let (encoded, mut charge) = (encoded?, account.charge(Kind::Responses));
+        charge.set(encoded.message().len());
+        Ok((encoded, charge))
+    };
+    Ok(match method {
+        Method::RangeStream => frames(encoding, kv::range_stream(session, decode(message)?).await?),
+        Method::Observe => frames(
+            encoding,
+            election::observe(session, decode(message)?).map(charged),
+        ),
+        Method::Snapshot => {
+            let chunks = snapshot::snapshot(session, decode(message)?).await?;
+            frames(Encoding::Identity, chunks.map(charged))
+        }
+        Method::HealthWatch => {
+            let states = health::watch(session, decode(message)?);
+            frames(Encoding::Identity, states.map(charged))
+        }
+        _ => return Err(super::unimplemented(method)),
+    })
+}
+
+/// A response with one frame for each message. A message keeps its charge until the client has read it.
+fn frames(
+    encoding: Encoding,
+    messages: impl Stream<Item = Result<(Encoded, Charge)>> + Send + 'static,
+) -> Response<Messages> {
+    let frames = messages.then(move |message| async move {
+        let (encoded, charge) = message?;
+        let frame = message::pack(encoded, encoding).await?;
+        Ok::<_, Status>(Frame::data(Data::from(frame).charged(charge)))
+    });
+    let frames = frames.chain(stream::once(async { Ok(trailers()) }));
+    head::reply(encoding).map(|()| StreamBody::new(frames).boxed_unsync())
+}

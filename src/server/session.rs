@@ -1,0 +1,306 @@
+//! The session of a call: its user, its memory and its deadline. Also the early permission check.
+//!
+//! A token identifies a user who has logged in, and a client certificate the user that it names. While authentication is
+//! off, every client is anonymous.
+//!
+//! This member may lag behind the others. So a request that passes the early check is checked again on the data that it
+//! uses: when a write is applied, or when a read starts. A request is rejected only after this member has caught up.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use http::HeaderMap;
+use http::HeaderName;
+use http::HeaderValue;
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::logins::Tokens;
+use super::member::Member;
+use crate::auth::Caller;
+use crate::auth::EVERY_REVISION;
+use crate::auth::Who;
+use crate::auth::tokens;
+use crate::error::ApiError;
+use crate::error::Error;
+use crate::error::Unlisted;
+use crate::machine::Command;
+use crate::machine::Machine;
+use crate::machine::Reply;
+use crate::machine::command;
+use crate::net::Remote;
+use crate::net::memory::BUDGET;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
+use crate::rpc::Access;
+use crate::rpc::Method;
+use crate::util::turns::blocking;
+
+/// Marks a request that a gateway or proxy has forwarded. The certificate of its connection does not name the client.
+pub const HANDED_ON: HeaderName = HeaderName::from_static("grpcgateway-accept");
+
+/// After this many election timeouts without a leader, a member checks permissions against its own data.
+const LEADERLESS_ELECTIONS: u32 = 3;
+
+/// Created once for each call, and passed to its service.
+pub struct Session {
+    pub member: Arc<Member>,
+    pub remote: Arc<Remote>,
+    pub credentials: Credentials,
+    /// Anonymous until [`Session::authorize`] has run.
+    pub who: Who,
+    pub deadline: Option<Instant>,
+    /// Memory that is reserved for the response.
+    pub memory: Charge,
+}
+
+impl Session {
+    pub fn new(
+        member: &Arc<Member>,
+        remote: &Arc<Remote>,
+        headers: &HeaderMap,
+        deadline: Option<Instant>,
+    ) -> Session {
+        Session {
+            member: member.clone(),
+            remote: remote.clone(),
+            credentials: Credentials::new(headers, Some(remote)),
+            who: Who::Nobody,
+            deadline,
+            memory: remote.memory.charge(Kind::Responses),
+        }
+    }
+
+    /// A session for a nested call of the same user.
+    pub fn fork(&self) -> Session {
+        Session {
+            member: self.member.clone(),
+            remote: self.remote.clone(),
+            credentials: self.credentials.clone(),
+            who: self.who.clone(),
+            deadline: self.deadline,
+            memory: self.remote.memory.charge(Kind::Responses),
+        }
+    }
+
+    /// Identifies the user, and applies the rule of the method.
+    pub async fn authorize(&mut self, method: Method) -> Result<(), Error> {
+        self.who = self.member.authorize(method, &self.credentials).await?;
+        Ok(())
+    }
+
+    /// The client as a log entry records it.
+    pub fn caller(&self) -> Caller {
+        Caller {
+            who: self.who.clone(),
+            certificate: self.remote.common_name.clone().unwrap_or_default(),
+            address: self.remote.address.clone(),
+        }
+    }
+
+    /// Proposes a command, unless the early check rejects it. A rejected command needs no log entry.
+    pub async fn submit(&mut self, command: Command) -> Result<Reply, Error> {
+        let node = &self.member.node;
+        if node.misses_entries() {
+            // After this error, clients retry on another member.
+            return Err(Unlisted::NotSent.into());
+        }
+        let allowed = |machine: &Machine| machine.check_access(&self.who, &command);
+        if node.query_local(allowed).is_err() {
+            Box::pin(self.member.allow(allowed)).await?;
+        }
+        node.propose_for(command, self.caller(), &mut self.memory)
+            .await
+    }
+
+    /// Rejects `cost` more bytes if they exceed the memory limit or the quota. The quota also raises an alarm.
+    pub async fn check_space(&self, cost: u64, command: impl Fn() -> Command) -> Result<(), Error> {
+        let member = &self.member;
+        if cost > 0 && BUDGET.is_full() {
+            return Err(ApiError::TooManyRequests.into());
+        }
+        let fits = |quota| member.node.size().saturating_add(cost) < quota;
+        if cost == 0 || command::quota(member.config.quota).is_none_or(fits) {
+            return Ok(());
+        }
+        // The alarm stops all writes, so only a user who may write can raise it.
+        let allowed = member.allow(|machine| machine.check_access(&self.who, &command()));
+        match allowed.await.is_err() || member.node.raise_space_alarm(cost).await {
+            true => Err(ApiError::NoSpace.into()),
+            false => Ok(()),
+        }
+    }
+}
+
+/// The token and the certificate of a request. The token is not verified yet.
+#[derive(Clone)]
+pub struct Credentials {
+    token: Option<HeaderValue>,
+    /// The connection, if its certificate names the client.
+    certified: Option<Arc<Remote>>,
+}
+
+impl Credentials {
+    pub fn new(headers: &HeaderMap, remote: Option<&Arc<Remote>>) -> Credentials {
+        let token = headers
+            .get("token")
+            .or_else(|| headers.get("authorization"));
+        let certified =
+            remote.filter(|it| it.common_name.is_some() && !headers.contains_key(HANDED_ON));
+        Credentials {
+            token: token.cloned(),
+            certified: certified.cloned(),
+        }
+    }
+
+    /// The user name in the client's certificate.
+    pub fn certificate(&self) -> Option<&str> {
+        self.certified.as_ref()?.common_name.as_deref()
+    }
+
+    /// The token, without the prefix `Bearer`.
+    fn token(&self) -> Option<Cow<'_, str>> {
+        let token = self.token.as_ref()?.as_bytes();
+        let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
+        Some(String::from_utf8_lossy(token))
+    }
+}
+
+impl Member {
+    /// Identifies the user of a call, and applies the rule of its method.
+    pub async fn authorize(&self, method: Method, credentials: &Credentials) -> Result<Who, Error> {
+        use Method::*;
+        // The futures are boxed, so that those of anonymous calls stay small.
+        if method.access() == Access::RootNow {
+            Box::pin(self.update_permissions(method)).await?;
+        }
+        // These also work with an invalid token.
+        let is_open = matches!(
+            method,
+            Authenticate | HealthCheck | HealthList | HealthWatch
+        );
+        if is_open || !self.node.query_local(|machine| machine.auth.is_enabled()) {
+            return Ok(Who::Nobody);
+        }
+        let who = Box::pin(self.identify(credentials)).await?;
+        let is_root = |machine: &Machine| machine.auth.check_root(&who);
+        match method.access() {
+            Access::Anyone | Access::Asked => {}
+            Access::User => self.allow(|machine| machine.auth.check_user(&who)).await?,
+            Access::Root => self.allow(is_root).await?,
+            Access::RootNow => self.node.query_local(is_root)?,
+        }
+        Ok(who)
+    }
+
+    /// Waits until this member has applied all earlier changes of users and roles. Without a quorum, it continues with its
+    /// own data, so that an operator can still take a backup.
+    async fn update_permissions(&self, method: Method) -> Result<(), Error> {
+        let timeout = self.node.timing().election * LEADERLESS_ELECTIONS;
+        let newest = self.node.read_index();
+        tokio::pin!(newest);
+        let updated = loop {
+            match tokio::time::timeout(timeout, &mut newest).await {
+                Ok(updated) => break updated,
+                Err(_) if self.node.has_leader() => {}
+                Err(_) => break Err(ApiError::NoLeader.into()),
+            }
+        };
+        if updated.is_ok() || self.node.has_leader() {
+            return updated;
+        }
+        warn!(
+            method = method.path(),
+            "no quorum: checking permissions against this member's own data, which may be stale"
+        );
+        Ok(())
+    }
+
+    /// Verifies credentials, and returns their user.
+    pub async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
+        if !self.node.query_local(|machine| machine.auth.is_enabled()) {
+            return Ok(Who::Nobody);
+        }
+        let Some(token) = credentials.token() else {
+            let name = credentials.certificate();
+            return Ok(name.map_or(Who::Nobody, |name| Who::user(name, EVERY_REVISION)));
+        };
+        let known = match &self.logins.tokens {
+            Tokens::Off => None,
+            Tokens::Simple => self.bearer(&token).await?,
+            Tokens::Signed(jwt) => {
+                let (jwt, now) = (jwt.clone(), self.node.clock().wall_ms());
+                match jwt.has_seen(&token) {
+                    true => jwt.bearer(&token, now),
+                    // Verifying a signature is slow, also if it is wrong.
+                    false => {
+                        let token = token.into_owned();
+                        blocking(move || jwt.bearer(&token, now)).await
+                    }
+                }
+            }
+        };
+        Ok(known.ok_or(ApiError::InvalidAuthToken)?)
+    }
+
+    /// The user of a simple token. Another member may have issued it in an entry that is not applied here yet.
+    async fn bearer(&self, token: &str) -> Result<Option<Who>, Error> {
+        let find = |machine: &Machine| machine.auth.bearer(token, self.node.clock().uptime());
+        // Read before the lookup: the entry may be applied between the two.
+        let applied = self.node.applied().borrow().index;
+        let known = self.node.query_local(find);
+        if known.is_some() || tokens::index(token).is_none_or(|index| index < applied) {
+            return Ok(known);
+        }
+        self.node.query(find).await
+    }
+
+    /// Fails if `check` fails on this member's data, and again after it has caught up.
+    pub async fn allow(
+        &self,
+        check: impl Fn(&Machine) -> Result<(), ApiError>,
+    ) -> Result<(), Error> {
+        let local = self.node.query_local(&check);
+        if local.is_ok() {
+            return Ok(());
+        }
+        // Without a leader, there is no newer data.
+        Ok(self.node.query(&check).await.unwrap_or(local)?)
+    }
+
+    /// Requires the root role on the newest data, for operations that are not checked again when applied.
+    pub async fn allow_root(&self, who: &Who) -> Result<(), Error> {
+        Ok(self
+            .node
+            .query(|machine| machine.auth.check_root(who))
+            .await??)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_token_counts_wherever_it_stands() {
+        type Given = &'static [(&'static str, &'static str)];
+        let cases: &[(Given, Option<&str>)] = &[
+            (&[], None),
+            (&[("token", "a")], Some("a")),
+            (&[("token", "Bearer a")], Some("a")),
+            (&[("token", "bearer a")], Some("bearer a")),
+            (&[("authorization", "Bearer a")], Some("a")),
+            (&[("authorization", "b"), ("token", "a")], Some("a")),
+            (&[("token", "a"), ("token", "b")], Some("a")),
+            (&[("token", ""), ("authorization", "b")], Some("")),
+        ];
+        for (given, token) in cases {
+            let mut headers = HeaderMap::new();
+            for (name, value) in *given {
+                headers.append(*name, HeaderValue::from_str(value).expect("a header value"));
+            }
+            let credentials = Credentials::new(&headers, None);
+            assert_eq!(credentials.token().as_deref(), *token, "{given:?}");
+        }
+    }
+}
