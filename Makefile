@@ -10,7 +10,7 @@ JOBS    ?= 4
 # The names under which the program is installed.
 NAMES   := kv etcd etcdctl etcdutl benchmark
 
-.PHONY: build test run bench bench-growth bench-engines bench-report guards crash growth flips sim chaos soak hostile mistakes lint deny golden conformance conformance-proxy golden-proxy bench-proxy install image clients clients-proxy chart monitoring kubernetes completions man
+.PHONY: build test run bench bench-growth bench-engines bench-report guards crash growth flips sim chaos soak hostile memory mistakes lint deny golden conformance conformance-proxy golden-proxy bench-proxy install image clients clients-proxy chart monitoring kubernetes completions man
 
 build:
 	$(CARGO) build --release
@@ -52,6 +52,10 @@ crash: build
 # For each engine: 20 million overwrites of 100,000 keys with periodic compaction. Memory and disk use must stay level.
 growth: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_GROWTH_WRITES=$${WRITES:-20000000} KV_GROWTH_KEYS=$${KEYS:-100000} $(CARGO) test --test it -- growth:: --nocapture --test-threads=1
+
+# 300 connections request 100 MB each and read nothing. The member must stay below a memory limit of 1 GiB.
+memory: build
+	KV_BIN=$(CURDIR)/$(RELEASE) MEMORY_SCALE=$${SCALE:-10} $(CARGO) test --test it -- memory:: --nocapture --test-threads=1
 
 # For each engine: 200 bit flips in the files of a stopped member. Wrong data must never be served.
 flips: build

@@ -28,7 +28,6 @@ use crate::client::Client;
 use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::Service;
-use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::rpc::Encoding;
 use crate::rpc::Method;
@@ -120,7 +119,7 @@ impl Front {
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
         let (head, mut body) = request.into_parts();
-        remote.memory.caught_up(Kind::Responses).await;
+        remote.memory.caught_up().await;
         let frame = message::receive_frame(&mut body, MAX_REQUEST_BYTES, remote).await?;
         let _request = remote.memory.open_call(frame.len())?;
         let length = frame.len() - message::PREFIX;

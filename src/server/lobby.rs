@@ -20,7 +20,6 @@ use crate::net;
 use crate::net::Bound;
 use crate::net::Remote;
 use crate::net::Settings;
-use crate::net::memory::Kind;
 use crate::raft::Newcomer;
 
 /// Serves addresses for a while. They stay bound when it is gone.
@@ -111,7 +110,7 @@ impl net::Service for Probes {
 
     async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
         remote.calls.inc();
-        remote.memory.caught_up(Kind::Responses).await;
+        remote.memory.caught_up().await;
         let page = pages(None, &request, request.uri().path()).await;
         page.map(|body| body.charged(&remote.memory))
     }

@@ -1,6 +1,6 @@
 //! `--memory-limit` holds, whatever clients request and leave unread, and other clients are still served.
 //!
-//! `MEMORY_SCALE=10` runs the tests at full size: 300 connections request 100 MB each, with a limit of 1 GiB.
+//! `make memory` runs the tests at full size: 300 connections request 100 MB each, with a limit of 1 GiB.
 
 use std::io::Write;
 use std::net::TcpStream;

@@ -158,13 +158,16 @@ struct Held {
     bytes: [usize; TABLE.len()],
     charges: [usize; TABLE.len()],
     /// Bytes that only wait for the client to read them.
-    unsent: usize,
+    unsent: [usize; TABLE.len()],
 }
 
 impl Held {
     fn is_behind(&self, kind: Kind, backlogs: usize) -> bool {
-        let kind = kind as usize;
-        self.bytes[kind] / backlogs >= TABLE[kind].2 && self.charges[kind] > FEW_CHARGES
+        self.is_backlog(kind, self.bytes[kind as usize] / backlogs)
+    }
+
+    fn is_backlog(&self, kind: Kind, bytes: usize) -> bool {
+        bytes >= TABLE[kind as usize].2 && self.charges[kind as usize] > FEW_CHARGES
     }
 }
 
@@ -231,9 +234,16 @@ impl Account {
         self.budget.available(kind) == 0 && self.used(kind) > FREE_BYTES
     }
 
-    /// Waits until the account has no backlog. This blocks only its own client, so there is no timeout.
-    pub async fn caught_up(&self, kind: Kind) {
-        let is_behind = || self.held.lock().is_behind(kind, 1);
+    /// Waits while the client has a backlog of unread responses. Responses that are still being built delay no call.
+    pub async fn caught_up(&self) {
+        let kind = Kind::Responses;
+        self.wait_while(|held| held.is_backlog(kind, held.unsent[kind as usize]))
+            .await;
+    }
+
+    /// A backlog blocks only its own client, so there is no timeout.
+    async fn wait_while(&self, is_behind: impl Fn(&Held) -> bool) {
+        let is_behind = || is_behind(&self.held.lock());
         while is_behind() {
             // Boxed, so that the futures of calls stay small.
             let released = Box::pin(self.released.notified());
@@ -254,10 +264,13 @@ impl Account {
             let before = self.held.lock().unsent;
             self.sent.store(0, SeqCst);
             tokio::time::sleep(STALL_TIME).await;
-            let blocks = |kind| self.used(kind) > FREE_BYTES && self.budget.is_short(kind);
-            if self.sent.load(SeqCst) < before.min(STALL_BYTES)
-                && (blocks(Kind::Responses) || blocks(Kind::Events))
-            {
+            let sent = self.sent.load(SeqCst);
+            let is_stalled = |kind| {
+                sent < before[kind as usize].min(STALL_BYTES)
+                    && self.used(kind) > FREE_BYTES
+                    && self.budget.is_short(kind)
+            };
+            if is_stalled(Kind::Responses) || is_stalled(Kind::Events) {
                 return;
             }
         }
@@ -351,7 +364,7 @@ impl Charge {
         let pool = &account.budget.pools[kind as usize];
         loop {
             if is_new {
-                account.caught_up(kind).await;
+                account.wait_while(|held| held.is_behind(kind, 1)).await;
             }
             // Registered before the check, so that no release between the check and the wait is missed.
             let (_waiter, released) = (Waiter::new(pool), pool.released.notified());
@@ -373,7 +386,7 @@ impl Charge {
         }
         self.set(bytes);
         if !std::mem::replace(&mut self.is_unsent, true) {
-            self.account.held.lock().unsent += bytes;
+            self.account.held.lock().unsent[self.kind as usize] += bytes;
         }
         self
     }
@@ -413,12 +426,12 @@ impl Charge {
         } else if after < before {
             pool.used.fetch_sub(before - after, SeqCst);
         }
+        let was_behind = held.is_behind(self.kind, 1);
         held.bytes[kind] = others + bytes;
-        let was_behind = held.charges[kind] > FEW_CHARGES && others + self.bytes >= TABLE[kind].2;
         held.charges[kind] =
             held.charges[kind] + usize::from(bytes > 0) - usize::from(self.bytes > 0);
         if self.is_unsent {
-            held.unsent = held.unsent + bytes - self.bytes;
+            held.unsent[kind] = held.unsent[kind] + bytes - self.bytes;
         }
         drop(held);
         if after < before && pool.waiters.load(SeqCst) > 0 {

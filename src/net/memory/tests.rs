@@ -47,6 +47,12 @@ async fn a_backlog_blocks_only_its_own_connection() {
     let mut unread = fill(&slow, Responses, MIB);
     assert_eq!(unread.len(), 128);
     assert!(other.try_charge(Responses, MIB).is_ok());
+    assert!(
+        slow.caught_up().now_or_never().is_some(),
+        "none is built yet"
+    );
+    unread = unread.into_iter().map(|it| it.unsent(MIB)).collect();
+    assert!(slow.caught_up().now_or_never().is_none());
     let mut urgent = slow.charge(Responses);
     urgent.set_urgent();
     assert!(urgent.resize(MIB).is_ok());

@@ -45,7 +45,6 @@ use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::memory::Charge;
-use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
 use crate::net::memory::call_bytes;
 use crate::proto::Answer;
@@ -143,7 +142,7 @@ impl Grpc {
         let (encoding, deadline) = (Encoding::of(&headers), session.deadline);
         drop(headers);
         let answered = pin!(async {
-            remote.memory.caught_up(Kind::Responses).await;
+            remote.memory.caught_up().await;
             let (encoding, limit) = (encoding?, self.0.config.max_receive_bytes());
             let message = message::receive(&mut body, encoding, limit, remote).await?;
             // Further data is not buffered while the call waits.

@@ -35,7 +35,6 @@ use super::grpc::Grpc;
 use super::member::Member;
 use crate::net::Remote;
 use crate::net::Service;
-use crate::net::memory::Kind;
 use crate::util::release::VERSION;
 
 /// Which paths a listener has.
@@ -179,7 +178,7 @@ impl Http {
         if let Some(gateway) = gateway.filter(|_| path.starts_with("/v3/")) {
             return gateway::serve(gateway, path, request, remote).await;
         }
-        remote.memory.caught_up(Kind::Responses).await;
+        remote.memory.caught_up().await;
         let answer = match self.surface {
             Surface::Client if path.starts_with("/v2/") && self.member.config.enable_v2 => {
                 let request = v2::hear(request, &remote).await;
