@@ -10,7 +10,7 @@ JOBS    ?= 4
 # The names under which the program is installed.
 NAMES   := kv etcd etcdctl etcdutl benchmark
 
-.PHONY: build test run bench bench-growth bench-engines bench-report guards crash growth flips sim chaos soak hostile memory mistakes lint deny golden conformance conformance-proxy golden-proxy bench-proxy install image clients clients-proxy chart monitoring kubernetes completions man
+.PHONY: build test run bench bench-growth bench-stalls bench-engines bench-report guards crash growth flips sim chaos soak hostile memory mistakes lint deny golden conformance conformance-proxy golden-proxy bench-proxy install image clients clients-proxy chart monitoring kubernetes completions man
 
 build:
 	$(CARGO) build --release
@@ -28,6 +28,10 @@ bench: build
 
 bench-growth: build
 	python3 tests/bench/suite.py run --growth $(BENCH)
+
+# Expensive requests against three members, while another client writes: [ETCD=path] [ONLY=delete,compare].
+bench-stalls: build
+	cd tests/bench && python3 stalls.py --kv $(CURDIR)/$(RELEASE) --out $(CURDIR)/target
 
 bench-engines: build
 	python3 tests/bench/suite.py run --engines $(BENCH)

@@ -14,6 +14,7 @@ MAX_WINDOW = 2**31 - 1
 REFILL = 2**28
 
 KV = "/etcdserverpb.KV/"
+AUTH = "/etcdserverpb.Auth/"
 LEASE = "/etcdserverpb.Lease/"
 
 
@@ -141,6 +142,7 @@ class Channel:
         self.send_window = 65535
         self.received = 0
         self.answers = {}
+        self.token = ""
         settings = struct.pack(">HI", 4, MAX_WINDOW)
         self.socket.sendall(
             PREFACE + self._frame(SETTINGS, 0, 0, settings)
@@ -160,7 +162,8 @@ class Channel:
             self._receive()
         stream, self.next_stream = self.next_stream, self.next_stream + 2
         self.send_window -= len(body)
-        frames = [self._frame(HEADERS, END_HEADERS, stream, _header_block(path, self.authority))]
+        token = b"\x00" + _literal("token") + _literal(self.token) if self.token else b""
+        frames = [self._frame(HEADERS, END_HEADERS, stream, _header_block(path, self.authority) + token)]
         chunks = [body[at : at + 16384] for at in range(0, len(body), 16384)]
         for at, chunk in enumerate(chunks):
             frames.append(self._frame(DATA, END_STREAM if last and at + 1 == len(chunks) else 0, stream, chunk))
@@ -258,6 +261,10 @@ class Channel:
             pass
 
     # Questions the scenarios ask.
+
+    def log_in(self, name, password):
+        self.token = parse(self.call(AUTH + "Authenticate", field(1, name) + field(2, password)))[2][0].decode()
+        return self
 
     def revision(self):
         header = parse(self.call(KV + "Range", get(b"\0", count_only=True)))[1][0]
