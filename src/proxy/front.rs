@@ -134,6 +134,10 @@ impl Front {
             let encoding = Encoding::of(&head.headers)?;
             return body::reply(message::encode(&members, encoding)?, encoding, remote);
         }
+        let frame = match self.is_ordered && method == Method::Range {
+            true => linearizable(frame, &head.headers)?,
+            false => frame,
+        };
         if let Some(namespaced_client) = self
             .namespaced_client
             .as_ref()
@@ -170,10 +174,6 @@ impl Front {
         frame: Bytes,
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
-        let frame = match self.is_ordered {
-            true => linearizable(frame, &headers)?,
-            false => frame,
-        };
         let client = match is_single_key_range(&frame) {
             true => &self.client,
             false => &self.bulk_client,

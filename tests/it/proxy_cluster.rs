@@ -179,3 +179,22 @@ async fn leader_failure_causes_only_a_short_delay() {
         }
     }
 }
+
+/// Without a quorum, only a serializable read can succeed.
+#[tokio::test]
+async fn serializable_ordering_also_applies_to_a_namespace() {
+    let dir = TempDir::new("ordering");
+    let mut servers = Server::start_cluster(dir.path(), 2, &[]);
+    let flags = ["--namespace=/n/", "--experimental-serializable-ordering"];
+    let proxy = Proxy::before_all(&servers[..1], dir.path(), &flags);
+    let client = proxy.client().await;
+    put(&client, "a").await;
+    servers[1].kill();
+    let request = RangeRequest {
+        key: b"a".to_vec(),
+        serializable: true,
+        ..Default::default()
+    };
+    let client = client.with_timeout(Some(Duration::from_secs(1)));
+    assert!(client.kv().range(request).await.is_err());
+}
