@@ -324,11 +324,13 @@ impl Lessor {
         if !self.primary {
             return Renewal::NotPrimary;
         }
-        self.postpone_after_pause(now);
+        let paused_since = self.paused_since(now);
         let Some(lease) = self.leases.get_mut(id) else {
             return Renewal::NotFound;
         };
-        if lease.deadline.is_some_and(|deadline| deadline <= now) {
+        // The same rule as in `scan`, which may come later.
+        let checked = paused_since.filter(|_| !lease.is_postponed).unwrap_or(now);
+        if lease.deadline.is_some_and(|deadline| deadline <= checked) {
             return Renewal::Expired;
         }
         let stale_checkpoint = lease.remaining > 0 || lease.checkpoint_under_way;
@@ -435,18 +437,19 @@ impl Lessor {
         }
     }
 
-    /// Records that the leader checks for expired leases at `now`. If the next check is more than `max_gap` later, the
-    /// member was busy or paused, and clients could not renew their leases.
-    pub fn scan(&mut self, now: Uptime, max_gap: Duration) {
-        self.postpone_after_pause(now);
-        self.scanned = Some((now, max_gap));
+    /// Returns the time of the last scan, if the next one is overdue: the member was busy or paused since then.
+    fn paused_since(&self, now: Uptime) -> Option<Uptime> {
+        let (scanned, max_gap) = self.scanned?;
+        (now.saturating_sub(scanned) > max_gap).then_some(scanned)
     }
 
-    /// Gives the renewals that waited during a pause time to arrive. Leases that had expired at the last scan stay expired,
+    /// Records that the leader checks for expired leases at `now`. If more than `gap` has passed since the last check, the
+    /// renewals that waited meanwhile get that much time to arrive. Leases that had expired at the last check stay expired,
     /// because their revocation may be in the log.
-    fn postpone_after_pause(&mut self, now: Uptime) {
-        let is_pause = |(at, gap): &mut (Uptime, Duration)| now.saturating_sub(*at) > *gap;
-        let Some((scanned, gap)) = self.scanned.take_if(is_pause) else {
+    pub fn scan(&mut self, now: Uptime, gap: Duration) {
+        let paused_since = self.paused_since(now);
+        self.scanned = Some((now, gap));
+        let Some(scanned) = paused_since else {
             return;
         };
         let later = self.deadlines.iter().skip_while(|(at, _)| *at <= scanned);

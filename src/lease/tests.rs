@@ -38,12 +38,15 @@ fn granted(leases: &[(i64, i64)]) -> Lessor {
 #[test]
 fn pause_of_the_leader_postpones_expiry_once() {
     let gap = Duration::from_secs(1);
-    let mut lessor = granted(&[(1, 2), (2, 4), (3, 4), (4, 60)]);
+    let mut lessor = granted(&[(1, 2), (2, 6), (3, 6), (4, 60)]);
     lessor.promote(at(0), Duration::ZERO);
     lessor.scan(at(3), gap);
 
     // The revocation of the first lease may be proposed already.
-    assert!(matches!(lessor.renew(LeaseId(1), at(6)), Renewal::Expired));
+    assert!(matches!(
+        lessor.renew(LeaseId(1), millis(4500)),
+        Renewal::Expired
+    ));
     assert!(matches!(
         lessor.renew(LeaseId(2), at(6)),
         Renewal::Renewed { .. }

@@ -181,7 +181,7 @@ impl Node {
         let committed = self.confirm_leadership().await?;
         self.apply_until(committed).await;
         let (mut response, mut has_more) = {
-            let (now, machine) = (self.clock().uptime(), self.machine());
+            let (machine, now) = (self.machine(), self.clock().uptime());
             // The lead may have been lost meanwhile, and the time of all leases with it.
             if !machine.lessor.is_primary() {
                 return Err(ApiError::NoLeader.into());
