@@ -179,7 +179,7 @@ impl Member {
             method,
             Authenticate | HealthCheck | HealthList | HealthWatch
         );
-        if is_open || !self.node.query_local(|machine| machine.auth.is_enabled()) {
+        if is_open || !self.needs_user(credentials) {
             return Ok(Who::Nobody);
         }
         let who = Box::pin(self.identify(credentials)).await?;
@@ -216,9 +216,18 @@ impl Member {
         Ok(())
     }
 
+    /// Returns true if authentication is enabled here, or on the member that has issued the token in a later entry.
+    fn needs_user(&self, credentials: &Credentials) -> bool {
+        let issued = credentials.token().and_then(|token| tokens::index(&token));
+        self.node.query_local(|machine| {
+            let applied = machine.applied().map_or(0, |last| last.index);
+            machine.auth.is_enabled() || issued.is_some_and(|index| index > applied)
+        })
+    }
+
     /// Verifies credentials, and returns their user.
     pub async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
-        if !self.node.query_local(|machine| machine.auth.is_enabled()) {
+        if !self.needs_user(credentials) {
             return Ok(Who::Nobody);
         }
         let Some(token) = credentials.token() else {
@@ -240,7 +249,10 @@ impl Member {
                 }
             }
         };
-        Ok(known.ok_or(ApiError::InvalidAuthToken)?)
+        // Without authentication, tokens are ignored.
+        let is_enabled = || self.node.query_local(|machine| machine.auth.is_enabled());
+        let anonymous = || (!is_enabled()).then_some(Who::Nobody);
+        Ok(known.or_else(anonymous).ok_or(ApiError::InvalidAuthToken)?)
     }
 
     /// The user of a simple token. Another member may have issued it in an entry that is not applied here yet.

@@ -233,6 +233,33 @@ async fn lagging_member_rejects_anonymous_clients_after_auth_enable() {
     }
 }
 
+#[tokio::test]
+async fn lagging_member_accepts_a_token_issued_after_auth_enable() {
+    let cluster = Cluster::new("lagging-token", &LONG_ELECTION_TIMEOUT).await;
+    let (paused, other) = cluster.follower().await;
+    let write = async |token: Option<&str>| {
+        let message = put("k", 0, false).encode_to_vec();
+        letter(&cluster.ask(paused, token, Method::Put, message).await)
+    };
+    // Without authentication, a token of another cluster is ignored.
+    assert_eq!(write(Some("abcdefghijklmnop.999999")).await, '.');
+    for _ in 0..5 {
+        cluster.servers[paused].signal("-STOP");
+        cluster
+            .change_at(other, Method::AuthEnable, AuthEnableRequest {})
+            .await;
+        let token = cluster.login(other, "root").await;
+        let resume = async {
+            tokio::task::yield_now().await;
+            cluster.servers[paused].signal("-CONT");
+        };
+        assert_eq!(tokio::join!(write(token.as_deref()), resume).0, '.');
+        cluster
+            .change_at(other, Method::AuthDisable, AuthDisableRequest {})
+            .await;
+    }
+}
+
 /// A serializable read may be stale, and so may its permission check. It must never return data that was written after
 /// the permission was revoked.
 #[tokio::test]

@@ -56,7 +56,7 @@ fn parse_target(version: &str) -> Option<(u64, u64)> {
 fn downgrade_target(target: &str, current: &str, active: bool) -> Result<String, ApiError> {
     let (major, minor) = parse_target(target).ok_or(ApiError::WrongDowngradeVersionFormat)?;
     let current = version::read(current).ok_or(ApiError::ClusterVersionUnavailable)?;
-    if current != (major, minor + 1) {
+    if current != (major, minor.saturating_add(1)) {
         return Err(ApiError::InvalidDowngradeTargetVersion);
     }
     if active {

@@ -5,6 +5,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use tokio::sync::SemaphorePermit;
 use tonic::Status;
 use tracing::info;
 
@@ -111,7 +112,7 @@ pub async fn hash(session: &Session, _: HashRequest) -> Result<HashResponse> {
         (Table::V2, b"v2"),
     ];
     let member = &session.member;
-    let _permit = member.services.hashes.acquire().await;
+    let _permit = hash_permit(session).await?;
     let _timer = metrics::HASH_DURATION.start_timer();
     let pin = member.node.query_local(|machine| machine.store.pin(0));
     let mut hash = 0;
@@ -144,8 +145,16 @@ fn hash_page(
     Ok((hash, HASH_PAGE.next_after(&page)))
 }
 
+/// Waits until a hash may be computed. The user may lose the root role meanwhile.
+async fn hash_permit(session: &Session) -> Result<Option<SemaphorePermit<'_>>> {
+    let permit = session.member.services.hashes.acquire().await.ok();
+    let node = &session.member.node;
+    node.query_local(|machine| machine.auth.check_root(&session.who))?;
+    Ok(permit)
+}
+
 pub async fn hash_kv(session: &Session, request: HashKvRequest) -> Result<HashKvResponse> {
-    let _permit = session.member.services.hashes.acquire().await;
+    let _permit = hash_permit(session).await?;
     let (hash, current) = session.member.hash_kv(request.revision).await?;
     Ok(HashKvResponse {
         header: Some(session.member.header_at(current)),

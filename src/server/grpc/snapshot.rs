@@ -14,6 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
 use super::Result;
+use crate::error::ApiError;
 use crate::error::Error;
 use crate::machine::snapshot::Export;
 use crate::proto::etcdserverpb::SnapshotRequest;
@@ -50,7 +51,11 @@ pub async fn snapshot(
     _: SnapshotRequest,
 ) -> Result<impl Stream<Item = Result<Encoded>>> {
     let node = &session.member.node;
-    let (export, version) = node.query_local(|it| (Export::begin(it), it.storage_version()));
+    let (export, version) = node.query_local(|it| {
+        // Checked again on the exported data: entries may have been applied since the first check.
+        it.auth.check_root(&session.who)?;
+        Ok::<_, ApiError>((Export::begin(it), it.storage_version()))
+    })?;
     session.memory.set(export.held());
     let export = Arc::new(Mutex::new(export));
     while !read(&session, &export, Export::measure).await? {}
