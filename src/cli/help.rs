@@ -16,38 +16,26 @@ use crate::cli::voice::Voice;
 /// Minimum width of the column of command names.
 const NAME_WIDTH: usize = 11;
 
-/// Root commands by heading, in the order of the root help.
-const GROUPS: &[(&str, &[&str])] = &[
-    (
-        "Key-value commands",
-        &["compaction", "del", "get", "lease", "put", "txn", "watch"],
-    ),
-    (
-        "Cluster maintenance commands",
-        &[
-            "alarm",
-            "defrag",
-            "downgrade",
-            "endpoint",
-            "member",
-            "move-leader",
-            "snapshot",
-        ],
-    ),
-    ("Concurrency commands", &["elect", "lock"]),
-    ("Authentication commands", &["auth", "role", "user"]),
-    (
-        "Utility commands",
-        &[
-            "check",
-            "completion",
-            "help",
-            "make-mirror",
-            "options",
-            "version",
-        ],
-    ),
-    (voice::OWN, &["doctor", "du", "shell", "top"]),
+/// The heading under which the root help lists a command. A command has it as its `display_order`.
+#[derive(Clone, Copy)]
+pub enum Group {
+    KeyValue,
+    Maintenance,
+    Concurrency,
+    Authentication,
+    Utility,
+    /// Commands that etcdctl does not have.
+    Own,
+}
+
+/// In the order of the root help.
+const HEADINGS: [(Group, &str); 6] = [
+    (Group::KeyValue, "Key-value commands"),
+    (Group::Maintenance, "Cluster maintenance commands"),
+    (Group::Concurrency, "Concurrency commands"),
+    (Group::Authentication, "Authentication commands"),
+    (Group::Utility, "Utility commands"),
+    (Group::Own, voice::OWN),
 ];
 
 /// Replacements in the help text when the program runs as `kv`.
@@ -181,11 +169,10 @@ fn usage_line(names: &[&str], command: &Command) -> String {
 fn root_commands(root: &Command) -> String {
     let mut out = String::new();
     let voice = Voice::of_program(root);
-    for (heading, names) in GROUPS {
-        let commands: Vec<&Command> = names
-            .iter()
-            .filter_map(|name| visible(voice, root).find(|command| command.get_name() == *name))
-            .collect();
+    for (group, heading) in HEADINGS {
+        let in_group = |command: &&Command| command.get_display_order() == group as usize;
+        let mut commands: Vec<&Command> = visible(voice, root).filter(in_group).collect();
+        commands.sort_by_key(|command| command.get_name());
         if commands.is_empty() {
             continue;
         }

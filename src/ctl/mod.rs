@@ -48,6 +48,7 @@ use clap::Subcommand;
 use context::Context;
 use flags::Globals;
 
+use crate::cli::help::Group;
 use crate::cli;
 use crate::cli::about;
 use crate::cli::failure::Failure;
@@ -73,10 +74,11 @@ pub struct Ctl {
 }
 
 macro_rules! commands {
-    ($($command:ident in $module:ident,)*) => {
+    ($($command:ident in $module:ident: $group:ident,)*) => {
         #[derive(Debug, Subcommand)]
         enum Command {
-            $($command($module::$command),)*
+            $(#[command(display_order = Group::$group as usize)] $command($module::$command),)*
+            #[command(display_order = Group::Own as usize)]
             Shell(shell::Shell),
         }
 
@@ -92,36 +94,36 @@ macro_rules! commands {
     };
 }
 
-// "Did you mean" suggestions are listed in this order.
+// Each command with its module and its group in the help. "Did you mean" suggestions are listed in this order.
 commands! {
-    Get in get,
-    Put in put,
-    Del in del,
-    Txn in txn,
-    Compaction in compaction,
-    Alarm in alarm,
-    Defrag in defrag,
-    Endpoint in endpoint,
-    MoveLeader in move_leader,
-    Watch in watch,
-    Version in version,
-    Lease in lease,
-    Member in member,
-    Snapshot in snapshot,
-    MakeMirror in make_mirror,
-    Lock in lock,
-    Elect in elect,
-    Auth in auth,
-    User in user,
-    Role in role,
-    Check in check,
-    Downgrade in downgrade,
-    Doctor in doctor,
-    Du in du,
-    Top in top,
-    Completion in version,
-    Options in version,
-    Help in version,
+    Get in get: KeyValue,
+    Put in put: KeyValue,
+    Del in del: KeyValue,
+    Txn in txn: KeyValue,
+    Compaction in compaction: KeyValue,
+    Alarm in alarm: Maintenance,
+    Defrag in defrag: Maintenance,
+    Endpoint in endpoint: Maintenance,
+    MoveLeader in move_leader: Maintenance,
+    Watch in watch: KeyValue,
+    Version in version: Utility,
+    Lease in lease: KeyValue,
+    Member in member: Maintenance,
+    Snapshot in snapshot: Maintenance,
+    MakeMirror in make_mirror: Utility,
+    Lock in lock: Concurrency,
+    Elect in elect: Concurrency,
+    Auth in auth: Authentication,
+    User in user: Authentication,
+    Role in role: Authentication,
+    Check in check: Utility,
+    Downgrade in downgrade: Maintenance,
+    Doctor in doctor: Own,
+    Du in du: Own,
+    Top in top: Own,
+    Completion in version: Utility,
+    Options in version: Utility,
+    Help in version: Utility,
 }
 
 /// Runs the program; the first argument is its name.
