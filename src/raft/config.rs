@@ -1,4 +1,4 @@
-//! openraft's settings, derived from etcd's flags. The defaults of those named here would be wrong for us.
+//! openraft's settings, derived from etcd's flags. For each setting named here, openraft's default is unsuitable.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use openraft::StepDownPolicy;
 
 use crate::error::Fault;
 
-/// When members hear from each other, and when they stop waiting.
+/// The heartbeat interval and the election timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     pub heartbeat: Duration,
     pub election: Duration,
-    /// Ask whether an election could be won before disturbing the others with one.
+    /// A candidate first checks that it could win, so that it does not disrupt the cluster.
     pub pre_vote: bool,
 }
 
@@ -28,7 +28,7 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Election time-out and heartbeat interval in milliseconds.
+    /// Returns the election timeout and the heartbeat interval in milliseconds.
     pub fn millis(&self) -> (u64, u64) {
         let millis = |duration: Duration| duration.as_millis() as u64;
         (millis(self.election), millis(self.heartbeat))
@@ -45,21 +45,21 @@ pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
     let (election, heartbeat) = timing.millis();
     let config = Config {
         cluster_name: "kv".into(),
-        // Also how long a heartbeat may take to be answered. Members may be further apart than one interval, and a
-        // leader whose heartbeats all come too late takes no writes.
+        // openraft also uses this as the timeout of a heartbeat. A round trip may take longer than the flag's interval,
+        // and a leader whose heartbeats all time out accepts no writes.
         heartbeat_interval: heartbeat.max(election * 2 / 5),
-        // The leader sends them as often as the flag says: `Leaders::beat`.
+        // `Leaders::send_heartbeats` sends them, at the interval of the flag.
         enable_heartbeat: false,
         // A follower campaigns in [max + min, 2 * max), etcd's in [max, 2 * max).
         election_timeout_min: (election / 2).max(2 * heartbeat),
         election_timeout_max: election,
         enable_pre_vote: Some(timing.pre_vote),
-        // A restarted leader that went on in its old term could serve reads that miss answered writes.
+        // A restarted leader that continued in its old term could serve reads that miss acknowledged writes.
         enable_leader_restore: Some(false),
         // Bytes are bounded by the log reader.
         max_payload_entries: 1024,
         max_append_entries: Some(4096),
-        // The node asks for snapshots itself, after the engine has flushed.
+        // `Purger` triggers the snapshots.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: keep,
         purge_batch_size: keep.clamp(1, 256),

@@ -1,4 +1,4 @@
-//! What happens when this member cannot go on: one clear line, and the process ends.
+//! Handles faults after which this member cannot continue: logs one line, and exits the process.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -8,7 +8,7 @@ use tracing::error;
 
 use crate::error::Fault;
 
-/// Called once, with the reason, by whoever finds that the member is beyond help.
+/// The handler of fatal faults. Only the first fault is reported.
 #[derive(Clone)]
 pub struct Fatal(Arc<Inner>);
 
@@ -26,7 +26,7 @@ impl Fatal {
         })
     }
 
-    /// Hands the reason to `stop`, for tests and for programs that end in their own way.
+    /// Passes the fault to `stop`, for tests and for programs with their own shutdown.
     pub fn new(stop: impl Fn(&Fault) + Send + Sync + 'static) -> Fatal {
         Fatal(Arc::new(Inner {
             called: AtomicBool::new(false),

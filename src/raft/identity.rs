@@ -1,6 +1,6 @@
-//! Which member of which cluster.
+//! The IDs of a member and of its cluster.
 
-/// Who a member is, for good.
+/// Never changes during the life of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster_id: u64,

@@ -1,4 +1,4 @@
-//! How a member is to run, and the disk, clock and connections it runs with.
+//! The options of a member, and its environment: disk, clock and network.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,26 +18,25 @@ use crate::util::clock::Clock;
 use crate::util::clock::RealClock;
 use crate::util::threads::Threads;
 
-/// How a member is to run.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub data_dir: PathBuf,
     /// Directory of the log, if not inside the data directory.
     pub wal_dir: Option<PathBuf>,
     pub initial: Initial,
-    /// Go on alone with the data there is: the other members are lost.
+    /// Removes all other members and continues with this member's data.
     pub force_new_cluster: bool,
     pub rules: Rules,
-    /// The version this program stands in for, as the others are told.
+    /// The etcd version that this member reports to its peers.
     pub version: String,
     pub engine: engine::Kind,
     pub timing: Timing,
-    /// Entries applied between two snapshots, and entries kept below one.
+    /// Entries applied between two snapshots, and entries kept in the log before a snapshot.
     pub snapshot_count: u64,
     pub snapshot_catchup_entries: u64,
-    /// Bytes of log that are kept however small the data are; beyond those, no more than the data take.
+    /// The log may keep this many bytes, or as many as the data has if that is more.
     pub kept_log_bytes: u64,
-    /// Records that a start reads rather than have a checkpoint of the index for them.
+    /// No index checkpoint is written for fewer new records than this, because a start reads them quickly.
     pub checkpoint_records: u64,
     /// Largest encoded request.
     pub max_request_bytes: usize,
@@ -50,7 +49,7 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Skips every sync of the log. For throw-away data only.
     pub no_sync: bool,
-    /// Entries that take longer to apply are told.
+    /// A warning is logged for entries that take longer than this to apply.
     pub warn_apply: Duration,
 }
 
@@ -69,7 +68,7 @@ impl Default for Options {
             snapshot_count: 10_000,
             snapshot_catchup_entries: 5000,
             kept_log_bytes: 256 << 20,
-            // Read in about 0.1 s.
+            // A start reads this many records in about 0.1 s.
             checkpoint_records: 50_000,
             max_request_bytes: 1_572_864,
             machine: machine::Options::default(),
@@ -83,10 +82,10 @@ impl Default for Options {
     }
 }
 
-/// Rules for changes of who is a member.
+/// Rules for membership changes.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
-    /// Refuse what could cost the cluster its quorum.
+    /// Rejects changes that could cost the cluster its quorum.
     pub strict: bool,
     pub max_learners: usize,
 }
@@ -100,7 +99,7 @@ impl Default for Rules {
     }
 }
 
-/// The world around a member; simulations bring their own.
+/// The external dependencies of a member. Simulations replace them.
 #[derive(Clone)]
 pub struct Environment {
     pub clock: Arc<dyn Clock>,
@@ -112,7 +111,7 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// This machine's; a fault ends the process.
+    /// Uses the real clock and disk. A fatal fault exits the process.
     pub fn real(connect: Arc<dyn Connect>) -> Environment {
         Environment {
             clock: Arc::new(RealClock::new()),

@@ -1,7 +1,7 @@
-//! Who leads, as this member knows it.
+//! The current leader, as this member knows it.
 //!
-//! openraft says who leads by its vote. This member leads for others only once an entry of its own term is
-//! applied here: before that its state may be older than answers that were given by the leader before.
+//! openraft reports the leader from its vote. This member acts as the leader only once it has applied an entry of its
+//! own term. Until then, its state may lack writes that the previous leader has acknowledged.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
@@ -15,7 +15,7 @@ use crate::util::clock::Uptime;
 /// Whether this member leads, and in which term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// True once an entry of the own term is applied, as long as a majority answers.
+    /// True once an entry of this member's term is applied, and while it has a quorum.
     pub leader: bool,
     pub term: u64,
 }
@@ -31,7 +31,7 @@ pub enum Route {
     To { leader: u64, term: u64 },
 }
 
-/// The newest knowledge, readable without a lock.
+/// The current term and leader. The most used fields are readable without a lock.
 pub struct Role {
     member_id: u64,
     term: AtomicU64,
@@ -39,26 +39,26 @@ pub struct Role {
     leader: AtomicU64,
     leads: AtomicBool,
     established: AtomicBool,
-    /// When the present leader became known here.
+    /// When this member learned of the current leader.
     elected: Mutex<Option<Uptime>>,
-    /// When the last leader was one no more, and nobody had followed it.
+    /// When this member last went from having a leader to having none.
     vacant: Mutex<Option<Uptime>>,
-    /// Who spoke as the leader last, and when.
+    /// The sender and the time of the last message from a leader.
     heard: Mutex<Option<(u64, Uptime)>>,
     leadership: watch::Sender<Leadership>,
     route: watch::Sender<Route>,
 }
 
-/// What openraft says.
+/// The input from which the role is derived, mostly from openraft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     pub term: u64,
     pub leader: u64,
-    /// That this member leads.
+    /// This member is the leader.
     pub leads: bool,
     /// Term of the last applied entry.
     pub applied_term: u64,
-    /// No majority has answered this leader for an election time-out: somebody else may lead by now.
+    /// This leader has had no quorum for an election timeout, or has not yet applied the entries from that time.
     pub unheard: bool,
 }
 
@@ -79,9 +79,9 @@ impl Report {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transition {
     None,
-    /// This member became the leader, maybe once more: others may have led in between.
+    /// This member became the leader, possibly again in a later term. Other members may have led in between.
     Promoted,
-    /// It no longer is, leads in another term whose first entry is not applied yet, or is unheard.
+    /// This member no longer leads, has no quorum, or leads in a new term whose first entry is not applied yet.
     Demoted,
 }
 
@@ -113,12 +113,12 @@ impl Role {
         self.leader.load(Ordering::Acquire)
     }
 
-    /// True while openraft has this member lead, established or not.
+    /// Returns true while this member leads according to openraft, established or not.
     pub fn leads(&self) -> bool {
         self.leads.load(Ordering::Acquire)
     }
 
-    /// True while this member leads, an entry of its term is applied, and a majority answers.
+    /// Returns true while this member leads, has applied an entry of its term, and has a quorum.
     pub fn is_established(&self) -> bool {
         self.established.load(Ordering::Acquire)
     }
@@ -127,12 +127,12 @@ impl Role {
         *self.elected.lock()
     }
 
-    /// Another member has spoken as the leader.
+    /// Records a message from another member that acts as the leader.
     pub fn hear(&self, leader: u64, now: Uptime) {
         *self.heard.lock() = Some((leader, now));
     }
 
-    /// When the leader, another member, was heard last.
+    /// Returns when the current leader last contacted this member. `None` if this member leads.
     pub fn heard(&self) -> Option<Uptime> {
         let heard = *self.heard.lock();
         heard
@@ -140,12 +140,12 @@ impl Role {
             .map(|(_, at)| at)
     }
 
-    /// When any leader but this member was heard last, whether or not it still is one.
+    /// Returns when any leader, current or former, last contacted this member.
     pub fn heard_any(&self) -> Option<Uptime> {
         self.heard.lock().map(|(_, at)| at)
     }
 
-    /// Since when there is no leader, if there was one.
+    /// Returns since when there is no leader. `None` if there is one, or there never was one.
     pub fn vacant(&self) -> Option<Uptime> {
         let vacant = *self.vacant.lock();
         vacant.filter(|_| self.leader() == 0)
@@ -159,7 +159,7 @@ impl Role {
         self.route.subscribe()
     }
 
-    /// Takes over a report without telling anyone yet.
+    /// Records a report, without notifying subscribers yet.
     pub fn note(&self, report: Report, now: Uptime) -> Transition {
         let known = self.leader.swap(report.leader, Ordering::AcqRel);
         let term = self.term.swap(report.term, Ordering::AcqRel);
@@ -180,7 +180,7 @@ impl Role {
         }
     }
 
-    /// Makes a transition known; the leases have followed it by now.
+    /// Notifies subscribers of a transition. The caller must have promoted or demoted the lessor before.
     pub fn announce(&self, report: Report, transition: Transition) {
         debug_assert!(transition != Transition::Promoted || report.leads);
         match transition {
@@ -221,7 +221,7 @@ mod tests {
         let here = |term| Here { term };
         let there = To { leader: 8, term: 3 };
         let steps = [
-            // what openraft says, what it means, leader and term that are announced, where proposals go
+            // report, expected transition, announced leadership and term, route of proposals
             (
                 report(1, 0, false, 1),
                 Transition::None,

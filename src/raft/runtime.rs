@@ -15,7 +15,7 @@ use super::placement;
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 
-/// The numbers of this thread.
+/// The thread-local generator of `fastrand`.
 pub struct Chance;
 
 impl TryRng for Chance {

@@ -1,23 +1,21 @@
-//! The short cut of a sole voter: what it has on its disk is committed, so it is applied and answered at once.
+//! The fast path of a sole voter: an entry on its disk is committed, so it is applied and acknowledged at once.
 //!
-//! openraft makes an entry durable, counts who has it, and hands it to the state machine, each in a task of its own.
-//! For a lone write to a cluster with one voter, the way from task to task takes longer than the write. So whoever
-//! appends such an entry may also write it to the disk, applies it, and lets the answer leave; only then openraft's
-//! work goes on. When it brings the entry, that is passed over.
+//! openraft syncs an entry, counts the replicas and applies the entry in separate tasks. For a single write to a
+//! cluster with one voter, these task switches take longer than the write. So the task that appends such an entry may
+//! also write it to disk, apply it, and let the response be sent. Only then does openraft continue. When openraft later
+//! delivers the entry for applying, it is skipped.
 //!
-//! Why nothing is lost, and nothing happens twice:
+//! Why no entry is lost or applied twice:
 //!
-//! 1. **The entry is committed.** It is durable here, and nobody else has a say. What counts is the newest membership
-//!    from the moment on in which it is appended, and openraft appends none before the last one is committed. So the
-//!    only other membership by which somebody could still be elected is the one before, and each of its majorities
-//!    has this member in it.
-//! 2. **It is the next one.** Here as everywhere entries are applied in the order of the log. If those before it are
-//!    not applied yet, it waits for openraft as well.
-//! 3. **It is applied once.** [`SoleVoter::has_applied`] tells which entries went this way. They hold proposals and
-//!    never a membership, so openraft is at no time wrong about who votes.
-//! 4. **A crash changes nothing.** The next start applies what the log has and the engine has not, as always.
+//! 1. **The entry is committed.** It is durable here, and there is no other voter. A membership takes effect when it is
+//!    appended, and openraft appends none before the previous one is committed. So the only other membership under
+//!    which a leader could still be elected is the previous one, and each of its majorities contains this member.
+//! 2. **It is applied in log order.** If earlier entries are not applied yet, the entry takes the normal path.
+//! 3. **It is applied once.** [`SoleVoter::has_applied`] identifies the entries that took the fast path. They contain
+//!    proposals and never a membership, so openraft always knows the correct voters.
+//! 4. **A crash changes nothing.** As always, the next start applies the entries that the engine lacks.
 //!
-//! With more than one request in flight all go openraft's way: there they share entries and syncs, which is quicker.
+//! With more than one request in flight, all take the normal path, where sharing entries and syncs is faster.
 //!
 //! The fast path applies entries from openraft's core task, so that task must be on the main thread, like the one that
 //! applies all other entries. The path therefore ends before the core task moves: see `placement.rs`.
@@ -33,21 +31,21 @@ use super::log::entry::Entry;
 use super::log::entry::Membership;
 use crate::util::metrics;
 
-/// Whether this member is the only one that votes, and what has gone the short way.
+/// Tracks whether this member is the only voter, and which entries took the fast path.
 pub struct SoleVoter {
     member_id: u64,
     votes_alone: AtomicBool,
     is_alone: AtomicBool,
     has_fast_path: AtomicBool,
-    /// Memberships of the log by index: what holds from there on.
+    /// The memberships in the log, each with the index at which it takes effect.
     memberships: Mutex<Vec<(u64, Standing)>>,
-    /// Proposals that wait for an answer on this member.
+    /// Proposals that wait for a response on this member.
     in_flight: AtomicUsize,
-    /// Entries below this index are applied, as far as they went the short way.
+    /// One more than the index of the last entry that took the fast path.
     applied_below: AtomicU64,
 }
 
-/// What a membership says of this member.
+/// The position of this member in a membership.
 #[derive(Clone, Copy, Default)]
 struct Standing {
     /// It is the only voter.
@@ -69,17 +67,17 @@ impl SoleVoter {
         }
     }
 
-    /// True while this member is the only voter: what it has committed, no other member can contradict.
+    /// Returns true while this member is the only voter, so that no other member can overwrite its entries.
     pub fn votes_alone(&self) -> bool {
         self.votes_alone.load(Ordering::Acquire)
     }
 
-    /// True while this member is the only one, as far as the log says: no other member applies its entries.
+    /// Returns true while the newest membership in the log has no other member, not even a learner.
     pub fn is_alone(&self) -> bool {
         self.is_alone.load(Ordering::Acquire)
     }
 
-    /// Takes over the membership that holds before the first one which is appended from now on.
+    /// Sets the membership that is in effect until the next one is appended.
     pub fn begin(&self, effective: &Membership) {
         let mut memberships = self.memberships.lock();
         memberships.clear();
@@ -87,24 +85,24 @@ impl SoleVoter {
         self.publish(&memberships);
     }
 
-    /// Takes over a membership as soon as it is appended.
+    /// Records an appended membership, which takes effect at once.
     pub fn appended(&self, index: u64, membership: &Membership) {
         let mut memberships = self.memberships.lock();
         memberships.push((index, self.standing(membership)));
         self.publish(&memberships);
     }
 
-    /// The entries from `first` on were cut off.
+    /// Records that the entries from `first` on were truncated.
     pub fn truncated(&self, first: u64) {
         let mut memberships = self.memberships.lock();
-        // The oldest mark is of the time before these entries.
+        // The oldest membership always stays: it was in effect before these entries.
         while memberships.len() > 1 && memberships.last().is_some_and(|(at, _)| *at >= first) {
             memberships.pop();
         }
         self.publish(&memberships);
     }
 
-    /// The entries up to `last` were purged. The newest membership among them still holds.
+    /// Records that the entries up to `last` were purged. The newest membership among them is kept.
     pub fn purged(&self, last: u64) {
         let mut memberships = self.memberships.lock();
         while memberships.len() > 1 && memberships[1].0 <= last {
@@ -128,7 +126,7 @@ impl SoleVoter {
         self.is_alone.store(now.is_alone, Ordering::Release);
     }
 
-    /// Counts a proposal as in flight while the value lives.
+    /// Counts a proposal as in flight until the guard is dropped.
     pub fn in_flight(&self) -> InFlight<'_> {
         self.in_flight.fetch_add(1, Ordering::Relaxed);
         metrics::PROPOSALS_PENDING.inc();
@@ -147,7 +145,7 @@ impl SoleVoter {
             && self.votes_alone()
     }
 
-    /// The entry at `index` was applied before openraft has brought it.
+    /// Records that the entry at `index` was applied on the fast path.
     pub fn note_applied(&self, index: u64) {
         let before = self.applied_below.swap(index + 1, Ordering::Release);
         assert!(before <= index, "entry {index} applied twice");
@@ -158,7 +156,7 @@ impl SoleVoter {
     }
 }
 
-/// A proposal that waits for an answer.
+/// Guard for a proposal that waits for its response.
 pub struct InFlight<'a>(&'a SoleVoter);
 
 impl Drop for InFlight<'_> {
@@ -174,12 +172,12 @@ pub fn is_lone(entry: &Entry) -> bool {
     batch.is_some_and(|batch| batch.proposals().len() == 1)
 }
 
-/// Lets the answer leave before openraft goes on with the entry.
+/// Yields, so that the response is sent before openraft continues with the entry.
 ///
-/// Appending happens inside of openraft's core task, at the end of `RaftCore::run_append_entries`. The callback that tells it
-/// of the sync, `IOFlushed::io_completed`, has woken that very task by now, so that tokio runs it again right behind who
-/// is ready already: that uses up the first yield. The second one lasts until nobody else on this thread has anything to
-/// do, and by then the answer is on its way.
+/// The append runs in openraft's core task, at the end of `RaftCore::run_append_entries`. The sync callback,
+/// `IOFlushed::io_completed`, has already woken that task. So after the first yield, tokio polls it again right after
+/// the tasks that were ready. The second yield lasts until no other task on this thread is ready, and by then the
+/// response is sent.
 pub async fn let_answer_leave() {
     tokio::task::yield_now().await;
     tokio::task::yield_now().await;

@@ -1,7 +1,7 @@
-//! Follows what changes: in the history while that goes back far enough, else in the store.
+//! Reads changes for watchers: from the in-memory history if it reaches back far enough, else from the store.
 //!
-//! Whoever follows reads on in the history at its own pace. If it was too slow, it skips to the newest revision, and reads
-//! back what came in between. So nothing is missed, and nobody who applies ever waits for a reader.
+//! Each reader follows the history at its own speed. A reader that falls behind skips to the newest revision, and reads
+//! the gap from the store. So no change is missed, and applying never waits for a reader.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -20,43 +20,43 @@ pub struct Tail {
     cursor: Cursor,
 }
 
-/// What was read back.
+/// The result of [`Tail::read_back`].
 pub enum Slice {
-    /// All changes of whole revisions, and the revision after those.
+    /// The events of complete revisions, and the next revision to read.
     Events(Vec<Arc<Event>>, i64),
-    /// There is nothing left from before this revision.
+    /// Revisions before this one are compacted.
     Compacted(i64),
-    /// The state was exchanged for that of another member while it was read.
+    /// A snapshot replaced the data during the read.
     Replaced,
 }
 
 impl Tail {
-    /// Begins behind the newest revision, which comes with it.
+    /// Returns a reader that starts after the newest revision, and that revision.
     pub fn new(state: &Arc<State>) -> (Tail, i64) {
         let (revision, cursor) = newest(state);
         let state = state.clone();
         (Tail { state, cursor }, revision)
     }
 
-    /// Up to `limit` changes that nobody has read here before; none if there are none yet.
+    /// Returns up to `limit` unread changes, without waiting.
     pub fn read(&mut self, limit: usize) -> Result<Vec<Arc<Change>>, Behind> {
         self.state.history.read(&mut self.cursor, limit)
     }
 
-    /// Goes on behind the newest revision, which it returns.
+    /// Skips all unread changes, and returns the newest revision.
     pub fn skip(&mut self) -> i64 {
         let (revision, cursor) = newest(&self.state);
         self.cursor = cursor;
         revision
     }
 
-    /// Returns once there is more to read, or too much has come for that.
+    /// Returns once there are unread changes, or this reader has fallen behind the history.
     pub fn wait(&self) -> impl Future<Output = ()> + Send + use<'_> {
         self.state.history.wait(&self.cursor)
     }
 
-    /// Reads back from revision `from` on, but nothing after `upto`, and about `revisions` or `bytes` at a time. Fails with
-    /// damage only if revision `from` itself cannot be read.
+    /// Reads revisions `from..=upto`, but stops after about `revisions` revisions or `bytes` bytes. Reports damage only
+    /// if revision `from` itself cannot be read.
     pub async fn read_back(
         &self,
         from: i64,
@@ -85,8 +85,8 @@ impl Tail {
         }))
     }
 
-    /// The same from what is still in memory, where each event is encoded once for all who read it. `None` if that does
-    /// not go back far enough.
+    /// Like [`Tail::read_back`], but from the history, where each event is encoded once for all watchers. `None` if the
+    /// history does not reach back to `from`.
     fn recent(
         &self,
         from: i64,
@@ -110,7 +110,7 @@ impl Tail {
     }
 }
 
-/// The newest revision, and the place in the history right after it.
+/// Returns the newest revision, and a cursor right after it.
 fn newest(state: &State) -> (i64, Cursor) {
     let machine = state.machine.read();
     let revision = machine.store.revision();

@@ -32,7 +32,7 @@ impl Tasks {
         self.spawn_on(&self.threads.main, task);
     }
 
-    /// The same on the consensus thread. The task must not take the store's lock.
+    /// Runs `task` on the consensus thread until the member stops. The task must not take the store's lock.
     pub fn spawn_consensus(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_on(&self.threads.consensus, task);
     }

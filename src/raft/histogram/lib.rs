@@ -1,17 +1,17 @@
 //! openraft's histograms, in 2 KiB each.
 //!
-//! The crate that openraft asks for computes tables for sixteen precisions when the first histogram is made,
-//! uses those of one, and keeps all: 28 MB, two thirds of what an idle member took. This one has the part of
-//! its interface that openraft uses, and no tables. Values are counted in four buckets for each power of two.
+//! This replaces the histogram crate that openraft depends on. That crate computes tables for sixteen precisions, uses
+//! one, and keeps all: 28 MB, two thirds of the memory of an idle member. This crate has only the API that openraft
+//! uses, and no tables. It has four buckets for each power of two.
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Buckets for each power of two, as a power of two.
+/// Each power of two is split into `1 << SPLIT` buckets.
 const SPLIT: u32 = 2;
 const BUCKETS: usize = ((u64::BITS - SPLIT + 1) as usize) << SPLIT;
 
-/// How often each magnitude of a value was seen.
+/// Counts values in logarithmic buckets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: Box<[u64]>,
@@ -37,7 +37,7 @@ impl<T> Histogram<T> {
         self.total += times;
     }
 
-    /// The smallest value of the bucket in which `permille` of all values are reached.
+    /// Returns the lower bound of the bucket that contains the quantile `permille / 1000`.
     fn reached(&self, permille: u64) -> u64 {
         let rank = (self.total * permille).div_ceil(1000).max(1);
         let mut seen = 0;
@@ -82,7 +82,6 @@ fn lowest(bucket: usize) -> u64 {
     ((bucket - (shift << SPLIT)) as u64) << shift
 }
 
-/// How values are spread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PercentileStats {
     pub samples: u64,
@@ -96,7 +95,7 @@ pub struct PercentileStats {
     pub p99_9: u64,
 }
 
-/// Histograms below each other, a line each.
+/// Prints one line for each histogram.
 #[derive(Clone, Debug, Default)]
 pub struct AsciiChart {
     lines: Vec<(String, PercentileStats)>,

@@ -1,8 +1,7 @@
-//! What the log carries, and the types chosen for openraft.
+//! Log entries, their encoding, and the type configuration of openraft.
 //!
-//! An entry holds any of: a batch of proposals, a membership, a number for a new cluster. In memory a batch is shared
-//! (a clone is a reference count), and each of its proposals may hold the waiter of the request that waits for
-//! it on this member; the waiter never reaches the disk or the wire.
+//! An entry can hold a batch of proposals, a membership, and an incarnation. In memory, a batch is reference-counted.
+//! Each proposal may have a waiter, through which a local request gets its response. Waiters are never stored or sent.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -34,13 +33,13 @@ use crate::proto::kvpb;
 use crate::raft::runtime::Runtime;
 use crate::storage::wal;
 
-/// The types openraft runs with. One leader a term, ids as etcd computes them, our own payload.
+/// openraft's type configuration: one leader per term, etcd's member IDs, and [`Payload`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Types;
 
 impl RaftTypeConfig for Types {
     type D = Batch;
-    /// Answers come from the local apply through the waiters of a batch, not from openraft.
+    /// Responses go through the waiters of a batch, not through openraft.
     type R = ();
     type NodeId = u64;
     type Node = Peer;
@@ -69,20 +68,20 @@ pub type StoredMembership = StoredMembershipOf<Types>;
 pub type SnapshotMeta = SnapshotMetaOf<Types>;
 pub type Snapshot<D> = SnapshotOf<Types, D>;
 
-/// Where a member is reached by the others. Everything else about it is replicated data.
+/// The data of a member in the Raft membership. Its other attributes are in the state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
     pub peer_urls: Vec<String>,
-    /// Known of the members a cluster starts with; one that is added later publishes its name.
+    /// Set for the initial members. A member that is added later publishes its name.
     pub name: String,
-    /// Added to vote. It does once it has caught up, and counts as a voter for everybody who asks.
+    /// The member was added as a voter. It is promoted once it has caught up, but the API shows it as a voter at once.
     pub joins: bool,
 }
 
-/// Takes the answer to one proposal.
+/// Receives the result of one proposal.
 pub type Waiter = oneshot::Sender<Result<Unfilled, Error>>;
 
-/// Proposals that travel in one entry, and who waits for them here. Cloning shares them.
+/// The proposals of one entry, and their local waiters. Clones share them.
 #[derive(Clone)]
 pub struct Batch(Arc<Shared>);
 
@@ -90,17 +89,17 @@ struct Shared {
     proposals: Vec<kvpb::Proposal>,
     /// One for each proposal, or none at all.
     waiters: Mutex<Vec<Option<Waiter>>>,
-    /// The proposals as they stand in a record, for the log and for each member they are sent to.
+    /// The encoded proposals, shared by the log record and the messages to all followers.
     encoded: OnceLock<Bytes>,
 }
 
 impl Batch {
-    /// A batch nobody waits for on this member.
+    /// Creates a batch without waiters.
     pub fn new(proposals: Vec<kvpb::Proposal>) -> Batch {
         Batch::with_waiters(proposals, Vec::new())
     }
 
-    /// A batch whose answers go into `waiters`, one for each proposal.
+    /// Creates a batch with one element of `waiters` for each proposal.
     pub fn with_waiters(proposals: Vec<kvpb::Proposal>, waiters: Vec<Option<Waiter>>) -> Batch {
         assert!(waiters.is_empty() || waiters.len() == proposals.len());
         Batch(Arc::new(Shared {
@@ -110,20 +109,20 @@ impl Batch {
         }))
     }
 
-    /// The batch as it stands in a record. Made once: the log wants it, and each member it is sent to.
+    /// Returns the batch as it is encoded in a log record. The result is cached.
     pub fn encoded(&self) -> &Bytes {
         let encode = || encode_proposals(self.proposals()).into();
         self.0.encoded.get_or_init(encode)
     }
 
-    /// Spares all but the first proposals to be encoded again: `rest` is what the others are.
+    /// Caches the encoding. Only the proposals before index `first` are encoded; `rest` is the encoding of the others.
     pub fn keep_encoded_from(&self, first: usize, rest: &[u8]) {
         let mut data = encode_proposals(&self.proposals()[..first]);
         data.extend_from_slice(rest);
         self.keep_encoded(data.into());
     }
 
-    /// Spares this batch to be encoded again.
+    /// Caches `data` as the encoding of this batch.
     pub fn keep_encoded(&self, data: Bytes) {
         self.0.encoded.get_or_init(|| data);
     }
@@ -132,13 +131,13 @@ impl Batch {
         &self.0.proposals
     }
 
-    /// Returns true while somebody waits here for one of the proposals.
+    /// Returns true while a local request waits for one of the proposals.
     pub fn is_awaited(&self) -> bool {
         let waiters = self.0.waiters.lock();
         waiters.iter().flatten().any(|waiter| !waiter.is_closed())
     }
 
-    /// Takes the waiters out; there is one answer. One for each proposal, or none at all.
+    /// Removes the waiters, so that each gets only one response. Returns one element for each proposal, or none at all.
     pub fn take_waiters(&self) -> Vec<Option<Waiter>> {
         mem::take(&mut *self.0.waiters.lock())
     }
@@ -152,7 +151,7 @@ fn encode_proposals(proposals: &[kvpb::Proposal]) -> Vec<u8> {
     data
 }
 
-/// The id under which a proposal that came back by another path finds its waiter.
+/// Returns the ID that matches a proposal to its waiter in `Waiters`.
 pub fn proposal_id(proposal: &kvpb::Proposal) -> u64 {
     let header = proposal.request.as_ref().and_then(|it| it.header.as_ref());
     header.map_or(0, |header| header.id)
@@ -181,13 +180,13 @@ impl fmt::Display for Batch {
 pub struct Payload {
     pub batch: Option<Batch>,
     pub membership: Option<Membership>,
-    /// A random number, or 0. Each leader begins with an entry that has one, and the first of them becomes the
-    /// [incarnation](crate::cluster::Cluster::incarnation) of the cluster. No client's write can come before it.
+    /// A random number, or 0. The first entry of each leader has one, and the first of these in the log becomes the
+    /// [incarnation](crate::cluster::Cluster::incarnation) of the cluster. It precedes all writes of clients.
     pub incarnation: u64,
 }
 
 impl Payload {
-    /// The proposals, if there is nothing else.
+    /// Returns the batch, if the entry contains nothing else.
     pub fn plain(&self) -> Option<&Batch> {
         let alone = self.membership.is_none() && self.incarnation == 0;
         self.batch.as_ref().filter(|_| alone)
@@ -245,22 +244,20 @@ impl RaftPayload for Payload {
     }
 }
 
-/// openraft's name for the leader of `term`.
+/// Returns openraft's ID for the leader of `term`.
 pub fn leader_id(term: u64) -> CommittedLeaderIdOf<Types> {
     *log_id(term, 0).committed_leader_id()
 }
 
-/// The log id of `index` in `term`.
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new_term_index(term, index)
 }
 
-/// The term of a log id.
 pub fn term(id: &LogId) -> u64 {
     **id.committed_leader_id()
 }
 
-/// Turns an entry into a log record: `kvpb.LogEntry`, written without building one.
+/// Encodes an entry as a `kvpb.LogEntry`, without building that message in memory.
 pub fn encode(entry: &Entry) -> wal::Entry {
     let payload = &entry.payload;
     let kept = payload.plain().and_then(|it| it.0.encoded.get());
@@ -286,7 +283,7 @@ pub fn encode(entry: &Entry) -> wal::Entry {
     }
 }
 
-/// Reads a log record back. Nobody waits for its proposals.
+/// Decodes a log record. The batch has no waiters.
 pub fn decode(record: &wal::Entry) -> io::Result<Entry> {
     let read = kvpb::LogEntry::decode(record.data.clone())
         .map_err(|error| damaged(format!("log entry {}: {error}", record.index)))?;
@@ -303,7 +300,6 @@ pub fn decode(record: &wal::Entry) -> io::Result<Entry> {
     })
 }
 
-/// A membership as it is stored.
 pub fn membership_record(membership: &Membership) -> kvpb::Membership {
     let configs = membership.get_joint_config().iter();
     let nodes = membership.nodes();
@@ -324,7 +320,6 @@ pub fn membership_record(membership: &Membership) -> kvpb::Membership {
     }
 }
 
-/// Reads a stored membership back.
 pub fn membership_from(record: &kvpb::Membership) -> io::Result<Membership> {
     let configs: Vec<BTreeSet<u64>> = record
         .configs
@@ -349,7 +344,7 @@ pub fn membership_from(record: &kvpb::Membership) -> io::Result<Membership> {
     Membership::new(configs, nodes).map_err(|error| damaged(format!("membership: {error}")))
 }
 
-/// The newest applied membership as openraft wants it.
+/// Converts the last applied membership to openraft's type.
 pub fn stored_membership(record: Option<&kvpb::MembershipRecord>) -> io::Result<StoredMembership> {
     let Some(record) = record else {
         return Ok(StoredMembership::default());
@@ -359,7 +354,6 @@ pub fn stored_membership(record: Option<&kvpb::MembershipRecord>) -> io::Result<
     Ok(StoredMembership::new(log_id, membership_from(&membership)?))
 }
 
-/// A vote as it is stored and sent.
 pub fn vote_record(vote: &Vote) -> kvpb::Vote {
     let leader = vote.leader_id();
     kvpb::Vote {
@@ -369,24 +363,20 @@ pub fn vote_record(vote: &Vote) -> kvpb::Vote {
     }
 }
 
-/// Reads a vote back.
 pub fn vote_from(record: &kvpb::Vote) -> Vote {
     let leader = RaftLeaderId::new(record.term, record.voted_for);
     Vote::from_leader_id(leader, record.committed)
 }
 
-/// The bytes of a stored vote.
 pub fn encode_vote(vote: &Vote) -> Bytes {
     vote_record(vote).encode_to_vec().into()
 }
 
-/// Reads a stored vote back.
 pub fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
     let record = kvpb::Vote::decode(bytes).map_err(|error| damaged(format!("vote: {error}")))?;
     Ok(vote_from(&record))
 }
 
-/// A log id as it is stored and sent.
 pub fn log_id_record(id: &LogId) -> kvpb::LogId {
     kvpb::LogId {
         term: term(id),
@@ -394,17 +384,14 @@ pub fn log_id_record(id: &LogId) -> kvpb::LogId {
     }
 }
 
-/// The bytes of a stored log id.
 pub fn encode_log_id(id: &LogId) -> Bytes {
     log_id_record(id).encode_to_vec().into()
 }
 
-/// Reads a stored log id back.
 pub fn log_id_from(record: &kvpb::LogId) -> LogId {
     log_id(record.term, record.index)
 }
 
-/// Reads the bytes of a stored log id back.
 pub fn decode_log_id(bytes: &[u8]) -> io::Result<LogId> {
     let record = kvpb::LogId::decode(bytes).map_err(|error| damaged(format!("log id: {error}")))?;
     Ok(log_id_from(&record))
@@ -488,7 +475,7 @@ mod tests {
         assert_eq!(decode_log_id(&encode_log_id(&id)).expect("our own"), id);
     }
 
-    /// All that happens to a transaction, on less than half of the stack that the smallest thread has.
+    /// Takes a transaction through all stages, with less than half of the stack of the smallest thread.
     #[test]
     fn the_deepest_transaction_overflows_no_stack() {
         let operation = |request| RequestOp {

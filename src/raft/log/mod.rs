@@ -44,7 +44,7 @@ use crate::storage::wal::Position;
 use crate::storage::wal::Recovered;
 use crate::storage::wal::Wal;
 
-/// How many times the usual bytes the memory may hold while entries wait to be applied.
+/// Unapplied entries may take this many times `tail_bytes` of memory.
 const UNAPPLIED_TIMES: usize = 8;
 
 /// Applied entries that stay in memory on a member without others. No follower needs them, but openraft may still read
@@ -60,7 +60,7 @@ pub struct Log {
     wal: Wal,
     member_id: u64,
     tail_bytes: usize,
-    /// What the log holds: changed by openraft's core, looked at by its readers and the node.
+    /// Written by openraft's core task, and read by log readers and the node.
     state: Mutex<State>,
     last: AtomicU64,
     committed: AtomicU64,
@@ -73,7 +73,7 @@ pub struct Log {
 
 #[derive(Default)]
 struct State {
-    /// Index the log began with when it was empty.
+    /// The index of the first entry that was appended to the empty log.
     start: u64,
     /// The newest entries, each with its size, without a gap up to `last`.
     tail: VecDeque<(Entry, usize)>,
@@ -85,7 +85,7 @@ struct State {
 }
 
 impl Log {
-    /// Wraps an opened log; `recovered` is what it said it holds.
+    /// Wraps an opened write-ahead log. `recovered` describes its contents.
     pub fn new(
         wal: Wal,
         recovered: &Recovered,
@@ -165,14 +165,14 @@ impl Log {
         self.sole_voter.votes_alone()
     }
 
-    /// Says which membership holds before the first one of the log that is appended from now on. Must be
-    /// called while nothing is appended: on openraft's core task, or while it waits for a snapshot.
+    /// Sets the membership that is in effect until the next one is appended. Must not run concurrently with an append:
+    /// call it on openraft's core task, or while that waits for a snapshot.
     pub fn set_membership(&self, effective: &Membership) {
         let _nothing_is_appended = self.state.lock();
         self.sole_voter.begin(effective);
     }
 
-    /// The same at the start: it is the newest one behind the `last` applied entry, or else the `applied` one.
+    /// Sets the membership at startup: the newest one in the log after the `last` applied entry, or else `applied`.
     pub fn find_membership(&self, applied: &StoredMembership, last: Option<u64>) -> io::Result<()> {
         let later = self.all_entries(last.map_or(0, |last| last + 1)..u64::MAX)?;
         let mut newest_first = later.iter().rev();
@@ -181,8 +181,8 @@ impl Log {
         Ok(())
     }
 
-    /// Lets the log begin where the state ends, if it ends before that: a snapshot was installed, and no more. openraft does
-    /// so when it starts, but not if what is left here is of a later term. Returns true if it ended before.
+    /// Purges the log up to `applied` if it ends before that, as after a crash during a snapshot installation. openraft
+    /// does this at startup, but not if the remaining entries have a later term. Returns true if it purged.
     pub fn go_on_after(&self, applied: LogId) -> bool {
         let ends_before = index_of(&self.bounds().0) < applied.index();
         if ends_before {
@@ -191,7 +191,7 @@ impl Log {
         ends_before
     }
 
-    /// Lets the log go on after the state, which ends at `applied`. Returns where the next entry of the last term goes.
+    /// Calls [`Log::go_on_after`], and returns the ID that the next entry would have in the last term.
     pub fn next_after(&self, applied: Option<LogId>) -> LogId {
         if let Some(applied) = applied {
             self.go_on_after(applied);
@@ -203,7 +203,7 @@ impl Log {
 
     /// Appends a membership of one, durably, before openraft has seen the log. Blocks.
     ///
-    /// `at` is what [`Log::next_after`] says.
+    /// `at` is the result of [`Log::next_after`].
     pub fn force_membership(&self, at: LogId, id: u64, peer: Peer) -> Result<(), Fault> {
         let entry = sole_member(at, id, peer)?;
         let (done, written) = std::sync::mpsc::channel();
@@ -219,8 +219,8 @@ impl Log {
         }
     }
 
-    /// Queues what a cluster of one begins with, before openraft has seen the log: its membership, and a vote for this
-    /// member in term 1. Whatever openraft writes is durable only after them.
+    /// Queues the first records of a cluster of one, before openraft has seen the log: the membership, and a vote for this
+    /// member in term 1. They become durable before anything that openraft writes.
     pub fn found(&self, peer: Peer) -> Result<(), Fault> {
         let entry = sole_member(entry::log_id(0, 0), self.member_id, peer)?;
         self.write([entry], Box::new(|_| {}));
@@ -235,14 +235,14 @@ impl Log {
     pub async fn settle(&self) -> io::Result<()> {
         let (done, written) = oneshot::channel();
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {
-            // The receiver is gone only if the core is.
+            // The receiver is dropped only if the caller was cancelled.
             done.send(result).ok();
         });
         self.wal.append(Vec::new(), false, done);
         until_durable(written).await
     }
 
-    /// Lets entries up to `index` leave the memory.
+    /// Allows entries up to `index` to be evicted from memory.
     pub fn set_applied(&self, index: u64) {
         self.unapplied.store(index + 1, Ordering::Release);
     }
@@ -285,7 +285,7 @@ impl Log {
         self.wal.append(records, in_place, done);
     }
 
-    /// The newest entry, if it is committed by having been written: see `sole_voter.rs`.
+    /// Returns the newest entry if it is durable and qualifies for the fast path: see `sole_voter.rs`.
     fn committed_by_writing(&self) -> Option<Entry> {
         if !self.sole_voter.commits_by_writing() || self.wal.durable() < self.last_index() {
             return None;
@@ -306,7 +306,7 @@ impl Log {
 
     /// Drops the oldest entries over the byte limit, never one that is not on disk.
     fn evict(&self, state: &mut State) {
-        // A log that says zero may have nothing durable yet.
+        // A durable index of 0 can also mean that no entry is durable yet.
         let durable = self.wal.durable();
         while let Some((oldest, _)) = state.tail.front()
             && durable > 0
@@ -318,7 +318,7 @@ impl Log {
         }
     }
 
-    /// The bytes that may be in memory as long as `oldest` is.
+    /// Returns the memory limit in bytes above which `oldest` is evicted.
     fn most_bytes_with(&self, oldest: &Entry) -> usize {
         let (index, unapplied) = (
             oldest.log_id.index(),
@@ -337,9 +337,9 @@ impl Log {
         }
     }
 
-    /// Entries of `range`, from the first on, until `max_bytes` are reached; at least one if there is any.
+    /// Returns the first entries of `range`, up to about `max_bytes`. Returns at least one if the log has any.
     fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        // Nothing is found also if the tail moved on after it was looked at: then the entries are on disk.
+        // A lookup finds nothing if the entries are evicted after `clip`. The next attempt reads them from disk.
         for _ in 0..LOOKUP_ATTEMPTS {
             let (range, tail_start) = self.clip(range.clone());
             let found = self.look(range.clone(), tail_start, max_bytes)?;
@@ -386,7 +386,7 @@ impl Log {
         Ok(found)
     }
 
-    /// The part of `range` the log has, and where the entries in memory begin.
+    /// Returns the part of `range` that the log has, and the index of the first entry in memory.
     fn clip(&self, range: Range<u64>) -> (Range<u64>, u64) {
         let state = self.state.lock();
         let from = state.purged.map_or(state.start, |id| id.index() + 1);
@@ -441,7 +441,7 @@ impl Log {
         }
         debug_assert!(!state.tail.is_empty() || state.bytes == 0);
         state.purged = state.purged.max(Some(upto));
-        // By index: a snapshot may end in an earlier term than what a leader nobody followed has left here.
+        // Compare indexes, not log IDs: uncommitted entries here may have a later term than the end of the snapshot.
         let beyond = state.last.filter(|last| last.index() > upto.index());
         state.last = beyond.or(Some(upto));
         self.sole_voter.purged(upto.index());
@@ -450,14 +450,14 @@ impl Log {
     }
 }
 
-/// What an entry in memory costs beyond the bytes it has on disk, roughly.
+/// Estimates the memory that an entry takes in addition to its encoded size.
 fn decoded_bytes(entry: &Entry) -> usize {
     let batch = entry.payload.batch.as_ref();
     128 + batch.map_or(0, |batch| batch.proposals().len() * 256)
 }
 
-/// The entry with which a cluster of one begins. It also brings the incarnation: with `--force-new-cluster`, there are
-/// other members with the former one.
+/// Returns the first entry of a cluster of one. It also sets a new incarnation, because with `--force-new-cluster` the
+/// former members still have the old one.
 fn sole_member(at: LogId, id: u64, peer: Peer) -> Result<Entry, Fault> {
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, peer)]));
     let membership =

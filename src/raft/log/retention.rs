@@ -1,12 +1,11 @@
-//! What of the log is kept for other members.
+//! Decides which log entries are kept for followers that receive a snapshot.
 //!
-//! The log goes on while a snapshot is on its way. Were it purged as always, the entries after the snapshot would
-//! be gone when that has arrived, and the member would need another one, again and again. So nothing is purged
-//! while a snapshot is under way, nor before its receiver has what is to go, unless it gets no further. One that
-//! begins again and again gets no further until it comes further than before.
+//! The log grows during a snapshot transfer. With normal purging, the entries after the snapshot would be gone when it
+//! arrives, and the follower would need another snapshot, again and again. So purging waits during the transfer, and
+//! until the follower has the entries to be purged. It does not wait for a follower that makes no progress. A restarted
+//! transfer counts as progress only once it gets further than the earlier attempts.
 //!
-//! All this ends when the log is larger than the data. A snapshot is then cheaper to send, so the log is cut whoever
-//! waits.
+//! Purging never waits once the log is larger than the data, because a snapshot is then cheaper to send.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -19,16 +18,16 @@ use parking_lot::Mutex;
 use super::entry::Types;
 use crate::util::clock::Uptime;
 
-/// How long a receiver may stand still.
+/// How long purging waits for a follower that makes no progress.
 const STANDSTILL_PATIENCE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct Retention {
-    /// Bytes of log that are kept however small the data are.
+    /// The log may keep this many bytes even if the data is smaller.
     least: u64,
     /// Bytes of log that are kept at most, so that the log does not fill its disk.
     most: u64,
-    /// Entries up to here go even if they are being sent to somebody.
+    /// Entries up to this index are purged even if a follower still needs them.
     given_up: AtomicU64,
     /// The members that were sent a snapshot and have not yet caught up.
     receivers: Mutex<BTreeMap<u64, Receiver>>,
@@ -36,13 +35,13 @@ pub struct Retention {
 
 #[derive(Default)]
 struct Receiver {
-    /// Snapshots on their way to it.
+    /// Snapshot transfers in progress.
     under_way: usize,
-    /// Bytes of a snapshot that it has taken, in the best attempt since its log last grew.
+    /// Snapshot bytes that the follower has received, in the best attempt since its log last grew.
     taken: u64,
-    /// How long it may stand still.
+    /// How long the follower may make no progress.
     patience: Duration,
-    /// The last entry and the most such bytes it was seen to have, and since when.
+    /// The highest match index and `taken` seen so far. `since` is when they last grew.
     seen: Option<(u64, u64)>,
     since: Uptime,
 }
@@ -56,12 +55,12 @@ impl Retention {
         }
     }
 
-    /// Bytes of log that are kept at most beside `data` bytes of tables.
+    /// Returns the size limit of the log in bytes, if the tables have `data` bytes.
     pub fn most(&self, data: u64) -> u64 {
         data.max(self.least).min(self.most)
     }
 
-    /// Notes that a snapshot is on its way to a member for as long as the answer lives.
+    /// Records a snapshot transfer to a member, until the guard is dropped.
     pub fn sending(&self, to: u64) -> Sending<'_> {
         let mut receivers = self.receivers.lock();
         let receiver = receivers.entry(to).or_default();
@@ -73,10 +72,10 @@ impl Retention {
         }
     }
 
-    /// True if somebody needs entries up to `upto`. `matched` tells the last entry that a member has.
+    /// Returns true if purging up to `upto` must wait for a follower. `matched` returns the match index of a member.
     pub fn holds(&self, upto: u64, matched: impl Fn(u64) -> u64, now: Uptime) -> bool {
         let mut held = false;
-        // One that was given up is remembered, or its next attempt would count as its first.
+        // Keep the record of a follower without progress. Otherwise its next attempt would count as its first.
         self.receivers.lock().retain(|id, receiver| {
             let matched = matched(*id);
             let waits = receiver.under_way > 0 || matched < upto;
@@ -86,7 +85,7 @@ impl Retention {
         held
     }
 
-    /// Lets entries up to `upto` go, whoever is being sent them, and no others. A snapshot must cover them.
+    /// Sets the index up to which entries are purged even if a follower needs them. A snapshot must cover them.
     pub fn give_up(&self, upto: u64) {
         self.given_up.store(upto, Ordering::Relaxed);
     }
@@ -110,19 +109,19 @@ impl Receiver {
     }
 }
 
-/// A snapshot under way.
+/// Guard for a snapshot transfer in progress.
 pub struct Sending<'a> {
     retention: &'a Retention,
     to: u64,
 }
 
 impl Sending<'_> {
-    /// Notes how much of it the member has taken.
+    /// Records how many bytes the member has received.
     pub fn taken(&self, bytes: u64) {
         self.change(|receiver| receiver.taken = receiver.taken.max(bytes));
     }
 
-    /// Notes that the member has all of it, and installs it now: that may take as long as the way did.
+    /// Records that the transfer is complete. The installation may take as long as the transfer did.
     pub fn arrived(&self, took: Duration) {
         self.change(|receiver| receiver.patience = took.max(STANDSTILL_PATIENCE));
     }
@@ -143,7 +142,7 @@ impl Drop for Sending<'_> {
     }
 }
 
-/// The last entry that a member's log is known to have, if this one leads.
+/// Returns the match index of a member. `None` if it is unknown, or this member does not lead.
 pub fn matched(metrics: &RaftDataMetrics<Types>, id: u64) -> Option<u64> {
     let progress = metrics.replication.as_ref()?.get(&id)?;
     progress.map(|last| last.index())
@@ -210,7 +209,7 @@ mod tests {
         assert_eq!(held, 30);
         assert!(attempt(3600, 5001, 0), "a little further");
         assert!(!attempt(3630, 5001, 0));
-        // A snapshot that was installed too late gives the next one all its time.
+        // Once the follower's log has grown, the next transfer is measured from zero.
         assert!(attempt(3631, 10, 50) && attempt(3650, 20, 50) && attempt(3670, 30, 50));
     }
 

@@ -1,4 +1,4 @@
-//! The log as openraft reads and writes it.
+//! Implements openraft's log storage traits for [`Log`].
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -30,10 +30,9 @@ use crate::util::metrics;
 /// Bytes of one message to a peer, and of one step of the apply loop through old entries.
 const MESSAGE_BYTES: usize = 512 * 1024;
 
-/// Applies an entry that is committed before openraft knows.
+/// Applies an entry on the fast path, before openraft knows that it is committed.
 pub type ApplyNow = Arc<dyn Fn(Entry) + Send + Sync>;
 
-/// The log as openraft writes it.
 #[derive(Clone)]
 pub struct LogStore {
     pub log: Arc<Log>,
@@ -104,7 +103,7 @@ impl RaftLogStorage<Types> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, saved) = oneshot::channel();
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {
-            // The receiver is gone only if the core is.
+            // The receiver is dropped only if openraft's core task has stopped.
             done.send(result).ok();
         });
         self.log.wal.save_vote(entry::encode_vote(vote), done);

@@ -1,4 +1,4 @@
-//! Alarms that a member raises about itself, or about others.
+//! Raises alarms about this member or about other members.
 
 use tokio::sync::mpsc;
 use tracing::warn;
@@ -13,7 +13,7 @@ use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::raft::state::apply::Answer;
 
 impl Node {
-    /// Raises an alarm about a member, or about the whole cluster, which is 0.
+    /// Raises an alarm for a member. Member ID 0 stands for the whole cluster.
     pub async fn raise_alarm(&self, kind: AlarmType, member_id: u64) {
         let alarm = Command::Alarm(AlarmRequest {
             action: AlarmAction::Activate as i32,
@@ -25,15 +25,15 @@ impl Node {
         }
     }
 
-    /// Returns true while the alarm about the member stands.
+    /// Returns true while the alarm is active for the member.
     pub(in crate::raft) fn has_alarm(&self, kind: AlarmType, member_id: u64) -> bool {
         let alarms = self.cluster().alarms(kind as i32);
         alarms.iter().any(|alarm| alarm.member_id == member_id)
     }
 
-    /// Raises the alarm that this member is over its quota, unless it stands already. Returns false if there is room
-    /// for `cost` bytes after all: what a compaction has removed is counted with the next flush, and nobody should have
-    /// to disarm twice.
+    /// Raises the NOSPACE alarm for this member, unless it is already active. Returns false if `cost` bytes fit into the
+    /// quota after a flush. Space that a compaction has freed counts only after the next flush, and without this check
+    /// an operator would have to disarm the alarm twice.
     pub async fn raise_space_alarm(&self, cost: u64) -> bool {
         let member_id = self.identity().member_id;
         if self.has_alarm(AlarmType::Nospace, member_id) {
@@ -51,8 +51,8 @@ impl Node {
         true
     }
 
-    /// Raises the alarm each time that apply has found this member over its quota. The proposal with which that
-    /// happened is answered after the alarm, and with `NoSpace`, though it was applied.
+    /// Raises the alarm each time that an applied proposal finds this member over its quota. The response to that
+    /// proposal is sent after the alarm is raised. It is `NoSpace`, although the proposal was applied.
     pub(super) async fn raise_space_alarms(
         self,
         mut answers: mpsc::UnboundedReceiver<Option<Answer>>,

@@ -1,15 +1,15 @@
-//! A leader that is certainly gone is replaced at once, not after a silence.
+//! Early elections and leadership transfers.
 //!
-//! Its connections have ended, its address refuses new ones, and no other voter is connected to it: the process
-//! is dead, and the voter with the longest log asks for votes. Silence alone never counts; then the election
-//! time-out decides as always. A mistake here costs an election and nothing else, for reads and writes rest on
-//! majorities.
+//! A leader whose process has died is replaced at once. It counts as dead if its connections have closed, its address
+//! refuses new ones, and no other voter is connected to it. The voter with the longest log then campaigns. Silence
+//! alone is not enough: in that case the election timeout applies. A wrong guess only costs an election, because reads
+//! and writes need a quorum.
 //!
-//! Where nobody leads and a majority is there, at the start of a cluster or after a silence, the voter with the
-//! longest log does not wait for its time-out either.
+//! If there is no leader and a majority is reachable, the voter with the longest log also campaigns without waiting for
+//! openraft's timer. This happens when a cluster starts, and after a leader has become silent.
 //!
-//! A leader that hands over takes no writes any more, and openraft never lets it go back on that. So it insists
-//! until another member leads, be it the chosen one or not.
+//! A leader that begins a transfer accepts no more writes, and openraft cannot cancel a transfer. So the leader retries
+//! until any other member leads.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -37,22 +37,22 @@ use crate::raft::role::Route;
 use crate::util::clock::Uptime;
 use crate::util::text;
 
-/// How often it is checked whether the leader is dead, and the pause in between. A process that ends closes its sockets
-/// one by one, and 100 ms are enough for all of them.
+/// How many times to check whether the leader is dead, and the pause between checks. An exiting process closes its
+/// sockets one by one, which takes less than 100 ms.
 const CHECKS: usize = 20;
 const CHECK_PAUSE: Duration = Duration::from_millis(5);
 
-/// How long one check may take, which is a round trip: to the address of the leader, or to another voter.
+/// Timeout of one check, which is a round trip to the leader's address or to another voter.
 const CHECK_LIMIT: Duration = Duration::from_millis(100);
 
-/// How long each voter gives the one before it to be elected.
+/// Before it campaigns, a voter waits this long for each voter with a higher rank.
 const TURN_PER_VOTER: Duration = Duration::from_millis(60);
 
-/// Entries that a member may lack and still be handed the leadership, or a vote: it is sent them within moments, and
-/// until then the others wait for it.
+/// A member that lags by at most this many entries may become the leader or a voter. The cluster waits for it to catch
+/// up, which takes only a moment.
 pub const ENTRIES_NEARLY_THERE: u64 = 1000;
 
-/// Whoever has more of the log is elected first, and of equals the one with the smaller id.
+/// The order in which voters campaign: the most up-to-date log first, then the smaller ID.
 type Rank = ((u64, u64), Reverse<u64>);
 
 fn rank(id: u64, last: Option<LogId>) -> Rank {
@@ -61,12 +61,12 @@ fn rank(id: u64, last: Option<LogId>) -> Rank {
 }
 
 impl Node {
-    /// The voter that is best prepared to lead in this member's place, if this one leads.
+    /// Returns the best target for a leadership transfer. `None` unless this member leads.
     pub fn successor(&self) -> Option<u64> {
         self.successors().first().copied()
     }
 
-    /// All voters that could, the best one first.
+    /// Returns all possible targets for a leadership transfer, the best one first.
     pub(super) fn successors(&self) -> Vec<u64> {
         let (own, peers) = (self.0.identity.member_id, &self.0.peers);
         let progress: BTreeMap<u64, u64> = self.progress().into_iter().collect();
@@ -78,15 +78,15 @@ impl Node {
         others
     }
 
-    /// Hands the leadership to another voter, and returns once this member knows it leads. Must be called on
-    /// the leader. A voter that is not ready to lead is refused, and nothing happens.
+    /// Transfers the leadership, and returns once this member knows that `to` leads. Must be called on the leader. Fails
+    /// without any effect if `to` is not ready to lead.
     pub async fn transfer_leader(&self, to: u64) -> Result<(), Error> {
         let inner = &self.0;
         if self.leading_term().is_none() {
             return Err(ApiError::NotLeader.into());
         }
         let votes = || inner.raft.voter_ids().any(|id| id == to);
-        // It may be removed while it answers, and openraft would wait for it for ever.
+        // `to` may be removed during the ping, and openraft would then wait for it forever.
         if !votes() || !self.is_prepared(to).await || !votes() {
             return Err(ApiError::BadLeaderTransferee.into());
         }
@@ -114,18 +114,18 @@ impl Node {
         Ok(())
     }
 
-    /// Notes that this member hands over in `term`. False if it was known.
+    /// Records a leadership transfer in `term`. Returns true if it is the first one in that term.
     fn note_handover(&self, term: u64) -> bool {
         self.0.handed_over_in.swap(term, Ordering::Relaxed) != term
     }
 
-    /// Returns true while this member leads, and has asked another one to take over. That one may lead by now.
+    /// Returns true while this member leads and has begun a transfer. The target may already be the leader.
     pub(super) fn is_handing_over(&self) -> bool {
         let term = self.0.handed_over_in.load(Ordering::Relaxed);
         self.leading_term() == Some(term)
     }
 
-    /// Returns true if the member answers, makes progress, and has nearly all of this one's log.
+    /// Returns true if the member responds, makes progress, and has nearly all of this member's log.
     pub(in crate::raft) async fn is_prepared(&self, id: u64) -> bool {
         let link = self.links().to(id, Lane::Control);
         let asked = link.ask_within(Ask::Ping(Ping {}), self.timing().election);
@@ -136,7 +136,7 @@ impl Node {
         !pong.slow && index(pong.last) + ENTRIES_NEARLY_THERE >= index(self.log_end())
     }
 
-    /// Has another member lead in place of this one.
+    /// Begins a leadership transfer, without waiting for it.
     pub(in crate::raft) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
         let term = self.leading_term().ok_or(ApiError::NotLeader)?;
         if self.note_handover(term) {
@@ -146,8 +146,8 @@ impl Node {
         asked.map_err(|_| ApiError::Stopped)
     }
 
-    /// Asks whoever is best prepared by then, until another member leads: the chosen one may have ended, or never
-    /// have heard of it.
+    /// Repeats the transfer with the currently best target until another member leads. The first target may have stopped,
+    /// or missed the request.
     async fn insist(self, term: u64) {
         let (mut reports, start) = (self.raft().server_metrics(), self.clock().uptime());
         loop {
@@ -169,29 +169,29 @@ impl Node {
         }
     }
 
-    /// Returns true if another member has spoken as the leader since `start`, when this one led. While the disk hangs,
-    /// openraft takes no note of that: it has to save the vote first.
+    /// Returns true if another leader has contacted this member since `start`, a time at which this member led. While the
+    /// disk hangs, openraft does not report the new leader, because it must save the vote first.
     pub(super) fn is_replaced_since(&self, start: Uptime) -> bool {
         self.0.role.heard_any() > Some(start)
     }
 
-    /// Asks for votes if nobody leads, a majority answers and this member is the first in line; at most once in half an
-    /// election time-out, and in a whole one while votes may still come. `campaigned` is when it did last.
+    /// Campaigns if a majority responds and this member has the highest rank. Called while there is no live leader.
+    /// Attempts are half an election timeout apart, or a whole one for a candidate. `campaigned` is the time of the last.
     pub(in crate::raft) async fn campaign(&self, campaigned: &mut Option<Uptime>) {
         if self.is_given_up() {
             return;
         }
         let now = self.clock().uptime();
         let election = self.timing().election;
-        // The others refuse their votes for one election timeout after their last heartbeat. The quarter on top is the
-        // delay after which the first of two followers of etcd campaigns, on average.
+        // Voters reject candidates for one election timeout after the last heartbeat. The extra quarter is the average
+        // delay after which the first of two etcd followers campaigns.
         let silence = self.0.role.heard().map(|at| now.saturating_sub(at));
         if silence.is_some_and(|silence| silence < election + election / 4) {
             return;
         }
         let state = self.raft().server_metrics().borrow_watched().state;
         let pause = match state {
-            // Votes take their time on slow disks, and another election would drop them.
+            // Votes take long on slow disks, and a new election would discard them.
             ServerState::Candidate => election,
             _ => election / 2,
         };
@@ -206,7 +206,7 @@ impl Node {
         there.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
         let mine = rank(own, self.log_end());
         let first = there.iter().all(|(id, last)| rank(*id, *last) < mine);
-        // Each is asked first: it may know that this cluster was given up.
+        // Ping every voter first: one of them may know that this cluster was given up.
         let are_asked = voters
             .iter()
             .all(|id| *id == own || self.peers().is_asked(*id));
@@ -217,12 +217,12 @@ impl Node {
             && (there.len() + 1) * 2 > voters.len()
         {
             *campaigned = Some(now);
-            // Refused by those who have heard a leader lately.
+            // Voters that have had recent contact with a leader reject the pre-vote.
             let _ = self.raft().trigger().elect(true).await;
         }
     }
 
-    /// The last connection from a member has ended.
+    /// Called when the last connection from a member has closed.
     pub(in crate::raft) fn note_gone(&self, id: u64) {
         if id == self.leader() && self.has_vote(self.identity().member_id) {
             self.0.tasks.spawn_consensus(self.clone().replace(id));
@@ -245,13 +245,13 @@ impl Node {
             leader = format!("{gone:x}"),
             "the leader process has stopped; starting an election"
         );
-        // Otherwise only the leader sends this request. With it, voters grant their votes although they have heard the
-        // leader lately. That is safe because nothing relies on the leader being alone in that time: reads ask a
-        // majority each time (`ReadPolicy::ReadIndex`), and a new leader extends every lease by an election time-out,
-        // which covers what the old one may have renewed. Reads that rely on a leader lease would not be safe with it.
+        // Normally only the leader sends this request. It makes voters grant their votes despite recent contact with
+        // the leader. That is safe because nothing relies on a leader lease. Each read asks a quorum
+        // (`ReadPolicy::ReadIndex`). A new leader extends every lease by an election timeout, which covers renewals by
+        // the old leader. Lease-based reads would not be safe with this.
         let own = self.identity().member_id;
         let request = TransferLeaderRequest::new(self.vote(), own, None);
-        // Refused if the vote has changed meanwhile, which is as good.
+        // Rejected if the vote has changed meanwhile, which means that another election has begun.
         let _ = self.raft().handle_transfer_leader(request).await;
     }
 
@@ -268,8 +268,7 @@ impl Node {
         false
     }
 
-    /// How many of the other voters should be elected rather than this one; `None` if one of them is still
-    /// connected to the leader.
+    /// Counts the voters with a higher rank than this member. `None` if a voter is still connected to the leader.
     async fn voters_before(&self, gone: u64) -> Option<u32> {
         let own = self.identity().member_id;
         let voters = self.raft().voter_ids();

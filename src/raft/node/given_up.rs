@@ -1,8 +1,8 @@
-//! Whether this member's cluster was given up: one of its members was started with `--force-new-cluster` since.
+//! Records that this member's cluster was given up: another member was restarted with `--force-new-cluster`.
 //!
-//! Members that come back with their old data could be a majority, and clients would get different answers from two
-//! clusters. So they take no part in elections, also after a restart while the new cluster is down. If there is a leader,
-//! the cluster has not ended.
+//! Former members that return with their old data could form a majority, and clients would get different responses from
+//! two clusters. So they take no part in elections, even after a restart while the new cluster is down. A message from
+//! a leader clears the mark, because it shows that the old cluster still works.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::storage::disk;
 use crate::storage::disk::Disk;
 use crate::storage::disk::remove_if_there;
 
-/// File in the directory of the member that exists if the cluster was given up.
+/// This file exists in the member directory if the cluster was given up.
 const NAME: &str = "given-up";
 
 pub struct GivenUp {

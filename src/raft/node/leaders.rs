@@ -1,4 +1,4 @@
-//! Who leads: follows what openraft says of it, and judges whether a leader is alive.
+//! Tracks the leader that openraft reports, decides whether it is alive, and sends heartbeats.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -33,7 +33,7 @@ use crate::util::clock::Uptime;
 use crate::util::metrics;
 use crate::util::text;
 
-/// What openraft says about votes, leaders and memberships.
+/// openraft's reports of the vote, the leader and the membership.
 type Reports = WatchReceiverOf<Types, RaftServerMetrics<Types>>;
 
 pub fn leading_term(report: &RaftServerMetrics<Types>) -> Option<u64> {
@@ -43,13 +43,13 @@ pub fn leading_term(report: &RaftServerMetrics<Types>) -> Option<u64> {
 pub struct Leaders {
     pub member_id: u64,
     pub heartbeat: Duration,
-    /// The silence after which a leader does not count as alive.
+    /// The election timeout. A leader that is silent for this long does not count as alive.
     pub election: Duration,
     pub raft: Raft<Types, Adapter>,
     pub log: Arc<Log>,
     pub state: Arc<State>,
     pub role: Arc<Role>,
-    /// The last entry this leader had when nobody answered it any more.
+    /// The last log index that this leader had while it had no quorum.
     pub silent_at: AtomicU64,
     pub clock: Arc<dyn Clock>,
     pub fatal: Fatal,
@@ -57,7 +57,7 @@ pub struct Leaders {
 }
 
 impl Leaders {
-    /// Follows openraft's reports until it ends, and ends the process with it unless that was asked for.
+    /// Processes openraft's reports until openraft stops. Then stops the process, unless this is a shutdown.
     pub async fn follow(self: Arc<Self>) {
         let mut reports = self.raft.server_metrics();
         let mut applied = self.state.applied.subscribe();
@@ -73,7 +73,7 @@ impl Leaders {
                     break;
                 },
                 _ = applied.changed(), if waits => {}
-                // openraft does not report that followers have fallen silent.
+                // openraft does not report the loss of the quorum, so poll for it.
                 () = tokio::time::sleep(self.election / 4), if may_be_unheard => {}
             }
         }
@@ -120,7 +120,7 @@ impl Leaders {
         }
     }
 
-    /// True if this member leads a cluster without other members, where nobody needs heartbeats.
+    /// Returns true if this member leads a cluster without other members, which needs no heartbeats.
     fn leads_nobody(&self, reports: &Reports) -> bool {
         let seen = reports.borrow_watched();
         let memberships = [&seen.membership_config, &seen.committed_membership_config];
@@ -128,11 +128,11 @@ impl Leaders {
             && memberships.into_iter().all(|it| it.nodes().count() <= 1)
     }
 
-    /// True while no majority answers this leader, and then until all is applied that its log had by the end of that
-    /// silence. Those entries may revoke leases, and a lease must not be renewed just before it is revoked.
+    /// Returns true while this leader has no quorum, and afterwards until it has applied the entries that it appended
+    /// up to then. Those entries may revoke leases, and a lease must not be renewed just before it is revoked.
     fn is_unheard(&self) -> bool {
         if !self.role.leads() {
-            // The next leader's log may be shorter than that.
+            // The next leader may truncate the log below this index.
             self.silent_at.store(0, Ordering::Relaxed);
             return false;
         }
@@ -145,9 +145,8 @@ impl Leaders {
     }
 
     fn take_report(&self, reports: &Reports) {
-        // In openraft, a leader that no majority answers remains the leader. Its clients could not renew their leases
-        // meanwhile. So that these do not all expire with the first answer, their time begins anew, as under a new
-        // leader of etcd.
+        // In openraft, a leader without a quorum remains the leader, but clients cannot renew their leases. The leases
+        // must not all expire when the quorum returns. So their TTLs restart, as they do under a new leader in etcd.
         let unheard = self.is_unheard();
         let report = {
             let seen = reports.borrow_watched();
@@ -199,7 +198,7 @@ impl Leaders {
         metrics::IS_LEADER.set(i64::from(self.role.is_established()));
     }
 
-    /// The leader, if there is reason to believe that it is alive; else 0.
+    /// Returns the leader if it was in contact within the election timeout, else 0.
     pub fn live(&self) -> u64 {
         let is_fresh = |at: Uptime| self.clock.uptime().saturating_sub(at) < self.election;
         if !self.role.leads() {
@@ -227,14 +226,13 @@ impl Leaders {
         }
     }
 
-    /// etcd's errors for a proposal that has had its time: what is known of the leader says which.
+    /// Returns etcd's error for a proposal that timed out. The error depends on the state of the leader since `start`.
     pub fn timed_out(&self, start: Uptime) -> Error {
         let took = self.clock.uptime().saturating_sub(start);
         let heard = self.role.heard_any();
         let metrics = self.raft.data_metrics();
         let acked = metrics.borrow_watched().last_quorum_acked;
-        // Whoever is silent for less than an election time-out counts as alive, unless it is known that it leads no
-        // more.
+        // A leader counts as alive for one election timeout after the last contact, unless it is known to be deposed.
         let vacant = self.role.vacant().is_some_and(|since| since <= start);
         let alive = heard.is_some_and(|at| at + self.election > start)
             || acked.is_some_and(|at| at.elapsed() < took + self.election);
@@ -243,11 +241,11 @@ impl Leaders {
     }
 }
 
-/// Which of etcd's errors a proposal gets that started at `start` and ran out of time. `led` tells whether there
-/// was a leader at any time since.
+/// Chooses etcd's error for a proposal that began at `start` and timed out. `led` is true if there was a leader at any
+/// time since `start`.
 fn timed_out(start: Uptime, elected: Option<Uptime>, led: bool, election: Duration) -> Error {
     if !led {
-        // Without a leader a proposal never gets anywhere, and etcd's own context runs out first.
+        // Without a leader, etcd blocks the proposal until its context expires.
         return Unlisted::ContextDeadline.into();
     }
     let lost_with_the_last = |at: Uptime| start <= at && at.saturating_sub(start) <= 2 * election;

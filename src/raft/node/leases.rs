@@ -1,5 +1,4 @@
-//! Renewals and times to live of leases, which only the leader knows: here if this member leads, or asked of
-//! the one that does.
+//! Lease renewals and TTL queries. Only the leader tracks the expiry of leases, so followers forward these requests.
 
 use std::future::Future;
 use std::time::Duration;
@@ -23,17 +22,15 @@ use crate::raft::peers::wire::Lane;
 use crate::raft::role::Route;
 use crate::util::metrics;
 
-/// The pause before the leader is asked again, if it does not lead yet or not any more. A change of leadership ends it
-/// early.
+/// The pause before a retry, if there is no leader or it has not handled the request. A leader change ends it early.
 const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// How often it is checked whether an expired lease was revoked, in case no entry is applied that would wake the
-/// waiter.
+/// How often to check whether an expired lease was revoked, in case no applied entry wakes the waiter.
 const REVOKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Renews a lease and returns its TTL, which is 0 if it does not exist. `epoch` is the version of users and roles
-    /// by which the client was allowed to do so: the leader refuses if it knows a newer one.
+    /// Renews a lease and returns its TTL, which is 0 if it does not exist. `epoch` is the version of the users and roles
+    /// that authorized the client. The leader rejects the renewal if it has a newer version.
     pub async fn renew(&self, id: LeaseId, epoch: Option<u64>) -> Result<i64, Error> {
         let renewal = kvpb::Renewal { id: id.0, epoch };
         let here = || async { self.renew_here(renewal).await.map(Answer::Renewed) };
@@ -43,7 +40,7 @@ impl Node {
         }
     }
 
-    /// How long a lease has left. The header is the leader's.
+    /// Returns the remaining TTL of a lease. The response has the leader's header.
     pub async fn time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
@@ -58,7 +55,7 @@ impl Node {
         }
     }
 
-    /// Has the leader answer, whoever it is by then, as long as a request may take.
+    /// Sends `ask` to the leader, or calls `here` if this member leads. Retries until the request timeout.
     pub(super) async fn ask_leader<F>(
         &self,
         ask: Ask,
@@ -125,16 +122,16 @@ impl Node {
                 machine.lessor.renew(id, self.clock().uptime())
             };
             match outcome {
-                // A leader that was paused may have been replaced. Entries that are not applied yet may revoke the lease,
-                // or the permission to renew it. The lease is renewed first and everything else awaited afterwards, and
-                // not for long, so that a lease never expires because this member is busy. The price is that a user who
-                // has just lost the permission may renew once more.
+                // A leader that was paused may have been deposed. Unapplied entries may revoke the lease, or the
+                // permission to renew it. The lease is renewed before these checks, and the wait is short, so that a
+                // lease never expires because this member is busy. As a result, a user who has just lost the permission
+                // may renew once more.
                 Renewal::Renewed { .. } if !confirmed => {
                     let committed = self.confirm_leadership().await?;
                     self.apply_soon(committed).await;
                     confirmed = true;
                 }
-                // It may have been granted elsewhere a moment ago.
+                // Another member may have acknowledged the grant before this one has applied it.
                 Renewal::NotFound if !confirmed => {
                     let committed = self.confirm_leadership().await?;
                     self.apply_until(committed).await;
@@ -149,9 +146,8 @@ impl Node {
                         metrics::LEASES_RENEWED.inc();
                         return Ok(renewed(ttl));
                     }
-                    // A leader that was elected meanwhile, maybe this member once more, has taken the remaining time
-                    // from the checkpoint. So the lease is renewed again: here if this member still leads, else by the
-                    // new leader.
+                    // A leader elected meanwhile, possibly this member again, has taken the remaining TTL from the old
+                    // checkpoint. So the loop renews the lease again. If this member no longer leads, the caller retries.
                     self.clear_checkpoint(id).await?;
                 }
                 Renewal::NotFound => return Ok(renewed(0)),
@@ -161,7 +157,7 @@ impl Node {
         }
     }
 
-    /// Refuses what was allowed by users and roles that are not the newest.
+    /// Rejects a request that was authorized with an outdated version of the users and roles.
     fn check_epoch(&self, epoch: Option<u64>) -> Result<(), Error> {
         match epoch.is_some_and(|epoch| epoch < self.machine().auth.epoch()) {
             true => Err(ApiError::AuthOldRevision.into()),
@@ -169,7 +165,7 @@ impl Node {
         }
     }
 
-    /// How long a lease has left, if this member leads.
+    /// Returns the remaining TTL of a lease. Fails unless this member leads.
     pub async fn time_to_live_here(
         &self,
         request: &LeaseTimeToLiveRequest,
@@ -177,12 +173,12 @@ impl Node {
         if !self.is_leader() {
             return Err(ApiError::NoLeader.into());
         }
-        // The grant may have been answered by another member, which had it applied before.
+        // Another member may have acknowledged the grant before this one has applied it.
         let committed = self.confirm_leadership().await?;
         self.apply_until(committed).await;
         let (mut response, mut has_more) = {
             let (machine, now) = (self.machine(), self.clock().uptime());
-            // The lead may have been lost meanwhile, and the time of all leases with it.
+            // This member may have lost the leadership meanwhile, and with it the expiry times.
             if !machine.lessor.is_primary() {
                 return Err(ApiError::NoLeader.into());
             }
@@ -208,7 +204,7 @@ impl Node {
         self.propose(command, Caller::member()).await.map(|_| ())
     }
 
-    /// Waits until a lease whose time is up is gone, or another member leads: there it has new time.
+    /// Waits until an expired lease is revoked. Fails if the leadership is lost first, because that restarts the TTL.
     async fn await_end(&self, id: LeaseId) -> Result<(), Error> {
         let mut applied = self.applied();
         let exists = || self.machine().lessor.exists(id);

@@ -1,7 +1,7 @@
-//! Changes of who is a member: one at a time, decided by the leader, one entry each.
+//! Membership changes. The leader checks them and appends them to the log, one at a time.
 //!
-//! A member that is added to vote starts as one that only follows, and votes once it has caught up: a cluster
-//! never waits for a member that was not started. To everybody who asks it is a voter from the beginning.
+//! A new voter starts as a Raft learner, and is promoted once it has caught up. So the quorum never depends on a member
+//! that was not started. The API shows it as a voter from the beginning.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -35,27 +35,27 @@ use crate::raft::peers::link::Ask;
 use crate::raft::role::Route;
 use crate::util::clock::Uptime;
 
-/// The pause before a change is tried again, if another one was under way or there was no leader. Both are over within
-/// a few round trips.
+/// The pause before a change is retried because another one was in progress or there was no leader. Both conditions end
+/// within a few round trips.
 const CHANGE_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why a change did not become an entry, or is not known to have become one.
 enum Failure {
     Refused(Error),
-    /// Nothing has happened; it may be tried again.
+    /// Nothing was appended, so the change can be retried.
     Later,
-    /// It may be in the log.
+    /// The change may be in the log.
     Unknown,
 }
 
-/// The catch-up round of each joining member: the last entry that the leader had when the round began, and when that
-/// was. Under load a member may never have the whole log. It is close enough once a round takes hardly longer than an
-/// election.
+/// The current catch-up round of each joining member: the leader's last index when the round began, and that time.
+/// Under load, a member may never have the whole log. It counts as caught up once a round takes little more than an
+/// election timeout.
 #[derive(Debug, Default)]
 pub struct Rounds(BTreeMap<u64, (u64, Uptime)>);
 
 impl Rounds {
-    /// Returns true if the member has ended a round within `limit`. Then, or if it took longer, the next one begins.
+    /// Returns true if the member has completed its round within `limit`. Any completed round starts the next one.
     fn ended_within(&mut self, limit: Duration, member: u64, log: (u64, u64), now: Uptime) -> bool {
         let (matched, last) = log;
         let round = self.0.get(&member).copied();
@@ -70,8 +70,8 @@ impl Rounds {
 type Effective = (Option<entry::LogId>, Membership);
 
 impl Node {
-    /// Makes a change, through whichever member leads, and returns once it is applied here. As in etcd it
-    /// takes as long as the caller has patience.
+    /// Sends a change to the leader, and returns once it is applied here. As in etcd, only the caller's deadline limits
+    /// the wait.
     pub async fn change_members(&self, mut change: MemberChange) -> Result<(), Error> {
         let own = self.identity().member_id;
         change.skip_strict_check = !self.rules().strict;
@@ -96,7 +96,7 @@ impl Node {
         Ok(())
     }
 
-    /// Tries until the change is made and applied here, or refused.
+    /// Retries until the change is applied here, or rejected.
     async fn make_change(&self, change: &MemberChange) -> Result<(), Error> {
         let mut route = self.route();
         let mut unknown = false;
@@ -107,7 +107,7 @@ impl Node {
                     self.apply_until(place.index).await;
                     return Ok(());
                 }
-                // The attempt before this one was made after all.
+                // An earlier attempt with an unknown outcome has succeeded.
                 Err(Failure::Refused(_)) if unknown && self.is_done(change) => return Ok(()),
                 Err(Failure::Refused(error)) => return Err(error),
                 Err(Failure::Later) => {}
@@ -145,7 +145,7 @@ impl Node {
         }
     }
 
-    /// Returns true if the machine already shows what the change asks for.
+    /// Returns true if the applied state already contains the change.
     fn is_done(&self, change: &MemberChange) -> bool {
         let machine = self.machine();
         let cluster = &machine.cluster;
@@ -160,13 +160,13 @@ impl Node {
         }
     }
 
-    /// Makes a change for another member, if this one leads.
+    /// Handles a change that another member has sent. Fails unless this member leads.
     pub(in crate::raft) async fn lead_change(&self, change: &MemberChange) -> Result<LogId, Error> {
         if change.at_address {
             if !self.is_leader() {
                 return Err(ApiError::NoLeader.into());
             }
-            // Nobody is disturbed for what would be refused anyway.
+            // Validate first, so that an invalid change causes no connection to the address.
             self.check_change(change)?;
             self.check_address(change).await?;
         }
@@ -179,8 +179,8 @@ impl Node {
             })
     }
 
-    /// Fails unless the new member is reached at the address of the one that it replaces. It cannot tell by itself: the
-    /// name in that address may stand for another machine there than here, as on a copy of the other one's.
+    /// Fails unless the leader reaches the new member at the address of the member that it replaces. The new member
+    /// cannot check this itself: the host name may resolve differently there, for example on a cloned machine.
     async fn check_address(&self, change: &MemberChange) -> Result<(), Error> {
         let Some(Change::Replace(id)) = change.change else {
             return Ok(());
@@ -200,9 +200,9 @@ impl Node {
             }
             self.check_change(change).map_err(Failure::Refused)?;
             match self.append_change(change).await {
-                // Another one is not committed yet, or this term has committed nothing.
+                // Another change is not committed yet, or no entry of this term is.
                 Err(Failure::Later) => tokio::time::sleep(CHANGE_RETRY_PAUSE).await,
-                // A message of the same member from before it lost its log may have been read only now.
+                // Check again: a message that the member sent before it lost its log may have arrived meanwhile.
                 Ok(place) if matches!(change.change, Some(Change::Begin(_))) => {
                     let still = self.check_change(change).map_err(Failure::Refused);
                     return still.map(|()| place);
@@ -212,9 +212,9 @@ impl Node {
         }
     }
 
-    /// etcd's checks, in etcd's order: first what strict reconfiguration asks, then what always holds. As in etcd, the
-    /// member that received the request decides whether to be strict, except for a promotion, which etcd passes on to
-    /// the leader.
+    /// Runs etcd's checks in etcd's order: those of `--strict-reconfig-check` first, then the others. As in etcd, the
+    /// flag of the member that received the request applies. For a promotion, the leader's flag applies, because etcd
+    /// forwards promotions to the leader.
     fn check_change(&self, change: &MemberChange) -> Result<(), Error> {
         let (rules, is_strict) = (self.rules(), !change.skip_strict_check);
         let own = format!("{:x}", self.identity().member_id);
@@ -292,8 +292,9 @@ impl Node {
         Ok(())
     }
 
-    /// Returns true if the member does not answer, and a majority of the voters does without it. A member that answers
-    /// has not lost its data; and the new configuration, which has to be committed, counts as soon as it is in the log.
+    /// Returns true if the member does not respond, and a majority of the voters does. A member that responds has not
+    /// lost its data. The majority is needed because the new membership takes effect as soon as it is appended, and
+    /// must then be committed.
     fn can_replace(&self, id: u64) -> bool {
         let own = self.identity().member_id;
         let answers = |id: u64| id == own || self.peers().is_active(id);
@@ -302,7 +303,7 @@ impl Node {
         !answers(id) && others.filter(|voter| answers(**voter)).count() > voters.len() / 2
     }
 
-    /// Voters with a healthy link, this one among them.
+    /// Counts the voters with a healthy link, including this member.
     fn connected(&self) -> usize {
         let (own, now) = (self.identity().member_id, self.clock().uptime());
         let machine = self.machine();
@@ -311,14 +312,13 @@ impl Node {
         voters.filter(|voter| healthy(voter.id)).count()
     }
 
-    /// Returns true if the member's log has at least nine tenths of the leader's, as etcd wants it of a
-    /// learner.
+    /// Returns true if the member has at least 90% of the leader's log, which etcd requires to promote a learner.
     fn has_caught_up(&self, id: u64) -> bool {
         let (matched, last) = self.progress_of(id);
         matched > 0 && matched * 10 >= last * 9
     }
 
-    /// Returns true if a majority that needs the member does not wait long for it.
+    /// Returns true if the member replicates fast enough not to delay a quorum that needs it.
     fn keeps_up(&self, id: u64, rounds: &mut Rounds) -> bool {
         let (matched, last) = self.progress_of(id);
         // The end of a round is noticed only after the next ping.
@@ -328,7 +328,7 @@ impl Node {
             || rounds.ended_within(limit, id, (matched, last), now)
     }
 
-    /// The last entry that the member is known to have, or zero, and the last of this leader.
+    /// Returns the member's match index (0 if unknown) and this leader's last index.
     fn progress_of(&self, id: u64) -> (u64, u64) {
         let metrics = self.raft().data_metrics();
         let metrics = metrics.borrow_watched();
@@ -336,14 +336,14 @@ impl Node {
         (retention::matched(&metrics, id).unwrap_or(0), last)
     }
 
-    /// Returns true if the member has ever answered this one, or taken an entry from it.
+    /// Returns true if the member has ever responded to a ping from this process, or accepted an entry from it.
     fn has_heard_of(&self, id: u64) -> bool {
         let metrics = self.raft().data_metrics();
         let matched = retention::matched(&metrics.borrow_watched(), id);
         matched.is_some() || self.peers().version(id).is_some()
     }
 
-    /// Who belongs to the cluster by the end of the log.
+    /// Returns the newest membership in the log, committed or not, and its log ID.
     pub(super) fn effective(&self) -> Effective {
         let metrics = self.raft().server_metrics();
         let metrics = metrics.borrow_watched();
@@ -385,7 +385,7 @@ impl Node {
             }
             Some(Change::Replace(id)) => {
                 let Some(mut peer) = nodes.remove(id) else {
-                    // `check_change` has seen it a moment ago, so the same change is already on its way.
+                    // `check_change` found the member in the applied state, so its removal is in the log already.
                     return Err(Failure::Later);
                 };
                 peer.joins |= voters.remove(id);
@@ -395,7 +395,7 @@ impl Node {
             Some(Change::Begin(id)) => {
                 let joins = nodes.get(id).is_some_and(|peer| peer.joins);
                 if voters.remove(id) && !joins {
-                    // openraft changes either what is known of a member or who votes.
+                    // One openraft change updates either a node's data or the set of voters, so this takes two.
                     let mut peer = nodes[id].clone();
                     peer.joins = true;
                     self.set_peer(*id, peer).await?;
@@ -434,7 +434,7 @@ impl Node {
         read_outcome(written.map(|it| it.log_id))
     }
 
-    /// As the leader, gives an added member its vote once it has caught up.
+    /// While this member leads, promotes added members to voters once they have caught up.
     pub(super) async fn promote_added_members(self) {
         loop {
             self.0.pinged.notified().await;
@@ -474,7 +474,7 @@ impl Node {
     }
 }
 
-/// Why a change would put the majority at risk, in etcd's words. `linked` is who has to be connected for it.
+/// Returns etcd's text for a change that endangers the quorum. `linked` names the peers that must be connected.
 fn danger(error: ApiError, linked: &str) -> String {
     match error {
         ApiError::Unhealthy => format!(
@@ -484,7 +484,7 @@ fn danger(error: ApiError, linked: &str) -> String {
     }
 }
 
-/// What etcd calls a change, and the member it is about; nothing for what etcd does not have.
+/// Returns etcd's name for a change, and the affected member. `None` for changes that etcd does not have.
 fn conf_change(change: &MemberChange) -> Option<(&'static str, u64)> {
     match &change.change {
         Some(Change::Add(request)) if request.is_learner => {
@@ -531,10 +531,10 @@ mod tests {
             let now = Uptime(Duration::from_millis(milliseconds));
             rounds.ended_within(Duration::from_secs(1), member, log, now)
         };
-        // Nothing is known of a member that is new to it.
+        // The first call only starts a round.
         assert!(!look(7, (100, 9000), 0));
         assert!(!look(7, (8000, 20_000), 500));
-        // It took too long.
+        // The round is complete, but took too long.
         assert!(!look(7, (9000, 30_000), 1500));
         assert!(!look(7, (29_000, 45_000), 2000));
         assert!(!look(8, (100, 45_000), 2100));

@@ -1,6 +1,7 @@
-//! The handle of a member, how it starts and how it stops.
+//! [`Node`], the handle of a member, with its startup and shutdown.
 //!
-//! What it is asked for is in `calls`, what can be seen of it in `view`. The other files have what it does by itself.
+//! `calls` has proposals and reads, and `view` has the accessors. The other files have one concern each, mostly a
+//! background task.
 
 mod alarms;
 mod calls;
@@ -103,36 +104,36 @@ struct Inner {
     log: Arc<Log>,
     state: Arc<State>,
     installer: Arc<Installer>,
-    /// Absent if the engine does not outlive the process.
+    /// `None` for an engine that is not persistent.
     checkpoint: Option<CheckpointPlace>,
     role: Arc<Role>,
     leaders: Arc<Leaders>,
     links: Arc<Links>,
     peers: Arc<Peers>,
-    /// See [`starts`](super::start::starts). Tells this process from another one with the same data.
+    /// See [`starts`](super::start::starts). Distinguishes this process from another one with the same data.
     start: u64,
-    /// It had no log when it started, and the cluster let it in.
+    /// This member started without a log, and the cluster admitted it.
     is_new: bool,
     given_up: GivenUp,
 
     rules: Rules,
-    /// Held while this member, as the leader, changes the membership. Inside is how fast new members catch up.
+    /// Held while this member, as the leader, changes the membership. Contains the progress of joining members.
     changing: tokio::sync::Mutex<Rounds>,
     /// Notified after each round of pings.
     pinged: Notify,
     /// Cancelled once this member was removed from the cluster.
     removed: CancellationToken,
-    /// The last term in which this member was told to hand over the leadership.
+    /// The last term in which this member began a leadership transfer.
     handed_over_in: AtomicU64,
     progress: watch::Sender<stalls::Progress>,
     free_space: Arc<FreeSpace>,
     /// The members for which there is an alarm about a full disk.
     without_space: RwLock<Vec<u64>>,
-    /// The last entry that was not applied in the time that somebody waited for it. Until it is, nobody waits again.
+    /// Highest log index for which a wait timed out. Until it is applied, other requests do not wait.
     missed: AtomicU64,
-    /// The same for those who can wait only for a moment.
+    /// Like `missed`, for the short waits of lease renewals.
     missed_soon: AtomicU64,
-    /// What the leader has said last about the start of watches. Held while it is asked.
+    /// The leader's last response about the start revision of watches. Locked while a request is in flight.
     watch_answer: tokio::sync::Mutex<Option<watches::LeaderAnswer>>,
 
     requests: Requests,
@@ -141,7 +142,7 @@ struct Inner {
     limits: Limits,
 
     tasks: Tasks,
-    /// Held until the member has stopped. What comes in of a snapshot holds it as well.
+    /// Held until the member has stopped. An incoming snapshot holds it too.
     lock: Mutex<Option<Arc<DirLock>>>,
 }
 
@@ -178,8 +179,8 @@ impl Queues {
     }
 }
 
-/// Signs requests with the incarnation of the cluster, and the first one of a connection with what this member knows of
-/// the other one.
+/// Returns a function that adds the cluster's incarnation to each request. To the first request of a connection, it
+/// also adds what this member knows about the receiver.
 fn sign(start: u64, state: Arc<State>, peers: Arc<Peers>) -> Sign {
     Arc::new(move |to, is_first, request| {
         request.incarnation = state.incarnation();
@@ -195,7 +196,7 @@ impl Node {
     /// Starts the member that `options` describes, or the one that its data directory holds.
     pub async fn start(options: Options, environment: Environment) -> Result<Node, Fault> {
         let config = config::config(&options.timing, options.snapshot_catchup_entries)?;
-        // Much data takes long to read, and neither probes nor signals wait for that.
+        // Opening a large store takes long, and must not block probes or signal handling.
         let opening = blocking(move || {
             let opened = Opened::open(&options, &environment)?;
             Ok::<_, Fault>((options, environment, opened))
@@ -282,10 +283,10 @@ impl Node {
         node.run(opened.plan, &placement).await?;
         node.spawn_tasks(parts, ends);
         if is_forced {
-            // The others are refused from then on. One that leads would go on with its entries after this one's.
+            // Once this entry is applied, the former members are rejected. Until then, a former leader could append after it.
             node.apply_until(node.0.log.last_index()).await;
         }
-        // Not before: until then, the members are those that were left out.
+        // Started only now: with `--force-new-cluster`, the membership contained the former members until here.
         let tasks = &node.0.tasks;
         tasks.spawn_consensus(node.clone().watch_peers());
         tasks.spawn_consensus(node.clone().transfer_when_unfit());
@@ -294,10 +295,10 @@ impl Node {
         Ok(node)
     }
 
-    /// Starts openraft; with a plan, as the first configuration of a cluster.
+    /// Starts openraft. `plan` is the initial membership of a new cluster.
     async fn run(&self, plan: Option<Plan>, placement: &Arc<Placement>) -> Result<(), Fault> {
         let Inner { raft, log, .. } = &*self.0;
-        // It would stand for election by itself as well, and in another term. `Leaders::follow` lets it.
+        // With ticks, openraft would start a second election in another term. `Leaders::follow` enables them.
         raft.runtime_config().tick(false);
         placement.start(|| raft.run());
         if let Some(plan) = plan.filter(|plan| !plan.members.is_empty()) {
@@ -309,16 +310,16 @@ impl Node {
                 "starting a new cluster"
             );
             match raft.initialize(plan.members).await {
-                // Another founder has been quicker, and this one has heard of it. Or there is no other.
+                // A message from a faster founder has arrived already, or `Log::found` has written the first entry.
                 Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
                 started => started.map_err(|error| cannot_start(&error))?,
             }
         }
         if log.is_sole_voter() {
-            // There is nobody to wait for.
+            // A sole voter need not wait for an election timeout.
             let elected = raft.trigger().elect(false).await;
             elected.map_err(|fatal| cannot_start(&fatal))?;
-            // What it is asked, it does in turn: it has stood for election then.
+            // openraft handles commands in order, so the election has started when this call returns.
             let asked = raft.with_raft_state(|_| ()).await;
             asked.map_err(|fatal| cannot_start(&fatal))?;
         }
@@ -359,7 +360,7 @@ impl Node {
         inner.tasks.tracker.spawn(boxed(reads.run()));
         self.spawn_until_stopped(inner.leaders.clone().follow());
         inner.tasks.spawn_consensus(inner.leaders.clone().beat());
-        // An engine that ends with the process has nothing but the log to begin with again.
+        // An in-memory engine is rebuilt from the log at each start, so its log is never purged.
         if inner.checkpoint.is_some() {
             self.spawn_until_stopped(purger.run());
         }
@@ -376,7 +377,7 @@ impl Node {
         self.spawn_until_stopped(self.clone().watch_free_space());
     }
 
-    /// What keeps the checkpoint of the index, if the engine outlives the process.
+    /// Returns the task that maintains the index checkpoint, if the engine is persistent.
     pub(in crate::raft) fn checkpointer(&self) -> Option<Checkpointer> {
         let inner = &self.0;
         Some(Checkpointer {
@@ -395,8 +396,8 @@ impl Node {
         self.0.tasks.spawn(task);
     }
 
-    /// Stops the member: nothing is accepted any more, what is written is flushed, the directory is free. If a thread
-    /// is busy with a snapshot, the directory is free only when that is done, and nobody waits for it here.
+    /// Stops the member: rejects new requests, flushes all writes, and unlocks the data directory. If a thread is still
+    /// working on a snapshot, the directory stays locked until it is done. This function does not wait for that.
     pub async fn shutdown(&self) {
         let inner = &self.0;
         inner.tasks.stop.cancel();
@@ -408,7 +409,7 @@ impl Node {
         let (tables, log) = (inner.state.tables.clone(), inner.log.clone());
         let (checkpointer, installer) = (self.checkpointer(), inner.installer.clone());
         let closed = blocking(move || {
-            // It holds the directory.
+            // A partly received snapshot holds the directory lock.
             drop(installer.incoming.begin());
             if let Some(checkpointer) = checkpointer {
                 checkpointer.close();
@@ -434,7 +435,7 @@ impl Node {
         (last.map(|id| id.index()), purged.map(|id| id.index()))
     }
 
-    /// Whether long proposals are on their way.
+    /// Returns true while large proposals are pending.
     pub fn has_long_proposals(&self) -> bool {
         self.0
             .limits
@@ -443,7 +444,7 @@ impl Node {
             > 0
     }
 
-    /// Queues a proposal as it is.
+    /// Queues a proposal without any checks.
     pub async fn inject(&self, waiting: Pending) -> bool {
         self.0.queues.proposals.send(waiting).await.is_ok()
     }

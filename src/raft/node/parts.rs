@@ -1,4 +1,4 @@
-//! Puts together what connects openraft with the storage of a member.
+//! Creates the components that connect openraft to the storage of a member.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -35,14 +35,14 @@ pub struct Parts {
     pub waiters: Arc<Waiters>,
     pub pace: Arc<SnapshotPace>,
     pub retention: Arc<Retention>,
-    /// Has a message for each time that apply has found this member over its quota.
+    /// Receives a message each time that an applied proposal finds this member over its quota.
     pub full: mpsc::UnboundedReceiver<Option<Answer>>,
 }
 
 impl Parts {
     pub fn new(opened: &Opened, options: &Options, environment: &Environment) -> Parts {
         let Opened { log, state, .. } = opened;
-        // Without a bound: apply cannot wait, and no more come than were proposed before the alarm stands.
+        // Unbounded, because applying must not wait. Only proposals from before the alarm send a message.
         let (out_of_space, full) = mpsc::unbounded_channel();
         let waiters = Arc::new(Waiters::default());
         let pace = SnapshotPace::resume(options, purged(log), state.index());
@@ -86,7 +86,7 @@ impl Parts {
         }
     }
 
-    /// Builds openraft on top of the log and the state. It does nothing before it is told to run.
+    /// Builds openraft on top of the log and the state. It stays idle until `Raft::run` is called.
     pub async fn build(
         &self,
         config: Config,
@@ -118,7 +118,7 @@ impl Parts {
     }
 }
 
-/// The last purged entry, if there is one.
+/// Returns the index of the last purged entry.
 fn purged(log: &Log) -> Option<u64> {
     let (_, purged) = log.bounds();
     purged.map(|id| id.index())

@@ -25,15 +25,15 @@ use crate::util::metrics;
 use crate::util::telemetry::raw;
 use crate::util::text;
 
-/// How often each of the others is asked, and how often while nobody leads: then every interval delays the election.
+/// The ping interval, and the shorter one without a leader, when each interval delays the election.
 pub const INTERVAL: Duration = Duration::from_millis(500);
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// For how many election time-outs another process has to answer at the address of this member until this one ends.
+/// This process stops if another one has responded at its peer address for this many election timeouts.
 const DUPLICATE_ELECTIONS: u32 = 5;
 
 impl Node {
-    /// Asks the others until the member stops, or is told that it is none any more.
+    /// Pings the other members until this member stops.
     pub(in crate::raft) async fn watch_peers(self) {
         let mut next = Instant::now();
         let mut campaigned = None;
@@ -46,7 +46,7 @@ impl Node {
                     asked.remove(&id);
                     self.note_answer(id, answer, took);
                 }
-                // A member that connects is asked at once, because others may wait until it counts as healthy.
+                // Ping a member as soon as it connects, because requests may be waiting for it to count as healthy.
                 () = self.peers().news.notified() => next = Instant::now(),
                 () = tokio::time::sleep_until(next) => {
                     let led = self.has_leader();
@@ -85,8 +85,8 @@ impl Node {
         heard.is_some_and(|at| now.saturating_sub(at) > limit)
     }
 
-    /// The other members, also those that only the log tells of: who is removed before it applies anything would never
-    /// ask anybody, and never hear of it.
+    /// Returns the other members, including those that are only in the log so far. Otherwise a member that is removed
+    /// before it applies any entry would never ping a peer, and never learn of its removal.
     fn others(&self) -> BTreeSet<u64> {
         let own = self.identity().member_id;
         let (_, effective) = self.effective();
@@ -146,13 +146,13 @@ impl Node {
         }
     }
 
-    /// Notes that a member belongs to another cluster.
+    /// Records that a member belongs to another cluster.
     pub fn note_foreign(&self, id: u64) {
         self.peers().foreign.note(id, self.clock().uptime());
     }
 
-    /// Ends this process if another one runs with the same data, at the address where the others reach this member. Both
-    /// would vote as one member. Right after a restart, the others may still mean the process before.
+    /// Stops this process if another one with the same data responds at its peer address, because both would vote as one
+    /// member. There is a delay, because right after a restart the peers may still report the previous process.
     fn note_duplicate(&self, id: u64) {
         let now = self.clock().uptime();
         let since = self.peers().note_duplicate(id, now);
@@ -236,7 +236,7 @@ impl Node {
                 let now = self.clock().uptime();
                 if self.peers().answered(id, &pong, now) {
                     info!("peer-id" = peer, "peer became active");
-                    // openraft may have given it up for a while.
+                    // openraft may be backing off from this member.
                     let raft = self.raft().clone();
                     self.0.tasks.spawn_consensus(async move {
                         raft.trigger().reset_backoff([id]).await.ok();
@@ -277,7 +277,7 @@ impl Node {
 }
 
 impl Node {
-    /// As the leader, raises the alarm if members have come to different states.
+    /// On the leader, compares state hashes, and raises the CORRUPT alarm if they differ.
     fn compare(&self, theirs: &[StateMark]) {
         if !self.is_leader() {
             return;

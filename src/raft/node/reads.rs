@@ -1,8 +1,8 @@
-//! Linearizable reads: one round for all that wait.
+//! Linearizable reads (ReadIndex), confirmed in batches.
 //!
-//! A round has the leader, here or elsewhere, confirm that it still leads, waits until everything committed by
-//! then is applied here, and releases all reads that came before it. Those that come meanwhile form the next
-//! round.
+//! In each round, the leader confirms with a quorum that it still leads. This member then waits until it has applied
+//! all entries that were committed by then, and releases the reads that arrived before the round began. Reads that
+//! arrive during a round wait for the next one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,17 +30,17 @@ use crate::raft::state::Applied;
 use crate::raft::state::adapter::Adapter;
 use crate::util::metrics;
 
-/// Reads that may wait for their round; callers beyond that wait before they are queued. All of them cost the leader
-/// one round, and each is only a few bytes.
+/// Capacity of the queue of reads; further callers wait. A large queue is cheap: each read takes a few bytes, and all
+/// share one round.
 pub const QUEUED_READS: usize = 8192;
 
-/// How long an unconfirmed round waits before it asks again, unless the leadership changes before.
+/// The pause before a failed round is retried. A leader change ends it early.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// How long a majority may take to confirm a leader: etcd's interval between two attempts.
+/// How long a quorum may take to confirm the leader. This is etcd's retry interval for ReadIndex.
 pub const LEADER_PATIENCE: Duration = Duration::from_millis(500);
 
-/// Has a majority confirm that this member leads, and says up to where everything answered so far is.
+/// Confirms with a quorum that this member leads. Returns an index that covers all writes acknowledged so far.
 pub async fn read_index(raft: &Raft<Types, Adapter>, links: &Links) -> Result<u64, String> {
     let (followed, since) = (&links.followed, links.followed.now());
     let confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
@@ -50,8 +50,8 @@ pub async fn read_index(raft: &Raft<Types, Adapter>, links: &Links) -> Result<u6
         let metrics = metrics.borrow_watched();
         (metrics.id, metrics.membership_config.clone())
     };
-    // openraft has counted the same responses, and may have taken one for another. Its metrics can be older or newer than
-    // its confirmation, so the term comes from that.
+    // openraft may have counted a response for the wrong request, so the quorum is checked again: see `followed.rs`.
+    // The term comes from openraft's confirmation, because its metrics can be older or newer than that.
     let term = entry::term(confirmed.read_log_id().log_id());
     let followed = followed.by_majority(own, membership.get_joint_config(), term, since);
     let mut reports = raft.server_metrics();
@@ -75,7 +75,7 @@ pub struct Reads {
     pub raft: Raft<Types, Adapter>,
     pub role: Arc<Role>,
     pub links: Arc<Links>,
-    /// How long the leader elsewhere may take: it asks a majority, which may be as far from it as it is from here.
+    /// Timeout for a remote leader. It covers two round trips: to the leader, and from the leader to a quorum.
     pub patience: Duration,
     pub applied: watch::Receiver<Applied>,
     pub queue: mpsc::Receiver<oneshot::Sender<()>>,
@@ -105,7 +105,7 @@ impl Reads {
         }
     }
 
-    /// Returns once a read that came before may be served; gives up when nobody waits any more.
+    /// Returns once the reads of `round` may be served, or all of them were cancelled.
     async fn confirm(&mut self, round: &mut Vec<oneshot::Sender<()>>) {
         let mut route = self.role.route();
         let mut retried = false;
@@ -139,7 +139,7 @@ impl Reads {
         }
     }
 
-    /// An index that covers every write answered before now.
+    /// Returns an index that covers all writes acknowledged so far.
     async fn read_index(&self, route: Route) -> Result<u64, String> {
         let Route::To { leader, .. } = route else {
             return read_index(&self.raft, &self.links).await;
@@ -155,8 +155,8 @@ impl Reads {
     }
 }
 
-/// Returns true once entry `index` is applied, or false if somebody else leads before: it may be the first entry of a
-/// leader that has been lost with it, and the next leader may not come so far for long.
+/// Returns true once entry `index` is applied, or false if the leader changes first. The entry may be the first one of
+/// a leader that failed before replicating it, and the next leader's log may not reach that index for a long time.
 async fn is_reached(
     index: u64,
     applied: &mut watch::Receiver<Applied>,

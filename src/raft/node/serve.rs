@@ -55,8 +55,8 @@ use crate::util::metrics;
 use crate::util::threads::run_on;
 use crate::util::turns::blocking;
 
-/// Questions of one connection that may be without an answer; more are not read. Above the 128 appends that a leader
-/// sends ahead, so that these never wait.
+/// Requests in progress on one connection; further ones are not read. This exceeds the 128 appends that a leader
+/// pipelines, so that appends never wait.
 const MOST_UNANSWERED: usize = 256;
 
 /// One connection from another member.
@@ -65,12 +65,12 @@ struct Connection {
     from: u64,
     /// Comes with the first request. A member without a log sends none.
     introduction: OnceLock<Introduction>,
-    /// The number of the last snapshot that has begun to come in over it.
+    /// The number of the last snapshot transfer that began on this connection.
     snapshot: AtomicU64,
 }
 
 impl Node {
-    /// Answers member `from` until the connection ends.
+    /// Serves the requests of member `from` until the connection ends.
     pub async fn serve(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
         self.peers().connected(from);
         let served = self.answer_all(from, wire).await;
@@ -80,8 +80,8 @@ impl Node {
         served
     }
 
-    /// The same for whoever only asks who is here. It may be left over from another time, and proves nothing about this
-    /// member.
+    /// Like [`Node::serve`], but does not record `from` as connected. Used for connections that only ask which member
+    /// runs here: the sender may be left over from an earlier cluster, and says nothing about the state of `from`.
     pub async fn answer_all(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
         let connection = Arc::new(Connection {
             node: self.clone(),
@@ -91,7 +91,7 @@ impl Node {
         });
         let (read, mut write) = tokio::io::split(Metered::new(wire, from));
         let mut frames = Frames::new(read);
-        // Each is polled for the first time in the order of their coming, which is when it reaches openraft.
+        // The futures are first polled in arrival order, so the requests reach openraft in that order.
         let mut answers = FuturesUnordered::new();
         let mut out = BytesMut::new();
         loop {
@@ -119,12 +119,12 @@ impl Node {
 }
 
 impl Node {
-    /// Queues what another member has brought. A member that stops drops it, which is an answer too.
+    /// Queues forwarded proposals. During a shutdown they are dropped, which fails the request.
     async fn take_forwarded(&self, forwarded: queue::Forwarded) {
         let _ = self.0.queues.forwarded.send(forwarded).await;
     }
 
-    /// Another member has spoken as the leader.
+    /// Records an append or a snapshot chunk from `leader`.
     fn hear(&self, leader: u64) {
         let now = self.0.clock.uptime();
         self.0.role.hear(leader, now);
@@ -135,7 +135,7 @@ impl Node {
         appends.received.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Gives back what a snapshot takes that nobody will send the rest of.
+    /// Frees a partly received snapshot whose sender is no longer the leader.
     pub(super) fn drop_outdated_snapshot(&self) {
         if let Some(outdated) = self.installer().incoming.take_outdated(self.vote()) {
             self.spawn_until_stopped(blocking(move || drop(outdated)));
@@ -161,17 +161,17 @@ impl Node {
         }
     }
 
-    /// What a founder without a log has to know.
+    /// Returns what a member without a log needs to decide whether to found the cluster or to join it.
     fn greet(&self, from: u64) -> Greeting {
         let cluster = self.cluster();
         let vote = self.vote();
         let vote = vote.leader_id();
         Greeting {
-            // The first entry is what founders agree on, before there is a leader. A member without any entry was added
-            // later.
+            // Founders write the first entry in term 0, before there is a leader. A member without any entry was added
+            // to a running cluster.
             begun: self.log_end().is_none_or(|last| last.term > 0),
             known: cluster.has_started(from),
-            // Where members ask before they vote, a majority was there also when this one voted for itself.
+            // With pre-vote, even a vote for itself shows that this member has reached a quorum.
             voted: vote.term() > 0
                 && (self.timing().pre_vote || *vote.node_id() != self.identity().member_id),
             members: cluster.members().cloned().collect(),
@@ -181,8 +181,8 @@ impl Node {
         }
     }
 
-    /// Returns true if this member knows no others, not even `from`. One that was added to this member's cluster would be
-    /// known, because a sole voter has to agree to it.
+    /// Returns true if this member knows no other members, and has never known `from`. It would know any member that was
+    /// added to its cluster, because the sole voter must commit the addition.
     fn is_unheard_of(&self, from: u64) -> bool {
         if !self.log().is_sole_voter() {
             return false;
@@ -238,7 +238,8 @@ impl Connection {
         self.node.state().cluster().is_removed(self.from)
     }
 
-    /// Refuses a request whose sender knows this `incarnation`, if the two members do not belong together.
+    /// Returns a refusal if the sender, which has this `incarnation`, belongs to another cluster. Also stops this member
+    /// if the sender shows that its data is outdated.
     fn objection(&self, incarnation: u64) -> Option<Refusal> {
         let introduction = self.introduction.get()?;
         let (node, from) = (&self.node, self.from);
@@ -284,15 +285,15 @@ impl Connection {
         }
     }
 
-    /// Returns true if another process answers at the address of the member that this connection comes from.
+    /// Returns true if a process other than the sender responds at the peer address of the sender's member.
     fn is_duplicate(&self) -> bool {
         let introduction = self.introduction.get();
         let peers = self.node.peers();
         introduction.is_some_and(|it| peers.is_duplicate(self.from, it.process))
     }
 
-    /// Returns true if the process that this connection comes from was the last one to answer at the address of its member.
-    /// Only that one may lead or change anything: another one runs with a copy of the data.
+    /// Returns true if the sender is the process that last responded at the peer address of its member. Only that process
+    /// may get votes or change anything. Any other one runs with a copy of the data.
     async fn is_at_address(&self) -> bool {
         let Some(introduction) = self.introduction.get() else {
             return false;
@@ -301,7 +302,7 @@ impl Connection {
         if self.node.peers().is_at_address(self.from, process) {
             return true;
         }
-        // It may have started a moment ago.
+        // The sender may have restarted since the last ping.
         let link = self.node.links().to(self.from, Lane::Control);
         let asked = link.ask_within(Ask::Ping(Ping {}), self.node.timing().election);
         matches!(asked.await, Ok(Answer::Pong(pong)) if pong.process == process)
@@ -323,7 +324,7 @@ impl Connection {
             }
             Ask::Forward(forward) => self.forward(forward).await?,
             Ask::ReadIndex(_) => match reads::read_index(node.raft(), node.links()).await {
-                // A sole voter may have answered a write that openraft does not yet know to be committed.
+                // A sole voter may have acknowledged a write that openraft does not yet know to be committed.
                 Ok(index) => Answer::ReadIndex(index.max(node.log().committed())),
                 Err(reason) => refuse(reason),
             },
@@ -365,10 +366,10 @@ impl Connection {
         run_on(&self.node.threads().main, work(self.node.clone())).await
     }
 
-    /// Gives up shortly before the member that has asked. It will ask again, and old questions would keep new ones from
-    /// being read.
+    /// Fails shortly before the sender's timeout. The sender will retry, and abandoned requests would count towards
+    /// [`MAX_PENDING_REQUESTS`].
     async fn in_time<T>(&self, answer: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        // A question that has no answer for an election time-out ends the connection, and all other questions on it.
+        // After an election timeout without a response, the sender closes the connection and fails all its requests.
         let limit = self.node.timing().election * 3 / 4;
         let answered = tokio::time::timeout(limit, answer).await;
         answered.unwrap_or_else(|_| Err(ApiError::NoLeader.into()))
@@ -376,11 +377,11 @@ impl Connection {
 
     async fn append(&self, append: Append) -> Result<Answer, Error> {
         let request = message::read_append(append).map_err(damaged)?;
-        // Noted before openraft reports the leader, so that a known leader always counts as alive.
+        // Recorded before openraft reports the leader, so that a known leader always counts as alive.
         if self.node.vote() <= request.vote {
             self.node.hear(*request.vote.leader_id().node_id());
         }
-        // openraft may be waiting for the disk with a vote: it would keep whatever is sent again and again.
+        // openraft may be blocked while it saves a vote. It would then queue every retransmission in memory.
         if !request.entries.is_empty() && self.node.disk_hangs() {
             return Ok(refuse("disk writes of this member hang"));
         }
@@ -425,16 +426,16 @@ impl Connection {
         Ok(Answer::Balloted(message::balloted(&response)))
     }
 
-    /// Puts another member's proposals into the log, if this one still leads in their term. Answered when they
-    /// are applied here, or have never got into the log.
+    /// Appends another member's proposals, if this member still leads in their term. Responds when they are applied
+    /// here, or when their append has failed.
     async fn forward(&self, forward: Forward) -> Result<Answer, Error> {
-        // A copy would publish its own start, and the original would then take its data for outdated.
+        // A copy of the member would publish its own start number, and the original would then consider itself outdated.
         if !self.is_at_address().await {
             return Ok(Answer::Forwarded(Forwarded { taken: false }));
         }
         let read = LogEntry::decode(forward.entry.clone());
         let read = read.map_err(|error| damaged(error.into()))?;
-        // What stands in the log has to be applied by everybody.
+        // Every member must be able to apply every log entry, so unknown commands are rejected.
         let is_known = |proposal: &Proposal| {
             let request = proposal.request.as_ref();
             request.is_some_and(|request| request.command.is_some())
@@ -449,11 +450,11 @@ impl Connection {
         if !commands.is_empty() {
             let load = self.on_main(async move |node| {
                 for command in &commands {
-                    // This member may not be able to apply it, but others may.
+                    // Damage is ignored here: other members may still be able to apply the command.
                     let _ = node.load_stored(command).await;
                 }
             });
-            // The entry loads what is missing. The other member gives up this request after an election timeout.
+            // Applying loads any values that are still missing. The sender times out after an election timeout.
             let _ = tokio::time::timeout(self.node.timing().election / 2, load).await;
         }
         let (taken, told) = oneshot::channel();
@@ -499,7 +500,7 @@ impl Connection {
             return Err(Fault::Refused(reason.into()).into());
         }
         let taken = blocking(move || {
-            // The one before goes first: there may be no room for both.
+            // Drop the previous transfer first: the disk may not have space for both.
             let mut receiver = match begun.filter(|_| part.offset > 0) {
                 Some(receiver) => receiver,
                 None => Box::new(installer.receive(&from)?),
@@ -535,7 +536,7 @@ fn damaged(error: io::Error) -> Error {
     Fault::damaged("a message from another member", error.to_string()).into()
 }
 
-/// openraft has stopped. Why, is logged elsewhere.
+/// The error for a stopped openraft. The cause is logged elsewhere.
 fn stopped<E>(_: E) -> Error {
     crate::error::ApiError::Stopped.into()
 }

@@ -1,4 +1,4 @@
-//! What the cluster does about full disks: another member becomes leader, or writes are rejected.
+//! Handles full disks: the leadership moves to another member, or the cluster rejects writes.
 //!
 //! The alarm NOSPACE for a full disk is not in the log, unlike the one for the quota. Each member derives it from the free
 //! space that the voters report. So it needs no write to a full disk, and ends when there is space again.
@@ -17,7 +17,7 @@ use crate::storage::free_space::FreeSpace;
 use crate::util::telemetry::raw;
 use crate::util::turns::blocking;
 
-/// Fast disks write 20 MB in this time, which is a part of what counts as low.
+/// A fast disk writes 20 MB in this time, which is less than the threshold for low space.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
 
 impl Node {

@@ -29,7 +29,7 @@ const STALLED_AFTER_ELECTIONS: u32 = 3;
 /// A flush of the storage engine may take this many times as long. It is large, and no request waits for it.
 const FLUSH_FACTOR: u32 = 6;
 
-/// What makes no progress. If several things do not, the first one is the most likely cause.
+/// The kind of work that is stalled. If several are, the one listed first is the most likely cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stall {
     #[error("disk writes of this member hang")]
@@ -46,7 +46,7 @@ pub enum Stall {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     pub stall: Option<Stall>,
-    /// Something has waited for half of the time that makes a stall. A long entry does this on all members together.
+    /// Some work has waited for half of the stall limit. A long entry causes this on all members at the same time.
     pub is_slow: bool,
 }
 
@@ -150,7 +150,7 @@ impl Node {
             if let Some(stall) = progress.borrow_and_update().stall {
                 return stall;
             }
-            // The node has the sender.
+            // Cannot fail: the node owns the sender.
             let _ = progress.changed().await;
         }
     }
@@ -173,7 +173,7 @@ impl Node {
             return Some("this leader's data is damaged");
         }
         match self.stall()? {
-            // Without its disk, this member cannot vote for another one.
+            // A member that cannot write to disk cannot vote, so the others need a quorum without it.
             Stall::Log => self
                 .is_dispensable()
                 .then_some("disk writes of this leader hang"),

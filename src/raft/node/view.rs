@@ -1,4 +1,4 @@
-//! What a member knows of itself and of its cluster, for the server above and for the rest of this module.
+//! Accessors for the state of this member and its cluster, used by the server and by the rest of this module.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ use crate::util::clock::Clock;
 use crate::util::threads::Threads;
 use crate::util::turns::blocking;
 
-/// Where a member stands.
+/// The Raft status of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Status {
     pub id: u64,
@@ -55,18 +55,18 @@ pub struct Status {
 }
 
 impl Node {
-    /// The machine, for queries. Hold it for a slice of work, never across an await.
+    /// Locks the state machine for reading. Hold the guard briefly, and never across an `await`.
     pub fn machine(&self) -> RwLockReadGuard<'_, Machine> {
         self.0.state.machine.read()
     }
 
-    /// The machine, for what is not in the log: lease renewals and slices of compaction. Whatever a slice
-    /// writes to the tables must be written before the guard is dropped.
+    /// Locks the state machine for changes that are not in the log: lease renewals and compaction steps. A step must
+    /// write its changes to the tables before it drops the guard.
     pub fn machine_mut(&self) -> RwLockWriteGuard<'_, Machine> {
         self.0.state.machine.write()
     }
 
-    /// The same as [`Node::machine`], but gives up if a long entry is being applied.
+    /// Like [`Node::machine`], but returns `None` after `timeout`, for example while a long entry is applied.
     pub fn try_machine(&self, timeout: Duration) -> Option<RwLockReadGuard<'_, Machine>> {
         self.0.state.machine.try_read_for(timeout)
     }
@@ -84,15 +84,15 @@ impl Node {
         &self.0.state.tables
     }
 
-    /// From now on a read that meets damage ends the process, and the next one sees to it. But only while the others can
-    /// go on without this member: otherwise no more than that read is lost.
+    /// From now on, a read that finds damaged data stops the process, and the next start repairs the member. This
+    /// applies only while the other members have a quorum without this one. Otherwise only that read fails.
     pub fn stop_on_damage(&self) {
         let node = Arc::downgrade(&self.0);
         let may = move || node.upgrade().is_some_and(|it| Node(it).is_dispensable());
         self.0.state.tables.stop_on_damage(may);
     }
 
-    /// Returns true if most of those who vote are here without this member. Whoever asks may hold the machine.
+    /// Returns true if a majority of the voters is reachable without this member. The caller may hold the store's lock.
     pub(in crate::raft) fn is_dispensable(&self) -> bool {
         let (own, peers) = (self.0.identity.member_id, &self.0.peers);
         let is_here = |id: u64| id != own && peers.is_connected(id) && peers.is_active(id);
@@ -110,8 +110,7 @@ impl Node {
         let mut applied = self.applied();
         let known = applied.wait_for(|_| self.state().incarnation() != 0);
         if known.await.is_ok() {
-            // The mark that says that this entry is committed was queued before the entry was applied. An error stops
-            // the member.
+            // The commit mark for this entry was queued before the entry was applied. An error stops the member.
             let _ = self.log().settle().await;
         }
     }
@@ -144,13 +143,13 @@ impl Node {
         self.0.state.is_learner()
     }
 
-    /// Returns true if a member votes, as far as this one knows. One that was added may not yet.
+    /// Returns true if the member is a voter in the newest membership known here. An added member is none at first.
     pub fn has_vote(&self, id: u64) -> bool {
         self.0.raft.voter_ids().any(|voter| voter == id)
     }
 
-    /// Returns once this member votes, or is known to be a learner. One that was added, or has taken another one's
-    /// place, gets its vote when it has caught up.
+    /// Returns once this member is a voter, or is known to be a learner. A member that was added, or that replaces
+    /// another one, becomes a voter when it has caught up.
     pub async fn settled(&self) {
         let own = self.0.identity.member_id;
         let mut metrics = self.0.raft.metrics();
@@ -161,7 +160,7 @@ impl Node {
         }
     }
 
-    /// Returns true while this member leads and may speak for the cluster.
+    /// Returns true while this member leads, has applied an entry of its term, and has a quorum.
     pub fn is_leader(&self) -> bool {
         self.0.role.is_established()
     }
@@ -173,7 +172,7 @@ impl Node {
         elected.map_or(Duration::ZERO, |at| now.saturating_sub(at))
     }
 
-    /// Appends that this member has sent and received.
+    /// Returns how many append requests this member has sent and received.
     pub fn appends(&self) -> (u64, u64) {
         let appends = &self.0.links.appends;
         let count = |of: &AtomicU64| of.load(Ordering::Relaxed);
@@ -203,12 +202,12 @@ impl Node {
         self.0.state.compacted.subscribe()
     }
 
-    /// Changes whenever somebody may have gained or lost a permission.
+    /// Changes whenever a user may have gained or lost a permission.
     pub fn auth(&self) -> watch::Receiver<u64> {
         self.0.state.auth.subscribe()
     }
 
-    /// Follows all changes from now on. The newest revision comes with it.
+    /// Returns a reader of all future changes, and the current revision.
     pub fn tail(&self) -> (Tail, i64) {
         Tail::new(&self.0.state)
     }
@@ -222,19 +221,19 @@ impl Node {
         self.0.state.size()
     }
 
-    /// Measures the tables on disk now: after space was given back, the quota should know.
+    /// Measures the tables on disk now, so that the quota reflects space that was just freed.
     pub async fn measure_size(&self) -> Result<(), Fault> {
         let state = self.0.state.clone();
         blocking(move || state.measure()).await
     }
 
-    /// The same after a flush, so that everything written or removed until now counts.
+    /// Like [`Node::measure_size`], but flushes first, so that all writes and deletions so far count.
     pub(super) async fn measure_flushed(&self) -> Result<(), Fault> {
         let state = self.0.state.clone();
         blocking(move || state.tables.flush().and_then(|()| state.measure())).await
     }
 
-    /// While this member leads: up to which entry each member has the log.
+    /// Returns the match index of each member. Empty unless this member leads.
     pub fn progress(&self) -> Vec<(u64, u64)> {
         let metrics = self.0.raft.data_metrics();
         let metrics = metrics.borrow_watched();
@@ -253,7 +252,7 @@ impl Node {
         self.0.removed.cancel();
     }
 
-    /// Returns once the member is told to stop.
+    /// Returns once shutdown begins.
     pub(in crate::raft) fn stopped(&self) -> impl Future<Output = ()> + Send + '_ {
         self.0.tasks.stop.cancelled()
     }
@@ -274,7 +273,7 @@ impl Node {
         &self.0.installer
     }
 
-    /// Ends the process, for this member cannot go on.
+    /// Stops the process because of a fatal fault.
     pub(in crate::raft) fn end(&self, fault: &Fault) {
         self.0.fatal.stop(fault);
     }
@@ -283,7 +282,6 @@ impl Node {
         &self.0.links
     }
 
-    /// What is known of the other members.
     pub fn peers(&self) -> &Peers {
         &self.0.peers
     }
@@ -308,18 +306,18 @@ impl Node {
         self.0.raft.server_metrics().borrow_watched().vote
     }
 
-    /// The term in which openraft has this member lead. Unlike [`Node::leads`], this is current while the main thread is
-    /// busy.
+    /// Returns the term in which this member leads according to openraft. Unlike [`Node::leads`], this is up to date
+    /// while the main thread is busy.
     pub(in crate::raft) fn leading_term(&self) -> Option<u64> {
         leaders::leading_term(&self.0.raft.server_metrics().borrow_watched())
     }
 
-    /// True while openraft has this member lead, settled or not.
+    /// Returns true while this member leads according to openraft, even if [`Node::is_leader`] is false.
     pub(in crate::raft) fn leads(&self) -> bool {
         self.0.role.leads()
     }
 
-    /// Where this member's log ends, as the others are told.
+    /// Returns the ID of the last log entry, in the form that is sent to other members.
     pub(in crate::raft) fn log_end(&self) -> Option<LogId> {
         let (last, _) = self.0.log.bounds();
         last.as_ref().map(entry::log_id_record)

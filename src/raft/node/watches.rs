@@ -1,6 +1,6 @@
-//! Where a watch starts whose request names no revision.
+//! Chooses the start revision of a watch whose request has none.
 //!
-//! It reports what is written after the newer of two revisions: the one that this member had applied when the request
+//! The watch reports changes after the higher of two revisions: the one that this member had applied when the request
 //! arrived, and the one that the leader had applied shortly before that.
 //!
 //! *No event is lost.* No member had applied a write that was committed after the request arrived, so its revision is
@@ -9,9 +9,9 @@
 //! *No old event is reported*, not even by a member that lags: writes that were acknowledged earlier than "shortly before"
 //! are covered by the leader's revision. Without a leader, only this member's own revision counts.
 //!
-//! "Shortly" is half a heartbeat interval, which is longer than most round trips. The leader's clock does not tell when
-//! the request arrived here, only that it was before the leader got the question. And a request may have waited until
-//! this process got a processor, while the write after it was committed elsewhere.
+//! "Shortly" is half a heartbeat interval, which is longer than most round trips. The margin has two reasons. The
+//! leader cannot know when the request arrived here, only that it arrived before the leader was asked. And the request
+//! may have waited for this process to be scheduled, while a later write was committed on other members.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::raft::peers::link::Ask;
 use crate::raft::state::Applied;
 use crate::util::clock::Uptime;
 
-/// What a member knew when a request arrived.
+/// The state of this member when a watch request arrived.
 #[derive(Clone, Copy, Debug)]
 pub struct Arrival {
     at: Uptime,
@@ -39,16 +39,16 @@ impl Arrival {
     }
 }
 
-/// The leader's last answer. It holds for requests that arrived from `from` until `until`.
+/// The leader's last response. It is valid for requests that arrived between `from` and `until`.
 pub(super) struct LeaderAnswer {
     from: Uptime,
     until: Uptime,
-    /// `None` if there was no answer in time.
+    /// `None` if the leader did not respond in time.
     applied: Option<kvpb::Applied>,
 }
 
 impl Node {
-    /// To be called as soon as a request has been read.
+    /// Must be called as soon as a request has been read.
     pub fn arrival(&self) -> Arrival {
         Arrival {
             at: self.clock().uptime(),
@@ -61,7 +61,7 @@ impl Node {
     pub async fn watch_start(&self, request: Arrival) -> i64 {
         let (limit, missed) = (self.timing().request(), &self.0.missed);
         let newest = if self.is_leader() && self.is_followed() {
-            // A leader knows what was committed when the request arrived. Other members may have applied it earlier.
+            // The leader knows what was committed when the request arrived. Followers may have applied it first.
             self.apply_within(limit, request.committed, missed).await;
             let history = &self.0.state.history;
             let last = history.last(|change| change.index <= request.committed);
@@ -77,8 +77,8 @@ impl Node {
         newest.max(request.applied.revision)
     }
 
-    /// What the leader had applied shortly before `at`; nothing if there is no leader. One question serves all requests
-    /// that arrive together.
+    /// Returns what the leader had applied shortly before `at`, or zeros if no leader responds. Watch requests that
+    /// arrive together share one request to the leader.
     async fn leader_before(&self, at: Uptime) -> kvpb::Applied {
         let mut last = self.0.watch_answer.lock().await;
         if let Some(last) = &*last {
@@ -97,7 +97,7 @@ impl Node {
             from: at,
             until: match applied {
                 Some(_) => at + shortly,
-                // Requests that have waited for this one do not wait again.
+                // Watch requests that waited for this failed attempt do not wait for another one.
                 None => self.clock().uptime(),
             },
             applied,
@@ -105,7 +105,7 @@ impl Node {
         applied.unwrap_or_default()
     }
 
-    /// Asks the leader what it had applied at some time before `at`, by `margin` or a little more.
+    /// Asks the leader what it had applied at a time before `at`: at most `margin` before, which doubles on each retry.
     async fn ask_applied_before(
         &self,
         at: Uptime,
@@ -119,7 +119,7 @@ impl Node {
             let Answer::Applied(applied) = answer else {
                 return Err(ApiError::LeaderChanged.into());
             };
-            // If the leader got the question later than that, its answer may be about a time after `at`.
+            // If the round trip took longer than `margin`, the response may describe a time after `at`.
             if self.clock().uptime() <= sent + margin {
                 return Ok(applied);
             }
@@ -134,7 +134,7 @@ impl Node {
         if !self.is_leader() {
             return Err(ApiError::NoLeader.into());
         }
-        // A leader that was replaced unnoticed lacks what the next one has acknowledged.
+        // A deposed leader would miss the writes that its successor has acknowledged.
         self.confirm_leadership().await?;
         let history = &self.0.state.history;
         let last = then.and_then(|then| history.last(|change| change.at <= then));

@@ -1,8 +1,9 @@
-//! Which members have followed this leader since when. A read may be served once a majority has since it was asked for.
+//! Tracks which requests of this leader each member has accepted. A linearizable read may be served once a quorum has
+//! accepted a request that was sent after the read arrived.
 //!
-//! openraft counts that as well, and takes a success for the answer to every request that ends with the same entry,
-//! also to one that was sent later. So a leader that slept and was replaced could take answers from before for a
-//! majority's word, and serve old data. Here an answer counts for its own request only.
+//! openraft tracks this too, but counts a success for every request that ends with the same entry, including later
+//! requests. So a leader that was paused and deposed could count old responses as a quorum, and serve stale data. Here
+//! a response counts only for its own request.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -10,7 +11,7 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// What a member has accepted last: the leader's term, and the number of the request.
+/// The term and the number of the last request that a member has accepted.
 type Accepted = (u64, u64);
 
 #[derive(Debug, Default)]
@@ -33,12 +34,12 @@ impl Followed {
         requests.sent
     }
 
-    /// The number of the last request so far: later ones are sent after now.
+    /// Returns the number of the last request so far. Requests with higher numbers are sent after this call.
     pub fn now(&self) -> u64 {
         self.requests.lock().sent
     }
 
-    /// Notes that member `id` has accepted a request of this leader.
+    /// Records that member `id` has accepted a request of this leader.
     pub fn accepted(&self, id: u64, term: u64, number: u64) {
         let mut requests = self.requests.lock();
         let last = requests.accepted.entry(id).or_default();

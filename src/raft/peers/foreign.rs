@@ -1,5 +1,5 @@
-//! Members of other clusters that have the addresses or the IDs of this one's: after a restore, an old member may still
-//! run. They are refused many times a second, and logged once a minute.
+//! Rate-limits the log messages about members of other clusters that use the addresses or IDs of this cluster, such as
+//! an old member after a restore. They are rejected many times a second, and logged once a minute.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,7 @@ const COLLECT_FOR: Duration = Duration::from_secs(1);
 /// The shortest interval between two log lines.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// The members of other clusters that were met since the last log line.
+/// The members of other clusters that were seen since the last log line.
 #[derive(Default)]
 pub struct Foreign(Mutex<Met>);
 

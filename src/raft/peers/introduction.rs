@@ -1,30 +1,31 @@
-//! Which requests of other members are refused because the two members do not belong together.
+//! Detects requests from members of another cluster, and requests that show that this member's data is outdated.
 //!
-//! The IDs of a cluster and of its members follow from flags, and those of a restored cluster also from the restored
-//! data. So two clusters can have the same IDs: both were founded with the same flags, or one backup was restored twice.
-//! Their members would take each other for their own. Each cluster therefore has an
-//! [incarnation](crate::cluster::Cluster::incarnation), and each request carries the one that its sender knows.
+//! Cluster and member IDs are derived from flags, and after a restore also from the restored data. So two clusters have
+//! the same IDs if they were founded with the same flags, or one backup was restored twice. Their members would accept
+//! each other. Each cluster therefore has an [incarnation](crate::cluster::Cluster::incarnation), and each request
+//! carries the sender's.
 //!
-//! A member that has just begun does not know it yet. It belongs to whichever cluster it hears from, unless that one
-//! knows it as a member that has started before: then its data was replaced by older data.
+//! A new member does not know the incarnation yet. It accepts any cluster that contacts it, unless that cluster knows
+//! of an earlier start of this member. In that case, its data was replaced by older data.
 //!
-//! The same can happen to a member that keeps its incarnation, as when the disk image of yesterday is put back. It has
-//! forgotten entries that it acknowledged, and votes. The other members remember how much it had, and know its last
-//! [start](starts). They say so with the first request of each connection. A member that founded its cluster alone may even have forgotten that there are others.
+//! Data can also be outdated within one incarnation, for example if yesterday's disk image is restored. The member has
+//! then lost votes and acknowledged entries. Its peers remember its applied index and its last [start](starts), and
+//! send both with the first request of each connection. A member that founded its cluster alone may even have lost all
+//! knowledge of the other members.
 
 use crate::proto::kvpb::Introduction;
 use crate::raft::start::starts;
 
-/// What the receiver of a request knows of itself.
+/// The state of the member that receives a request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Receiver {
     pub incarnation: u64,
     pub last_index: u64,
-    /// The number of its present [start](starts).
+    /// The number of its current [start](starts).
     pub start: u64,
-    /// It had no log when it started, and the cluster let it in.
+    /// It started without a log, and the cluster admitted it.
     pub is_new: bool,
-    /// It is the only member of its cluster, and has never heard of the sender.
+    /// It is the only member of its cluster, and has never known the sender.
     pub is_alone: bool,
 }
 
@@ -38,7 +39,7 @@ pub enum Objection {
 }
 
 impl Receiver {
-    /// Checks a request from a member whose cluster has this `incarnation`. `has_started` tells whether that member is
+    /// Checks a request from a member whose cluster has this `incarnation`. `has_started` returns whether the sender is
     /// known to have started in the receiver's cluster.
     pub fn objection(
         &self,
@@ -70,10 +71,9 @@ mod tests {
 
     #[test]
     fn members_of_two_clusters_with_the_same_ids_refuse_each_other() {
-        // The incarnations of sender and receiver, and whether the cluster of the one that knows its incarnation knows
-        // the other one as started.
+        // Incarnations of sender and receiver; whether the side with an incarnation knows of a start of the other side.
         let cases = [
-            // Both have just begun.
+            // Both are new.
             (0, 0, false, None),
             // One of them has applied the first entry.
             (7, 0, false, None),
@@ -104,8 +104,8 @@ mod tests {
     #[test]
     fn a_lone_member_notices_that_it_has_forgotten_the_others() {
         let cases = [
-            // incarnation of the sender, entry that it remembers, objection
-            // It was added after the copy of the data was made.
+            // incarnation of the sender, applied index that it remembers for the receiver, objection
+            // The sender was added after the receiver's data was copied.
             (7, 0, Objection::Outdated),
             // The sender is left from an older cluster, which had a member with this ID. That is no reason to stop.
             (8, 5, Objection::Foreign),
@@ -132,7 +132,7 @@ mod tests {
     fn a_member_notices_that_its_data_is_older_than_what_others_remember() {
         let start = |count: u64, random| count << 32 | random;
         let cases = [
-            // remembered entry and start, has let in without a log, objection
+            // applied index and start that the sender remembers, `is_new`, objection
             (9, start(2, 7), false, None),
             (10, start(2, 7), false, None),
             (11, start(2, 7), false, Some(Objection::Outdated)),
@@ -141,7 +141,7 @@ mod tests {
             // After the copy was made, the member was started once, or more often.
             (10, start(3, 9), false, Some(Objection::Outdated)),
             (10, start(4, 1), false, Some(Objection::Outdated)),
-            // What it had before does not count any more.
+            // A member that was admitted without a log is not expected to have its former data.
             (11, start(4, 1), true, None),
         ];
         for (applied, published, is_new, expected) in cases {

@@ -1,7 +1,7 @@
-//! A lasting connection to another member: questions out, answers back, matched by their numbers.
+//! A persistent connection to another member. Responses are matched to requests by number.
 //!
-//! Questions leave in the order in which they were asked. The first one opens the connection, and the first
-//! one after it broke opens another; whoever still waits for an answer then hears that there is none.
+//! Requests are sent in order. The first request opens the connection. If it breaks, all pending requests fail, and the
+//! next request opens a new one.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -38,27 +38,27 @@ use crate::raft::identity::Identity;
 use crate::raft::tasks::Tasks;
 use crate::util::metrics;
 
-/// Bytes gathered for one write.
+/// Requests are batched into one write until it has this many bytes.
 const WRITE_BYTES: usize = 256 << 10;
 
-/// Bytes a second that the slowest network carries. What a question takes to arrive is no silence: an entry that always
-/// ran out of time would be sent again for ever, and nothing after it would be agreed on.
+/// The lowest supported bandwidth, in bytes per second. Timeouts are extended by the transmission time at this rate.
+/// Otherwise a large entry could time out on every attempt, and no later entry would be committed.
 const SLOWEST_BYTES: u64 = 128 << 10;
 
-/// Why a member did not answer.
+/// A request to another member has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("member {to:x} is unreachable: {reason}")]
 pub struct Unreached {
     pub to: u64,
     pub reason: String,
-    /// The question may have arrived. If not, it never will.
+    /// The request may have arrived. If this is false, it never will.
     pub sent: bool,
     /// The member belongs to another cluster.
     pub foreign: bool,
 }
 
 impl Unreached {
-    /// A question that was sent and has no usable answer.
+    /// Creates the error for a request that was sent, but got no usable response.
     pub fn after(to: u64, reason: impl Into<String>) -> Unreached {
         Unreached {
             to,
@@ -69,8 +69,8 @@ impl Unreached {
     }
 }
 
-/// Adds to a request what its receiver has to know of this member, which is more in the first one of a connection. The
-/// arguments are the receiver's ID and whether the request is the first.
+/// Adds the sender's incarnation to a request, and an introduction to the first request of a connection. The arguments
+/// are the receiver's ID and whether the request is the first.
 pub type Sign = Arc<dyn Fn(u64, bool, &mut PeerRequest) + Send + Sync>;
 
 type Waiter = oneshot::Sender<Result<Answer, Unreached>>;
@@ -90,7 +90,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// Sends the question at once, even if the answer is awaited later. Callers limit how many are unanswered.
+    /// Queues the request at once, even if the future is polled later. Callers must limit their pending requests.
     pub fn ask(&self, ask: Ask) -> impl Future<Output = Result<Answer, Unreached>> + Send + use<> {
         if matches!(ask, Ask::Append(_)) {
             self.appends.sent.fetch_add(1, Ordering::Relaxed);
@@ -106,28 +106,28 @@ impl Link {
         }
     }
 
-    /// The same, but gives up after `ttl`.
+    /// Like [`Link::ask`], but fails after `ttl`.
     pub async fn ask_within(&self, ask: Ask, ttl: Duration) -> Result<Answer, Unreached> {
         let answered = tokio::time::timeout(ttl, self.ask(ask)).await;
         answered.unwrap_or_else(|_| Err(Unreached::after(self.to, "request timed out")))
     }
 }
 
-/// The links of a member to the others, made when they are first used.
+/// The links to the other members, created on first use.
 pub struct Links {
     own: Identity,
     sign: Sign,
     connect: Arc<dyn Connect>,
-    /// How long a member may take to accept a connection, or leave a question on it without an answer.
+    /// The timeout for connecting, and for a response.
     patience: Duration,
-    /// By member and purpose, for all who send: the first one makes the link.
+    /// One shared link for each member and lane.
     links: Mutex<HashMap<(u64, Lane), Link>>,
     pub appends: Arc<Appends>,
     pub followed: Arc<Followed>,
     tasks: Tasks,
 }
 
-/// Parts of a snapshot are answered when they are written, the last one when all of it is installed.
+/// The response to the last chunk of a snapshot comes only after the whole snapshot is installed.
 const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(600);
 
 impl Links {
@@ -172,18 +172,18 @@ impl Links {
         self.links.lock().retain(|(id, _), _| is_needed(*id));
     }
 
-    /// Tells where a member is reached from now on.
+    /// Sets the peer URLs of a member for future connections.
     pub fn learn(&self, id: u64, peer_urls: &[String]) {
         self.connect.learn(id, peer_urls);
     }
 
-    /// Opens a connection apart from the lasting ones.
+    /// Opens a connection that belongs to no link.
     pub fn open(&self, to: u64) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
         self.connect.open(self.own, to, Lane::Control)
     }
 
-    /// Finds out who answers at the address of member `id` now. It is asked in the name of `asker`, whom no founder
-    /// knows: one that waits there would take the greeting of this member for that of another founder, and begin.
+    /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `asker`, an ID that
+    /// no founder knows. With this member's ID, a waiting founder would count it as a co-founder and start a cluster.
     pub async fn who_is_at(&self, id: u64, asker: u64) -> Option<u64> {
         let asker = Identity {
             member_id: asker,
@@ -199,7 +199,7 @@ impl Links {
     }
 
     fn make(&self, to: u64, lane: Lane, patience: Duration) -> Link {
-        // Unbounded, because asking never waits. Callers limit how many questions are unanswered.
+        // Unbounded, because `Link::ask` never waits. Callers limit their pending requests.
         let (queue, questions) = mpsc::unbounded_channel();
         let talk = Talk {
             own: self.own,
@@ -232,18 +232,18 @@ struct Talk {
     dial: Duration,
     patience: Duration,
     questions: mpsc::UnboundedReceiver<Question>,
-    /// Of the last question.
+    /// The number of the last request.
     number: u64,
 }
 
-/// Questions without an answer, for who asks and who listens.
+/// The pending requests, shared by the writing and the reading half of a connection.
 type Waiting = Mutex<Unanswered>;
 
 #[derive(Default)]
 struct Unanswered {
-    /// By number, with their bytes, and when they have arrived at the latest.
+    /// By number: the size, the latest expected arrival at the peer, and the waiter.
     questions: BTreeMap<u64, (u64, Instant, Waiter)>,
-    /// Of all of them: they arrive one after the other.
+    /// The total size. Requests are transmitted in sequence, so each waits for the earlier ones.
     bytes: u64,
 }
 
@@ -274,7 +274,7 @@ impl Talk {
         }
     }
 
-    /// Fails what was asked while nobody was reached.
+    /// Fails all queued requests after a failed attempt to connect.
     fn refuse(&mut self, first: Question, error: &io::Error) {
         let mut next = Some(first);
         while let Some(question) = next {
@@ -322,11 +322,11 @@ impl Talk {
         let mut is_first = true;
         loop {
             while let Some(Question { ask, waiter }) = next {
-                // What nobody waits for any more would only be in the way on a slow network.
+                // Skip cancelled requests, which would only delay others on a slow network.
                 if !waiter.is_closed() {
                     self.number += 1;
                     let before = out.len();
-                    // Proposals are answered once they have gone to the others as well.
+                    // The leader responds to forwarded proposals only after it has replicated them, which takes longer.
                     let ways = if matches!(ask, Ask::Forward(_)) { 3 } else { 1 };
                     let mut request = PeerRequest {
                         ask: Some(ask),
@@ -355,7 +355,7 @@ impl Talk {
     }
 }
 
-/// Asks one question over a connection of its own.
+/// Sends one request over `wire`, and returns the response.
 pub async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<Answer> {
     let mut out = BytesMut::new();
     let request = PeerRequest {
@@ -429,7 +429,7 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(1);
 
-    /// A link, and what is at its other end.
+    /// Returns a link, and the other end of its connection.
     fn link() -> (Link, DuplexStream) {
         let (links, far) = links();
         (links.to(2, Lane::Append), far)

@@ -1,4 +1,4 @@
-//! openraft's questions and answers as the messages that travel between members.
+//! Converts between openraft's requests and responses and the protobuf messages that members exchange.
 
 use std::io;
 
@@ -35,7 +35,7 @@ fn vote(record: &Option<kvpb::Vote>) -> io::Result<entry::Vote> {
 }
 
 impl kvpb::Refusal {
-    /// The refusal that it tells of, unless the reason is another one.
+    /// Returns the API error whose text is the reason, if there is one.
     pub fn error(&self) -> Option<ApiError> {
         ApiError::from_text(&self.reason)
     }
@@ -81,7 +81,7 @@ pub fn read_append(append: kvpb::Append) -> io::Result<AppendEntriesRequest<Type
 
 pub fn appended(response: &AppendEntriesResponse<Types>) -> kvpb::Appended {
     let result = match response {
-        // A member takes a request whole or not at all.
+        // A member accepts all entries of a request or none.
         AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => {
             appended::Result::Success(true)
         }

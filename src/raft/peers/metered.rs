@@ -1,4 +1,4 @@
-//! Counts the bytes that go between this member and another one.
+//! Counts the bytes sent to and received from another member.
 
 use std::io;
 use std::pin::Pin;

@@ -1,6 +1,6 @@
-//! The other members: what is known of them, and what carries messages between them.
+//! The state of the other members, and the transport between members.
 //!
-//! This member does not take a single member's word that it was removed, as long as a majority might contradict.
+//! This member believes a report of its own removal only if the voters that might contradict it are not a majority.
 
 pub mod followed;
 pub mod foreign;
@@ -27,66 +27,66 @@ use crate::proto::kvpb::Pong;
 use crate::proto::kvpb::StateMark;
 use crate::util::clock::Uptime;
 
-/// How long a link has had no break when it counts as healthy, as in etcd.
+/// A link counts as healthy after this long without a failure, as in etcd.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
-/// How often it is told that a member does not answer, as in etcd.
+/// The interval between log lines about a member that does not respond, as in etcd.
 const TELL_SILENT_EVERY: Duration = Duration::from_secs(5);
 
 /// The shortest interval between two log lines about a candidate that gets no vote.
 const LOG_REFUSED_VOTE_EVERY: Duration = Duration::from_secs(60);
 
-/// How long silent members are waited for, once another one says that this one was removed. Members that have never
-/// answered are waited for less: they have most likely been gone for long.
+/// How long a silent voter might still contradict a report that this member was removed. The time is shorter for a voter
+/// that has never responded, because it has most likely been gone for long.
 const NEVER_HEARD_PATIENCE: Duration = Duration::from_secs(10);
 const FELL_SILENT_PATIENCE: Duration = Duration::from_secs(60);
 
-/// What is known of the other members.
+/// The state of the other members, mostly from their responses to pings.
 #[derive(Default)]
 pub struct Peers {
-    /// By ID: changed by whoever hears from a member or misses it, read by the whole node.
+    /// By member ID.
     known: Mutex<BTreeMap<u64, Peer>>,
-    /// Told when one comes that was not connected.
+    /// Notified when a member without a connection opens one.
     pub(super) news: Notify,
     pub(super) foreign: Foreign,
 }
 
 #[derive(Clone, Debug, Default)]
 struct Peer {
-    /// Since when it has answered every question.
+    /// Since when it has responded to every ping.
     active_since: Option<Uptime>,
-    /// The version of the program it runs; empty if it has never answered.
+    /// The version that it runs; empty if it has never responded.
     version: String,
     marks: Vec<StateMark>,
-    /// Where its log ended.
+    /// The ID of its last log entry.
     last: Option<LogId>,
     /// How many connections from it are open.
     connections: usize,
-    /// Questions in a row that it left without an answer.
+    /// Consecutive pings that have failed.
     missed: u32,
-    /// When it left the first of them unanswered.
+    /// When the first of these pings failed.
     silent_since: Option<Uptime>,
-    /// When that was told last.
+    /// When its silence was last logged.
     silence_told: Option<Uptime>,
-    /// It says that it gets no answers from this member.
+    /// It reports that its pings to this member fail.
     unheard: bool,
     /// Its disk is nearly full.
     is_disk_low: bool,
-    /// It says that this member was removed.
+    /// It reports that this member was removed.
     disowns: bool,
-    /// The process that answers at its address; 0 if none ever has.
+    /// The process that last responded at its address; 0 if none has.
     process: u64,
     /// The last entry that it has reported as applied and synced.
     applied: u64,
-    /// When it was logged last that it gets no vote.
+    /// When a refusal to vote for it was last logged.
     refused_vote_logged: Option<Uptime>,
-    /// Since when it says that another process answers at the address of this member.
+    /// Since when it reports that another process responds at the address of this member.
     duplicate_since: Option<Uptime>,
     trips: Trips,
 }
 
 impl Peers {
-    /// Notes an answer. Returns true if the question before had none.
+    /// Records a successful ping. Returns true if the member was not active before.
     pub(super) fn answered(&self, id: u64, pong: &Pong, now: Uptime) -> bool {
         let mut peers = self.known.lock();
         let peer = peers.entry(id).or_default();
@@ -107,7 +107,7 @@ impl Peers {
             .is_none()
     }
 
-    /// Notes a question without an answer. Returns true if the one before was answered.
+    /// Records a failed ping. Returns true if the member was active before.
     pub(super) fn missed(&self, id: u64, now: Uptime) -> bool {
         let mut peers = self.known.lock();
         let peer = peers.entry(id).or_default();
@@ -117,7 +117,7 @@ impl Peers {
         peer.active_since.take().is_some()
     }
 
-    /// Returns what is known of a silent member's answers each time its silence is to be told.
+    /// Returns the round-trip statistics of a silent member whenever its silence is due to be logged.
     pub(super) fn long_silent(&self, id: u64, now: Uptime) -> Option<Trips> {
         let mut peers = self.known.lock();
         let peer = peers.get_mut(&id)?;
@@ -129,7 +129,7 @@ impl Peers {
         })
     }
 
-    /// A connection from the member was opened.
+    /// Records that the member has opened a connection.
     pub fn connected(&self, id: u64) {
         let mut peers = self.known.lock();
         let peer = peers.entry(id).or_default();
@@ -139,7 +139,7 @@ impl Peers {
         }
     }
 
-    /// A connection from the member has ended. True if it was the last.
+    /// Records that a connection from the member has closed. Returns true if it was the last one.
     pub fn disconnected(&self, id: u64) -> bool {
         let mut peers = self.known.lock();
         let peer = peers.entry(id).or_default();
@@ -158,18 +158,18 @@ impl Peers {
         self.is(id, |peer| peer.connections > 0)
     }
 
-    /// Forgets who is no member, unless it is connected: the log may tell of it soon.
+    /// Forgets peers that are not in `members`. Connected peers stay, because the log may add them soon.
     pub(super) fn retain(&self, members: &BTreeSet<u64>) {
         let mut peers = self.known.lock();
         peers.retain(|id, peer| members.contains(id) || peer.connections > 0);
     }
 
-    /// Returns true if the last question to the member was answered.
+    /// Returns true if the last ping to the member succeeded.
     pub fn is_active(&self, id: u64) -> bool {
         self.is(id, |peer| peer.active_since.is_some())
     }
 
-    /// Returns true if the member was asked, and has answered or left the question unanswered.
+    /// Returns true if at least one ping to the member has succeeded or failed.
     pub(super) fn is_asked(&self, id: u64) -> bool {
         self.is(id, |peer| peer.active_since.is_some() || peer.missed > 0)
     }
@@ -179,18 +179,18 @@ impl Peers {
         self.is(id, |peer| peer.is_disk_low)
     }
 
-    /// Returns true if the member did not answer the last questions. One may be lost for many reasons.
+    /// Returns true if at least the last two pings failed. A single failure has many harmless causes.
     pub fn is_silent(&self, id: u64) -> bool {
         self.is(id, |peer| peer.missed > 1)
     }
 
-    /// Returns true if the member has not answered for so long.
+    /// Returns true if all pings to the member have failed for at least `time`.
     pub(super) fn is_silent_for(&self, id: u64, time: Duration, now: Uptime) -> bool {
         let is_long = |since| now.saturating_sub(since) >= time;
         self.is(id, |peer| peer.silent_since.is_some_and(is_long))
     }
 
-    /// Returns true if most of the voters answer, but say that they get no answers from this member.
+    /// Returns true if a majority of the voters responds, but reports that its own pings to this member fail.
     pub(super) fn is_unheard(&self, voters: impl ExactSizeIterator<Item = u64>) -> bool {
         let (peers, count) = (self.known.lock(), voters.len());
         let without = voters.filter_map(|id| peers.get(&id));
@@ -204,7 +204,7 @@ impl Peers {
         peers.get(&id).map_or(0, |peer| peer.applied)
     }
 
-    /// Returns true if another process than this one answers at the address of a member.
+    /// Returns true if a process other than `process` responds at the address of the member.
     pub(super) fn is_duplicate(&self, id: u64, process: u64) -> bool {
         self.is(id, |peer| {
             peer.active_since.is_some() && ![0, process].contains(&peer.process)
@@ -216,7 +216,7 @@ impl Peers {
         self.is(id, |peer| peer.process == process)
     }
 
-    /// Notes that the member gets no vote. Returns true if that is to be logged.
+    /// Records a refusal to vote for the member. Returns true if it should be logged.
     pub(super) fn refused_vote(&self, id: u64, now: Uptime) -> bool {
         let mut peers = self.known.lock();
         let logged = &mut peers.entry(id).or_default().refused_vote_logged;
@@ -227,15 +227,15 @@ impl Peers {
         is_due
     }
 
-    /// Notes that a member says that another process answers at the address of this one. Returns since when it does.
+    /// Records that the member reports another process at this member's address. Returns since when it has done so.
     pub(super) fn note_duplicate(&self, id: u64, now: Uptime) -> Uptime {
         let mut peers = self.known.lock();
         let peer = peers.entry(id).or_default();
         *peer.duplicate_since.get_or_insert(now)
     }
 
-    /// Notes that a member says that this one was removed. Returns true once the voters that might contradict are no
-    /// majority. A voter that has been silent for a while is not among them: it may have been removed as well.
+    /// Records that the member reports this member as removed. Returns true once the voters that might contradict are not
+    /// a majority. Voters that have been silent for long do not count, because they may have been removed too.
     pub(super) fn disowned(&self, id: u64, voters: &BTreeSet<u64>, now: Uptime) -> bool {
         let mut peers = self.known.lock();
         peers.entry(id).or_default().disowns = true;
@@ -255,21 +255,21 @@ impl Peers {
         told && others.count() * 2 <= voters.len()
     }
 
-    /// Returns true if the member has answered for a while.
+    /// Returns true if all pings to the member have succeeded for [`SETTLED_AFTER`].
     pub fn is_settled(&self, id: u64, now: Uptime) -> bool {
         let peers = self.known.lock();
         let since = peers.get(&id).and_then(|peer| peer.active_since);
         since.is_some_and(|since| now.saturating_sub(since) >= SETTLED_AFTER)
     }
 
-    /// The members that answer, each with the end of its log.
+    /// Returns the active members, each with the ID of its last log entry.
     pub fn active(&self) -> Vec<(u64, Option<LogId>)> {
         let peers = self.known.lock();
         let active = peers.iter().filter(|(_, peer)| peer.active_since.is_some());
         active.map(|(id, peer)| (*id, peer.last)).collect()
     }
 
-    /// The hashes that members have told for the state after the entry at `index`.
+    /// Returns the state hash that each member has reported for the entry at `index`.
     pub(super) fn hashes(&self, index: u64) -> Vec<(u64, u64)> {
         let peers = self.known.lock();
         let told = peers.iter().filter_map(|(id, peer)| {
@@ -284,13 +284,13 @@ impl Peers {
         peers.entry(id).or_default().trips.add(took);
     }
 
-    /// How long the members have taken to answer.
+    /// Returns the round-trip statistics of each member.
     pub fn trips(&self) -> Vec<(u64, Trips)> {
         let peers = self.known.lock();
         peers.iter().map(|(id, peer)| (*id, peer.trips)).collect()
     }
 
-    /// The version that the member runs; `None` while it has not said.
+    /// Returns the version that the member runs, once it has reported one.
     pub fn version(&self, id: u64) -> Option<String> {
         let peers = self.known.lock();
         let version = peers.get(&id).map(|peer| peer.version.clone());
@@ -319,12 +319,12 @@ mod tests {
     #[test]
     fn a_member_is_removed_if_the_rest_is_no_majority() {
         let cases: [(&[u64], &[u64]); 6] = [
-            // voters, and who must say it until it is believed
+            // voters, and the members whose reports are needed
             (&[1, 2], &[2]),
             (&[1, 2, 3], &[2, 3]),
             (&[1, 2, 3, 4], &[2, 3]),
             (&[1, 2, 3, 4, 5], &[2, 3, 4]),
-            // It has heard of a membership without it.
+            // This member already has a membership without itself.
             (&[2, 3], &[2]),
             (&[2, 3, 4], &[2, 3]),
         ];

@@ -1,7 +1,7 @@
 //! openraft's clients for the other members.
 //!
-//! A member is named by its id alone: who dials resolves the address when it dials, because openraft keeps
-//! its clients across changes of the membership. Appends are sent ahead of their answers, within bounds.
+//! A client knows only the ID of its member. The address is resolved for each connection, because openraft keeps its
+//! clients across membership changes. Appends are pipelined, up to a limit.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -53,12 +53,11 @@ use crate::raft::placement::Placement;
 use crate::raft::state::State;
 use crate::raft::state::snapshot::Content;
 
-/// Appends that may wait for their answers, and the bytes in them: enough to fill the time of a round trip, and little
-/// enough to be sent within an election time-out.
+/// Limits for pipelined appends: high enough to fill a round trip, and low enough to be sent within an election timeout.
 const APPENDS_IN_FLIGHT: usize = 128;
 const APPEND_BYTES_IN_FLIGHT: usize = 8 << 20;
 
-/// Makes openraft's clients.
+/// Creates openraft's clients.
 pub struct Network {
     pub links: Arc<Links>,
     pub state: Arc<State>,
@@ -111,7 +110,7 @@ pub struct Client {
     log: Arc<Log>,
     state: Arc<State>,
     retention: Arc<Retention>,
-    /// It sends nothing else: whoever answers follows, however far it is behind.
+    /// This client sends only heartbeats, which must succeed however far the follower lags.
     heartbeats: bool,
 }
 
@@ -119,7 +118,7 @@ fn unreachable(error: &Unreached) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::new(error))
 }
 
-/// The error for a refusal, or for an answer to another kind of question.
+/// Returns the error for a refusal, or for a response of the wrong type.
 fn unexpected(to: u64, answer: Answer) -> Unreached {
     let reason = match answer {
         Answer::Refusal(refusal) => refusal.reason,
@@ -224,7 +223,7 @@ impl RaftNetworkV2<Types> for Client {
         let answer = self.link.ask_within(ask, option.hard_ttl()).await;
         match answer.map_err(|error| unreachable(&error))? {
             Answer::HandedOver(done) if done.refusal.is_empty() => Ok(Ok(())),
-            // Which of the reasons it was only matters for openraft's log.
+            // The exact reason matters only for openraft's log messages.
             Answer::HandedOver(_) => Ok(Err(TransferLeaderError::LogNotFlushed {
                 expected: request.last_log_id().copied(),
                 actual: None,
@@ -236,7 +235,7 @@ impl RaftNetworkV2<Types> for Client {
 
 type Appended = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
 
-/// A request that was sent and is not answered yet.
+/// An append that waits for its response.
 struct UnderWay {
     previous: Option<LogId>,
     last: Option<LogId>,
@@ -263,7 +262,7 @@ impl UnderWay {
                 let answer = answer.await;
                 match &answer {
                     Err(_) | Ok(AppendEntriesResponse::HigherVote(_)) => {}
-                    // Also one whose log does not fit follows.
+                    // A log conflict also shows that the member accepts this leader.
                     Ok(_) => followed.accepted(to, term, number),
                 }
                 answer
@@ -286,15 +285,14 @@ async fn read_answer(to: u64, answer: impl Future<Output = Result<Answer, Unreac
     read.map_err(|error| unreachable(&error))
 }
 
-/// Sends appends ahead of their answers, and returns the answers in the same order. Ends with the first failure. Also
-/// ends if the member is so far behind that the log should not be kept for it any more: openraft keeps entries for as
-/// long as it sends them.
+/// Pipelines appends, and yields the responses in order. Ends at the first failure. Also ends if the follower lags so far
+/// that the log should not be kept for it, because openraft does not purge entries while it sends them.
 struct Appends<S> {
     link: Link,
     log: Arc<Log>,
     /// `None` for heartbeats.
     retention: Option<Arc<Retention>>,
-    /// `None` once it has ended.
+    /// `None` once the input has ended, or an append has failed.
     input: Option<S>,
     under_way: VecDeque<UnderWay>,
     bytes: usize,
@@ -355,7 +353,7 @@ where
             self.input = None;
             self.under_way.clear();
         } else {
-            // There may be room again for more, and nobody else asks for it.
+            // The response has freed capacity, and no waker is registered for the input while the pipeline is full.
             self.send(context);
         }
         Poll::Ready(Some(result))

@@ -1,7 +1,7 @@
-//! A whole state on its way to a member that is too far behind for the log.
+//! Sends a snapshot to a follower that needs entries which the log no longer has.
 //!
-//! The leader streams its tables as they are when it begins, in parts that are answered one by one, and rests after
-//! each for as long as it took.
+//! The leader streams its tables as of the start of the transfer. It waits for the response to each chunk, and then
+//! pauses for as long as the chunk took.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,10 +27,10 @@ use crate::util::metrics;
 use crate::util::text;
 use crate::util::turns::blocking;
 
-/// How long a leader rests after a part at most: one that was held up says nothing about the next.
+/// The longest pause after a chunk. One delayed chunk does not mean that the next one will be slow.
 const LONGEST_REST: Duration = Duration::from_millis(100);
 
-/// How long a member may take to answer before anything is sent.
+/// The timeout of the ping that precedes a transfer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a leader waits after the member has reported a full disk: the member rejects all snapshots for a while.
@@ -39,7 +39,7 @@ const FULL_REST: Duration = Duration::from_secs(10);
 /// How often a leader checks whether a compaction has finished, after it has canceled a snapshot for that.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Bytes of a part. It is copied and summed up on the thread that everything else waits for.
+/// The size of a chunk. It is limited because the consensus thread copies and checksums each chunk.
 const PART_BYTES: usize = 4 << 20;
 
 /// The leader's side of a transfer.
@@ -48,9 +48,9 @@ pub struct Sender {
     retention: Arc<Retention>,
     vote: Vote,
     to: u64,
-    /// Log index that must be covered at least.
+    /// The snapshot must cover at least this log index.
     from: u64,
-    /// The member has said that it has no room.
+    /// The follower has reported a full disk.
     is_full: bool,
     /// The revision of the compaction for which the transfer was canceled.
     compaction: Option<i64>,
@@ -83,7 +83,7 @@ impl Sender {
         }
     }
 
-    /// Sends everything. The answer is the member's vote: if it is higher than ours, it has taken nothing.
+    /// Sends the snapshot, and returns the follower's vote. If that is higher than the leader's, nothing was installed.
     pub async fn send(mut self, link: &Link) -> Result<Vote, Unreached> {
         // openraft tries again every second. A member that is down must not stop the purging of the log each time.
         link.ask_within(Ask::Ping(Ping {}), ANSWER_TIMEOUT).await?;
@@ -193,7 +193,7 @@ impl Sender {
                 return Ok((vote, offset));
             }
             sending.taken(offset);
-            // Whoever waits for a processor or a disk, here or there, goes first.
+            // Leave CPU and disk time for other work, on both members.
             tokio::time::sleep(start.elapsed().min(LONGEST_REST)).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Statistics about the other members: how many appends were exchanged, and how long answers take.
+//! Statistics about the other members: the number of appends, and round-trip times.
 
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -10,7 +10,7 @@ pub struct Appends {
     pub received: AtomicU64,
 }
 
-/// How long another member has taken to answer, in seconds.
+/// Round-trip times to another member, in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Trips {
     pub answered: u64,
@@ -19,7 +19,7 @@ pub struct Trips {
     pub shortest: f64,
     pub longest: f64,
     pub average: f64,
-    /// Sum of the squares of what differed from the average.
+    /// The sum of squared deviations from the average (Welford's algorithm).
     spread: f64,
 }
 

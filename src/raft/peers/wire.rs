@@ -1,5 +1,4 @@
-//! What carries messages between members: frames over two-way streams of bytes, behind a seam that
-//! simulations replace.
+//! The transport between members: frames over bidirectional byte streams. Simulations replace it through [`Connect`].
 //!
 //! ```text
 //! frame = payload length (u32 LE) | CRC-32C (u32 LE) of number and payload | number (u64 LE) | payload
@@ -22,14 +21,14 @@ use tokio::time::Instant;
 
 use crate::raft::identity::Identity;
 
-/// Which of the connections to a member: heartbeats and questions never wait behind entries or proposals, nor
-/// these behind a snapshot.
+/// Selects one of the connections to a member. Heartbeats and small requests never wait behind entries or proposals,
+/// and those never wait behind a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     Control,
     Append,
     Snapshot,
-    /// For one question to whoever is at the address, under whatever id.
+    /// For a single request to the process at the member's address, whatever its ID is.
     Hello,
 }
 
@@ -38,19 +37,19 @@ pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Wire for T {}
 
-/// Sends frames, and flushes them: an encrypted stream may hold some back.
+/// Writes frames, and flushes them, because a TLS stream may buffer data.
 pub async fn send(wire: &mut (impl AsyncWrite + Unpin), frames: &[u8]) -> io::Result<()> {
     wire.write_all(frames).await?;
     wire.flush().await
 }
 
-/// Reaches other members.
+/// Opens connections to other members.
 pub trait Connect: Send + Sync + 'static {
-    /// Where a member is reached from now on.
+    /// Sets the peer URLs of a member for future connections.
     fn learn(&self, id: u64, peer_urls: &[String]);
 
-    /// Opens a connection from this member to another one. On its other end is `Node::serve`, or `Node::answer_all` for
-    /// [`Lane::Hello`]. Permission is denied if a member of another cluster runs there.
+    /// Opens a connection to another member, where `Node::serve` handles it, or `Node::answer_all` for [`Lane::Hello`].
+    /// Fails with `PermissionDenied` if a member of another cluster runs there.
     fn open(
         &self,
         from: Identity,
@@ -72,22 +71,22 @@ impl Connect for Alone {
     }
 }
 
-/// In front of a message: its length, a checksum and its number.
+/// The frame header: length, checksum and number.
 const HEAD_BYTES: usize = 16;
 
-/// Longer frames are not believed. An entry is as long as the largest request at most.
+/// A longer frame counts as damaged. The size of an entry is bounded by the largest request.
 const LONGEST_BYTES: usize = 1 << 30;
-// It is announced in four bytes.
+// The length field has four bytes.
 const _: () = assert!(LONGEST_BYTES <= u32::MAX as usize);
 
-/// How long the rest of a frame may stay away: longer than TCP waits to repeat itself after a short outage. The length
-/// may have been damaged on the way, and nobody else would notice: the parts of a snapshot have minutes to be answered.
+/// The read timeout inside a frame. It exceeds TCP's retransmission delay after a short outage. It detects a damaged
+/// length field, which could otherwise block a snapshot connection for minutes.
 const REST_PATIENCE: Duration = Duration::from_secs(30);
 
-/// Bytes to make room for before each read: memory grows with what has come, not with what was announced.
+/// Bytes reserved before each read. The buffer grows with the received data, not with the length field.
 const READ_BYTES: usize = 64 << 10;
 
-/// Adds a message to what is to be sent.
+/// Appends a message to `out` as one frame.
 pub fn write_frame(out: &mut BytesMut, number: u64, message: &impl Message) {
     let start = out.len();
     out.put_bytes(0, 8);
@@ -99,11 +98,11 @@ pub fn write_frame(out: &mut BytesMut, number: u64, message: &impl Message) {
     out[start + 4..start + 8].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Frames as they come in.
+/// Reads frames from a stream.
 pub struct Frames<R> {
     wire: R,
     buffer: BytesMut,
-    /// When the last bytes came.
+    /// When the last bytes arrived.
     heard: Instant,
 }
 
@@ -116,8 +115,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         }
     }
 
-    /// The next message and its number; `None` where the stream ends between two. Nothing is lost when this
-    /// is cancelled.
+    /// Returns the next message and its number, or `None` if the stream ends between frames. Cancel safe.
     pub async fn next<M: Message + Default>(&mut self) -> io::Result<Option<(u64, M)>> {
         loop {
             if let Some((number, payload)) = take_frame(&mut self.buffer)? {
@@ -214,7 +212,7 @@ mod tests {
             frames.next::<LogId>().await
         };
         assert!(next.await.is_ok(), "between two it is quiet for long");
-        // Its length is another one now.
+        // Damage the length field.
         bytes[1] ^= 1;
         send(&mut far, &bytes).await.expect("it is read");
         let error = frames.next::<LogId>().await.expect_err("there is no rest");

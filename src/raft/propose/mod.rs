@@ -1,10 +1,11 @@
-//! The way of a proposal into the log.
+//! Batches proposals into log entries, and appends them or forwards them to the leader.
 //!
-//! Proposals that queue up while earlier entries are on their way go into one entry: there is no timer, and a bounded
-//! number of entries in flight. An entry is handed to the leader of one term only. Once an entry of a later term is
-//! applied here, proposals of the earlier term that have not been applied never will be, and are proposed again. So a
-//! proposal is applied at most once, whatever becomes of leaders and connections. Proposals whose callers gave up are
-//! left out.
+//! There is no batching timer. The number of entries in flight is limited, and proposals that queue up meanwhile share
+//! the next entry. Cancelled proposals are left out.
+//!
+//! A proposal is applied at most once, even if leaders or connections fail. Each entry is addressed to the leader of
+//! one term. Once an entry of a later term is applied here, unapplied proposals of the earlier term never will be.
+//! Only then, or if the leader certainly did not append them, are they proposed again.
 //!
 //! While this member leads, the proposals that other members forward go into the same entries.
 
@@ -44,30 +45,30 @@ use super::state::waiters::Waiters;
 use crate::error::ApiError;
 use crate::proto::kvpb;
 
-/// Proposals that may wait for their turn, enough for 32 full entries; callers beyond that wait before they are queued.
-/// Long ones are also charged to the memory budget.
+/// Capacity of the queue of proposals, enough for 32 full entries; further callers wait. Large proposals are also charged
+/// to the memory budget.
 pub const QUEUED_PROPOSALS: usize = 8192;
 
-/// Entries on their way at a time. More would make smaller entries, not faster ones; and with other members each
-/// entry costs a sync and several messages on every one of them.
+/// Entries in flight at a time. A higher limit would give smaller entries, not more throughput. With other voters, each
+/// entry costs a sync and several messages on every member.
 const ENTRIES_IN_FLIGHT: usize = 4;
 const ENTRIES_IN_FLIGHT_TO_OTHERS: usize = 2;
 const _: () = assert!(ENTRIES_IN_FLIGHT_TO_OTHERS <= ENTRIES_IN_FLIGHT);
 
-/// How long to leave a leader alone that refuses proposals, unless the leadership changes before.
+/// The pause after the leader has rejected an entry. A leader change ends it early.
 const REFUSED_PAUSE: Duration = Duration::from_millis(20);
 
-/// What became of an entry.
+/// The result of submitting an entry.
 enum Fate {
-    /// In the log or on its way there; apply answers its waiters, or a later term gives them back.
+    /// The entry may be in the log. Its waiters get a response when it is applied, or are requeued in a later term.
     Sent,
-    /// Never got into the log.
+    /// The entry was certainly not appended.
     Refused(Vec<Pending>),
-    /// Left the log of a sole voter that is none any more; others may still commit it.
+    /// The entry was submitted as the sole voter, and truncated later. Other voters may still commit it.
     Unknown(Batch),
 }
 
-/// Feeds openraft, or the leader elsewhere, from the queue.
+/// Passes queued proposals to openraft, or to the remote leader.
 pub struct Proposer {
     pub raft: Raft<Types, Adapter>,
     pub log: Arc<Log>,
@@ -82,7 +83,7 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Runs until the node stops. Who still waits then hears it from the closed waiter.
+    /// Runs until the node stops. Callers that still wait then find their channel closed.
     pub async fn run(mut self) {
         let mut route = self.role.route();
         let mut queue = Queue::default();
@@ -151,7 +152,7 @@ impl Proposer {
         }
     }
 
-    /// Hands an entry to openraft; `None` if that has stopped.
+    /// Submits an entry to openraft. Returns `None` if openraft has stopped.
     async fn submit(
         &self,
         term: u64,
@@ -159,11 +160,11 @@ impl Proposer {
         taken: Vec<Taken>,
     ) -> Option<BoxFuture<'static, Fate>> {
         let waiters = self.waiters.clone();
-        // Nobody can truncate the log of a sole voter, so the waiters stay with the batch.
+        // No other member can truncate the log of a sole voter, so the waiters stay with the batch.
         let alone = self.log.is_sole_voter();
         if !alone {
-            // Before the hand-over: an entry may be applied before `write` returns, and would find nobody to answer.
-            // The next term would then propose it once more.
+            // Register first: the entry may be applied before `write` returns. Waiters registered after that would get
+            // no response, and their proposals would be repeated in the next term.
             waiters.add(&batch, term);
         }
         let (responder, result) = OneshotResponder::new_pair();
@@ -183,29 +184,29 @@ impl Proposer {
                 // The entry was truncated. All other errors are about memberships and preconditions, and this entry has
                 // none.
                 Ok(Err(_)) if alone => Fate::Unknown(batch),
-                // Without an answer openraft has stopped; dropping the batch closes the waiters.
+                // No result means that openraft has stopped. Dropping the batch closes the waiters.
                 Ok(Err(_)) | Err(_) => Fate::Sent,
             }
         });
         Some(fate.boxed())
     }
 
-    /// Hands an entry's worth to the leader elsewhere.
+    /// Forwards a batch to the remote leader.
     fn forward(&self, leader: u64, term: u64, batch: Batch) -> BoxFuture<'static, Fate> {
         let waiters = self.waiters.clone();
-        // Before the hand-over, as in `submit`: the log may be quicker than the answer.
+        // Register first, as in `submit`: the entry may be applied here before the leader responds.
         waiters.add(&batch, term);
         let ask = Ask::Forward(kvpb::Forward {
             term,
             entry: batch.encoded().clone(),
         });
-        // A leader sends its entries this way, and nobody sends any to a leader.
+        // This lane is otherwise idle, because a follower sends no entries to the leader.
         let link = self.links.to(leader, Lane::Append);
         let mut leadership = self.role.leadership();
         let fate = async move {
             let answer = tokio::select! {
                 answer = link.ask(ask) => answer,
-                // The next term gives back what is lost.
+                // Lost proposals are requeued when an entry of the new term is applied.
                 _ = leadership.wait_for(|now| now.term > term) => return Fate::Sent,
             };
             match answer {
@@ -221,8 +222,7 @@ impl Proposer {
     }
 }
 
-/// The proposals of an entry that never got into the log, if somebody still waits for them. Their waiters are in the
-/// batch or were registered.
+/// Returns the proposals of a rejected entry that still have a waiter, either in the batch or in `registered`.
 fn refused(registered: &Waiters, batch: &Batch, term: u64) -> Vec<Pending> {
     let mut waiters = batch.take_waiters();
     if waiters.is_empty() {

@@ -1,7 +1,7 @@
-//! What waits to be proposed, and what of it goes into the next entry.
+//! Queues proposals, and selects those for the next log entry.
 //!
-//! First come, first served; what this member's clients want, and what other members have forwarded, have the same
-//! room in each entry. Whoever wants clients to share it otherwise changes this file alone.
+//! The order is first in, first out. Local and forwarded proposals have separate, equal limits in each entry. A different
+//! fairness policy would need changes only in this file.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,18 +18,18 @@ use crate::raft::log::entry::Batch;
 use crate::raft::log::entry::Waiter;
 use crate::raft::role::Route;
 
-/// What one entry holds at most of either kind.
+/// Limits of one entry. They apply to local and to forwarded proposals separately.
 const ENTRY_PROPOSALS: usize = 256;
 const ENTRY_BYTES: usize = 256 * 1024;
 
-/// Forwarded batches that may wait to be taken into an entry. Each member has at most a few on their way.
+/// Capacity of the queue of forwarded batches. Each member has only a few in flight.
 pub const MOST_FORWARDED: usize = 64;
 
-/// A proposal and who waits for it.
+/// A proposal and its waiter.
 pub struct Pending {
     pub proposal: kvpb::Proposal,
     pub waiter: Waiter,
-    /// Held until it is in an entry, and by whoever waits for the answer.
+    /// Held here until the proposal is in an entry, and by the caller until the response.
     pub memory: Option<Arc<Charge>>,
 }
 
@@ -43,7 +43,7 @@ impl Pending {
         }
     }
 
-    /// The proposals of an entry with those who still wait for them.
+    /// Pairs the proposals of an entry with their waiters, and skips those without one.
     pub fn of(batch: &Batch, waiters: Vec<Option<Waiter>>) -> Vec<Pending> {
         debug_assert_eq!(batch.proposals().len(), waiters.len());
         let pairs = batch.proposals().iter().zip(waiters);
@@ -55,14 +55,14 @@ impl Pending {
     }
 }
 
-/// Told whether proposals are in the log, or may be.
+/// Receives false if forwarded proposals were certainly not appended, else true.
 pub type Taken = oneshot::Sender<bool>;
 
-/// Proposals that another member has handed to the leader of a term. Who waits for them waits there.
+/// Proposals that another member has forwarded to the leader of `term`. Their waiters stay on that member.
 pub struct Forwarded {
     pub term: u64,
     pub proposals: Vec<kvpb::Proposal>,
-    /// The same as they stand in a record.
+    /// `proposals`, encoded as in a log record.
     pub encoded: Bytes,
     pub taken: Taken,
 }
@@ -74,12 +74,12 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// True if nobody waits on this member.
+    /// Returns true if no local proposal is queued.
     pub fn is_empty(&self) -> bool {
         self.own.is_empty()
     }
 
-    /// False once there is enough for the next entry.
+    /// Returns false once the local proposals fill an entry.
     pub fn has_room(&self) -> bool {
         self.own.len() < ENTRY_PROPOSALS
     }
@@ -116,8 +116,7 @@ impl Queue {
         }
     }
 
-    /// The next entry, and the senders by which other members learn that it has their proposals. Proposals whose
-    /// callers gave up are left out.
+    /// Returns the next entry, and the result senders of the forwarded batches in it. Cancelled proposals are left out.
     pub fn next_entry(&mut self) -> Option<(Batch, Vec<Taken>)> {
         let (mut proposals, mut waiters) = (Vec::new(), Vec::new());
         let (mut bytes, mut weight) = (0, 0);
@@ -199,7 +198,7 @@ mod tests {
         (Pending::new(proposal, waiter), heard)
     }
 
-    /// Proposals of these sizes, numbered from 0 on.
+    /// Queues proposals with values of these sizes, numbered from 0.
     fn queue(sizes: impl IntoIterator<Item = usize>) -> (Queue, Vec<Heard>) {
         let numbered = (0..).zip(sizes);
         let (own, heard) = numbered.map(|(id, bytes)| pending(id, bytes)).unzip();
@@ -288,7 +287,7 @@ mod tests {
         assert_eq!(entries, [vec![0, 1], vec![2], vec![3], vec![4]]);
     }
 
-    /// What they write is as long as what is stored.
+    /// Such a put is small, but writes the whole stored value again.
     #[test]
     fn puts_that_keep_a_value_are_spread_over_entries() {
         let keep = |id: u64| {
@@ -314,7 +313,7 @@ mod tests {
         assert_eq!(entries, [128 + 100, 72 + 100]);
     }
 
-    /// All of them begin while the state machine is locked.
+    /// Every range of a transaction is started while the state machine is locked.
     #[test]
     fn transactions_with_many_ranges_are_spread_over_entries() {
         let find = |ranges: usize| {

@@ -1,4 +1,4 @@
-//! A command becomes a proposal: it gets a number, and says who wants it.
+//! Turns a command into a proposal, by adding an ID and the identity of the caller.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -13,11 +13,11 @@ use crate::raft::config::Timing;
 use crate::util::clock::Clock;
 
 pub struct Requests {
-    /// The number of the next proposal. The first one is random, because the number alone tells a waiter which proposal
-    /// is its own, among those of all members and of earlier runs. The numbers of etcd consist of two bytes of the
-    /// member id and the time of the start, which two members can have in common.
+    /// The ID of the next proposal. The first one is random, because the ID alone matches a proposal to its waiter, among
+    /// the proposals of all members and earlier runs. etcd builds IDs from two bytes of the member ID and the start time,
+    /// which can be equal on two members.
     next: AtomicU64,
-    /// Seconds that a lease has at least.
+    /// The minimum TTL of a lease, in seconds.
     min_lease_ttl: i64,
     clock: Arc<dyn Clock>,
 }
@@ -26,7 +26,7 @@ impl Requests {
     pub fn new(timing: &Timing, clock: &Arc<dyn Clock>) -> Requests {
         let (election_ms, heartbeat_ms) = timing.millis();
         Requests {
-            // The numbers grow, and from below 2^62 they never overflow.
+            // Starting below 2^62, the IDs never overflow.
             next: AtomicU64::new(fastrand::u64(1..1 << 62)),
             min_lease_ttl: command::min_lease_ttl(election_ms, heartbeat_ms),
             clock: clock.clone(),

@@ -1,6 +1,6 @@
-//! The state machine as openraft sees it.
+//! Implements openraft's state machine trait.
 //!
-//! What went the short way of a sole voter (`sole_voter.rs`) is passed over when openraft brings it.
+//! Entries that were applied on the fast path (`sole_voter.rs`) are skipped when openraft delivers them.
 
 use std::collections::VecDeque;
 use std::io;
@@ -33,16 +33,16 @@ use crate::raft::log::entry::Types;
 use crate::storage::buffer::Tables;
 use crate::util::turns::blocking;
 
-/// Proposals applied under one hold of the machine's lock: two full entries, and then readers get their turn.
+/// Proposals to apply under one acquisition of the store's lock: two full entries. Readers can run in between.
 const PROPOSALS_PER_LOCK: usize = 512;
 
-/// How often it is looked at whether the engine has room again.
+/// How often to check whether the engine has capacity again.
 const ROOM_CHECK_PAUSE: Duration = Duration::from_millis(1);
 
-/// How often an entry is tried again that depends on a damaged record.
+/// The retry interval for an entry that depends on a damaged record.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
 
-/// How often a flush is tried again that failed because the disk is full.
+/// The retry interval for a flush that failed because the disk is full.
 const SPACE_PAUSE: Duration = Duration::from_secs(5);
 
 fn weight((entry, _): &Item) -> usize {
@@ -55,7 +55,7 @@ pub struct Adapter {
     installer: Arc<Installer>,
     /// The last entry that openraft knows to be applied.
     last: Option<LogId>,
-    /// openraft has begun with what is here.
+    /// openraft has finished its startup.
     has_started: Arc<AtomicBool>,
 }
 
@@ -70,14 +70,14 @@ impl Adapter {
         }
     }
 
-    /// To be set once openraft has begun.
+    /// Returns a flag that the caller must set once openraft has finished its startup.
     pub fn has_started(&self) -> Arc<AtomicBool> {
         self.has_started.clone()
     }
 
-    /// The state may hold more than `last`, but no other membership: only proposals are applied ahead. Nobody is
-    /// misled by it. A receiver finds its place in the log in the state that it is sent, and the sender, which counts
-    /// on `last`, at worst sends some entries that are there already.
+    /// Describes the state as a snapshot at `last`. The state may be ahead of `last`, but has the same membership, because
+    /// the fast path applies only proposals. That is harmless: the receiver takes its log position from the data itself,
+    /// and the sender, which relies on `last`, at worst sends entries that the receiver already has.
     fn capture(&self) -> io::Result<Snapshot<Content>> {
         let mut meta = snapshot::meta(&self.applier.state.machine.read())?;
         debug_assert!(self.last <= meta.last_log_id, "not applied yet");
@@ -155,7 +155,7 @@ impl RaftStateMachine<Types> for Adapter {
                 "cannot install a snapshot that this member has created itself",
             ));
         };
-        // A truncation may be queued: what it cuts off must not be found beside the new state.
+        // Wait for queued truncations. After a crash, the truncated entries must not appear next to the new state.
         self.applier.log.settle().await?;
         self.last = meta.last_log_id;
         let (installer, meta) = (self.installer.clone(), meta.clone());
@@ -163,8 +163,8 @@ impl RaftStateMachine<Types> for Adapter {
         installed.map_err(|fault| self.stop(fault))
     }
 
-    /// What openraft is told while it starts is a snapshot for it: it may purge up to there, and some of it came from
-    /// the log just now.
+    /// During startup, openraft may purge the log up to the returned snapshot. The state is flushed first in that case,
+    /// because it includes entries that were just replayed from the log.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<Content>>> {
         let snapshot = self.capture()?;
         if !self.has_started.load(Ordering::Acquire) {
@@ -174,8 +174,8 @@ impl RaftStateMachine<Types> for Adapter {
     }
 }
 
-/// Makes a snapshot by making the engine durable up to the captured point. Nothing is copied: it only tells
-/// openraft up to where the log may be purged.
+/// Builds a snapshot by flushing the engine up to the captured index. No data is copied: the snapshot only shows openraft
+/// how far the log may be purged.
 pub struct Builder {
     captured: Option<io::Result<Snapshot<Content>>>,
     tables: Arc<Tables>,
@@ -192,7 +192,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-/// Returns once the log is not needed any more for anything in `snapshot`.
+/// Returns once the engine has durably stored all entries that `snapshot` covers.
 async fn make_durable(tables: &Arc<Tables>, snapshot: &Snapshot<Content>) -> io::Result<()> {
     let flush = || {
         let tables = tables.clone();

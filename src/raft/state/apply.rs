@@ -1,13 +1,13 @@
 //! Applies committed entries.
 //!
-//! They arrive in runs; a run is applied under one write lock. The changes of a run are visible, and in the history, before
+//! Entries are applied in runs, each under one write lock. The changes of a run are visible, and in the history, before
 //! responses are sent. Watchers are notified last.
 //!
 //! Under this lock, nothing is read from disk. If an entry depends on stored values that are not in memory, the run ends
 //! before it, and the next one begins when they are loaded.
 //!
-//! A fault stops the process: a member that could not apply an entry is no member any more. Damage to a record that an entry
-//! depends on is different:
+//! A fault stops the process, because a member must not skip an entry. The exception is damage to a record that an entry
+//! depends on:
 //!
 //! - If only the reply needs the record, the entry is applied, and the reply is an error.
 //! - A member without others refuses the command. Members that a later entry of the log removes do not count.
@@ -53,39 +53,39 @@ use crate::util::metrics;
 use crate::util::telemetry::raw;
 use crate::util::text;
 
-/// Turns entries into changes of the state, and answers.
+/// Applies entries to the state, and sends the results to their waiters.
 pub struct Applier {
     pub identity: Identity,
     pub state: Arc<State>,
     pub log: Arc<Log>,
-    /// Who waits for what was handed to a leader.
+    /// The waiters of proposals that were submitted or forwarded to a leader.
     pub waiters: Arc<Waiters>,
     pub pace: Arc<SnapshotPace>,
     pub clock: Arc<dyn Clock>,
-    /// Each time this member was found full: the answer that waits until it has raised an alarm, if anybody does.
+    /// Gets a message for each proposal that exceeds the quota, with the response to send once the alarm is raised.
     pub out_of_space: mpsc::UnboundedSender<Option<Answer>>,
-    /// Entries that take longer to apply are told.
+    /// A warning is logged for entries that take longer than this to apply.
     pub warn_apply: Duration,
     pub fatal: Fatal,
 }
 
-/// What a proposal came to, and who is to hear it.
+/// The waiter of a proposal, and the result to send to it.
 pub type Answer = (Waiter, Result<Unfilled, Error>);
 
-/// What a run leaves to do once the lock is free.
+/// The work that remains after a run has released the lock.
 #[derive(Default)]
 struct Outcome {
     changes: Vec<Change>,
     answers: Vec<Answer>,
     out_of_space: Vec<Option<Answer>>,
-    /// False if all there was to apply had been applied ahead.
+    /// False if the run applied no entry, for example because all took the fast path.
     applied: bool,
 }
 
-/// How long entries are applied until other tasks run. Most runs are shorter.
+/// A run yields to other tasks after this time. Most runs are shorter.
 const MOST_TIME: Duration = Duration::from_millis(10);
 
-/// An entry, and openraft's own interest in when it is applied.
+/// An entry, and the responder that notifies openraft when it is applied.
 pub type Item = EntryResponder<Types>;
 
 /// Why not all entries of a run are applied.
@@ -101,7 +101,7 @@ pub(super) enum Pause {
 }
 
 impl Applier {
-    /// Applies an entry that is committed before openraft knows, if it is the next one: see `sole_voter.rs`.
+    /// Applies an entry on the fast path, if it is the next one: see `sole_voter.rs`.
     pub fn apply_now(&self, entry: Entry) {
         let index = entry.log_id.index();
         if self.state.index() + 1 != index {
@@ -110,7 +110,7 @@ impl Applier {
         let mut items = VecDeque::from([(entry, None)]);
         match self.run(&mut items, None) {
             Ok(None) => self.log.sole_voter.note_applied(index),
-            // openraft will bring the entry.
+            // openraft will deliver the entry on the normal path.
             Ok(Some(_)) => {}
             Err(fault) => self.fatal.stop(&fault),
         }
@@ -151,28 +151,28 @@ impl Applier {
                 state.is_blocked.store(is_blocked, Ordering::Relaxed);
             }
             changed = !outcome.changes.is_empty();
-            // Only now that the run has taken its waiters: when a later term shows, `take_lost` has everything proposed
-            // again that still waits for an earlier one, and what is in this run must not be.
+            // Publish only after the run has taken its waiters. A new term makes `take_lost` requeue all proposals that
+            // still have a waiter from an earlier term, and those of this run must not be repeated.
             let push = |history: &History| history.push(outcome.changes);
             _evicted = outcome.applied.then(|| self.publish(&machine, push));
         }
         for (waiter, result) in outcome.answers {
-            // Whoever asked may have given up.
+            // The caller may have cancelled the request.
             waiter.send(result).ok();
         }
         for answer in outcome.out_of_space {
-            // Nobody listens any more once the node stops.
+            // The receiver is dropped when the node stops.
             self.out_of_space.send(answer).ok();
         }
         responders.into_iter().for_each(|it| it.send(()));
-        // A thousand watchers do not keep the writer waiting.
+        // Watchers are woken last, so that many of them do not delay the response to the writer.
         if changed {
             state.history.tell();
         }
         Ok(pause)
     }
 
-    /// Logs, once for each entry, that this member cannot decide what it does.
+    /// Logs, once for each entry, that a damaged record prevents applying it.
     fn note_blocked(&self, index: u64, fault: &Fault) {
         self.state.tables.note_damage(fault);
         if !self.state.is_blocked.load(Ordering::Relaxed) {
@@ -305,7 +305,7 @@ impl Applier {
         Ok(effect.writes)
     }
 
-    /// Says who has come, changed or gone, in etcd's words.
+    /// Logs added, changed and removed members with etcd's messages.
     fn tell_members(&self, before: &Cluster, now: &Cluster) {
         let cluster = format!("{:x}", self.identity.cluster_id);
         let own = format!("{:x}", self.identity.member_id);

@@ -1,9 +1,8 @@
-//! Keeps the checkpoint of the index: reads it at the start, and writes it again when enough has changed. The records
-//! that the start did not have to read are checked in the background.
+//! Maintains the index checkpoint: loads it at startup, and rewrites it when enough has changed. Records that the start
+//! did not read are verified in the background.
 //!
-//! A checkpoint is never ahead of the engine: it is published when the engine holds durably what had been
-//! applied when it began. One that cannot be used is told in one line, removed before anything else
-//! happens, and the start reads every record instead.
+//! A checkpoint is never ahead of the engine: it is published only after the engine has flushed all entries that it
+//! covers. An unusable checkpoint is logged and deleted at once, and the start reads all records instead.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -38,32 +37,32 @@ use crate::storage::disk::Disk;
 use crate::util::text;
 use crate::util::turns::blocking;
 
-// When a checkpoint is written. It spares the next start to read the records before it, and costs a walk over the whole
-// index. So it is due when a third of all records is new, or else after a while that grows with their number: 100 s for a
-// million, which is less than a megabyte a second whatever the size.
+// A checkpoint saves the next start from reading older records, but costs a scan of the whole index. It is due when a
+// third of all records is new, or after a time proportional to their number. That is 100 s for a million records, so
+// that the timed checkpoints write less than 1 MB per second at any size.
 const ALL_PER_NEW: u64 = 3;
 const WAIT_PER_RECORD: Duration = Duration::from_micros(100);
 
-/// While nothing is written a checkpoint disturbs nobody, and waits a tenth of that.
+/// An idle store waits only a tenth of that time, because the checkpoint delays no writes.
 const IDLE_WAIT_SHARE: u32 = 10;
 
-/// At the end of the process there is time for one that spares less.
+/// At shutdown, a checkpoint is written if a tenth of all records is new.
 const ALL_PER_NEW_AT_STOP: u64 = 10;
 
-/// How often it is looked whether one is due.
+/// How often to check whether a checkpoint is due.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// A full disk gets no better by writing much again at once, and without one only the next start takes longer.
+/// An immediate retry would not help on a full disk, and a missing checkpoint only slows down the next start.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
-/// Records that were damaged are read again after a pause, which doubles up to this.
+/// Damaged records are read again after a pause, which doubles up to this limit.
 const LONGEST_AUDIT_PAUSE: Duration = Duration::from_secs(60);
 
-/// Reclaiming waits for a checkpoint. While there is something to reclaim, it has five times as long until the next one.
+/// A checkpoint blocks compaction. A running compaction gets five times the checkpoint's duration before the next one.
 const RECLAIM_PER_CHECKPOINT: u32 = 5;
 
-// Writing and reading happen in slices, and after each one others have the processor, for four times as long; for as long
-// as the slice if a compaction waits, or if so much is written that the checkpoint would be old when it is done.
+// Writing and verifying pause after each slice, for four times as long as it took. The pause is only as long as the slice
+// if a compaction is waiting, or if so much is written that the checkpoint would be outdated when it is done.
 const REST_PER_SLICE: u32 = 4;
 const PRESSING_REST_PER_SLICE: u32 = 1;
 
@@ -98,7 +97,7 @@ impl CheckpointPlace {
                     error = %fault,
                     "cannot use the index checkpoint; reading all records instead"
                 );
-                // What is not used now must never be used: from here on nobody looks after it.
+                // Delete it, so that no later start uses it: the store no longer keeps the tombstones that it needs.
                 checkpoint::discard(&*self.disk, &self.dir)?;
                 None
             }
@@ -147,7 +146,7 @@ impl CheckpointPlace {
     }
 }
 
-/// Counts what is in the small tables: a checksum does not tell of a pair that is missing.
+/// Counts the pairs in the small tables, because checksums do not detect a missing pair.
 fn check_others(tables: &Tables, expected: u64) -> Result<(), Fault> {
     let mut found = 0;
     for table in Table::ALL {
@@ -166,13 +165,13 @@ fn check_others(tables: &Tables, expected: u64) -> Result<(), Fault> {
     }
 }
 
-/// What the pace depends on.
+/// The figures of the store that the schedule depends on.
 struct Look {
     revision: i64,
-    /// Records since the last checkpoint, and all of them.
+    /// Records since the last checkpoint.
     since: u64,
     records: u64,
-    /// A compaction is at work.
+    /// A compaction is in progress.
     reclaims: bool,
 }
 
@@ -194,16 +193,16 @@ impl Look {
 /// When the next checkpoint is due.
 #[derive(Clone, Copy)]
 struct Pace {
-    /// When the last one was made, or this process began.
+    /// When the last checkpoint was written, or this process started.
     last: Instant,
-    /// The newest revision at the last look.
+    /// The store's revision at the last check.
     revision: i64,
     fewest: u64,
-    /// Not before this, because an attempt has failed.
+    /// The earliest retry after a failed attempt.
     again: Instant,
-    /// Nor before this while a compaction is at work.
+    /// The earliest next checkpoint while a compaction is in progress.
     rested: Instant,
-    /// It makes way for a compaction. Never two in a row: there may always be one.
+    /// The next checkpoint is cancelled for a compaction. Never two in a row, because compactions may never stop.
     yields: bool,
     /// The last checkpoint was written after damage was found, so that the next start need not read those records.
     covers_damage: bool,
@@ -243,17 +242,17 @@ impl Pace {
     }
 }
 
-/// Records that were not read yet.
+/// Records that are not verified yet.
 #[derive(Clone, Copy)]
 struct Unread {
-    /// The tables they are in, see [`Tables::id`].
+    /// The engine that holds them: see [`Tables::id`].
     engine: u64,
     /// Their revisions.
     from: i64,
     last: i64,
 }
 
-/// When records are compared with the index again after that has found damage.
+/// When to verify records again after damage was found.
 #[derive(Clone, Copy)]
 struct Retry {
     at: Instant,
@@ -276,7 +275,7 @@ impl Retry {
     }
 }
 
-/// The background work on the checkpoint.
+/// The background task that writes checkpoints and verifies records.
 pub struct Checkpointer {
     pub place: CheckpointPlace,
     pub state: Arc<State>,
@@ -286,7 +285,7 @@ pub struct Checkpointer {
 }
 
 impl Checkpointer {
-    /// Looks after the checkpoint until the member stops, which it does by itself if it finds damage and is not needed.
+    /// Runs until the member stops. Stops the member if it finds damage, unless the quorum needs it (`is_needed`).
     pub async fn run(self, is_needed: impl Fn() -> bool + Send + Sync) {
         let checkpointer = Arc::new(self);
         let mut pace = Pace::new(checkpointer.place.fewest);
@@ -313,7 +312,7 @@ impl Checkpointer {
             });
             match audited {
                 Ok(left) => unread = left,
-                // The others may be able to do without this member when the records are read again.
+                // Retry later, when the other members may have a quorum without this one.
                 Err(fault) if fault.is_damage() && is_needed() => {
                     checkpointer.state.tables.note_damage(&fault);
                     retry = retry.later();
@@ -327,7 +326,7 @@ impl Checkpointer {
         }
     }
 
-    /// Writes a last checkpoint if it spares the next start enough. Nothing may be applied any more.
+    /// Writes a final checkpoint if it speeds up the next start enough. Applying must have stopped.
     pub fn close(&self) {
         let Look { since, records, .. } = Look::at(&self.machine().read().store);
         let fewest = self.place.fewest;
@@ -350,7 +349,7 @@ impl Checkpointer {
         pace.due(now, &look)
     }
 
-    /// True if records cannot be read. A start that has to read all of them would be refused.
+    /// Returns true if records are unreadable. A start without a checkpoint would then fail.
     fn is_damaged(&self) -> bool {
         self.state.tables.damage().is_some()
     }
@@ -371,7 +370,7 @@ impl Checkpointer {
         }
     }
 
-    /// What the start has left unread: without a checkpoint, nothing.
+    /// Returns the records that the start did not read. `None` without a checkpoint.
     fn unread(&self) -> Option<Unread> {
         let machine = self.machine().read();
         let last = machine.store.last_checkpoint()?;
@@ -382,8 +381,7 @@ impl Checkpointer {
         })
     }
 
-    /// Compares the records of some revisions with the index, for as long as the next look may wait.
-    /// Returns what is left.
+    /// Compares records with the index for about [`CHECK_INTERVAL`]. Returns the records that remain.
     fn audit(&self, unread: Option<Unread>) -> Result<Option<Unread>, Fault> {
         let Some(mut unread) = unread else {
             return Ok(None);
@@ -413,8 +411,8 @@ impl Checkpointer {
         Ok(Some(unread))
     }
 
-    /// Reads and compares the next page of an audit that began in the tables `engine`. At its end, returns the
-    /// revision to go on with.
+    /// Reads and compares the next page of an audit that began in `engine`. After the last page, returns the revision at
+    /// which the next audit starts.
     pub(in crate::raft) fn compare(
         &self,
         audit: &mut Audit,
@@ -423,15 +421,15 @@ impl Checkpointer {
         let read = audit.read(&*self.state.tables);
         let machine = self.machine().read();
         if !self.is_same(engine) {
-            // What looks like damage is the difference between two states, and of a snapshot every record was
-            // read when it came.
+            // A snapshot has replaced the engine, so differences are not damage. All records of a snapshot were read
+            // when it was received.
             return Ok(Some(i64::MAX));
         }
         read?;
         audit.feed(&machine.store)
     }
 
-    /// A failure costs a slower start, and no more.
+    /// A failure is only logged, because it only slows down the next start.
     fn write_or_warn(&self, pause: u32, pace: &mut Pace) {
         let (start, is_damaged) = (Instant::now(), self.is_damaged());
         match self.write(pause, pace.yields) {
@@ -455,8 +453,8 @@ impl Checkpointer {
         }
     }
 
-    /// Writes a checkpoint of the current revision; `None` if the member stops meanwhile, or a compaction begins
-    /// for which it `yields`.
+    /// Writes a checkpoint of the current revision, and returns that revision and its size in bytes. Returns `None` if
+    /// the member stops, a snapshot is installed, or `yields` is set and a compaction is in progress.
     fn write(&self, pause: u32, yields: bool) -> Result<Option<(i64, u64)>, Fault> {
         let (mut checkpoint, applied, owner) = {
             let machine = self.machine().read();
@@ -492,8 +490,8 @@ impl Checkpointer {
             }
             same
         };
-        // From here until the store hears that it is published, a start may find this checkpoint or the one before.
-        // So no tombstone goes meanwhile that either of them needs.
+        // Until `checkpoint_published`, a start may find this checkpoint or the previous one. So the store keeps all
+        // tombstones that either of them needs.
         if !store(Store::publish_checkpoint) {
             writer.abandon();
             return Ok(None);
@@ -501,20 +499,20 @@ impl Checkpointer {
         let bytes = match writer.publish() {
             Ok(bytes) => bytes,
             Err(fault) => {
-                // The store goes on for the one before. Which of them a start would find is uncertain, so neither stays.
+                // The store still assumes the previous checkpoint, but a start might find either. So delete both.
                 if let Err(left) = checkpoint::discard(&**disk, dir) {
                     self.fatal.stop(&left);
                 }
                 return Err(fault);
             }
         };
-        // Reclaiming has waited until here: a tombstone that leaves the index before the checkpoint is in
-        // place would be in the tables, in the checkpoint's index, and on nobody's list.
+        // Compaction has waited until now. A tombstone removed from the index earlier would remain in the tables and
+        // in the checkpoint, but on no list of tombstones to delete.
         store(Store::checkpoint_published);
         Ok(Some((revision, bytes)))
     }
 
-    /// False once a snapshot of another member has taken the place of everything. Asked with the machine held.
+    /// Returns false once a snapshot has replaced the engine. The caller must hold the store's lock.
     fn is_same(&self, engine: u64) -> bool {
         self.state.tables.id() == engine
     }
@@ -533,7 +531,7 @@ impl Checkpointer {
                 if !self.is_same(owner.engine) {
                     return Ok(false);
                 }
-                // To wait for the machine or the disk takes nothing from others.
+                // Only the work is timed: waiting for the lock or the disk uses no CPU.
                 let start = Instant::now();
                 let block = machine.checkpoint_block(checkpoint);
                 (block, start.elapsed(), Look::at(&machine.store))

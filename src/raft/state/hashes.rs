@@ -1,4 +1,4 @@
-//! Points in the log with the hash of the state there, to be compared between members.
+//! State hashes at certain log indexes, which members compare to detect corruption.
 
 use std::collections::VecDeque;
 
@@ -7,18 +7,18 @@ use parking_lot::Mutex;
 use crate::machine::Machine;
 use crate::proto::kvpb::StateMark;
 
-/// Only the hash after every 64th entry is noted, so that busy members find some of the same entries.
+/// Only the hash after every 64th entry is kept, so that busy members have indexes in common.
 const ENTRIES_PER_HASH: u64 = 64;
 
 /// Members are rarely further apart than this many hashes.
 const HASHES_KEPT: usize = 256;
 
-/// Sixteen hashes reach back a thousand entries, so a member that far away still finds one of its own.
+/// Sixteen hashes cover about a thousand entries, so members that far apart still have an index in common.
 const HASHES_TOLD_AT_ONCE: usize = 16;
 const _: () = assert!(HASHES_TOLD_AT_ONCE <= HASHES_KEPT);
 
-/// The newest marks, in order. The last one is that of the last applied entry, whatever its index: members at rest all have
-/// the same.
+/// The newest hashes, in order. The last one belongs to the last applied entry, whatever its index, because idle members
+/// all have that index.
 #[derive(Default)]
 pub struct StateHashes(Mutex<VecDeque<StateMark>>);
 
@@ -42,14 +42,14 @@ impl StateHashes {
         }
     }
 
-    /// The newest ones, the newest last.
+    /// Returns the hashes to send to other members, oldest first.
     pub fn newest(&self) -> Vec<StateMark> {
         let marks = self.0.lock();
         let skip = marks.len().saturating_sub(HASHES_TOLD_AT_ONCE);
         marks.iter().skip(skip).copied().collect()
     }
 
-    /// The first of our marks from which another member's differs.
+    /// Returns the first local hash that differs from another member's hash for the same index.
     pub fn difference(&self, theirs: &[StateMark]) -> Option<StateMark> {
         let marks = self.0.lock();
         let differs = |their: &StateMark| {
@@ -61,8 +61,8 @@ impl StateHashes {
     }
 }
 
-/// Who is wrong where members have told different hashes for one index: those outside a majority of all
-/// `members`, or nobody in particular, who is called 0.
+/// Returns the members whose hash differs from that of a majority of all `members`. If all have reported and there is no
+/// majority, returns ID 0, which stands for the whole cluster.
 pub fn offenders(told: &[(u64, u64)], members: usize) -> Vec<u64> {
     let votes = |hash: u64| told.iter().filter(|(_, other)| *other == hash).count();
     let right = told.iter().find(|(_, hash)| votes(*hash) > members / 2);
@@ -72,7 +72,7 @@ pub fn offenders(told: &[(u64, u64)], members: usize) -> Vec<u64> {
             wrong.map(|(id, _)| *id).collect()
         }
         None if told.len() == members => vec![0],
-        // Who has not told yet may decide it.
+        // The members that have not reported yet may still form a majority.
         None => Vec::new(),
     }
 }
@@ -92,7 +92,7 @@ mod tests {
         };
         let own = hashes(0..100_000, u64::MAX);
         let cases = [
-            // the other's entries, wrong from, told
+            // the other member's entries, its first wrong index, expected difference
             (0..100_000, u64::MAX, None),
             (0..99_500, 99_000, Some(99_008)),
             (0..100_000, 99_999, Some(99_999)),
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn a_majority_tells_who_is_wrong() {
         let cases = [
-            // what members 1, 2, ... have told, members, wrong
+            // hashes of members 1, 2, ...; cluster size; expected offenders
             (vec![7, 7, 8], 3, vec![3]),
             (vec![8, 7, 7], 3, vec![1]),
             (vec![7, 8, 9], 3, vec![0]),

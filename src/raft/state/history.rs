@@ -1,9 +1,9 @@
-//! The shared log of what changed, for those who watch.
+//! The in-memory history of recent changes, shared by all watchers.
 //!
-//! Apply appends; readers follow with cursors. The changes form a chain that readers walk without any lock:
-//! a cursor holds its place weakly, so a reader that is slow pins nothing and learns that it is behind when
-//! its place is gone. Then it reads back from the store. The chain is bounded in bytes; its two newest
-//! changes stay whatever their size, so that one large change leaves no reader at the tip behind.
+//! The applier appends changes to a linked list, and readers follow it with cursors, without a lock. A cursor is a weak
+//! reference, so a slow reader keeps no memory alive. If its link is gone, the reader is behind and reads from the store.
+//! The list is limited in bytes. The two newest changes always stay, so that one large change does not put an
+//! up-to-date reader behind.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use crate::mvcc::Event;
 use crate::util::clock::Uptime;
 
-/// What a change costs beside the bytes of its keys and values.
+/// The memory that an event takes in addition to its key and value.
 const EVENT_BYTES: usize = 168;
 
 /// What one proposal changed.
@@ -33,7 +33,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// About what it takes in memory.
+    /// Estimates the memory that this change takes.
     pub fn bytes(&self) -> usize {
         let events = self.events.iter();
         events
@@ -49,8 +49,8 @@ struct Link {
     next: OnceLock<Arc<Link>>,
 }
 
-/// One after the other: a reader that holds a place while the history begins anew is the last to let go of all that
-/// comes after it, and each link within the drop of the one before would take more stack than there is.
+/// Drops the following links in a loop, because recursion would overflow the stack. A reader that holds a link while the
+/// history restarts is the last owner of all later links.
 impl Drop for Link {
     fn drop(&mut self) {
         let mut next = self.next.take();
@@ -68,7 +68,7 @@ pub struct Evicted {
 /// The newest changes, in order.
 pub struct History {
     limit: usize,
-    /// Who applies adds to it. Readers take the lock only to find their first place.
+    /// Locked to append. Readers take the lock only to create a cursor.
     chain: Mutex<Chain>,
     more: Notify,
 }
@@ -93,7 +93,7 @@ impl Chain {
     }
 }
 
-/// A place in the history: everything up to it has been read.
+/// A position in the history. All changes up to it have been read.
 #[derive(Clone)]
 pub struct Cursor(Weak<Link>);
 
@@ -119,8 +119,8 @@ impl History {
         self.more.notify_waiters();
     }
 
-    /// Appends changes, oldest first. Readers find them at once; [`History::tell`] wakes those that wait. Returns the
-    /// changes that no longer fit: freeing them can take long, so the caller drops them after its locks.
+    /// Appends changes, oldest first. Readers can see them at once; [`History::notify`] wakes waiting readers. Returns the
+    /// evicted changes: freeing them can take long, so the caller drops them after releasing its locks.
     pub fn push(&self, changes: impl IntoIterator<Item = Change>) -> Evicted {
         let mut chain = self.chain.lock();
         for change in changes {
@@ -147,19 +147,19 @@ impl History {
         Evicted { _links: dropped }
     }
 
-    /// Wakes those who wait for more.
+    /// Wakes the waiting readers.
     pub fn tell(&self) {
         self.more.notify_waiters();
     }
 
-    /// The place after the newest change.
+    /// Returns a cursor after the newest change.
     pub fn tip(&self) -> Cursor {
         let chain = self.chain.lock();
         let tip = chain.links.back().expect("a chain is never empty");
         Cursor(Arc::downgrade(tip))
     }
 
-    /// The place after the last change at or below `revision`, if every later one is still here.
+    /// Returns a cursor after the last change at or below `revision`, if all later changes are still here.
     pub fn after(&self, revision: i64) -> Option<Cursor> {
         let place = self.last_link(|change| change.revision <= revision)?;
         Some(Cursor(Arc::downgrade(&place)))
@@ -176,7 +176,7 @@ impl History {
         chain.links.get(later.checked_sub(1)?).cloned()
     }
 
-    /// Reads up to `limit` changes after `cursor` and moves it behind them. Takes no lock.
+    /// Reads up to `limit` changes after `cursor`, and advances it. Takes no lock.
     pub fn read(&self, cursor: &mut Cursor, limit: usize) -> Result<Vec<Arc<Change>>, Behind> {
         let mut place = cursor.0.upgrade().ok_or(Behind)?;
         let mut changes = Vec::new();

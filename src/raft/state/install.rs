@@ -1,4 +1,4 @@
-//! Another member's state takes the place of this one's, because the log does not reach back to where this one is.
+//! Installs a snapshot from the leader, which replaces the whole state of this member.
 
 use std::mem;
 use std::sync::Arc;
@@ -24,21 +24,20 @@ use crate::storage::successor;
 use crate::util::metrics;
 use crate::util::text;
 
-/// Receives states, and exchanges the present one for them.
 pub struct Installer {
     pub applier: Arc<Applier>,
-    /// Where another engine is made.
+    /// Creates the engine for an incoming snapshot.
     pub space: Arc<Space>,
     /// Gone once the member has stopped.
     pub lock: Weak<DirLock>,
     pub machine: machine::Options,
     pub incoming: Incoming,
-    /// The last entry in an engine that took another one's place, until the log has followed; else 0.
+    /// The last index of an installed snapshot, until the log has durably reached it; else 0.
     pub ahead_of_log: AtomicU64,
 }
 
 impl Installer {
-    /// Begins to fill an engine beside the present one, with the state that member `from` sends. Blocks.
+    /// Creates a second engine for the snapshot that member `from` sends. Blocks.
     pub fn receive(&self, from: &str) -> Result<Receiver, Fault> {
         let lock = self.lock.upgrade();
         let lock = lock.ok_or_else(|| Fault::Refused("this member has stopped".into()))?;
@@ -47,7 +46,7 @@ impl Installer {
         Ok(receiver)
     }
 
-    /// Exchanges everything this member has for what another one has sent. Blocks.
+    /// Replaces the engine and the state machine with the received ones. Blocks.
     pub fn install(&self, meta: &SnapshotMeta, received: Received) -> Result<(), Fault> {
         let Applier {
             state,
@@ -59,21 +58,21 @@ impl Installer {
         let start = clock.uptime();
         info!("applying snapshot");
         metrics::SNAPSHOT_APPLY_IN_PROGRESS.set(1);
-        // Everybody else waits for the machine: not for what the engine is at as well.
+        // Wait for the engine's current work before taking the lock, so that readers do not wait for it too.
         state.tables.settle();
         let (now, replaced) = {
             let mut machine = state.machine.write();
-            // Before anything can be read of the new tables: whoever reads without the lock looks at its pin after.
+            // Must precede any read of the new tables: a reader without the lock checks its pin after it has read.
             machine.store.void_pins();
             let files = state.tables.replace(received.ready)?;
             let flushed = state.tables.flushed();
             debug_assert_eq!(meta.last_log_id.map_or(0, |id| id.index()), flushed);
             self.ahead_of_log.store(flushed, Ordering::Release);
             let former = mem::replace(&mut *machine, received.machine);
-            // The quota is about these tables; that the others were full must not raise an alarm about them.
+            // The size of the old tables must not raise a quota alarm for the new ones.
             state.measured.store(0, Ordering::Relaxed);
             log.set_membership(meta.last_membership.membership());
-            // Something may be left to reclaim in these tables, also if they were compacted as the others were.
+            // Always notify: the new tables may have an unfinished compaction, even at the same compacted revision.
             let compacted = machine.store.compacted();
             state.compacted.send_replace(compacted);
             let now = Applied {
@@ -99,11 +98,11 @@ impl Installer {
         Ok(())
     }
 
-    /// Notes when the log has followed an engine that took another one's place: from then on a start that finds it
-    /// behind knows that some of it was lost.
+    /// Removes the marker of an installed snapshot once the log has durably reached it. From then on, a start that finds
+    /// the log behind the engine knows that entries were lost.
     pub fn follow_log(&self) -> Result<(), Fault> {
         let Applier { state, log, .. } = &*self.applier;
-        // Held, so that no other engine comes meanwhile.
+        // The lock prevents another installation meanwhile.
         let _machine = state.machine.read();
         let ahead = self.ahead_of_log.load(Ordering::Acquire);
         if ahead > 0 && log.durable() >= ahead {

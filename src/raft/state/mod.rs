@@ -1,4 +1,4 @@
-//! The applied state: what the log has come to on this member.
+//! The state that results from applying the log on this member.
 
 pub mod adapter;
 pub mod apply;
@@ -43,7 +43,7 @@ use crate::util::turns::blocking;
 /// How often the size of the tables on disk is measured.
 const MEASURE_EVERY: Duration = Duration::from_millis(500);
 
-/// How far this member has come.
+/// The last applied log index, and the store's revision after it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     pub index: u64,
@@ -51,7 +51,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// The start of a history.
+    /// Returns the change without events with which a history starts.
     fn as_change(self, at: Uptime) -> Change {
         Change {
             index: self.index,
@@ -62,7 +62,7 @@ impl Applied {
     }
 }
 
-/// What is applied, for all who read it. Beside the log only renewals of leases and slices of compaction change it.
+/// The applied state. Apart from log entries and snapshots, only lease timers and compaction steps change it.
 pub struct State {
     member_id: u64,
     pub machine: StoreLock,
@@ -70,14 +70,14 @@ pub struct State {
     cluster: ArcSwap<Cluster>,
     pub tables: Arc<Tables>,
     pub history: History,
-    /// To compare the state with that of others.
+    /// For comparing the state with that of other members.
     pub hashes: StateHashes,
     pub applied: watch::Sender<Applied>,
     /// Term of the last applied entry.
     pub term: watch::Sender<u64>,
-    /// The last compaction.
+    /// The revision of the last compaction.
     pub compacted: watch::Sender<i64>,
-    /// Moves with users and roles, before anything shows that comes after the change.
+    /// The version of the users and roles. It is updated before any later event becomes visible.
     pub auth: watch::Sender<u64>,
     is_learner: AtomicBool,
     /// The next entry depends on a damaged record, and other members may apply it.
@@ -107,7 +107,7 @@ impl StoreLock {
 }
 
 impl State {
-    /// The state that was found at the start, which is `now`.
+    /// Wraps the state that was loaded at startup.
     pub fn new(
         member_id: u64,
         machine: Machine,
@@ -145,7 +145,7 @@ impl State {
         self.applied.borrow().index
     }
 
-    /// Whether this member only follows, and so refuses most of what clients ask.
+    /// Returns true if this member is a learner, which rejects most client requests.
     pub fn is_learner(&self) -> bool {
         self.is_learner.load(Ordering::Acquire)
     }
@@ -160,18 +160,18 @@ impl State {
         self.cluster.load()
     }
 
-    /// What the quota is about: bytes on disk as last measured, or of what is live, if that has grown beyond it.
+    /// Returns the size that counts against the quota: the last measured size on disk, or the live bytes if larger.
     pub fn size(&self) -> u64 {
         let measured = self.measured.load(Ordering::Relaxed);
         measured.max(self.tables.live())
     }
 
-    /// Measures the tables on disk. An engine that compresses must not make the quota a matter of what the values are,
-    /// so that live pairs count at least what they are long. Blocks.
+    /// Measures the tables on disk. The result is at least the uncompressed size of the live pairs, so that the quota does
+    /// not depend on how well values compress. Blocks.
     pub fn measure(&self) -> Result<(), Fault> {
         let id = self.tables.id();
         let (disk, live) = self.tables.size()?;
-        // Held, so that no other tables come meanwhile: an old size must not raise an alarm about those.
+        // The lock prevents a snapshot installation meanwhile. The old size must not raise an alarm for new tables.
         let _machine = self.machine.read();
         if self.tables.id() == id {
             self.measured.store(disk.max(live), Ordering::Relaxed);
@@ -179,7 +179,7 @@ impl State {
         Ok(())
     }
 
-    /// Keeps the size of the tables known, for the quota.
+    /// Measures the tables periodically, for the quota.
     pub async fn keep_measured(self: Arc<Self>, fatal: Fatal) {
         let mut interval = tokio::time::interval(MEASURE_EVERY);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);

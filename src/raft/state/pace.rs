@@ -1,4 +1,4 @@
-//! When a snapshot is due. Who applies entries notes how far it is, and who takes snapshots waits for it.
+//! Decides when a snapshot is due. The applier reports its progress, and the purger waits for the notification.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 
 use crate::raft::options::Options;
 
-/// Tells when enough has been applied since the last snapshot for another: entries, or bytes of log.
+/// Notifies `due` after a number of applied entries, or of appended log bytes, since the last snapshot.
 pub struct SnapshotPace {
     entries: u64,
     bytes: u64,
@@ -17,7 +17,7 @@ pub struct SnapshotPace {
 }
 
 impl SnapshotPace {
-    /// Goes on after a start. The last snapshot is where the last purge has kept the entries below.
+    /// Resumes after a start. The index of the last snapshot is estimated as the purged index plus the catch-up entries.
     pub fn resume(options: &Options, purged: Option<u64>, applied: u64) -> SnapshotPace {
         let kept = options.snapshot_catchup_entries;
         let snapshot = purged.map_or(0, |purged| purged + kept);

@@ -1,5 +1,4 @@
-//! Has openraft drop the oldest entries of the log: those that the engine holds durably, and that no other member is
-//! still to be sent.
+//! Triggers snapshots, and purges the log entries that the engine has durably stored and that no follower needs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +17,10 @@ use crate::raft::log::retention;
 use crate::raft::log::retention::Retention;
 use crate::util::clock::Clock;
 
-/// How often it is looked at whether a member that was sent a snapshot has caught up.
+/// How often to check whether a follower has caught up, or a snapshot is complete.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// When openraft is asked again for a purge.
+/// The retry interval for a purge.
 const PURGE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 pub struct Purger {
@@ -40,7 +39,7 @@ impl Purger {
     }
 
     async fn take_next(&self) -> Result<(), Ended<Types>> {
-        // openraft waits for those who are being sent these entries, and forgets the purge when it takes a snapshot.
+        // openraft delays a purge while it sends those entries, and forgets it when it takes a snapshot. So retry.
         let patience = match self.purge().await? {
             true => PURGE_AGAIN_AFTER,
             false => Duration::MAX,
@@ -49,7 +48,7 @@ impl Purger {
         if tokio::time::timeout(patience, due).await.is_err() {
             return Ok(());
         }
-        // Only what a snapshot covers can go.
+        // Delay the snapshot for a follower that catches up, unless the log is too large: only a snapshot allows a purge.
         while self.surplus() <= self.snapshot() && self.is_held() {
             self.purge().await?;
             tokio::time::sleep(LOOK_EVERY).await;
@@ -60,7 +59,7 @@ impl Purger {
             "local-member-applied-index" = applied,
             "triggering snapshot"
         );
-        // openraft takes one at a time, and forgets who asked for another one meanwhile.
+        // openraft builds one snapshot at a time, and ignores triggers meanwhile.
         while self.snapshot() < Some(applied) {
             self.raft.trigger().snapshot().await?;
             tokio::time::sleep(LOOK_EVERY).await;
@@ -69,7 +68,7 @@ impl Purger {
         Ok(())
     }
 
-    /// Has openraft purge what it would keep and need not. True if there was anything.
+    /// Purges entries that openraft would keep unnecessarily. Returns true if there were any.
     async fn purge(&self) -> Result<bool, Ended<Types>> {
         let upto = self.surplus().min(self.snapshot());
         let (_, purged) = self.log.bounds();
@@ -80,13 +79,14 @@ impl Purger {
         Ok(true)
     }
 
-    /// Up to where the log goes whatever openraft would keep: there is nobody to ask for it, or it is too much.
+    /// Returns the index up to which the log is purged regardless of openraft's settings: all of it without other members,
+    /// else the part above the size limit.
     fn surplus(&self) -> Option<u64> {
         if self.is_only_member() {
             return Some(u64::MAX);
         }
         let upto = self.log.surplus(self.retention.most(self.state.size()));
-        // What is kept after all, because there is more data by now, is sent again.
+        // The index can decrease when the data grows. Entries that are kept after all are then replicated again.
         self.retention
             .give_up(upto.min(self.snapshot()).unwrap_or(0));
         upto

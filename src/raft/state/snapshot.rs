@@ -1,7 +1,7 @@
-//! A whole state from the leader, for a member that is too far behind for the log.
+//! Receives a snapshot from the leader.
 //!
-//! The member fills a new engine beside its own with the parts as they come, and restores a machine from it; only the
-//! exchange of the two holds anybody up. The other side is in `peers/sender.rs`.
+//! The member writes the chunks into a second engine, and restores a state machine from it. Only the final swap blocks
+//! requests. The sending side is in `peers/sender.rs`.
 
 use std::io;
 use std::sync::Arc;
@@ -26,31 +26,30 @@ use crate::storage::successor::Successor;
 use crate::util::metrics;
 use crate::util::text;
 
-/// A member makes this much durable at a time: a large sync would hold up every log on the same disk.
+/// The receiver syncs after this many bytes, because a large sync would delay every log on the same disk.
 const SYNC_BYTES: u64 = 2 << 20;
 
-/// What a snapshot is to openraft.
+/// openraft's snapshot data.
 pub enum Content {
-    /// The state of this member as it will be when it is sent: nothing is copied before.
+    /// This member's state at the time when it is sent. Nothing is copied in advance.
     Own,
-    /// What another member has sent.
+    /// A snapshot received from another member.
     Received(Box<Received>),
 }
 
-/// The transfer to this member that has begun last. There is no other: a leader that loses the lead gives one up
-/// without a word.
+/// The newest incoming transfer. It replaces any earlier one, because a deposed leader abandons its transfer silently.
 #[derive(Default)]
 pub struct Incoming(Mutex<Newest>);
 
 #[derive(Default)]
 struct Newest {
     number: u64,
-    /// What has come of it, and the vote of who sends it. Absent while a part is taken in.
+    /// The sender's vote, and the data received so far. `None` while a chunk is being written.
     begun: Option<(Vote, Box<Receiver>)>,
 }
 
 impl Incoming {
-    /// Makes way for another transfer. Returns its number, and what has come of the one before.
+    /// Starts a new transfer. Returns its number, and the receiver of the previous transfer.
     pub fn begin(&self) -> (u64, Option<Box<Receiver>>) {
         let mut newest = self.0.lock();
         newest.number += 1;
@@ -58,7 +57,7 @@ impl Incoming {
         (newest.number, before.map(|(_, receiver)| receiver))
     }
 
-    /// What has come of a transfer; `None` if another one has begun since.
+    /// Takes the receiver of a transfer. `None` if another transfer has begun since.
     pub fn take(&self, number: u64) -> Option<Box<Receiver>> {
         let mut newest = self.0.lock();
         let begun = match newest.number == number {
@@ -68,7 +67,7 @@ impl Incoming {
         begun.map(|(_, receiver)| receiver)
     }
 
-    /// Keeps it for the next part, unless another transfer has begun. Blocks.
+    /// Puts the receiver back for the next chunk, or drops it if another transfer has begun. Blocks.
     pub fn keep(&self, number: u64, vote: Vote, receiver: Box<Receiver>) {
         let mut newest = self.0.lock();
         if newest.number == number {
@@ -76,7 +75,7 @@ impl Incoming {
         }
     }
 
-    /// What has come from a leader that is none any more, now that this member's vote is `own`.
+    /// Takes the receiver if its sender's vote is lower than `own`, which means that the sender was deposed.
     pub fn take_outdated(&self, own: Vote) -> Option<Box<Receiver>> {
         let mut newest = self.0.lock();
         let begun = newest.begun.take_if(|(vote, _)| own > *vote);
