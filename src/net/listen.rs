@@ -1,7 +1,7 @@
-//! Sockets that are listened on: bind, accept, let go.
+//! Listening sockets: binding, accepting and closing.
 //!
-//! The backlog of a bound listener fills while nobody accepts, so a member can own its addresses long before it is
-//! ready. One task accepts and one task serves each connection; all end with the stop token.
+//! Connections wait in the backlog until they are accepted, so a member can bind its addresses long before it is ready.
+//! One task accepts, and one task serves each connection. The stop token ends all of them.
 
 use std::fs;
 use std::io;
@@ -48,25 +48,24 @@ use super::url::Url;
 use crate::error::os_text;
 use crate::util::task::boxed;
 
-/// Connections that may wait to be accepted, as many as Linux allows by itself: all clients may come back at once.
+/// The listen backlog, at Linux's default maximum, because all clients may reconnect at once.
 const BACKLOG: i32 = 4096;
-/// Files that are not connections. An engine has about eighty open, and a snapshot that comes in has another one beside
-/// it.
+/// File descriptors reserved for files. An engine has about 80 open, and an incoming snapshot adds a second engine.
 const RESERVED_FILES: u64 = 300;
 
-/// A socket that owns its address and does not accept yet.
+/// A socket that is bound, but does not accept connections yet.
 pub struct Bound {
     socket: Listener,
-    /// As it is logged.
+    /// The address in the form that is logged.
     pub address: String,
-    /// What is taken here: one of both, or either.
+    /// Whether the socket accepts plain connections, TLS connections, or both.
     pub is_plain: bool,
     pub is_secure: bool,
 }
 
 enum Listener {
     Tcp(std::net::TcpListener),
-    /// The file is dropped first: once the socket is closed, another file may get its number.
+    /// The file is dropped first: once the socket is closed, another file may reuse its inode number.
     Unix(Option<SocketFile>, std::os::unix::net::UnixListener),
 }
 
@@ -74,15 +73,15 @@ impl Bound {
     /// Binds the address of `url`. The error reads like Go's.
     pub fn bind(url: &Url, reuse_port: bool) -> io::Result<Bound> {
         let address = address(url);
-        let told = |error: io::Error| {
+        let describe = |error: io::Error| {
             let network = if url.is_unix() { "unix" } else { "tcp" };
             let text = format!("listen {network} {address}: bind: {}", os_text(&error));
             io::Error::new(error.kind(), text)
         };
         let socket = if url.is_unix() {
-            bind_unix(url.socket_file(), reuse_port).map_err(told)?
+            bind_unix(url.socket_file(), reuse_port).map_err(describe)?
         } else {
-            Listener::Tcp(bind_tcp(url, reuse_port).map_err(told)?)
+            Listener::Tcp(bind_tcp(url, reuse_port).map_err(describe)?)
         };
         Ok(Bound {
             socket,
@@ -108,11 +107,11 @@ impl Bound {
         Ok(all)
     }
 
-    /// The same socket, for somebody who accepts on it for a while.
+    /// Duplicates the socket, for a temporary acceptor.
     pub fn try_clone(&self) -> io::Result<Bound> {
         let socket = match &self.socket {
             Listener::Tcp(socket) => Listener::Tcp(socket.try_clone()?),
-            // Its file goes with the original.
+            // Only the original removes the socket file.
             Listener::Unix(_, socket) => Listener::Unix(None, socket.try_clone()?),
         };
         Ok(Bound {
@@ -123,7 +122,7 @@ impl Bound {
     }
 }
 
-/// What is to be bound, without the scheme.
+/// Returns the address to bind, without the scheme.
 fn address(url: &Url) -> String {
     match url.is_unix() {
         true => url.socket_file().display().to_string(),
@@ -138,7 +137,7 @@ fn bind_tcp(url: &Url, reuse_port: bool) -> io::Result<std::net::TcpListener> {
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "invalid port"))?;
     let mut addresses: Vec<SocketAddr> = match (url.host(), port).to_socket_addrs() {
         Ok(addresses) => addresses.collect(),
-        // In a container without /etc/hosts too.
+        // A container may have no /etc/hosts.
         Err(_) if url.host() == "localhost" => vec![(Ipv4Addr::LOCALHOST, port).into()],
         Err(error) => return Err(error),
     };
@@ -147,9 +146,9 @@ fn bind_tcp(url: &Url, reuse_port: bool) -> io::Result<std::net::TcpListener> {
         .first()
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such host"))?;
     if address.ip().is_unspecified() {
-        // Everywhere is everywhere, as in Go. A machine may not have the new kind.
-        let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-        if let Ok(socket) = bind_address(everywhere, reuse_port) {
+        // As in Go, a wildcard address listens on both IPv4 and IPv6. Falls back if the machine has no IPv6.
+        let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+        if let Ok(socket) = bind_address(wildcard, reuse_port) {
             return Ok(socket);
         }
     }
@@ -162,8 +161,8 @@ fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::T
         Type::STREAM,
         Some(Protocol::TCP),
     )?;
-    // As Go does for every listener, so that a restart is not held up by old connections;
-    // --socket-reuse-address asks for the same.
+    // Go sets this for every listener, so that old connections do not block a restart. `--socket-reuse-address`
+    // therefore changes nothing.
     socket.set_reuse_address(true)?;
     if reuse_port {
         socket.set_reuse_port(true)?;
@@ -177,8 +176,8 @@ fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::T
     Ok(socket.into())
 }
 
-/// Takes the place of a file that nobody listens at any more. Whoever shares ports has waited for the data directory,
-/// and may come while the last listeners of the member before it end.
+/// Replaces a stale socket file. With `reuse_port`, also replaces one that is in use: this process has waited for the
+/// data directory, and the listeners of the previous process may still be closing.
 fn bind_unix(path: PathBuf, reuse_port: bool) -> io::Result<Listener> {
     if !reuse_port && is_served(&path) {
         return Err(Errno::ADDRINUSE.into());
@@ -191,7 +190,7 @@ fn bind_unix(path: PathBuf, reuse_port: bool) -> io::Result<Listener> {
 
 fn is_served(path: &Path) -> bool {
     let connected = Socket::new(Domain::UNIX, Type::STREAM, None).and_then(|socket| {
-        // Where many wait to be accepted, this one would have to wait as well.
+        // With a full backlog, a blocking connect would wait.
         socket.set_nonblocking(true)?;
         socket.connect(&SockAddr::unix(path)?)
     });
@@ -201,7 +200,7 @@ fn is_served(path: &Path) -> bool {
     }
 }
 
-/// Accepts until `stop`, then waits until every connection has finished what it was doing.
+/// Accepts connections until `stop`, then waits until all of them have ended.
 pub async fn serve<S: Service>(
     bound: Bound,
     service: Arc<S>,
@@ -211,7 +210,7 @@ pub async fn serve<S: Service>(
     serve_with(bound, service, settings, stop, run).await
 }
 
-/// The same, with a task from `run` for each connection.
+/// Like [`serve`], but `run` creates the task for each connection.
 pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'static>(
     bound: Bound,
     service: Arc<S>,
@@ -261,16 +260,16 @@ async fn accept(
     stop: &CancellationToken,
     start: impl Fn(Accepted, Arc<Remote>, OwnedSemaphorePermit),
 ) -> io::Result<()> {
-    // Taken out of what all share for as long as this one listens, so that a crowd at another does not shut it.
+    // Reserve some of the shared permits for this listener, so that a flood on another listener cannot block it.
     let count = places() / OWN_SHARE;
     let taken = SHARED.clone().try_acquire_many_owned(count as u32);
     let own = Arc::new(Semaphore::new(taken.as_ref().map_or(1, |_| count.max(1))));
     let acceptor = Acceptor::new(listener)?;
     loop {
-        let place = tokio::select! {
+        let permit = tokio::select! {
             biased;
-            place = own.clone().acquire_owned() => place.map_err(io::Error::other)?,
-            place = SHARED.clone().acquire_owned() => place.map_err(io::Error::other)?,
+            permit = own.clone().acquire_owned() => permit.map_err(io::Error::other)?,
+            permit = SHARED.clone().acquire_owned() => permit.map_err(io::Error::other)?,
             () = stop.cancelled() => return Ok(()),
         };
         let stream = tokio::select! {
@@ -279,19 +278,19 @@ async fn accept(
         };
         let (stream, remote) = match stream {
             Ok(accepted) => accepted,
-            Err(error) if is_passing(&error) => {
+            Err(error) if is_transient(&error) => {
                 warn!(error = %os_text(&error), "failed to accept a connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
             }
             Err(error) => return Err(error),
         };
-        start(stream, remote, place);
+        start(stream, remote, permit);
     }
 }
 
-/// Raises the limit of open files as far as this process may, as Go's programs do. The usual one is low for the sake
-/// of programs that wait with `select`.
+/// Raises the soft limit of open files to the hard limit, as Go programs do. The default is low only for the sake of
+/// programs that use `select`.
 pub fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -303,28 +302,28 @@ pub fn raise_file_limit() {
     }
 }
 
-/// Places for connections that all listeners share: whoever crowds one of them takes no file that the log needs.
+/// Connection permits that all listeners share, so that a flood of connections cannot use the files that the log needs.
 static SHARED: LazyLock<Arc<Semaphore>> =
     LazyLock::new(|| Arc::new(Semaphore::new(places() - places() / UPGRADED_SHARE)));
 
-/// One in this many places belongs to a listener alone, so that even many listeners leave most places to be shared.
+/// Each listener reserves 1/32 of the permits. Even with many listeners, most permits stay shared.
 const OWN_SHARE: usize = 32;
 
-/// One in this many is for connections that have left HTTP: their listener no longer counts them.
+/// 1/32 of the permits is for connections that were upgraded from HTTP, which their listener no longer counts.
 pub const UPGRADED_SHARE: usize = 32;
 
-/// More connections than any machine has room for, where there is no limit.
-const MOST_CONNECTIONS: usize = 1 << 24;
+/// The connection limit if open files are unlimited. It is more than any machine can handle.
+const MAX_CONNECTIONS: usize = 1 << 24;
 
-/// How many connections there may be: the limit of open files but for those needed otherwise.
+/// Returns the connection limit: the limit of open files, minus the reserved ones.
 pub fn places() -> usize {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let places = limit.saturating_sub(RESERVED_FILES).max(16);
-    usize::try_from(places).map_or(MOST_CONNECTIONS, |places| places.min(MOST_CONNECTIONS))
+    usize::try_from(places).map_or(MAX_CONNECTIONS, |places| places.min(MAX_CONNECTIONS))
 }
 
-/// Errors of one connection, or of a moment without free files, which say nothing about the listener.
-fn is_passing(error: &io::Error) -> bool {
+/// Returns true for errors of a single connection, or a temporary lack of file descriptors. The listener still works.
+fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::*;
     const TOO_MANY_FILES: [i32; 2] = [23, 24];
     matches!(
@@ -365,7 +364,7 @@ enum Acceptor {
     },
 }
 
-/// A socket's file goes with its listener, unless another one has taken its place.
+/// Removes the socket file on drop, unless another file has replaced it.
 struct SocketFile {
     path: PathBuf,
     id: (u64, u64),
@@ -386,7 +385,7 @@ impl Drop for SocketFile {
     }
 }
 
-/// The numbers of a file and of its file system.
+/// Returns the inode and device numbers.
 fn file_id(path: &Path) -> io::Result<(u64, u64)> {
     let found = fs::symlink_metadata(path)?;
     Ok((found.ino(), found.dev()))
@@ -407,7 +406,7 @@ impl Acceptor {
         match self {
             Acceptor::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
-                // Whoever came by the old protocol is known by it.
+                // Report an IPv4 client by its IPv4 address, not by the IPv4-mapped IPv6 address.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
                 let socket = Accepted::Tcp(stream.into_std()?);
                 Ok((socket, Remote::new(address.to_string())))
@@ -428,12 +427,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_unix_socket_is_not_taken_from_who_listens_at_it() {
+    fn unix_socket_in_use_is_replaced_only_with_reuse_port() {
         let path = std::env::temp_dir().join(format!("kv-listen-{}", std::process::id()));
         let url = Url::parse(&format!("unix://{}", path.display())).expect("an address");
-        // What is left of a process that was killed.
+        // A stale socket file, as a killed process leaves it.
         drop(UnixListener::bind(&path).expect("a socket"));
-        let first = Bound::bind(&url, false).expect("nobody is there");
+        let first = Bound::bind(&url, false).expect("the socket is unused");
         let refused = Bound::bind(&url, false).err().map(|it| it.to_string());
         let text = "bind: address already in use";
         assert_eq!(

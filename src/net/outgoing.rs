@@ -1,14 +1,14 @@
-//! What a connection has to say goes out in one piece.
+//! Coalesces the writes of a connection into few system calls.
 //!
-//! HTTP/2 writes every answer of some size by itself, and to write to a socket costs more than to make the
-//! answer: a server of many small reads would spend half its time there. So whatever a connection writes while
-//! it is polled is gathered, and sent when the poll is over or the packet is full.
+//! The HTTP/2 library writes each larger response separately, and a socket write costs more than building the response.
+//! A server with many small reads would spend half of its time writing. So everything that a connection writes during
+//! one poll is buffered, and sent when the poll ends or the packet is full.
 //!
-//! An answer to a ping that is all there is waits for company. grpc-go sends a ping with nearly every request,
-//! to measure the connection; answered at once, that is a write, and a client woken, between a request and its
-//! answer. After [`PATIENCE`] it goes alone.
+//! A lone PING acknowledgement is delayed until there is other data, for at most [`PONG_DELAY`]. grpc-go sends a PING
+//! with nearly every request, to estimate the bandwidth. An immediate acknowledgement would cost an extra write, and
+//! wake the client between its request and the response.
 //!
-//! A client that takes nothing for [`STUCK_PATIENCE`] is given up, with all that it has sent and that waits here.
+//! If a client reads nothing for [`WRITE_TIMEOUT`], its connection is closed, which frees its pending requests.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -30,22 +30,22 @@ use tokio::time::Sleep;
 
 use crate::util::packet::Packet;
 
-/// How long the answer to a ping may wait.
-const PATIENCE: Duration = Duration::from_millis(10);
+/// The longest delay of a PING acknowledgement.
+const PONG_DELAY: Duration = Duration::from_millis(10);
 
-/// How long a client may take nothing of what is sent. Through TLS, less than a packet may count as nothing.
-const STUCK_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a client may read nothing. With TLS, reading less than one packet may count as nothing.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A whole frame: 8 bytes, a ping, acknowledged, of the connection, and the 8 bytes.
+/// The size of a PING acknowledgement: the frame header `PONG` (length 8, type PING, flag ACK, stream 0) and 8 bytes.
 const PONG_BYTES: usize = 17;
 const PONG: [u8; 9] = [0, 0, 8, 6, 1, 0, 0, 0, 0];
 
 thread_local! {
-    /// The packet of whoever sent everything last. Only a client that does not read keeps one for longer.
+    /// A buffer that the connections of this thread reuse. A connection keeps it only while it has unsent data.
     static SPARE: Cell<Packet> = const { Cell::new(Packet::new()) };
 }
 
-/// A stream that gathers what is written to it. Its [`Sender`] sends it.
+/// A stream that buffers all writes. Its [`Sender`] sends them.
 pub struct Outgoing<IO>(Arc<Mutex<Gathered<IO>>>);
 
 /// Polls the connection that writes to an [`Outgoing`], and sends what it wrote.
@@ -54,10 +54,10 @@ pub struct Sender<IO>(Arc<Mutex<Gathered<IO>>>);
 struct Gathered<IO> {
     io: IO,
     packet: Packet,
-    /// Runs while the answer to a ping is kept.
-    patience: Pin<Box<Sleep>>,
-    is_keeping: bool,
-    /// Runs while the client takes nothing.
+    /// Runs while a PING acknowledgement is delayed.
+    pong_timer: Pin<Box<Sleep>>,
+    is_delaying_pong: bool,
+    /// Runs while the client reads nothing.
     stuck: Option<Pin<Box<Sleep>>>,
 }
 
@@ -65,22 +65,22 @@ pub fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
     let gathered = Arc::new(Mutex::new(Gathered {
         io,
         packet: Packet::new(),
-        patience: Box::pin(tokio::time::sleep(Duration::ZERO)),
-        is_keeping: false,
+        pong_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+        is_delaying_pong: false,
         stuck: None,
     }));
     (Outgoing(gathered.clone()), Sender(gathered))
 }
 
 impl<IO: AsyncWrite + Unpin> Sender<IO> {
-    /// Runs a connection to its end, or until what it says cannot be sent.
+    /// Runs a connection until it ends, or sending fails.
     pub async fn run<T>(&self, mut connection: Pin<&mut impl Future<Output = T>>) -> io::Result<T> {
         poll_fn(|cx| {
             let polled = connection.as_mut().poll(cx);
             let mut gathered = self.0.lock();
             match polled {
                 Poll::Ready(ended) => {
-                    // A connection that ends well has sent everything; one that fails leaves its last words.
+                    // After a clean end, everything is sent already. After an error, try once to send the rest.
                     let _ = gathered.poll_send(cx);
                     Poll::Ready(Ok(ended))
                 }
@@ -98,37 +98,37 @@ impl<IO: AsyncWrite + Unpin> Gathered<IO> {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let sent = self.packet.sent();
         if self.packet.poll_send(&mut self.io, cx)?.is_pending() {
-            let has_taken = self.packet.sent() > sent;
-            return self.poll_stuck(has_taken, cx);
+            let has_progress = self.packet.sent() > sent;
+            return self.poll_stuck(has_progress, cx);
         }
         self.stuck = None;
-        self.is_keeping = false;
+        self.is_delaying_pong = false;
         if self.packet.has_buffer() {
             SPARE.set(std::mem::take(&mut self.packet));
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Waits for a client that takes no more, and fails once it has taken nothing for too long.
-    fn poll_stuck(&mut self, has_taken: bool, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if has_taken {
+    /// Waits while the socket is full. Fails once the client has read nothing for [`WRITE_TIMEOUT`].
+    fn poll_stuck(&mut self, has_progress: bool, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if has_progress {
             self.stuck = None;
         }
-        let patience = || Box::pin(tokio::time::sleep(STUCK_PATIENCE));
-        let stuck = self.stuck.get_or_insert_with(patience);
+        let timer = || Box::pin(tokio::time::sleep(WRITE_TIMEOUT));
+        let stuck = self.stuck.get_or_insert_with(timer);
         ready!(stuck.as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Sends what there is, unless that is the answer to a ping and may wait.
+    /// Sends the buffered data, unless it is only a PING acknowledgement that may still wait.
     fn poll_finish(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let is_pong = |bytes: &[u8]| bytes.len() == PONG_BYTES && bytes.starts_with(&PONG);
         if self.packet.unsent().is_some_and(is_pong) {
-            if !self.is_keeping {
-                self.patience.as_mut().reset(Instant::now() + PATIENCE);
-                self.is_keeping = true;
+            if !self.is_delaying_pong {
+                self.pong_timer.as_mut().reset(Instant::now() + PONG_DELAY);
+                self.is_delaying_pong = true;
             }
-            ready!(self.patience.as_mut().poll(cx));
+            ready!(self.pong_timer.as_mut().poll(cx));
         }
         self.poll_send(cx)
     }
@@ -150,7 +150,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Outgoing<IO> {
         Poll::Ready(Ok(gathered.packet.push(bytes)))
     }
 
-    /// There is more to come until the poll is over.
+    /// Does nothing: [`Sender`] sends the data when the poll ends.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -184,7 +184,7 @@ mod tests {
     const ONE: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 1, 1, 1, 1, 1, 1, 1, 1];
     const TWO: [u8; PONG_BYTES] = [0, 0, 8, 6, 1, 0, 0, 0, 0, 2, 2, 2, 2, 2, 2, 2, 2];
 
-    /// What the other side has received when it looks once.
+    /// Returns what the peer receives with one read.
     async fn received(peer: &mut DuplexStream) -> Vec<u8> {
         let mut bytes = vec![0; 2 * FULL_BYTES];
         let read = peer.read(&mut bytes).await.expect("an open stream");
@@ -192,8 +192,8 @@ mod tests {
         bytes
     }
 
-    /// A connection that writes `parts`, in a poll each, and then waits for ever.
-    async fn speak(mut stream: Outgoing<DuplexStream>, parts: &[&[&[u8]]]) {
+    /// Writes each element of `parts` in a separate poll, and then waits forever.
+    async fn write_parts(mut stream: Outgoing<DuplexStream>, parts: &[&[&[u8]]]) {
         for polled in parts {
             for part in *polled {
                 stream.write_all(part).await.expect("an open stream");
@@ -204,11 +204,11 @@ mod tests {
         std::future::pending().await
     }
 
-    /// What arrives first of `parts`.
+    /// Returns the bytes of the first write to the socket.
     async fn first_of(parts: &[&[&[u8]]]) -> Vec<u8> {
         let (near, mut far) = tokio::io::duplex(4 * FULL_BYTES);
         let (stream, sender) = gather(near);
-        let connection = pin!(speak(stream, parts));
+        let connection = pin!(write_parts(stream, parts));
         tokio::select! {
             biased;
             _ = sender.run(connection) => unreachable!("it waits for ever"),
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lone_answer_goes_with_what_comes_next() {
+    async fn ping_ack_is_sent_with_the_next_write() {
         let others: [&[u8]; 3] = [b"headers and data", &TWO, &[7; 17]];
         for next in others {
             assert_eq!(
@@ -236,12 +236,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn patience_ends() {
+    async fn lone_ping_ack_is_sent_after_the_delay() {
         assert_eq!(first_of(&[&[&ONE]]).await, ONE);
     }
 
     #[tokio::test]
-    async fn much_arrives_whole_through_a_narrow_pipe() {
+    async fn large_write_arrives_intact_through_a_small_buffer() {
         let (near, mut far) = tokio::io::duplex(1000);
         let (mut stream, sender) = gather(near);
         let sent: Vec<u8> = (0..5 * FULL_BYTES + 7).map(|at| (at % 251) as u8).collect();
@@ -253,7 +253,7 @@ mod tests {
         let mut all = Vec::new();
         let (ended, read) = tokio::join!(sender.run(connection), far.read_to_end(&mut all));
         ended.expect("an open stream");
-        read.expect("all of it");
+        read.expect("a complete snapshot");
         assert!(all == expected, "{} bytes of {}", all.len(), expected.len());
     }
 
@@ -262,44 +262,42 @@ mod tests {
         let (near, far) = tokio::io::duplex(1000);
         let (stream, sender) = gather(near);
         drop(far);
-        let ended = sender
-            .run(pin!(speak(stream, &[&[b"nobody hears this"]])))
-            .await;
+        let ended = sender.run(pin!(write_parts(stream, &[&[b"lost"]]))).await;
         assert!(ended.is_err());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_takes_nothing_is_given_up() {
-        const MUCH: &[u8] = &[7; 5000];
+    async fn client_that_reads_nothing_is_disconnected() {
+        const LARGE: &[u8] = &[7; 5000];
         let (near, mut far) = tokio::io::duplex(1000);
         let (stream, sender) = gather(near);
         let start = Instant::now();
-        // One that takes something now and then is waited for.
+        // A slow client that keeps reading is not disconnected.
         let reading = async {
             for _ in 0..4 {
-                tokio::time::sleep(STUCK_PATIENCE / 2).await;
+                tokio::time::sleep(WRITE_TIMEOUT / 2).await;
                 let read = far.read_exact(&mut [0; 500]).await;
                 read.expect("an open stream");
             }
             std::future::pending::<()>().await
         };
-        let connection = pin!(speak(stream, &[&[MUCH]]));
+        let connection = pin!(write_parts(stream, &[&[LARGE]]));
         let ended = tokio::select! {
             ended = sender.run(connection) => ended,
             () = reading => unreachable!("it waits for ever"),
         };
-        let error = ended.expect_err("nobody takes the rest");
+        let error = ended.expect_err("the client has stopped reading");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!(start.elapsed() >= 3 * STUCK_PATIENCE);
+        assert!(start.elapsed() >= 3 * WRITE_TIMEOUT);
     }
 
     #[tokio::test]
-    async fn nothing_is_lost_at_the_end() {
+    async fn buffered_data_is_sent_when_the_connection_ends() {
         let (near, mut far) = tokio::io::duplex(1000);
         let (mut stream, sender) = gather(near);
         let connection = async move { stream.write_all(&ONE).await };
         let ended = sender.run(pin!(connection)).await.expect("an open stream");
-        ended.expect("room");
+        ended.expect("buffer space");
         assert_eq!(received(&mut far).await, ONE);
     }
 }

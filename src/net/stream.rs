@@ -1,4 +1,4 @@
-//! A connection, whatever it runs over.
+//! A connection over TCP, a Unix socket or TLS.
 
 use std::io;
 use std::io::IoSlice;
@@ -25,13 +25,13 @@ use super::tls;
 use super::tls::Summary;
 use super::url::Address;
 
-/// How long the other side may be silent until the system asks whether it is there.
+/// The idle time before a TCP keepalive probe, and the interval between probes.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(30);
 
-/// First bytes that tell what a connection speaks: HTTP/2 begins with `PRI`, as no method of HTTP/1 does.
+/// Bytes needed to detect the protocol: HTTP/2 begins with `PRI`, and no HTTP/1 method does.
 pub const FIRST_BYTES: usize = 3;
 
-/// A connection. Every read and write goes straight to the kind it is.
+/// An enum, so that reads and writes need no dynamic dispatch.
 pub enum Stream {
     Tcp(TcpStream),
     Unix(Rewound),
@@ -39,7 +39,7 @@ pub enum Stream {
 }
 
 impl Stream {
-    /// A connection of ours, or one that was accepted.
+    /// Wraps an outgoing or accepted socket, and enables `TCP_NODELAY` and keepalive.
     pub fn tcp(stream: TcpStream) -> io::Result<Stream> {
         stream.set_nodelay(true)?;
         let keepalive = TcpKeepalive::new()
@@ -53,7 +53,7 @@ impl Stream {
         Stream::Unix(Rewound::new(stream))
     }
 
-    /// Connects, from a certain address of this machine if one is given.
+    /// Connects to `address`, from the local address `from` if it is given.
     pub async fn connect(address: &Address, from: Option<IpAddr>) -> io::Result<Stream> {
         match address {
             Address::Tcp(host) => Stream::tcp(match from {
@@ -64,8 +64,8 @@ impl Stream {
         }
     }
 
-    /// Waits for bytes and looks at them; they are still to be read. Returns how many there are, up to all of `first`.
-    /// None means that the other side has nothing to say.
+    /// Waits for bytes, and copies them to `first` without consuming them. Returns their number, or 0 at the end of the
+    /// stream.
     pub async fn look(&mut self, first: &mut [u8; FIRST_BYTES]) -> io::Result<usize> {
         match self {
             Stream::Tcp(stream) => stream.peek(first).await,
@@ -79,7 +79,7 @@ impl Stream {
         }
     }
 
-    /// The certificate of the other side, if it has shown one.
+    /// Returns the peer's certificate, if it has presented one.
     pub fn certificate(&self) -> Option<Result<Summary, String>> {
         let Stream::Tls(stream) = self else {
             return None;
@@ -88,12 +88,12 @@ impl Stream {
         chain.first().map(Summary::of)
     }
 
-    /// Where the other side is, if it is on a network.
+    /// Returns the peer's IP address. `None` for a Unix socket.
     pub fn remote(&self) -> Option<IpAddr> {
         self.ends().map(|(remote, _)| remote.ip())
     }
 
-    /// The addresses of the other side and of this one.
+    /// Returns the remote and the local address.
     pub fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
         match self {
             Stream::Tcp(stream) => Some((stream.peer_addr().ok()?, stream.local_addr().ok()?)),
@@ -103,7 +103,7 @@ impl Stream {
     }
 }
 
-/// Of the addresses of a host, those of the same family can be reached.
+/// Tries the addresses of `host` that have the same IP version as `from`.
 async fn connect_from(from: IpAddr, host: &str) -> io::Result<TcpStream> {
     let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
     let addresses = tokio::net::lookup_host(host).await?;
@@ -179,10 +179,10 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// A unix socket whose first bytes have been read and are read again: the system has no look at them.
+/// A Unix socket that buffers its first bytes, because tokio's `UnixStream` has no `peek`.
 pub struct Rewound {
     first: [u8; FIRST_BYTES],
-    /// Which of them are there and not read yet.
+    /// `first[taken..seen]` is buffered, and not consumed yet.
     taken: usize,
     seen: usize,
     stream: UnixStream,
@@ -260,13 +260,13 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test]
-    async fn bytes_that_were_looked_at_are_read_again() {
+    async fn peeked_bytes_are_read_again() {
         let (near, mut far) = UnixStream::pair().expect("two sockets");
         let mut stream = Stream::unix(near);
         let mut first = [0; FIRST_BYTES];
-        far.write_all(b"PR").await.expect("room");
+        far.write_all(b"PR").await.expect("buffer space");
         assert_eq!(stream.look(&mut first).await.expect("bytes"), 2);
-        far.write_all(b"I * HTTP").await.expect("room");
+        far.write_all(b"I * HTTP").await.expect("buffer space");
         drop(far);
         assert_eq!(stream.look(&mut first).await.expect("bytes"), 3);
         assert_eq!(&first, b"PRI");

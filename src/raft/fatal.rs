@@ -49,13 +49,13 @@ mod tests {
 
     #[test]
     fn the_first_reason_is_the_one_reported() {
-        let heard = Arc::new(Mutex::new(Vec::new()));
+        let reported = Arc::new(Mutex::new(Vec::new()));
         let fatal = {
-            let heard = heard.clone();
-            Fatal::new(move |fault| heard.lock().push(fault.to_string()))
+            let reported = reported.clone();
+            Fatal::new(move |fault| reported.lock().push(fault.to_string()))
         };
         fatal.stop(&Fault::Refused("disk".into()));
         fatal.clone().stop(&Fault::Refused("panic".into()));
-        assert_eq!(*heard.lock(), ["disk"]);
+        assert_eq!(*reported.lock(), ["disk"]);
     }
 }

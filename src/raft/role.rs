@@ -44,7 +44,7 @@ pub struct Role {
     /// When this member last went from having a leader to having none.
     vacant: Mutex<Option<Uptime>>,
     /// The sender and the time of the last message from a leader.
-    heard: Mutex<Option<(u64, Uptime)>>,
+    last_contact: Mutex<Option<(u64, Uptime)>>,
     leadership: watch::Sender<Leadership>,
     route: watch::Sender<Route>,
 }
@@ -59,7 +59,7 @@ pub struct Report {
     /// Term of the last applied entry.
     pub applied_term: u64,
     /// This leader has had no quorum for an election timeout, or has not yet applied the entries from that time.
-    pub unheard: bool,
+    pub no_quorum: bool,
 }
 
 impl Report {
@@ -99,7 +99,7 @@ impl Role {
             established: AtomicBool::new(false),
             elected: Mutex::new(None),
             vacant: Mutex::new(None),
-            heard: Mutex::new(None),
+            last_contact: Mutex::new(None),
             leadership: watch::Sender::new(leadership),
             route: watch::Sender::new(Route::Nowhere),
         }
@@ -128,21 +128,21 @@ impl Role {
     }
 
     /// Records a message from another member that acts as the leader.
-    pub fn hear(&self, leader: u64, now: Uptime) {
-        *self.heard.lock() = Some((leader, now));
+    pub fn record_leader_contact(&self, leader: u64, now: Uptime) {
+        *self.last_contact.lock() = Some((leader, now));
     }
 
     /// Returns when the current leader last contacted this member. `None` if this member leads.
-    pub fn heard(&self) -> Option<Uptime> {
-        let heard = *self.heard.lock();
-        heard
+    pub fn last_contact(&self) -> Option<Uptime> {
+        let last_contact = *self.last_contact.lock();
+        last_contact
             .filter(|(id, _)| *id == self.leader())
             .map(|(_, at)| at)
     }
 
     /// Returns when any leader, current or former, last contacted this member.
-    pub fn heard_any(&self) -> Option<Uptime> {
-        self.heard.lock().map(|(_, at)| at)
+    pub fn last_contact_of_any_leader(&self) -> Option<Uptime> {
+        self.last_contact.lock().map(|(_, at)| at)
     }
 
     /// Returns since when there is no leader. `None` if there is one, or there never was one.
@@ -160,7 +160,7 @@ impl Role {
     }
 
     /// Records a report, without notifying subscribers yet.
-    pub fn note(&self, report: Report, now: Uptime) -> Transition {
+    pub fn record(&self, report: Report, now: Uptime) -> Transition {
         let known = self.leader.swap(report.leader, Ordering::AcqRel);
         let term = self.term.swap(report.term, Ordering::AcqRel);
         if report.leader != known || (report.leader != 0 && term != report.term) {
@@ -170,7 +170,7 @@ impl Role {
             *self.vacant.lock() = Some(now);
         }
         self.leads.store(report.leads, Ordering::Release);
-        let established = report.leads && report.applied_term == report.term && !report.unheard;
+        let established = report.leads && report.applied_term == report.term && !report.no_quorum;
         let was = self.established.load(Ordering::Acquire);
         match (was, established) {
             (true, true) if term != report.term => Transition::Promoted,
@@ -206,7 +206,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_leader_is_one_only_with_an_entry_of_its_term() {
+    fn leader_is_established_only_after_applying_an_entry_of_its_term() {
         let at = |seconds| Uptime(Duration::from_secs(seconds));
         let role = Role::new(7, 1);
         let watch = role.leadership();
@@ -215,7 +215,7 @@ mod tests {
             leader,
             leads,
             applied_term,
-            unheard: false,
+            no_quorum: false,
         };
         use Route::*;
         let here = |term| Here { term };
@@ -274,7 +274,7 @@ mod tests {
             ),
             (
                 Report {
-                    unheard: true,
+                    no_quorum: true,
                     ..report(7, 7, true, 7)
                 },
                 Transition::Demoted,
@@ -290,7 +290,7 @@ mod tests {
         ];
         for (second, (report, transition, (leader, term), route)) in steps.into_iter().enumerate() {
             assert_eq!(
-                role.note(report, at(second as u64)),
+                role.record(report, at(second as u64)),
                 transition,
                 "{report:?}"
             );

@@ -16,9 +16,9 @@ use super::placement;
 pub struct Runtime(TokioRuntime);
 
 /// The thread-local generator of `fastrand`.
-pub struct Chance;
+pub struct FastRand;
 
-impl TryRng for Chance {
+impl TryRng for FastRand {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -43,7 +43,7 @@ impl AsyncRuntime for Runtime {
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = Chance;
+    type ThreadLocalRng = FastRand;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -83,8 +83,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::is_panic(error)
     }
 
-    fn thread_rng() -> Chance {
-        Chance
+    fn thread_rng() -> FastRand {
+        FastRand
     }
 
     fn new(threads: usize) -> Runtime {

@@ -146,7 +146,7 @@ impl SoleVoter {
     }
 
     /// Records that the entry at `index` was applied on the fast path.
-    pub fn note_applied(&self, index: u64) {
+    pub fn mark_applied(&self, index: u64) {
         let before = self.applied_below.swap(index + 1, Ordering::Release);
         assert!(before <= index, "entry {index} applied twice");
     }
@@ -178,7 +178,7 @@ pub fn is_lone(entry: &Entry) -> bool {
 /// `IOFlushed::io_completed`, has already woken that task. So after the first yield, tokio polls it again right after
 /// the tasks that were ready. The second yield lasts until no other task on this thread is ready, and by then the
 /// response is sent.
-pub async fn let_answer_leave() {
+pub async fn yield_for_response() {
     tokio::task::yield_now().await;
     tokio::task::yield_now().await;
 }

@@ -1,15 +1,15 @@
 //! Tests of complete members in one process. They use real directories, and in-memory pipes to reach each other.
 
 mod cluster;
-mod exchange;
+mod data_dir;
 mod isolation;
 mod joining;
-mod leading;
-mod refused;
+mod leadership;
+mod replacement;
 mod restarts;
 mod restore;
+mod snapshots;
 mod space;
-mod unsure;
 mod watches;
 
 use std::collections::HashMap;
@@ -131,16 +131,16 @@ impl Drop for Scratch {
 }
 
 /// The fatal errors that a member has reported.
-type Reasons = Arc<Mutex<Vec<String>>>;
+type FatalErrors = Arc<Mutex<Vec<String>>>;
 
-fn environment() -> (Environment, Reasons) {
-    let reasons = Reasons::default();
-    let heard = reasons.clone();
+fn environment() -> (Environment, FatalErrors) {
+    let reasons = FatalErrors::default();
+    let reported = reasons.clone();
     let environment = Environment {
         clock: Arc::new(RealClock::new()),
         disk: Arc::new(RealDisk),
         connect: Arc::new(Alone),
-        fatal: Fatal::new(move |fault| heard.lock().push(fault.to_string())),
+        fatal: Fatal::new(move |fault| reported.lock().push(fault.to_string())),
         threads: None,
     };
     (environment, reasons)
@@ -149,7 +149,7 @@ fn environment() -> (Environment, Reasons) {
 async fn start(options: Options) -> Node {
     Node::start(options, environment().0)
         .await
-        .expect("a sound member")
+        .expect("the member starts")
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {
@@ -159,7 +159,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
         }
     };
     let met = tokio::time::timeout(Duration::from_secs(60), met).await;
-    assert!(met.is_ok(), "waited in vain: {what}");
+    assert!(met.is_ok(), "timed out waiting until: {what}");
 }
 
 fn put_request(key: &str, value: &str) -> PutRequest {
@@ -218,7 +218,7 @@ fn get(node: &Node, key: &str) -> String {
         ..Default::default()
     };
     let range = node.machine().store.range(&**node.tables(), &request);
-    let kvs = range.expect("a sound store").kvs;
+    let kvs = range.expect("the store is readable").kvs;
     kvs.first().map_or(String::new(), |kv| {
         String::from_utf8_lossy(&kv.value).into_owned()
     })
@@ -288,7 +288,7 @@ struct HeldEngine(Memory, Held);
 
 /// Waits until `held` is cleared. Returns false after 20 seconds: a member that blocks its only thread here would
 /// otherwise deadlock the test.
-fn is_let_go(held: &AtomicBool) -> bool {
+fn wait_for_release(held: &AtomicBool) -> bool {
     let start = Instant::now();
     while held.load(Ordering::SeqCst) && start.elapsed() < Duration::from_secs(20) {
         std::thread::sleep(Duration::from_millis(1));
@@ -300,9 +300,9 @@ impl HeldEngine {
     fn readable(&self) -> storage::Result<&Memory> {
         let waits = self.1.reads.load(Ordering::SeqCst);
         self.1.has_reader.fetch_or(waits, Ordering::SeqCst);
-        match is_let_go(&self.1.reads) {
+        match wait_for_release(&self.1.reads) {
             true => Ok(&self.0),
-            false => Err(Fault::Refused("nobody lets it be read".into())),
+            false => Err(Fault::Refused("reads were not released in time".into())),
         }
     }
 }
@@ -337,7 +337,7 @@ impl Engine for HeldEngine {
             flushes, is_stuck, ..
         } = &self.1;
         is_stuck.store(flushes.load(Ordering::SeqCst), Ordering::SeqCst);
-        is_let_go(flushes);
+        wait_for_release(flushes);
         self.0.flush()
     }
 
@@ -367,7 +367,7 @@ async fn slow_engine_blocks_writes_but_not_other_tasks() {
     // The puts start together, so the last one needs a long timeout: it waits for all others.
     options.timing.election = Duration::from_secs(10);
     let node = Node::start(options, environment).await;
-    let node = node.expect("a sound member");
+    let node = node.expect("the member starts");
     let value = "v".repeat(1 << 20);
     let puts = (0..80).map(|key| node.propose(put(&key.to_string(), &value), Caller::default()));
     let full = async {
@@ -375,7 +375,10 @@ async fn slow_engine_blocks_writes_but_not_other_tasks() {
         let start = Instant::now();
         tokio::time::sleep(Duration::from_millis(100)).await;
         held.store(false, Ordering::SeqCst);
-        assert!(start.elapsed() < Duration::from_secs(10), "nobody else ran");
+        assert!(
+            start.elapsed() < Duration::from_secs(10),
+            "the thread was blocked"
+        );
     };
     let (answers, ()) = tokio::join!(join_all(puts), full);
     assert!(answers.iter().all(Result::is_ok));
@@ -396,10 +399,10 @@ async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&Node)) {
     // This also lengthens the request timeout for the puts that fill the write buffer.
     options.timing.election = Duration::from_secs(2);
     let node = Node::start(options, environment).await;
-    let node = node.expect("a sound member");
+    let node = node.expect("the member starts");
     let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 600 });
     let granted = node.propose(grant, Caller::default()).await;
-    granted.expect("it leads");
+    granted.expect("the member leads");
     held.store(true, Ordering::SeqCst);
     let value = "v".repeat(1 << 20);
     let puts = (0..40).map(|key| node.propose(put(&key.to_string(), &value), Caller::default()));
@@ -426,7 +429,7 @@ async fn a_leader_that_is_behind_renews_many_leases() {
             for _ in 0..50 {
                 let epoch = Some(node.machine().auth.epoch());
                 let renewed = node.renew(LeaseId(7), epoch).await;
-                assert_eq!(renewed.expect("it leads"), 600);
+                assert_eq!(renewed.expect("the member leads"), 600);
             }
         };
         let renewed = tokio::time::timeout(Duration::from_secs(10), renewals).await;
@@ -446,16 +449,18 @@ async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
         let mut later = std::pin::pin!(node.propose(put("later", ""), Caller::default()));
         assert!((&mut later).now_or_never().is_none());
         // Unlike a watch, a lease renewal does not wait until everything is applied.
-        node.renew(LeaseId(7), None).await.expect("it leads");
+        node.renew(LeaseId(7), None)
+            .await
+            .expect("the member leads");
         let mut start = std::pin::pin!(node.watch_start(request));
         let longer_than_a_lease = node.timing().election * 3 / 4;
         let early = tokio::time::timeout(longer_than_a_lease, &mut start).await;
-        assert!(early.is_err(), "it has not applied everything");
+        assert!(early.is_err(), "entries are not applied yet");
         held.store(false, Ordering::SeqCst);
         let start = start.await;
         let last = node.history().last(|change| change.index <= committed);
         assert_eq!(start, last.expect("a change").revision);
-        later.await.expect("it leads");
+        later.await.expect("the member leads");
         assert!(start < node.machine().store.revision());
     })
     .await;
@@ -472,10 +477,10 @@ async fn lease_is_not_renewed_after_its_revocation() {
         let renewed = async {
             let renewed = node.renew(LeaseId(7), Some(epoch));
             held.store(false, Ordering::SeqCst);
-            let lives = renewed.await.expect("it leads") > 0;
+            let lives = renewed.await.expect("the member leads") > 0;
             assert_eq!(lives, node.machine().lessor.exists(LeaseId(7)));
         };
-        tokio::join!(revoked, renewed).0.expect("there was one");
+        tokio::join!(revoked, renewed).0.expect("it existed");
     })
     .await;
 }
@@ -507,7 +512,7 @@ async fn the_log_is_purged_behind_snapshots() {
     drop(node);
 
     let node = start(options).await;
-    node.read_index().await.expect("it leads by itself");
+    node.read_index().await.expect("a sole voter elects itself");
     assert_eq!(get(&node, "k"), "799");
     put_at(&node, "k", "more").await;
     node.shutdown().await;
@@ -523,19 +528,22 @@ fn restart_purges_no_entries_that_the_engine_has_not_flushed() {
         for number in 0..50 {
             put_at(&node, "k", &number.to_string()).await;
         }
-        assert!(node.tables().flushed() < 10, "the log alone has it");
+        assert!(
+            node.tables().flushed() < 10,
+            "the writes are only in the log"
+        );
     });
     until_crash(async {
         let node = start(options.clone()).await;
         let purged = || node.log_bounds().1.unwrap_or(0);
         let asked = node.raft().trigger().purge_log(u64::MAX).await;
-        asked.expect("it runs");
+        asked.expect("openraft is running");
         until("purged", || purged() > 20).await;
         assert!(purged() <= node.tables().flushed());
     });
     until_crash(async {
         let node = start(options).await;
-        node.read_index().await.expect("it leads by itself");
+        node.read_index().await.expect("a sole voter elects itself");
         assert_eq!(get(&node, "k"), "49");
     });
 }
@@ -544,7 +552,7 @@ fn restart_purges_no_entries_that_the_engine_has_not_flushed() {
 async fn linearizable_read_on_a_sole_voter_waits_for_committed_entries() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
-    node.read_index().await.expect("it leads by itself");
+    node.read_index().await.expect("a sole voter elects itself");
     // This happens just after another voter was removed: it may have acknowledged writes that are not applied here yet.
     let next = entry::log_id(node.term(), node.status().applied + 1);
     let mut log = LogStore {
@@ -564,7 +572,7 @@ async fn linearizable_read_on_a_sole_voter_waits_for_committed_entries() {
 async fn sole_voter_replies_before_openraft_continues() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
-    node.read_index().await.expect("it leads by itself");
+    node.read_index().await.expect("a sole voter elects itself");
     let mut quick = 0;
     for _ in 0..50 {
         put_at(&node, "k", "v").await;
@@ -574,7 +582,7 @@ async fn sole_voter_replies_before_openraft_continues() {
         quick += u32::from(known < node.status().applied);
     }
     // Not every write is fast: after a few slow syncs, the log's thread writes instead of the caller.
-    assert!(quick > 0, "each answer waited for openraft");
+    assert!(quick > 0, "no write took the fast path");
     node.shutdown().await;
 }
 
@@ -640,7 +648,7 @@ async fn linearizable_reads_wait_until_the_leader_has_applied_its_own_entry() {
         })
         .collect();
     for read in reads {
-        read.await.expect("no panic").expect("a lone voter leads");
+        read.await.expect("no panic").expect("a sole voter leads");
     }
     assert!(node.is_leader() && node.has_leader());
     assert!(
@@ -657,7 +665,7 @@ async fn an_entry_that_cannot_be_applied_is_fatal() {
     let scratch = Scratch::new();
     let (environment, reasons) = environment();
     let options = scratch.options(Kind::Memory);
-    let node = Node::start(options, environment).await.expect("sound");
+    let node = Node::start(options, environment).await.expect("no fault");
     put_at(&node, "k", "v").await;
     let (waiter, answer) = oneshot::channel();
     let proposal = kvpb::Proposal::default();
@@ -682,7 +690,10 @@ async fn large_proposal_holds_capacity_until_it_is_dequeued_and_answered() {
         let given_up = node.propose(command, Caller::default());
         assert!(given_up.now_or_never().is_none());
         assert!(node.has_long_proposals());
-        until("its turn", || !node.has_long_proposals()).await;
+        until("the large proposals are applied", || {
+            !node.has_long_proposals()
+        })
+        .await;
     }
 
     let mut waiting = Box::pin(node.propose(put("k", &long), Caller::default()));
@@ -786,13 +797,13 @@ async fn raft_stopping_is_fatal_except_during_shutdown() {
     let options = scratch.options(Kind::Memory);
     let node = Node::start(options.clone(), environment.clone())
         .await
-        .expect("sound");
+        .expect("no fault");
     put_at(&node, "k", "v").await;
     node.shutdown().await;
     assert!(reasons.lock().is_empty(), "{reasons:?}");
     drop(node);
 
-    let node = Node::start(options, environment).await.expect("sound");
+    let node = Node::start(options, environment).await.expect("no fault");
     node.raft().shutdown().await.expect("no panic");
     until("fatal", || !reasons.lock().is_empty()).await;
     assert!(
@@ -816,7 +827,7 @@ async fn a_member_over_its_quota_raises_the_alarm_before_it_answers() {
     assert_eq!(
         get(&node, "k"),
         "v",
-        "the one who found out still got through"
+        "the write that exceeded the quota was applied"
     );
     let refused = node.propose(put("k", "w"), Caller::default()).await;
     assert!(
@@ -829,7 +840,7 @@ async fn a_member_over_its_quota_raises_the_alarm_before_it_answers() {
 
 fn refusal(result: Result<Node, Fault>) -> String {
     match result {
-        Ok(_) => panic!("it started"),
+        Ok(_) => panic!("the start should have failed"),
         Err(fault) => fault.to_string(),
     }
 }
@@ -853,12 +864,12 @@ fn pipe(way: Duration) -> (DuplexStream, DuplexStream) {
     }
     let (end, beyond) = tokio::io::duplex(1 << 16);
     let ((from, back), (home, to)) = (tokio::io::split(far), tokio::io::split(end));
-    tokio::spawn(carry(from, to, way));
-    tokio::spawn(carry(home, back, way));
+    tokio::spawn(relay(from, to, way));
+    tokio::spawn(relay(home, back, way));
     (near, beyond)
 }
 
-async fn carry(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, way: Duration) {
+async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, way: Duration) {
     let mut bytes = vec![0; 1 << 16];
     while let Ok(count @ 1..) = from.read(&mut bytes).await {
         tokio::time::sleep(way).await;
@@ -931,7 +942,7 @@ impl Net {
         environment.disk = disk;
         environment.connect = Arc::new(self.clone());
         environment.threads = Some(real_threads());
-        let node = Node::start(options, environment).await.expect("sound");
+        let node = Node::start(options, environment).await.expect("no fault");
         let id = node.identity().member_id;
         self.0.lock().insert(id, node.clone());
         node
@@ -981,7 +992,7 @@ fn founder(scratch: &Scratch, number: usize, members: usize) -> Options {
 }
 
 /// Sets a long election timeout, so that a short pause of the process does not change the leader.
-fn steady(options: &mut Options) {
+fn long_election_timeout(options: &mut Options) {
     options.timing.election = Duration::from_secs(2);
 }
 
@@ -1000,7 +1011,7 @@ async fn until_equal(nodes: &[Node]) {
             .windows(2)
             .all(|pair| applied(&pair[0]) == applied(&pair[1]))
     };
-    until("all have applied the same", is_equal).await;
+    until("all members have applied the same entries", is_equal).await;
     let hashes: Vec<u64> = nodes.iter().map(|it| it.machine().state_hash()).collect();
     assert!(
         hashes.windows(2).all(|pair| pair[0] == pair[1]),
@@ -1016,7 +1027,7 @@ async fn other_tasks_run_while_values_are_loaded() {
     let held = Held::default();
     environment.disk = Arc::new(held.clone());
     let node = Node::start(scratch.options(Kind::Memory), environment).await;
-    let node = node.expect("a sound member");
+    let node = node.expect("the member starts");
     let hold = async || {
         let tables = node.tables().clone();
         let flushed = tokio::task::spawn_blocking(move || tables.flush()).await;
@@ -1044,7 +1055,7 @@ async fn other_tasks_run_while_values_are_loaded() {
     let Ok(Reply::Put(reply)) = reply else {
         panic!("{reply:?}");
     };
-    assert_eq!(reply.prev_kv.expect("there was one").value, "old");
+    assert_eq!(reply.prev_kv.expect("it existed").value, "old");
 
     // Applying the transaction needs the value. It is not preloaded, like in an entry proposed by another member.
     hold().await;
@@ -1083,7 +1094,7 @@ async fn a_canceled_transaction_keeps_its_permit_until_it_is_applied() {
     drop(canceled);
     assert_eq!(permits(), all - 1);
     until("it is applied", || live_keys(&node) == 1).await;
-    until("the permit is back", || permits() == all).await;
+    until("the permit is released", || permits() == all).await;
     node.shutdown().await;
 }
 
@@ -1101,7 +1112,10 @@ async fn a_canceled_read_keeps_its_permit_while_values_are_loaded() {
     drop(permit);
     assert_eq!(permits.available_permits(), 0);
     drop(end);
-    until("the permit is back", || permits.available_permits() == 1).await;
+    until("the permit is released", || {
+        permits.available_permits() == 1
+    })
+    .await;
     node.shutdown().await;
 }
 
@@ -1131,7 +1145,7 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
     let refused = update("new", 100).await.expect_err("there is no capacity");
     assert!(refused.to_string().contains("too large to return"));
     assert_eq!(get(&node, "k"), "new");
-    assert!(update("newer", 1).await.is_ok(), "it needs little");
+    assert!(update("newer", 1).await.is_ok(), "a small value fits");
     drop(others);
     assert!(update("newest", 100).await.is_ok());
     node.shutdown().await;

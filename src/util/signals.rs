@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM, and ending by them as a process without handlers would.
+//! Receives SIGINT and SIGTERM, and exits by the same signal, as a process without handlers would.
 
 use std::io;
 use std::process::ExitCode;
@@ -7,7 +7,7 @@ use tokio::signal::unix::Signal;
 use tokio::signal::unix::SignalKind;
 use tokio::signal::unix::signal;
 
-/// What asks the server to end.
+/// The reason for a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
     Interrupted,
@@ -17,7 +17,7 @@ pub enum Ending {
 }
 
 impl Ending {
-    /// As Go names it.
+    /// Returns Go's name for the signal.
     pub fn name(self) -> &'static str {
         match self {
             Ending::Interrupted => "interrupt",
@@ -34,8 +34,8 @@ impl Ending {
         }
     }
 
-    /// Ends the process by this very signal, so that whoever started it sees why it ended. As the first
-    /// process of a container it cannot; then it just exits.
+    /// Raises the signal again, so that the parent process sees the cause of the exit. PID 1 of a container cannot be
+    /// killed that way, and exits with status 0.
     pub fn end_process(self) -> ExitCode {
         if let Some(number) = self.number().filter(|_| std::process::id() != 1) {
             // Does not return unless the signal cannot end this process.
@@ -45,7 +45,7 @@ impl Ending {
     }
 }
 
-/// The signals from now on.
+/// Receives the signals that arrive after its creation.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,

@@ -1,8 +1,8 @@
-//! Tasks without copies of their code.
+//! Spawns boxed tasks, to keep the binary small.
 //!
-//! tokio makes the code of a task once for each of its schedulers, of which a server uses one, and moves
-//! the task about while it starts it. Behind a pointer it is made once, and stays where it is: a third of
-//! the program was copies, and most of it is in memory while a server runs.
+//! tokio instantiates the code of a task once for each of its schedulers, and moves the future several times while
+//! spawning it. A boxed future is compiled once and is not moved. Without boxing, these copies were a third of the
+//! binary, most of which is in memory while a server runs.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,23 +12,22 @@ use tokio::task::JoinHandle;
 
 pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// A task behind a pointer.
 pub fn boxed<T>(task: impl Future<Output = T> + Send + 'static) -> Boxed<T> {
     Box::pin(task)
 }
 
-/// Runs `task` to its end on this thread.
+/// Runs `task` to completion on this thread.
 pub fn run<T>(runtime: &Runtime, task: impl Future<Output = T>) -> T {
     let task: Pin<Box<dyn Future<Output = T> + '_>> = Box::pin(task);
     runtime.block_on(task)
 }
 
-/// Starts a task of its own.
+/// Like `tokio::spawn`, but boxes the task.
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(boxed(task))
 }
 
-/// Starts what hyper wants to run beside a connection: each request.
+/// The executor on which hyper spawns a task for each request.
 #[derive(Clone, Copy)]
 pub struct Executor;
 

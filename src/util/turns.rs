@@ -1,8 +1,8 @@
-//! Threads, or turns.
+//! Runs blocking work on other threads or, in a simulation, on the current one.
 //!
-//! What would hold a runtime up is done by threads of its own. A simulation runs whole clusters on one thread
-//! and must repeat itself exactly: there, the same work takes turns with everything else. Which of the two
-//! holds is a matter of the thread that a member is started on; see [`Turns::set`].
+//! Work that would block a runtime normally runs on separate threads. A simulation runs whole clusters on one thread,
+//! and must be deterministic. There, [`Turns`] schedules the same work between the other tasks. The thread on which a
+//! member starts determines the mode: see [`Turns::set`].
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinError;
 
-/// Whoever would have to wait less than this may as well do the work: a wake-up takes a good part of it.
+/// Below this delay, the caller does the work itself, because waking a thread would take a large part of that time.
 const SHORT_DELAY: Duration = Duration::from_millis(1);
 
 type Work = Box<dyn FnOnce() + Send>;
@@ -25,12 +25,12 @@ thread_local! {
     static TURNS: RefCell<Option<Turns>> = const { RefCell::new(None) };
 }
 
-/// The work of one member that waits for its turn. Clones are the same.
+/// Schedules the background work of one simulated member. Clones share the queue.
 #[derive(Clone)]
 pub struct Turns(Arc<Inner>);
 
 struct Inner {
-    /// What has not had its turn yet; free again before any of it is done.
+    /// The work that has not run yet. The lock is released before any work runs.
     waiting: Mutex<Waiting>,
     delay: Box<dyn Fn() -> Duration + Send + Sync>,
 }
@@ -42,7 +42,7 @@ struct Waiting {
 }
 
 impl Turns {
-    /// `delay` says how long each piece of work lets wait for it.
+    /// `delay` returns the simulated delay before each piece of work.
     pub fn new(delay: impl Fn() -> Duration + Send + Sync + 'static) -> Turns {
         Turns(Arc::new(Inner {
             waiting: Mutex::default(),
@@ -50,7 +50,7 @@ impl Turns {
         }))
     }
 
-    /// What is started on this thread from now on takes turns; with `None`, it has threads.
+    /// Sets the scheduler for everything that this thread starts from now on. With `None`, real threads are used.
     pub fn set(turns: Option<Turns>) {
         TURNS.set(turns);
     }
@@ -59,10 +59,10 @@ impl Turns {
         TURNS.with_borrow(Clone::clone)
     }
 
-    /// Does `work` in a turn of its own, not before `after` has passed.
+    /// Schedules `work` to run after `after` plus the simulated delay.
     pub fn take(&self, after: Duration, work: impl FnOnce() + Send + 'static) {
         let Ok(runtime) = Handle::try_current() else {
-            // The member has ended, and everything of it.
+            // The runtime of the member has shut down.
             return;
         };
         let number = {
@@ -79,13 +79,13 @@ impl Turns {
         });
     }
 
-    /// Says whether a piece of work would be done so soon that its caller might as well do it.
+    /// Returns true if the simulated delay is so short that the caller should do the work itself.
     pub fn is_quick(&self) -> bool {
         (self.0.delay)() < SHORT_DELAY
     }
 
-    /// Whoever would wait for another thread lets the next piece of work come before its time instead. False
-    /// if there is none.
+    /// Runs the oldest piece of work now, for a caller that would otherwise wait for a thread. Returns false if there
+    /// is none.
     pub fn give(&self) -> bool {
         self.run(|_| true)
     }
@@ -103,14 +103,14 @@ impl Turns {
         found
     }
 
-    /// Drops what waits: the member is no more.
+    /// Drops all queued work, when the member has stopped.
     pub fn clear(&self) {
         let dropped = std::mem::take(&mut self.0.waiting.lock().work);
         drop(dropped);
     }
 }
 
-fn aside<T: Send + 'static>(
+fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> + Send {
     match Turns::current() {
@@ -122,13 +122,13 @@ fn aside<T: Send + 'static>(
     }
 }
 
-/// A permit that belongs to work. The work keeps it until its end, also if the client cancels the call.
+/// A permit that the work holds until it ends, even if the client cancels the call.
 pub type Permit = Option<Arc<OwnedSemaphorePermit>>;
 
-/// Does what may block where it holds nobody up, as `tokio::task::spawn_blocking` does. Should the runtime end before the
-/// work is done, nobody is left to hear of it; a panic goes on where the work was wanted.
+/// Runs `work` on a blocking thread, like `tokio::task::spawn_blocking`. A panic is resumed in the caller. If the
+/// runtime shuts down before the work runs, the future never completes.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match aside(work).await {
+    match spawn_blocking(work).await {
         Ok(done) => done,
         Err(lost) => match lost.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
@@ -137,7 +137,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     }
 }
 
-/// The same for work that is not always long. What is short is done at once: to hand it over would take longer.
+/// Like [`blocking`], but runs short work inline, because switching threads would take longer than the work.
 pub async fn blocking_if<T: Send + 'static>(
     is_long: bool,
     work: impl FnOnce() -> T + Send + 'static,
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_waits_for_its_turn_unless_somebody_needs_it() {
+    async fn work_runs_after_its_delay_or_on_demand() {
         let turns = Turns::new(|| Duration::ZERO);
         let done = Arc::new(Mutex::new(Vec::new()));
         turns.take(Duration::from_secs(3600), noted(&done, 1));
@@ -174,12 +174,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_may_block_runs_on_the_thread_that_takes_turns() {
+    async fn blocking_work_stays_on_the_thread_of_a_simulation() {
         let here = std::thread::current().id();
-        let ran = aside(|| std::thread::current().id()).await.expect("done");
+        let ran = spawn_blocking(|| std::thread::current().id())
+            .await
+            .expect("done");
         assert_ne!(ran, here);
         Turns::set(Some(Turns::new(|| Duration::ZERO)));
-        let ran = aside(|| std::thread::current().id()).await.expect("done");
+        let ran = spawn_blocking(|| std::thread::current().id())
+            .await
+            .expect("done");
         Turns::set(None);
         assert_eq!(ran, here);
     }

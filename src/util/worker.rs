@@ -1,8 +1,8 @@
-//! Work that has a thread beside the runtime, which it would hold up.
+//! A background thread for work that would block the runtime.
 //!
-//! A simulation runs whole clusters on one thread and has to repeat itself exactly. There is no such thread there: the
-//! work takes turns with everything else, and whoever would wait for it does it. So whoever gives a [`Worker`] something
-//! to do says how it is done in turns as well, and never has to know which of the two holds.
+//! A simulation runs whole clusters on one thread, and must be deterministic. There, a [`Worker`] has no thread: its
+//! work is scheduled through [`Turns`], and a caller that would wait for the work does it itself. Callers supply the
+//! code for both modes, and need not know which one is active.
 
 use std::io;
 use std::thread;
@@ -15,14 +15,14 @@ use parking_lot::MutexGuard;
 use super::turns::Turns;
 
 pub struct Worker {
-    /// Taken by whoever is the first to wait for its end.
+    /// Taken by the first caller of [`Worker::finish`].
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// Set if there is to be no thread.
+    /// Set in a simulation, which has no thread.
     turns: Option<Turns>,
 }
 
 impl Worker {
-    /// One that has not started yet. Whether it is a thread depends on the thread that this is called on.
+    /// Creates a worker that is not started yet. It gets no thread if the calling thread has [`Turns`].
     pub fn new() -> Worker {
         Worker {
             thread: Mutex::default(),
@@ -30,7 +30,7 @@ impl Worker {
         }
     }
 
-    /// Starts the thread, if there is to be one. `work` does all there is to do until it is told to end.
+    /// Starts the thread, except in a simulation. `work` is its main loop.
     pub fn start(&self, name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
         if self.turns.is_none() {
             let thread = thread::Builder::new().name(name.into());
@@ -39,17 +39,17 @@ impl Worker {
         Ok(())
     }
 
-    /// The turns that are taken in place of a thread.
+    /// Returns the scheduler that replaces the thread in a simulation.
     pub fn turns(&self) -> Option<&Turns> {
         self.turns.as_ref()
     }
 
-    /// Says whether there would be so little to wait for that the caller might as well do the work.
+    /// Returns true if the caller should do the work itself. Always true outside a simulation; see [`Turns::is_quick`].
     pub fn is_quick(&self) -> bool {
         self.turns.as_ref().is_none_or(Turns::is_quick)
     }
 
-    /// Wakes the thread, which looks for itself what there is to do; or has `take` ask for a turn.
+    /// Wakes the thread. In a simulation, calls `take` instead, which schedules the work.
     pub fn call(&self, wake: &Condvar, take: impl FnOnce(&Turns)) {
         match &self.turns {
             None => {
@@ -59,20 +59,20 @@ impl Worker {
         }
     }
 
-    /// Waits until the thread has `told` of something new; or does some of the work.
+    /// Waits until the thread signals `progress`. In a simulation, calls `work` instead.
     pub fn wait<T>(
         &self,
         guard: &mut MutexGuard<'_, T>,
-        told: &Condvar,
+        progress: &Condvar,
         work: impl FnOnce(&mut MutexGuard<'_, T>),
     ) {
         match self.turns {
-            None => told.wait(guard),
+            None => progress.wait(guard),
             Some(_) => work(guard),
         }
     }
 
-    /// Waits until the thread has done the rest and ended; or does the `rest`. Fails if the thread has panicked.
+    /// Waits until the thread has ended, and fails if it has panicked. In a simulation, calls `rest` instead.
     pub fn finish(&self, rest: impl FnOnce()) -> thread::Result<()> {
         if self.turns.is_some() {
             rest();
@@ -95,11 +95,11 @@ mod tests {
 
     use super::*;
 
-    /// Counts what it was asked to, in the background.
+    /// Counts in the background.
     #[derive(Default)]
     struct Counter {
         worker: Worker,
-        /// How much was asked for, and how much of it the thread has counted.
+        /// The requested count, and the count that the worker has reached.
         state: Mutex<(u32, u32)>,
         more: Condvar,
         done: Condvar,
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_waited_for_is_done_with_a_thread_and_without() {
+    async fn awaited_work_completes_with_and_without_a_thread() {
         for turns in [None, Some(Turns::new(|| Duration::ZERO))] {
             Turns::set(turns);
             let counter = Arc::new(Counter::default());

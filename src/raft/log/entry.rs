@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn records_survive_encoding_and_decoding() {
         let payloads = [
             Payload::default(),
             Payload::normal(Batch::new(vec![put(7, "a"), put(8, "b")])),
@@ -538,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn slots_are_taken_once() {
+    fn waiters_are_taken_once() {
         let (waiter, _answer) = oneshot::channel();
         let batch = Batch::with_waiters(vec![put(1, "a")], vec![Some(waiter)]);
         let shared = batch.clone();

@@ -4,8 +4,8 @@
 //! entries take `tail_bytes` of memory at most. Entries still to be applied may take eight times that. One whose client
 //! waits here for the answer stays until it is applied. A member without others keeps only a few applied entries.
 //!
-//! Entries are readable before `append` returns; the callback runs once they are durable. Votes are durable on return; the
-//! commit mark, truncations and purges are only queued.
+//! Entries are readable before `append` returns; the callback runs once they are durable. Votes are durable on return;
+//! the commit mark, truncations and purges are only queued.
 
 pub mod entry;
 pub mod retention;
@@ -219,8 +219,8 @@ impl Log {
         }
     }
 
-    /// Queues the first records of a cluster of one, before openraft has seen the log: the membership, and a vote for this
-    /// member in term 1. They become durable before anything that openraft writes.
+    /// Queues the first records of a cluster of one, before openraft has seen the log: the membership, and a vote for
+    /// this member in term 1. They become durable before anything that openraft writes.
     pub fn found(&self, peer: Peer) -> Result<(), Fault> {
         let entry = sole_member(entry::log_id(0, 0), self.member_id, peer)?;
         self.write([entry], Box::new(|_| {}));
@@ -295,12 +295,12 @@ impl Log {
             .tail
             .back()
             .filter(|(it, _)| sole_voter::is_lone(it))?;
-        self.note_committed(newest.log_id.index());
+        self.raise_committed(newest.log_id.index());
         Some(newest.clone())
     }
 
     /// Raises [`Log::committed`]. The leader calls this before any other member or client can learn of the commit.
-    pub fn note_committed(&self, index: u64) {
+    pub fn raise_committed(&self, index: u64) {
         self.committed.fetch_max(index, Ordering::AcqRel);
     }
 
@@ -311,7 +311,7 @@ impl Log {
         while let Some((oldest, _)) = state.tail.front()
             && durable > 0
             && oldest.log_id.index() <= durable
-            && state.bytes > self.most_bytes_with(oldest)
+            && state.bytes > self.memory_limit_for(oldest)
         {
             let (_, size) = state.tail.pop_front().expect("it has a front");
             state.bytes -= size;
@@ -319,7 +319,7 @@ impl Log {
     }
 
     /// Returns the memory limit in bytes above which `oldest` is evicted.
-    fn most_bytes_with(&self, oldest: &Entry) -> usize {
+    fn memory_limit_for(&self, oldest: &Entry) -> usize {
         let (index, unapplied) = (
             oldest.log_id.index(),
             self.unapplied.load(Ordering::Acquire),
@@ -342,7 +342,7 @@ impl Log {
         // A lookup finds nothing if the entries are evicted after `clip`. The next attempt reads them from disk.
         for _ in 0..LOOKUP_ATTEMPTS {
             let (range, tail_start) = self.clip(range.clone());
-            let found = self.look(range.clone(), tail_start, max_bytes)?;
+            let found = self.lookup(range.clone(), tail_start, max_bytes)?;
             if !found.is_empty() || range.is_empty() {
                 return Ok(found);
             }
@@ -351,7 +351,12 @@ impl Log {
         Err(io::Error::other(text))
     }
 
-    fn look(&self, range: Range<u64>, tail_start: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
+    fn lookup(
+        &self,
+        range: Range<u64>,
+        tail_start: u64,
+        max_bytes: usize,
+    ) -> io::Result<Vec<Entry>> {
         let mut found = Vec::new();
         let mut next = range.start;
         let mut bytes = 0;
@@ -469,9 +474,9 @@ fn sole_member(at: LogId, id: u64, peer: Peer) -> Result<Entry, Fault> {
     Ok(Entry::new(at, payload))
 }
 
-async fn until_durable(told: oneshot::Receiver<Result<(), Arc<Fault>>>) -> io::Result<()> {
-    let told = told.await;
-    let written = told.map_err(|_| io::Error::other("the write-ahead log is closed"))?;
+async fn until_durable(result: oneshot::Receiver<Result<(), Arc<Fault>>>) -> io::Result<()> {
+    let result = result.await;
+    let written = result.map_err(|_| io::Error::other("the write-ahead log is closed"))?;
     written.map_err(|fault| io::Error::other(fault.to_string()))
 }
 

@@ -19,14 +19,14 @@ use super::entry::Types;
 use crate::util::clock::Uptime;
 
 /// How long purging waits for a follower that makes no progress.
-const STANDSTILL_PATIENCE: Duration = Duration::from_secs(30);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct Retention {
     /// The log may keep this many bytes even if the data is smaller.
-    least: u64,
+    min_bytes: u64,
     /// Bytes of log that are kept at most, so that the log does not fill its disk.
-    most: u64,
+    max_bytes: u64,
     /// Entries up to this index are purged even if a follower still needs them.
     given_up: AtomicU64,
     /// The members that were sent a snapshot and have not yet caught up.
@@ -36,36 +36,36 @@ pub struct Retention {
 #[derive(Default)]
 struct Receiver {
     /// Snapshot transfers in progress.
-    under_way: usize,
+    transfers: usize,
     /// Snapshot bytes that the follower has received, in the best attempt since its log last grew.
     taken: u64,
     /// How long the follower may make no progress.
-    patience: Duration,
+    timeout: Duration,
     /// The highest match index and `taken` seen so far. `since` is when they last grew.
     seen: Option<(u64, u64)>,
     since: Uptime,
 }
 
 impl Retention {
-    pub fn new(least: u64, most: u64) -> Retention {
+    pub fn new(min_bytes: u64, max_bytes: u64) -> Retention {
         Retention {
-            least,
-            most,
+            min_bytes,
+            max_bytes,
             ..Retention::default()
         }
     }
 
     /// Returns the size limit of the log in bytes, if the tables have `data` bytes.
-    pub fn most(&self, data: u64) -> u64 {
-        data.max(self.least).min(self.most)
+    pub fn max_bytes(&self, data: u64) -> u64 {
+        data.max(self.min_bytes).min(self.max_bytes)
     }
 
     /// Records a snapshot transfer to a member, until the guard is dropped.
     pub fn sending(&self, to: u64) -> Sending<'_> {
         let mut receivers = self.receivers.lock();
         let receiver = receivers.entry(to).or_default();
-        receiver.under_way += 1;
-        receiver.patience = STANDSTILL_PATIENCE;
+        receiver.transfers += 1;
+        receiver.timeout = PROGRESS_TIMEOUT;
         Sending {
             retention: self,
             to,
@@ -78,8 +78,8 @@ impl Retention {
         // Keep the record of a follower without progress. Otherwise its next attempt would count as its first.
         self.receivers.lock().retain(|id, receiver| {
             let matched = matched(*id);
-            let waits = receiver.under_way > 0 || matched < upto;
-            held |= receiver.gets_on(matched, now) && waits;
+            let waits = receiver.transfers > 0 || matched < upto;
+            held |= receiver.makes_progress(matched, now) && waits;
             waits
         });
         held
@@ -97,7 +97,7 @@ impl Retention {
 }
 
 impl Receiver {
-    fn gets_on(&mut self, matched: u64, now: Uptime) -> bool {
+    fn makes_progress(&mut self, matched: u64, now: Uptime) -> bool {
         if self.seen.is_some_and(|(before, _)| before < matched) {
             self.taken = 0;
         }
@@ -105,7 +105,7 @@ impl Receiver {
         if self.seen < seen {
             (self.seen, self.since) = (seen, now);
         }
-        now.saturating_sub(self.since) < self.patience
+        now.saturating_sub(self.since) < self.timeout
     }
 }
 
@@ -123,7 +123,7 @@ impl Sending<'_> {
 
     /// Records that the transfer is complete. The installation may take as long as the transfer did.
     pub fn arrived(&self, took: Duration) {
-        self.change(|receiver| receiver.patience = took.max(STANDSTILL_PATIENCE));
+        self.change(|receiver| receiver.timeout = took.max(PROGRESS_TIMEOUT));
     }
 
     fn change(&self, change: impl FnOnce(&mut Receiver)) {
@@ -131,14 +131,14 @@ impl Sending<'_> {
         change(
             receivers
                 .get_mut(&self.to)
-                .expect("kept while one is under way"),
+                .expect("a receiver is kept during its transfer"),
         );
     }
 }
 
 impl Drop for Sending<'_> {
     fn drop(&mut self) {
-        self.change(|receiver| receiver.under_way -= 1);
+        self.change(|receiver| receiver.transfers -= 1);
     }
 }
 
@@ -157,25 +157,31 @@ mod tests {
     }
 
     #[test]
-    fn entries_stay_until_the_receiver_has_them_or_stands_still() {
+    fn entries_are_kept_until_the_follower_has_them_or_stalls() {
         let retention = Retention::default();
         let holds = |seconds, matched| retention.holds(100, |_| matched, at(seconds));
-        assert!(!holds(0, 0), "nobody is sent anything");
+        assert!(!holds(0, 0), "no transfer is in progress");
         let sending = retention.sending(7);
         for part in 1..100 {
             sending.taken(part);
-            assert!(holds(20 * part, 0), "under way, however long");
+            assert!(
+                holds(20 * part, 0),
+                "a transfer that makes progress has no time limit"
+            );
         }
         drop(sending);
         assert!(holds(2009, 0));
-        assert!(holds(2009, 50) && holds(2038, 50), "it gets on");
-        assert!(!holds(2039, 50), "it stands still");
+        assert!(
+            holds(2009, 50) && holds(2038, 50),
+            "the follower makes progress"
+        );
+        assert!(!holds(2039, 50), "the follower makes no progress");
         let _again = retention.sending(7);
         assert!(holds(2040, 100));
     }
 
     #[test]
-    fn what_is_kept_after_all_is_sent_again() {
+    fn entries_are_replicated_again_when_the_purge_limit_decreases() {
         let retention = Retention::default();
         retention.give_up(10);
         assert!(retention.is_given_up(9) && !retention.is_given_up(10));
@@ -184,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_that_is_paused_holds_nothing_for_long() {
+    fn paused_follower_delays_purging_only_until_the_timeout() {
         let retention = Retention::default();
         let sending = retention.sending(7);
         let holds = |seconds| retention.holds(100, |_| 0, at(seconds));
@@ -192,11 +198,11 @@ mod tests {
         assert!(holds(100) && holds(129));
         assert!(!holds(130) && !holds(700));
         sending.taken(2000);
-        assert!(holds(701), "it goes on");
+        assert!(holds(701), "the transfer continues");
     }
 
     #[test]
-    fn an_attempt_that_comes_no_further_than_the_one_before_is_no_progress() {
+    fn restarted_transfer_is_progress_only_beyond_earlier_attempts() {
         let retention = Retention::default();
         let attempt = |second, bytes, matched| {
             let sending = retention.sending(7);
@@ -214,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_may_take_as_long_to_install_as_it_took_to_come() {
+    fn installation_may_take_as_long_as_the_transfer() {
         let retention = Retention::default();
         let sending = retention.sending(7);
         let holds = |seconds| retention.holds(100, |_| 0, at(seconds));

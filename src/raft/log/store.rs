@@ -115,7 +115,7 @@ impl RaftLogStorage<Types> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.log.state.lock().committed = committed;
         if let Some(committed) = committed {
-            self.log.note_committed(committed.index());
+            self.log.raise_committed(committed.index());
             metrics::PROPOSALS_COMMITTED.set(committed.index() as i64);
             self.log
                 .wal
@@ -139,7 +139,7 @@ impl RaftLogStorage<Types> for LogStore {
         self.log.write(entries, done);
         if let Some(entry) = self.log.committed_by_writing() {
             (self.apply_now)(entry);
-            sole_voter::let_answer_leave().await;
+            sole_voter::yield_for_response().await;
         }
         Ok(())
     }

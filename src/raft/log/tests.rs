@@ -179,7 +179,7 @@ fn entry(index: u64, bytes: usize) -> Entry {
 async fn fill(store: &mut LogStore, indexes: Range<u64>) {
     for index in indexes {
         let appended = store.blocking_append([entry(index, 1000)]).await;
-        appended.expect("a sound disk");
+        appended.expect("no disk error");
     }
 }
 
@@ -202,7 +202,7 @@ async fn memory_is_bounded_and_old_entries_come_from_the_disk() {
     assert_eq!(all, expected);
     let mut stream = store.entries_stream(3..48).await;
     for index in 3..48 {
-        let next = stream.next().await.expect("no gap").expect("sound");
+        let next = stream.next().await.expect("no gap").expect("no fault");
         assert_eq!(next.log_id.index(), index);
     }
     assert!(stream.next().await.is_none());
@@ -219,7 +219,7 @@ async fn unapplied_entries_are_evicted_from_memory_unless_they_have_a_waiter() {
     let (waiter, answer) = oneshot::channel();
     let awaited = Batch::with_waiters(vec![kvpb::Proposal::default()], vec![Some(waiter)]);
     let awaited = Entry::new(log_id(1, 200), Payload::normal(awaited));
-    store.blocking_append([awaited]).await.expect("sound");
+    store.blocking_append([awaited]).await.expect("no fault");
     fill(&mut store, 201..400).await;
     assert_eq!(left(&store), 200);
     drop(answer);
@@ -252,13 +252,13 @@ async fn a_message_is_bounded_in_bytes_and_never_empty() {
     let mut store = scratch.open(1 << 30);
     for index in 0..4 {
         let large = [entry(index, 400_000)];
-        store.blocking_append(large).await.expect("a sound disk");
+        store.blocking_append(large).await.expect("no disk error");
     }
-    let message = store.limited_get_log_entries(0, 4).await.expect("sound");
+    let message = store.limited_get_log_entries(0, 4).await.expect("no fault");
     assert_eq!(message.len(), 2);
     let large = [entry(4, 2_000_000)];
-    store.blocking_append(large).await.expect("a sound disk");
-    let message = store.limited_get_log_entries(4, 5).await.expect("sound");
+    store.blocking_append(large).await.expect("no disk error");
+    let message = store.limited_get_log_entries(4, 5).await.expect("no fault");
     assert_eq!(message.len(), 1);
 }
 
@@ -268,7 +268,7 @@ async fn entries_vote_and_commit_index_survive_a_restart() {
     let mut store = scratch.open(1 << 20);
     fill(&mut store, 0..20).await;
     let vote = Vote::new_committed(3, 1);
-    store.save_vote(&vote).await.expect("a sound disk");
+    store.save_vote(&vote).await.expect("no disk error");
     store
         .truncate_after(Some(log_id(1, 17)))
         .await
@@ -278,7 +278,7 @@ async fn entries_vote_and_commit_index_survive_a_restart() {
         .save_committed(Some(log_id(1, 12)))
         .await
         .expect("queued");
-    store.log.close().expect("a sound disk");
+    store.log.close().expect("no disk error");
     drop(store);
 
     let mut store = scratch.open(1 << 20);
@@ -290,9 +290,9 @@ async fn entries_vote_and_commit_index_survive_a_restart() {
     let bounds = (Some(log_id(1, 17)), Some(log_id(1, 4)));
     assert_eq!(store.log.bounds(), bounds);
     assert_eq!((store.log.last_index(), store.log.committed()), (17, 12));
-    assert_eq!(store.log.term_at(9).expect("it is there"), 1);
+    assert_eq!(store.log.term_at(9).expect("the member is reachable"), 1);
     assert!(store.log.term_at(18).is_err());
-    let left = store.try_get_log_entries(..).await.expect("sound");
+    let left = store.try_get_log_entries(..).await.expect("no fault");
     assert_eq!(left.len(), 13);
 }
 
@@ -302,11 +302,11 @@ async fn a_file_that_cannot_be_opened_is_not_damaged() {
     let open = || open(Arc::new(disk.clone()), dir, options(), 1 << 20);
     let mut store = open();
     fill(&mut store, 0..20).await;
-    store.log.close().expect("a sound disk");
+    store.log.close().expect("no disk error");
     drop(store);
 
     let store = open();
-    assert_eq!(store.log.term_at(9).expect("it is there"), 1);
+    assert_eq!(store.log.term_at(9).expect("the member is reachable"), 1);
     for path in disk.list(dir).expect("a log") {
         disk.remove(&path).expect("a file");
     }
@@ -322,7 +322,7 @@ async fn truncation_is_durable_once_the_log_is_settled() {
     for last in (1..19).rev() {
         let cut = store.truncate_after(Some(log_id(1, last))).await;
         cut.expect("queued");
-        store.log.settle().await.expect("a sound disk");
+        store.log.settle().await.expect("no disk error");
         let found = open(
             Arc::new(disk.after_power_cut(last)),
             dir,
@@ -340,14 +340,14 @@ async fn log_continues_after_a_snapshot_that_ends_in_an_earlier_term() {
     fill(&mut store, 0..10).await;
     let blank = |term, index| [Entry::new(log_id(term, index), Payload::blank())];
     let left = store.blocking_append(blank(3, 10)).await;
-    left.expect("a sound disk");
+    left.expect("no disk error");
     store.log.go_on_after(log_id(2, 9));
     assert_eq!(store.log.bounds(), (Some(log_id(3, 10)), None));
     store.log.go_on_after(log_id(2, 20));
     let end = Some(log_id(2, 20));
     assert_eq!(store.log.bounds(), (end, end));
     let next = store.blocking_append(blank(4, 21)).await;
-    next.expect("a sound disk");
+    next.expect("no disk error");
     assert_eq!(store.log.last_index(), 21);
 }
 
@@ -362,16 +362,16 @@ async fn a_forced_membership_comes_after_all_that_is_applied() {
     ] {
         let at = store.log.next_after(Some(applied));
         let forced = store.log.force_membership(at, 1, Peer::default());
-        forced.expect("a sound disk");
+        forced.expect("no disk error");
         assert_eq!(store.log.bounds().0, Some(expected));
     }
-    store.log.close().expect("a sound disk");
+    store.log.close().expect("no disk error");
     drop(store);
 
     let mut store = scratch.open(1 << 20);
     let bounds = (Some(log_id(2, 51)), Some(log_id(2, 50)));
     assert_eq!(store.log.bounds(), bounds);
-    let left = store.try_get_log_entries(..).await.expect("sound");
+    let left = store.try_get_log_entries(..).await.expect("no fault");
     assert!(left.len() == 1 && left[0].payload.membership.is_some());
 }
 
@@ -391,12 +391,12 @@ async fn sole_voter_status_follows_appends_and_truncations() {
     store
         .blocking_append([change(1, &[1, 2])])
         .await
-        .expect("sound");
+        .expect("no fault");
     assert!(!store.log.is_sole_voter());
     store
         .blocking_append([change(2, &[1])])
         .await
-        .expect("sound");
+        .expect("no fault");
     assert!(store.log.is_sole_voter());
     store
         .truncate_after(Some(log_id(1, 1)))

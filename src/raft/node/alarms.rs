@@ -31,9 +31,9 @@ impl Node {
         alarms.iter().any(|alarm| alarm.member_id == member_id)
     }
 
-    /// Raises the NOSPACE alarm for this member, unless it is already active. Returns false if `cost` bytes fit into the
-    /// quota after a flush. Space that a compaction has freed counts only after the next flush, and without this check
-    /// an operator would have to disarm the alarm twice.
+    /// Raises the NOSPACE alarm for this member, unless it is already active. Returns false if `cost` bytes fit into
+    /// the quota after a flush. Space that a compaction has freed counts only after the next flush, and without this
+    /// check an operator would have to disarm the alarm twice.
     pub async fn raise_space_alarm(&self, cost: u64) -> bool {
         let member_id = self.identity().member_id;
         if self.has_alarm(AlarmType::Nospace, member_id) {

@@ -46,11 +46,11 @@ const CHECK_PAUSE: Duration = Duration::from_millis(5);
 const CHECK_LIMIT: Duration = Duration::from_millis(100);
 
 /// Before it campaigns, a voter waits this long for each voter with a higher rank.
-const TURN_PER_VOTER: Duration = Duration::from_millis(60);
+const DELAY_PER_RANK: Duration = Duration::from_millis(60);
 
 /// A member that lags by at most this many entries may become the leader or a voter. The cluster waits for it to catch
 /// up, which takes only a moment.
-pub const ENTRIES_NEARLY_THERE: u64 = 1000;
+pub const MAX_LAG_ENTRIES: u64 = 1000;
 
 /// The order in which voters campaign: the most up-to-date log first, then the smaller ID.
 type Rank = ((u64, u64), Reverse<u64>);
@@ -78,8 +78,8 @@ impl Node {
         others
     }
 
-    /// Transfers the leadership, and returns once this member knows that `to` leads. Must be called on the leader. Fails
-    /// without any effect if `to` is not ready to lead.
+    /// Transfers the leadership, and returns once this member knows that `to` leads. Must be called on the leader.
+    /// Fails without any effect if `to` is not ready to lead.
     pub async fn transfer_leader(&self, to: u64) -> Result<(), Error> {
         let inner = &self.0;
         if self.leading_term().is_none() {
@@ -115,7 +115,7 @@ impl Node {
     }
 
     /// Records a leadership transfer in `term`. Returns true if it is the first one in that term.
-    fn note_handover(&self, term: u64) -> bool {
+    fn record_transfer(&self, term: u64) -> bool {
         self.0.handed_over_in.swap(term, Ordering::Relaxed) != term
     }
 
@@ -133,22 +133,24 @@ impl Node {
             return false;
         };
         let index = |last: Option<LogId>| last.map_or(0, |last| last.index);
-        !pong.slow && index(pong.last) + ENTRIES_NEARLY_THERE >= index(self.log_end())
+        !pong.slow && index(pong.last) + MAX_LAG_ENTRIES >= index(self.log_end())
     }
 
     /// Begins a leadership transfer, without waiting for it.
     pub(in crate::raft) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
         let term = self.leading_term().ok_or(ApiError::NotLeader)?;
-        if self.note_handover(term) {
-            self.0.tasks.spawn_consensus(self.clone().insist(term));
+        if self.record_transfer(term) {
+            self.0
+                .tasks
+                .spawn_consensus(self.clone().retry_transfer(term));
         }
         let asked = self.raft().trigger().transfer_leader(to).await;
         asked.map_err(|_| ApiError::Stopped)
     }
 
-    /// Repeats the transfer with the currently best target until another member leads. The first target may have stopped,
-    /// or missed the request.
-    async fn insist(self, term: u64) {
+    /// Repeats the transfer with the currently best target until another member leads. The first target may have
+    /// stopped, or missed the request.
+    async fn retry_transfer(self, term: u64) {
         let (mut reports, start) = (self.raft().server_metrics(), self.clock().uptime());
         loop {
             let over = reports.wait_until(|report| leaders::leading_term(report) != Some(term));
@@ -169,14 +171,15 @@ impl Node {
         }
     }
 
-    /// Returns true if another leader has contacted this member since `start`, a time at which this member led. While the
-    /// disk hangs, openraft does not report the new leader, because it must save the vote first.
+    /// Returns true if another leader has contacted this member since `start`, a time at which this member led. While
+    /// the disk hangs, openraft does not report the new leader, because it must save the vote first.
     pub(super) fn is_replaced_since(&self, start: Uptime) -> bool {
-        self.0.role.heard_any() > Some(start)
+        self.0.role.last_contact_of_any_leader() > Some(start)
     }
 
     /// Campaigns if a majority responds and this member has the highest rank. Called while there is no live leader.
-    /// Attempts are half an election timeout apart, or a whole one for a candidate. `campaigned` is the time of the last.
+    /// Attempts are half an election timeout apart, or a whole one for a candidate. `campaigned` is the time of the
+    /// last.
     pub(in crate::raft) async fn campaign(&self, campaigned: &mut Option<Uptime>) {
         if self.is_given_up() {
             return;
@@ -185,7 +188,7 @@ impl Node {
         let election = self.timing().election;
         // Voters reject candidates for one election timeout after the last heartbeat. The extra quarter is the average
         // delay after which the first of two etcd followers campaigns.
-        let silence = self.0.role.heard().map(|at| now.saturating_sub(at));
+        let silence = self.0.role.last_contact().map(|at| now.saturating_sub(at));
         if silence.is_some_and(|silence| silence < election + election / 4) {
             return;
         }
@@ -200,21 +203,21 @@ impl Node {
         }
         let own = self.identity().member_id;
         let voters: Vec<u64> = self.raft().voter_ids().collect();
-        let mut there = self.peers().active();
+        let mut reachable = self.peers().active();
         // A silent leader still counts as active until a ping times out.
         let silent_leader = silence.map(|_| self.leader());
-        there.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
+        reachable.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
         let mine = rank(own, self.log_end());
-        let first = there.iter().all(|(id, last)| rank(*id, *last) < mine);
+        let first = reachable.iter().all(|(id, last)| rank(*id, *last) < mine);
         // Ping every voter first: one of them may know that this cluster was given up.
-        let are_asked = voters
+        let are_pinged = voters
             .iter()
-            .all(|id| *id == own || self.peers().is_asked(*id));
+            .all(|id| *id == own || self.peers().was_pinged(*id));
         if voters.len() > 1
             && voters.contains(&own)
-            && are_asked
+            && are_pinged
             && first
-            && (there.len() + 1) * 2 > voters.len()
+            && (reachable.len() + 1) * 2 > voters.len()
         {
             *campaigned = Some(now);
             // Voters that have had recent contact with a leader reject the pre-vote.
@@ -223,7 +226,7 @@ impl Node {
     }
 
     /// Called when the last connection from a member has closed.
-    pub(in crate::raft) fn note_gone(&self, id: u64) {
+    pub(in crate::raft) fn on_disconnect(&self, id: u64) {
         if id == self.leader() && self.has_vote(self.identity().member_id) {
             self.0.tasks.spawn_consensus(self.clone().replace(id));
         }
@@ -236,7 +239,7 @@ impl Node {
         let Some(before) = self.voters_before(gone).await else {
             return;
         };
-        tokio::time::sleep(TURN_PER_VOTER * before).await;
+        tokio::time::sleep(DELAY_PER_RANK * before).await;
         if self.leader() != gone {
             return;
         }

@@ -62,19 +62,19 @@ impl Leaders {
         let mut reports = self.raft.server_metrics();
         let mut applied = self.state.applied.subscribe();
         loop {
-            self.take_report(&reports);
+            self.process_report(&reports);
             self.raft
                 .runtime_config()
-                .tick(!self.leads_nobody(&reports));
+                .tick(!self.has_no_followers(&reports));
             let waits = self.role.leads() && !self.role.is_established();
-            let may_be_unheard = self.role.leads() && !self.log.is_sole_voter();
+            let may_lose_quorum = self.role.leads() && !self.log.is_sole_voter();
             tokio::select! {
                 changed = reports.changed() => if changed.is_err() {
                     break;
                 },
                 _ = applied.changed(), if waits => {}
                 // openraft does not report the loss of the quorum, so poll for it.
-                () = tokio::time::sleep(self.election / 4), if may_be_unheard => {}
+                () = tokio::time::sleep(self.election / 4), if may_lose_quorum => {}
             }
         }
         if !self.stop.is_cancelled() {
@@ -88,11 +88,11 @@ impl Leaders {
     }
 
     /// Sends heartbeats while this member leads others. Runs on the consensus thread, and depends on no other.
-    pub async fn beat(self: Arc<Self>) {
+    pub async fn send_heartbeats(self: Arc<Self>) {
         let mut reports = self.raft.server_metrics();
         loop {
             let leads = leading_term(&reports.borrow_watched()).is_some();
-            if !leads || self.leads_nobody(&reports) {
+            if !leads || self.has_no_followers(&reports) {
                 if reports.changed().await.is_err() {
                     return;
                 }
@@ -103,12 +103,12 @@ impl Leaders {
                 return;
             }
             tokio::time::sleep(self.heartbeat).await;
-            self.note_interval(self.clock.uptime().saturating_sub(start));
+            self.warn_if_late(self.clock.uptime().saturating_sub(start));
         }
     }
 
     /// Logs etcd's warning if a heartbeat is more than two intervals late.
-    fn note_interval(&self, interval: Duration) {
+    fn warn_if_late(&self, interval: Duration) {
         let delay = interval.saturating_sub(self.heartbeat);
         if delay > 2 * self.heartbeat {
             metrics::HEARTBEAT_FAILURES.inc();
@@ -121,7 +121,7 @@ impl Leaders {
     }
 
     /// Returns true if this member leads a cluster without other members, which needs no heartbeats.
-    fn leads_nobody(&self, reports: &Reports) -> bool {
+    fn has_no_followers(&self, reports: &Reports) -> bool {
         let seen = reports.borrow_watched();
         let memberships = [&seen.membership_config, &seen.committed_membership_config];
         seen.state == ServerState::Leader
@@ -130,7 +130,7 @@ impl Leaders {
 
     /// Returns true while this leader has no quorum, and afterwards until it has applied the entries that it appended
     /// up to then. Those entries may revoke leases, and a lease must not be renewed just before it is revoked.
-    fn is_unheard(&self) -> bool {
+    fn lacks_quorum(&self) -> bool {
         if !self.role.leads() {
             // The next leader may truncate the log below this index.
             self.silent_at.store(0, Ordering::Relaxed);
@@ -144,10 +144,10 @@ impl Leaders {
         self.state.index() < self.silent_at.load(Ordering::Relaxed).min(last)
     }
 
-    fn take_report(&self, reports: &Reports) {
+    fn process_report(&self, reports: &Reports) {
         // In openraft, a leader without a quorum remains the leader, but clients cannot renew their leases. The leases
         // must not all expire when the quorum returns. So their TTLs restart, as they do under a new leader in etcd.
-        let unheard = self.is_unheard();
+        let no_quorum = self.lacks_quorum();
         let report = {
             let seen = reports.borrow_watched();
             Report {
@@ -155,13 +155,13 @@ impl Leaders {
                 leader: seen.current_leader.unwrap_or(0),
                 leads: seen.state == ServerState::Leader,
                 applied_term: *self.state.term.borrow(),
-                unheard,
+                no_quorum,
             }
         };
         let own = || format!("{:x}", self.member_id);
         let before = self.role.leader();
         let now = self.clock.uptime();
-        let transition = self.role.note(report, now);
+        let transition = self.role.record(report, now);
         if report.leader != before && report.leader != 0 {
             metrics::LEADER_CHANGES.inc();
             info!(
@@ -184,12 +184,12 @@ impl Leaders {
             }
             Transition::Demoted => {
                 self.state.machine.write().lessor.demote();
-                let told = if report.leads && report.unheard {
+                let message = if report.leads && report.no_quorum {
                     "this leader has no quorum; leases do not expire until it has one"
                 } else {
                     "lost leader"
                 };
-                info!(local_member_id = own(), term = report.term, "{told}");
+                info!(local_member_id = own(), term = report.term, "{message}");
             }
             Transition::None => {}
         }
@@ -202,7 +202,7 @@ impl Leaders {
     pub fn live(&self) -> u64 {
         let is_fresh = |at: Uptime| self.clock.uptime().saturating_sub(at) < self.election;
         if !self.role.leads() {
-            let fresh = self.role.heard().is_some_and(is_fresh);
+            let fresh = self.role.last_contact().is_some_and(is_fresh);
             return if fresh { self.role.leader() } else { 0 };
         }
         if self.log.is_sole_voter() {
@@ -229,12 +229,12 @@ impl Leaders {
     /// Returns etcd's error for a proposal that timed out. The error depends on the state of the leader since `start`.
     pub fn timed_out(&self, start: Uptime) -> Error {
         let took = self.clock.uptime().saturating_sub(start);
-        let heard = self.role.heard_any();
+        let last_contact = self.role.last_contact_of_any_leader();
         let metrics = self.raft.data_metrics();
         let acked = metrics.borrow_watched().last_quorum_acked;
         // A leader counts as alive for one election timeout after the last contact, unless it is known to be deposed.
         let vacant = self.role.vacant().is_some_and(|since| since <= start);
-        let alive = heard.is_some_and(|at| at + self.election > start)
+        let alive = last_contact.is_some_and(|at| at + self.election > start)
             || acked.is_some_and(|at| at.elapsed() < took + self.election);
         let led = self.live() != 0 || alive && !vacant;
         timed_out(start, self.role.elected(), led, self.election)
@@ -248,8 +248,9 @@ fn timed_out(start: Uptime, elected: Option<Uptime>, led: bool, election: Durati
         // Without a leader, etcd blocks the proposal until its context expires.
         return Unlisted::ContextDeadline.into();
     }
-    let lost_with_the_last = |at: Uptime| start <= at && at.saturating_sub(start) <= 2 * election;
-    match elected.is_some_and(lost_with_the_last) {
+    let lost_with_previous_leader =
+        |at: Uptime| start <= at && at.saturating_sub(start) <= 2 * election;
+    match elected.is_some_and(lost_with_previous_leader) {
         true => ApiError::TimeoutDueToLeaderFail.into(),
         false => ApiError::Timeout.into(),
     }
@@ -260,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proposal_out_of_time_hears_what_is_known_of_the_leader() {
+    fn timeout_error_depends_on_the_state_of_the_leader() {
         let at = |seconds| Uptime(Duration::from_secs(seconds));
         let election = Duration::from_secs(1);
         let cases = [

@@ -29,8 +29,8 @@ const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);
 const REVOKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Node {
-    /// Renews a lease and returns its TTL, which is 0 if it does not exist. `epoch` is the version of the users and roles
-    /// that authorized the client. The leader rejects the renewal if it has a newer version.
+    /// Renews a lease and returns its TTL, which is 0 if it does not exist. `epoch` is the version of the users and
+    /// roles that authorized the client. The leader rejects the renewal if it has a newer version.
     pub async fn renew(&self, id: LeaseId, epoch: Option<u64>) -> Result<i64, Error> {
         let renewal = kvpb::Renewal { id: id.0, epoch };
         let here = || async { self.renew_here(renewal).await.map(Answer::Renewed) };
@@ -65,7 +65,7 @@ impl Node {
         F: Future<Output = Result<Answer, Error>>,
     {
         let mut route = self.route();
-        let patience = self.timing().election;
+        let timeout = self.timing().election;
         let answered = async {
             loop {
                 let to = *route.borrow_and_update();
@@ -73,7 +73,7 @@ impl Node {
                     Route::Here { .. } => here().await,
                     Route::To { leader, .. } => {
                         let link = self.links().to(leader, Lane::Control);
-                        let answer = link.ask_within(ask.clone(), patience).await;
+                        let answer = link.ask_within(ask.clone(), timeout).await;
                         answer.map_err(|_| ApiError::NoLeader.into())
                     }
                     Route::Nowhere => Err(ApiError::NoLeader.into()),
@@ -115,8 +115,8 @@ impl Node {
         let mut confirmed = false;
         loop {
             let outcome = {
-                // Time and leadership can change while this thread waits for the lock, so both are read under it. An earlier
-                // time could renew a lease whose revocation is proposed.
+                // Time and leadership can change while this thread waits for the lock, so both are read under it. An
+                // earlier time could renew a lease whose revocation is proposed.
                 let mut machine = self.machine_mut();
                 confirmed = confirmed || self.is_followed() && !self.is_behind();
                 machine.lessor.renew(id, self.clock().uptime())
@@ -147,7 +147,8 @@ impl Node {
                         return Ok(renewed(ttl));
                     }
                     // A leader elected meanwhile, possibly this member again, has taken the remaining TTL from the old
-                    // checkpoint. So the loop renews the lease again. If this member no longer leads, the caller retries.
+                    // checkpoint. So the loop renews the lease again. If this member no longer leads, the caller
+                    // retries.
                     self.clear_checkpoint(id).await?;
                 }
                 Renewal::NotFound => return Ok(renewed(0)),

@@ -17,7 +17,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::Node;
-use super::election::ENTRIES_NEARLY_THERE;
+use super::election::MAX_LAG_ENTRIES;
 use super::pings;
 use crate::error::ApiError;
 use crate::error::Error;
@@ -103,8 +103,8 @@ impl Node {
         loop {
             let to = *route.borrow_and_update();
             match self.try_change(to, change).await {
-                Ok(place) => {
-                    self.apply_until(place.index).await;
+                Ok(log_id) => {
+                    self.apply_until(log_id.index).await;
                     return Ok(());
                 }
                 // An earlier attempt with an unknown outcome has succeeded.
@@ -133,7 +133,7 @@ impl Node {
             _ = route.wait_for(|now| *now != to) => return Err(Failure::Unknown),
         };
         match answer {
-            Ok(Answer::Changed(place)) => Ok(place),
+            Ok(Answer::Changed(log_id)) => Ok(log_id),
             Ok(Answer::Refusal(refusal)) => match refusal.error() {
                 Some(ApiError::NoLeader | ApiError::Stopped) => Err(Failure::Later),
                 Some(ApiError::LeaderChanged) | None => Err(Failure::Unknown),
@@ -203,9 +203,9 @@ impl Node {
                 // Another change is not committed yet, or no entry of this term is.
                 Err(Failure::Later) => tokio::time::sleep(CHANGE_RETRY_PAUSE).await,
                 // Check again: a message that the member sent before it lost its log may have arrived meanwhile.
-                Ok(place) if matches!(change.change, Some(Change::Begin(_))) => {
+                Ok(log_id) if matches!(change.change, Some(Change::Begin(_))) => {
                     let still = self.check_change(change).map_err(Failure::Refused);
-                    return still.map(|()| place);
+                    return still.map(|()| log_id);
                 }
                 done => return done,
             }
@@ -233,7 +233,7 @@ impl Node {
                             "requested-member-add" = urls.join(","),
                             error = %error,
                             "rejecting member add request; {}",
-                            danger(*error, "majority")
+                            quorum_risk(*error, "majority")
                         );
                     })?;
                 }
@@ -251,7 +251,7 @@ impl Node {
                             "requested-member-remove-id" = format!("{:x}", request.id),
                             error = %error,
                             "rejecting member remove request; {}",
-                            danger(*error, "all")
+                            quorum_risk(*error, "all")
                         );
                     })?;
                 }
@@ -283,7 +283,7 @@ impl Node {
             }
             Some(Change::Begin(id)) => {
                 cluster.check_member(*id)?;
-                if cluster.has_started(*id) || self.has_heard_of(*id) {
+                if cluster.has_started(*id) || self.has_responded(*id) {
                     return Err(ApiError::MemberExist.into());
                 }
             }
@@ -324,8 +324,7 @@ impl Node {
         // The end of a round is noticed only after the next ping.
         let limit = self.timing().election.max(pings::INTERVAL) + pings::INTERVAL * 3 / 2;
         let now = self.clock().uptime();
-        last <= matched + ENTRIES_NEARLY_THERE
-            || rounds.ended_within(limit, id, (matched, last), now)
+        last <= matched + MAX_LAG_ENTRIES || rounds.ended_within(limit, id, (matched, last), now)
     }
 
     /// Returns the member's match index (0 if unknown) and this leader's last index.
@@ -337,7 +336,7 @@ impl Node {
     }
 
     /// Returns true if the member has ever responded to a ping from this process, or accepted an entry from it.
-    fn has_heard_of(&self, id: u64) -> bool {
+    fn has_responded(&self, id: u64) -> bool {
         let metrics = self.raft().data_metrics();
         let matched = retention::matched(&metrics.borrow_watched(), id);
         matched.is_some() || self.peers().version(id).is_some()
@@ -352,7 +351,7 @@ impl Node {
     }
 
     async fn append_change(&self, change: &MemberChange) -> Result<LogId, Failure> {
-        let (place, effective) = self.effective();
+        let (log_id, effective) = self.effective();
         let mut voters: BTreeSet<u64> = effective.voter_ids().collect();
         let mut nodes: BTreeMap<u64, Peer> = effective
             .nodes()
@@ -404,7 +403,7 @@ impl Node {
             }
             None => return Err(Failure::Refused(ApiError::MemberNotFound.into())),
         }
-        self.append_membership(place, voters, nodes).await
+        self.append_membership(log_id, voters, nodes).await
     }
 
     async fn set_peer(&self, id: u64, peer: Peer) -> Result<LogId, Failure> {
@@ -415,7 +414,7 @@ impl Node {
 
     async fn append_membership(
         &self,
-        place: Option<entry::LogId>,
+        log_id: Option<entry::LogId>,
         voters: BTreeSet<u64>,
         nodes: BTreeMap<u64, Peer>,
     ) -> Result<LogId, Failure> {
@@ -425,7 +424,7 @@ impl Node {
         };
         let membership = Membership::new(vec![voters], nodes).map_err(|error| refuse(&error))?;
         let unchanged = Precondition::LastMembershipLogId {
-            last_membership_log_id: place,
+            last_membership_log_id: log_id,
         };
         let written = self
             .raft()
@@ -449,7 +448,7 @@ impl Node {
         let Ok(mut rounds) = self.changing().try_lock() else {
             return;
         };
-        let (place, effective) = self.effective();
+        let (log_id, effective) = self.effective();
         let mut voters: BTreeSet<u64> = effective.voter_ids().collect();
         let joining = effective.nodes().find(|(id, peer)| {
             peer.joins
@@ -465,7 +464,7 @@ impl Node {
         voters.insert(id);
         let nodes = effective.nodes().map(|(id, peer)| (*id, peer.clone()));
         let nodes = nodes.collect();
-        if self.append_membership(place, voters, nodes).await.is_ok() {
+        if self.append_membership(log_id, voters, nodes).await.is_ok() {
             info!(
                 "added-peer-id" = format!("{id:x}"),
                 "the added member has caught up and is now a voter"
@@ -475,7 +474,7 @@ impl Node {
 }
 
 /// Returns etcd's text for a change that endangers the quorum. `linked` names the peers that must be connected.
-fn danger(error: ApiError, linked: &str) -> String {
+fn quorum_risk(error: ApiError, linked: &str) -> String {
     match error {
         ApiError::Unhealthy => format!(
             "local member has not been connected to {linked} peers, reconfigure breaks active quorum"
@@ -502,7 +501,7 @@ type Written = Result<entry::LogId, RaftError<Types, ClientWriteError<Types>>>;
 
 fn read_outcome(written: Written) -> Result<LogId, Failure> {
     match written {
-        Ok(place) => Ok(entry::log_id_record(&place)),
+        Ok(log_id) => Ok(entry::log_id_record(&log_id)),
         Err(RaftError::Fatal(_)) => Err(Failure::Refused(ApiError::Stopped.into())),
         Err(RaftError::APIError(error)) => Err(match error {
             ClientWriteError::LogEntryDiscarded(_) => Failure::Unknown,
@@ -525,20 +524,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_ends_with_what_the_leader_had_at_its_beginning() {
+    fn catch_up_round_ends_at_the_last_index_from_its_start() {
         let mut rounds = Rounds::default();
-        let mut look = |member, log, milliseconds| {
+        let mut check = |member, log, milliseconds| {
             let now = Uptime(Duration::from_millis(milliseconds));
             rounds.ended_within(Duration::from_secs(1), member, log, now)
         };
         // The first call only starts a round.
-        assert!(!look(7, (100, 9000), 0));
-        assert!(!look(7, (8000, 20_000), 500));
+        assert!(!check(7, (100, 9000), 0));
+        assert!(!check(7, (8000, 20_000), 500));
         // The round is complete, but took too long.
-        assert!(!look(7, (9000, 30_000), 1500));
-        assert!(!look(7, (29_000, 45_000), 2000));
-        assert!(!look(8, (100, 45_000), 2100));
-        assert!(look(7, (31_000, 50_000), 2500));
-        assert!(look(8, (45_000, 50_000), 2500));
+        assert!(!check(7, (9000, 30_000), 1500));
+        assert!(!check(7, (29_000, 45_000), 2000));
+        assert!(!check(8, (100, 45_000), 2100));
+        assert!(check(7, (31_000, 50_000), 2500));
+        assert!(check(8, (45_000, 50_000), 2500));
     }
 }

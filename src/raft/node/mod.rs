@@ -5,12 +5,12 @@
 
 mod alarms;
 mod calls;
+mod components;
 mod election;
 mod given_up;
 mod leaders;
 mod leases;
 mod members;
-mod parts;
 mod pings;
 mod ranges;
 mod reads;
@@ -38,14 +38,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::error;
 use tracing::info;
 
+use self::components::Components;
+use self::components::cannot_start;
 use self::given_up::GivenUp;
 use self::leaders::Leaders;
 use self::members::Rounds;
-use self::parts::Parts;
-use self::parts::cannot_start;
 use self::ranges::Limits;
 pub use self::ranges::response_memory;
-use self::reads::LEADER_PATIENCE;
+use self::reads::QUORUM_TIMEOUT;
 use self::reads::Reads;
 pub use self::stalls::Stall;
 pub use self::watches::Arrival;
@@ -154,28 +154,28 @@ struct Queues {
 }
 
 /// The receivers of the same queues.
-struct Ends {
+struct QueueReceivers {
     proposals: mpsc::Receiver<Pending>,
     forwarded: mpsc::Receiver<Forwarded>,
     reads: mpsc::Receiver<oneshot::Sender<()>>,
 }
 
 impl Queues {
-    fn new() -> (Queues, Ends) {
+    fn new() -> (Queues, QueueReceivers) {
         let proposals = mpsc::channel(propose::QUEUED_PROPOSALS);
-        let forwarded = mpsc::channel(queue::MOST_FORWARDED);
+        let forwarded = mpsc::channel(queue::MAX_FORWARDED);
         let reads = mpsc::channel(reads::QUEUED_READS);
         let queues = Queues {
             proposals: proposals.0,
             forwarded: forwarded.0,
             reads: reads.0,
         };
-        let ends = Ends {
+        let receivers = QueueReceivers {
             proposals: proposals.1,
             forwarded: forwarded.1,
             reads: reads.1,
         };
-        (queues, ends)
+        (queues, receivers)
     }
 }
 
@@ -203,8 +203,8 @@ impl Node {
         });
         let (options, environment, mut opened) = opening.await?;
         if options.force_new_cluster {
-            let patience = 2 * options.timing.election;
-            opened.check_others(&environment.connect, patience).await?;
+            let timeout = 2 * options.timing.election;
+            opened.check_others(&environment.connect, timeout).await?;
             let forcing = blocking(move || opened.force_sole_member().map(|()| opened));
             opened = forcing.await?;
         }
@@ -213,7 +213,7 @@ impl Node {
         let identity = opened.identity;
         let is_new = opened.plan.is_none() && opened.log.bounds().0.is_none();
         let is_forced = options.force_new_cluster;
-        let parts = Parts::new(&opened, &options, &environment);
+        let components = Components::new(&opened, &options, &environment);
         let tasks = Tasks::new(environment.threads.unwrap_or_else(Threads::current));
         let placement = Placement::new(tasks.threads.clone());
         let peers = Arc::<Peers>::default();
@@ -224,7 +224,7 @@ impl Node {
             options.timing.election,
             tasks.clone(),
         ));
-        let raft = parts.build(config, &links, &placement).await?;
+        let raft = components.build(config, &links, &placement).await?;
         let term = raft.metrics().borrow_watched().current_term;
         let role = Arc::new(Role::new(identity.member_id, term));
         let leaders = Leaders {
@@ -240,7 +240,7 @@ impl Node {
             fatal: environment.fatal.clone(),
             stop: tasks.stop.clone(),
         };
-        let (queues, ends) = Queues::new();
+        let (queues, receivers) = Queues::new();
         let node = Node(Arc::new(Inner {
             identity,
             version: options.version,
@@ -251,7 +251,7 @@ impl Node {
             raft,
             log: opened.log,
             state: opened.state,
-            installer: parts.installer.clone(),
+            installer: components.installer.clone(),
             checkpoint: opened.checkpoint,
             role,
             leaders: Arc::new(leaders),
@@ -281,9 +281,10 @@ impl Node {
             node.set_given_up(!is_forced);
         }
         node.run(opened.plan, &placement).await?;
-        node.spawn_tasks(parts, ends);
+        node.spawn_tasks(components, receivers);
         if is_forced {
-            // Once this entry is applied, the former members are rejected. Until then, a former leader could append after it.
+            // Once this entry is applied, the former members are rejected. Until then, a former leader could append
+            // after it.
             node.apply_until(node.0.log.last_index()).await;
         }
         // Started only now: with `--force-new-cluster`, the membership contained the former members until here.
@@ -326,40 +327,42 @@ impl Node {
         Ok(())
     }
 
-    fn spawn_tasks(&self, parts: Parts, ends: Ends) {
+    fn spawn_tasks(&self, components: Components, receivers: QueueReceivers) {
         let inner = &self.0;
         let proposer = Proposer {
             raft: inner.raft.clone(),
             log: inner.log.clone(),
-            waiters: parts.waiters,
+            waiters: components.waiters,
             terms: inner.state.term.subscribe(),
             role: inner.role.clone(),
             links: inner.links.clone(),
-            queue: ends.proposals,
-            forwarded: ends.forwarded,
+            queue: receivers.proposals,
+            forwarded: receivers.forwarded,
             stop: inner.tasks.stop.clone(),
         };
         let reads = Reads {
             raft: inner.raft.clone(),
             role: inner.role.clone(),
             links: inner.links.clone(),
-            patience: inner.timing.election.max(LEADER_PATIENCE),
+            timeout: inner.timing.election.max(QUORUM_TIMEOUT),
             applied: inner.state.applied.subscribe(),
-            queue: ends.reads,
+            queue: receivers.reads,
             stop: inner.tasks.stop.clone(),
         };
         let purger = Purger {
             raft: inner.raft.clone(),
             log: inner.log.clone(),
             state: inner.state.clone(),
-            pace: parts.pace,
-            retention: parts.retention,
+            schedule: components.schedule,
+            retention: components.retention,
             clock: inner.clock.clone(),
         };
         inner.tasks.tracker.spawn(boxed(proposer.run()));
         inner.tasks.tracker.spawn(boxed(reads.run()));
         self.spawn_until_stopped(inner.leaders.clone().follow());
-        inner.tasks.spawn_consensus(inner.leaders.clone().beat());
+        inner
+            .tasks
+            .spawn_consensus(inner.leaders.clone().send_heartbeats());
         // An in-memory engine is rebuilt from the log at each start, so its log is never purged.
         if inner.checkpoint.is_some() {
             self.spawn_until_stopped(purger.run());
@@ -373,7 +376,7 @@ impl Node {
                 .tracker
                 .spawn(boxed(checkpointer.run(is_needed)));
         }
-        self.spawn_until_stopped(self.clone().raise_space_alarms(parts.full));
+        self.spawn_until_stopped(self.clone().raise_space_alarms(components.full));
         self.spawn_until_stopped(self.clone().watch_free_space());
     }
 

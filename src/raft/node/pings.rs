@@ -1,5 +1,5 @@
-//! Pings the other members, whether or not the log has entries for them. The responses show which members are reachable, and
-//! whether this one was removed. Runs on the consensus thread, because votes depend on what it learns.
+//! Pings the other members, whether or not the log has entries for them. The responses show which members are
+//! reachable, and whether this one was removed. Runs on the consensus thread, because votes depend on what it learns.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::proto::kvpb::Ping;
 use crate::proto::kvpb::StateMark;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
-use crate::raft::peers::link::Unreached;
+use crate::raft::peers::link::LinkError;
 use crate::raft::peers::wire::Lane;
 use crate::raft::state::hashes;
 use crate::util::metrics;
@@ -44,10 +44,10 @@ impl Node {
                 biased;
                 Some((id, answer, took)) = answers.next() => {
                     asked.remove(&id);
-                    self.note_answer(id, answer, took);
+                    self.handle_ping_result(id, answer, took);
                 }
                 // Ping a member as soon as it connects, because requests may be waiting for it to count as healthy.
-                () = self.peers().news.notified() => next = Instant::now(),
+                () = self.peers().changed.notified() => next = Instant::now(),
                 () = tokio::time::sleep_until(next) => {
                     let led = self.has_leader();
                     let is_steady = led && !self.misses_heartbeats();
@@ -65,7 +65,7 @@ impl Node {
                         }
                     }
                     if self.cluster().is_removed(self.identity().member_id) && !self.leads() {
-                        self.note_removed();
+                        self.mark_removed();
                     }
                     self.0.pinged.notify_one();
                     self.drop_outdated_snapshot();
@@ -81,8 +81,8 @@ impl Node {
             .election
             .saturating_sub(INTERVAL)
             .max(2 * timing.heartbeat);
-        let heard = self.0.role.heard();
-        heard.is_some_and(|at| now.saturating_sub(at) > limit)
+        let last_contact = self.0.role.last_contact();
+        last_contact.is_some_and(|at| now.saturating_sub(at) > limit)
     }
 
     /// Returns the other members, including those that are only in the log so far. Otherwise a member that is removed
@@ -109,13 +109,13 @@ impl Node {
     fn ping(
         &self,
         id: u64,
-    ) -> impl Future<Output = (u64, Result<Answer, Unreached>, Duration)> + Send + use<> {
+    ) -> impl Future<Output = (u64, Result<Answer, LinkError>, Duration)> + Send + use<> {
         let link = self.links().to(id, Lane::Control);
         let ask = Ask::Ping(Ping {});
-        let (clock, patience) = (self.clock().clone(), self.timing().election);
+        let (clock, timeout) = (self.clock().clone(), self.timing().election);
         async move {
             let start = clock.uptime();
-            let answer = link.ask_within(ask, patience).await;
+            let answer = link.ask_within(ask, timeout).await;
             (id, answer, clock.uptime().saturating_sub(start))
         }
     }
@@ -140,8 +140,11 @@ impl Node {
         given_up.set(is_given_up);
     }
 
-    fn note_given_up(&self) {
-        if !self.is_given_up() && self.0.role.heard_any().is_none() && !self.leads() {
+    fn handle_given_up(&self) {
+        if !self.is_given_up()
+            && self.0.role.last_contact_of_any_leader().is_none()
+            && !self.leads()
+        {
             self.set_given_up(true);
         }
     }
@@ -151,8 +154,8 @@ impl Node {
         self.peers().foreign.note(id, self.clock().uptime());
     }
 
-    /// Stops this process if another one with the same data responds at its peer address, because both would vote as one
-    /// member. There is a delay, because right after a restart the peers may still report the previous process.
+    /// Stops this process if another one with the same data responds at its peer address, because both would vote as
+    /// one member. There is a delay, because right after a restart the peers may still report the previous process.
     fn note_duplicate(&self, id: u64) {
         let now = self.clock().uptime();
         let since = self.peers().note_duplicate(id, now);
@@ -197,7 +200,7 @@ impl Node {
         );
     }
 
-    fn note_answer(&self, id: u64, answer: Result<Answer, Unreached>, took: Duration) {
+    fn handle_ping_result(&self, id: u64, answer: Result<Answer, LinkError>, took: Duration) {
         let (own, peer) = (
             format!("{:x}", self.identity().member_id),
             format!("{id:x}"),
@@ -208,15 +211,15 @@ impl Node {
         {
             let voters: BTreeSet<u64> = self.raft().voter_ids().collect();
             let now = self.clock().uptime();
-            if self.peers().disowned(id, &voters, now) {
-                return self.note_removed();
+            if self.peers().reports_removal(id, &voters, now) {
+                return self.mark_removed();
             }
         }
         if matches!(&answer, Ok(Answer::Refusal(refusal)) if refusal.duplicate) {
             self.note_duplicate(id);
         }
         if matches!(&answer, Ok(Answer::Refusal(refusal)) if refusal.given_up) {
-            self.note_given_up();
+            self.handle_given_up();
         }
         let is_foreign = match &answer {
             Ok(Answer::Refusal(refusal)) => refusal.foreign,
@@ -232,7 +235,7 @@ impl Node {
                 metrics::PEER_ROUND_TRIP
                     .with_label_values(&[&peer])
                     .observe(took.as_secs_f64());
-                self.peers().note_trip(id, took);
+                self.peers().record_round_trip(id, took);
                 let now = self.clock().uptime();
                 if self.peers().answered(id, &pong, now) {
                     info!("peer-id" = peer, "peer became active");
@@ -242,7 +245,7 @@ impl Node {
                         raft.trigger().reset_backoff([id]).await.ok();
                     });
                 }
-                self.compare(&pong.marks);
+                self.compare_hashes(&pong.marks);
             }
             other => {
                 active.set(0);
@@ -261,7 +264,7 @@ impl Node {
                         error, "peer became inactive (message send to peer failed)"
                     );
                 }
-                if !is_foreign && let Some(trips) = self.peers().long_silent(id, now) {
+                if !is_foreign && let Some(trips) = self.peers().silence_to_log(id, now) {
                     let last = Duration::from_secs_f64(trips.last);
                     warn!(
                         "round-tripper-name" = "ROUND_TRIPPER_RAFT_MESSAGE",
@@ -278,17 +281,17 @@ impl Node {
 
 impl Node {
     /// On the leader, compares state hashes, and raises the CORRUPT alarm if they differ.
-    fn compare(&self, theirs: &[StateMark]) {
+    fn compare_hashes(&self, theirs: &[StateMark]) {
         if !self.is_leader() {
             return;
         }
         let Some(own) = self.state().hashes.difference(theirs) else {
             return;
         };
-        let mut told = self.peers().hashes(own.index);
-        told.push((self.identity().member_id, own.hash));
+        let mut reported = self.peers().hashes(own.index);
+        reported.push((self.identity().member_id, own.hash));
         let members = self.cluster().members().len();
-        for member_id in hashes::offenders(&told, members) {
+        for member_id in hashes::offenders(&reported, members) {
             if self.has_alarm(AlarmType::Corrupt, member_id) {
                 continue;
             }

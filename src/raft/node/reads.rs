@@ -38,7 +38,7 @@ pub const QUEUED_READS: usize = 8192;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// How long a quorum may take to confirm the leader. This is etcd's retry interval for ReadIndex.
-pub const LEADER_PATIENCE: Duration = Duration::from_millis(500);
+pub const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Confirms with a quorum that this member leads. Returns an index that covers all writes acknowledged so far.
 pub async fn read_index(raft: &Raft<Types, Adapter>, links: &Links) -> Result<u64, String> {
@@ -66,7 +66,7 @@ pub async fn read_index(raft: &Raft<Types, Adapter>, links: &Links) -> Result<u6
         biased;
         () = followed => Ok(confirmed.read_log_id().index()),
         () = replaced => Err("this member is no longer the leader".into()),
-        () = tokio::time::sleep(LEADER_PATIENCE) => Err("this leader has no quorum".into()),
+        () = tokio::time::sleep(QUORUM_TIMEOUT) => Err("this leader has no quorum".into()),
     }
 }
 
@@ -76,7 +76,7 @@ pub struct Reads {
     pub role: Arc<Role>,
     pub links: Arc<Links>,
     /// Timeout for a remote leader. It covers two round trips: to the leader, and from the leader to a quorum.
-    pub patience: Duration,
+    pub timeout: Duration,
     pub applied: watch::Receiver<Applied>,
     pub queue: mpsc::Receiver<oneshot::Sender<()>>,
     pub stop: CancellationToken,
@@ -146,7 +146,7 @@ impl Reads {
         };
         let ask = Ask::ReadIndex(ReadIndex {});
         let link = self.links.to(leader, Lane::Control);
-        match link.ask_within(ask, self.patience).await {
+        match link.ask_within(ask, self.timeout).await {
             Ok(Answer::ReadIndex(index)) => Ok(index),
             Ok(Answer::Refusal(refusal)) => Err(refusal.reason),
             Ok(_) => Err("unexpected response from the leader".into()),
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_that_was_lost_with_its_leader_is_not_waited_for() {
+    fn read_stops_waiting_for_its_index_when_the_leader_changes() {
         let (applied, mut seen) = watch::channel(Applied::default());
         let (route, mut to) = watch::channel(Route::To { leader: 2, term: 5 });
         let mut waiting = Box::pin(is_reached(7, &mut seen, &mut to));

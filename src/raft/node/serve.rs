@@ -1,4 +1,5 @@
-//! Answers the requests of other members. Runs on the consensus thread, and passes what needs the store to the main thread.
+//! Answers the requests of other members. Runs on the consensus thread, and passes what needs the store to the main
+//! thread.
 
 use std::io;
 use std::sync::Arc;
@@ -57,7 +58,7 @@ use crate::util::turns::blocking;
 
 /// Requests in progress on one connection; further ones are not read. This exceeds the 128 appends that a leader
 /// pipelines, so that appends never wait.
-const MOST_UNANSWERED: usize = 256;
+const MAX_PENDING_REQUESTS: usize = 256;
 
 /// One connection from another member.
 struct Connection {
@@ -75,7 +76,7 @@ impl Node {
         self.peers().connected(from);
         let served = self.answer_all(from, wire).await;
         if self.peers().disconnected(from) {
-            self.note_gone(from);
+            self.on_disconnect(from);
         }
         served
     }
@@ -106,7 +107,7 @@ impl Node {
                     send(&mut write, &out).await?;
                     out.clear();
                 }
-                next = frames.next::<PeerRequest>(), if answers.len() < MOST_UNANSWERED => {
+                next = frames.next::<PeerRequest>(), if answers.len() < MAX_PENDING_REQUESTS => {
                     let Some((number, request)) = next? else {
                         return Ok(());
                     };
@@ -125,9 +126,9 @@ impl Node {
     }
 
     /// Records an append or a snapshot chunk from `leader`.
-    fn hear(&self, leader: u64) {
+    fn record_leader_contact(&self, leader: u64) {
         let now = self.0.clock.uptime();
-        self.0.role.hear(leader, now);
+        self.0.role.record_leader_contact(leader, now);
         if self.is_given_up() {
             self.set_given_up(false);
         }
@@ -181,9 +182,9 @@ impl Node {
         }
     }
 
-    /// Returns true if this member knows no other members, and has never known `from`. It would know any member that was
-    /// added to its cluster, because the sole voter must commit the addition.
-    fn is_unheard_of(&self, from: u64) -> bool {
+    /// Returns true if this member knows no other members, and has never known `from`. It would know any member that
+    /// was added to its cluster, because the sole voter must commit the addition.
+    fn is_alone_and_never_knew(&self, from: u64) -> bool {
         if !self.log().is_sole_voter() {
             return false;
         }
@@ -238,8 +239,8 @@ impl Connection {
         self.node.state().cluster().is_removed(self.from)
     }
 
-    /// Returns a refusal if the sender, which has this `incarnation`, belongs to another cluster. Also stops this member
-    /// if the sender shows that its data is outdated.
+    /// Returns a refusal if the sender, which has this `incarnation`, belongs to another cluster. Also stops this
+    /// member if the sender shows that its data is outdated.
     fn objection(&self, incarnation: u64) -> Option<Refusal> {
         let introduction = self.introduction.get()?;
         let (node, from) = (&self.node, self.from);
@@ -248,7 +249,8 @@ impl Connection {
             last_index: node.log().last_index(),
             start: node.0.start,
             is_new: node.0.is_new,
-            is_alone: node.is_unheard_of(from) && !node.state().cluster().has_given_up(incarnation),
+            is_alone: node.is_alone_and_never_knew(from)
+                && !node.state().cluster().has_given_up(incarnation),
         };
         let has_started = || node.state().cluster().has_started(from);
         match receiver.objection(incarnation, introduction, has_started)? {
@@ -292,8 +294,8 @@ impl Connection {
         introduction.is_some_and(|it| peers.is_duplicate(self.from, it.process))
     }
 
-    /// Returns true if the sender is the process that last responded at the peer address of its member. Only that process
-    /// may get votes or change anything. Any other one runs with a copy of the data.
+    /// Returns true if the sender is the process that last responded at the peer address of its member. Only that
+    /// process may get votes or change anything. Any other one runs with a copy of the data.
     async fn is_at_address(&self) -> bool {
         let Some(introduction) = self.introduction.get() else {
             return false;
@@ -346,14 +348,14 @@ impl Connection {
             Ask::Hello(_) => Answer::Greeting(node.greet(self.from)),
             Ask::Renew(request) => {
                 let renewed = self.on_main(async move |node| node.renew_here(request).await);
-                Answer::Renewed(self.in_time(renewed).await?)
+                Answer::Renewed(self.with_timeout(renewed).await?)
             }
             Ask::TimeToLive(request) => {
                 let left = self.on_main(async move |node| node.time_to_live_here(&request).await);
-                Answer::TimeToLive(self.in_time(left).await?)
+                Answer::TimeToLive(self.with_timeout(left).await?)
             }
             Ask::AppliedBefore(ago) => {
-                Answer::Applied(self.in_time(node.applied_before(ago)).await?)
+                Answer::Applied(self.with_timeout(node.applied_before(ago)).await?)
             }
         })
     }
@@ -368,7 +370,10 @@ impl Connection {
 
     /// Fails shortly before the sender's timeout. The sender will retry, and abandoned requests would count towards
     /// [`MAX_PENDING_REQUESTS`].
-    async fn in_time<T>(&self, answer: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    async fn with_timeout<T>(
+        &self,
+        answer: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         // After an election timeout without a response, the sender closes the connection and fails all its requests.
         let limit = self.node.timing().election * 3 / 4;
         let answered = tokio::time::timeout(limit, answer).await;
@@ -379,7 +384,8 @@ impl Connection {
         let request = message::read_append(append).map_err(damaged)?;
         // Recorded before openraft reports the leader, so that a known leader always counts as alive.
         if self.node.vote() <= request.vote {
-            self.node.hear(*request.vote.leader_id().node_id());
+            self.node
+                .record_leader_contact(*request.vote.leader_id().node_id());
         }
         // openraft may be blocked while it saves a vote. It would then queue every retransmission in memory.
         if !request.entries.is_empty() && self.node.disk_hangs() {
@@ -429,7 +435,8 @@ impl Connection {
     /// Appends another member's proposals, if this member still leads in their term. Responds when they are applied
     /// here, or when their append has failed.
     async fn forward(&self, forward: Forward) -> Result<Answer, Error> {
-        // A copy of the member would publish its own start number, and the original would then consider itself outdated.
+        // A copy of the member would publish its own start number, and the original would then consider itself
+        // outdated.
         if !self.is_at_address().await {
             return Ok(Answer::Forwarded(Forwarded { taken: false }));
         }
@@ -457,7 +464,7 @@ impl Connection {
             // Applying loads any values that are still missing. The sender times out after an election timeout.
             let _ = tokio::time::timeout(self.node.timing().election / 2, load).await;
         }
-        let (taken, told) = oneshot::channel();
+        let (taken, result) = oneshot::channel();
         let forwarded = queue::Forwarded {
             term: forward.term,
             proposals: read.proposals,
@@ -465,12 +472,12 @@ impl Connection {
             taken,
         };
         self.node.take_forwarded(forwarded).await;
-        let taken = told.await.map_err(stopped)?;
+        let taken = result.await.map_err(stopped)?;
         Ok(Answer::Forwarded(Forwarded { taken }))
     }
 
     async fn snapshot(&self, part: SnapshotPart) -> Result<Answer, Error> {
-        let taken = self.take_part(part).await;
+        let taken = self.receive_chunk(part).await;
         if taken.is_err() {
             let from = format!("{:x}", self.from);
             metrics::SNAPSHOT_RECEIVE_FAILURES
@@ -480,14 +487,14 @@ impl Connection {
         taken
     }
 
-    async fn take_part(&self, part: SnapshotPart) -> Result<Answer, Error> {
+    async fn receive_chunk(&self, part: SnapshotPart) -> Result<Answer, Error> {
         let vote = part.vote.as_ref().map(entry::vote_from);
         let vote = vote.ok_or_else(|| damaged(io::ErrorKind::InvalidData.into()))?;
         let own = self.node.vote();
         if own > vote {
             return Ok(Answer::Snapshot(entry::vote_record(&own)));
         }
-        self.node.hear(*vote.leader_id().node_id());
+        self.node.record_leader_contact(*vote.leader_id().node_id());
         let (installer, from) = (self.node.installer().clone(), format!("{:x}", self.from));
         let known = self.snapshot.load(Ordering::Relaxed);
         let (number, begun) = match part.offset {

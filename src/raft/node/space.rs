@@ -1,7 +1,7 @@
 //! Handles full disks: the leadership moves to another member, or the cluster rejects writes.
 //!
-//! The alarm NOSPACE for a full disk is not in the log, unlike the one for the quota. Each member derives it from the free
-//! space that the voters report. So it needs no write to a full disk, and ends when there is space again.
+//! The alarm NOSPACE for a full disk is not in the log, unlike the one for the quota. Each member derives it from the
+//! free space that the voters report. So it needs no write to a full disk, and ends when there is space again.
 
 use std::time::Duration;
 
@@ -60,8 +60,8 @@ impl Node {
         let (own, peers) = (self.identity().member_id, self.peers());
         let voters: Vec<u64> = self.raft().voter_ids().collect();
         // A member that restarts is not missing yet.
-        let (now, patience) = (self.clock().uptime(), self.timing().request());
-        let runs = |id: &u64| *id == own || !peers.is_silent_for(*id, patience, now);
+        let (now, timeout) = (self.clock().uptime(), self.timing().request());
+        let runs = |id: &u64| *id == own || !peers.is_silent_for(*id, timeout, now);
         let is_low = |id: &u64| match *id == own {
             true => self.is_disk_low(),
             false => peers.is_disk_low(*id),

@@ -1,8 +1,8 @@
 //! Detects that this member makes no progress, reports it, and transfers the leadership away from it.
 //!
-//! The consensus thread sends heartbeats whatever the rest of the process does. Without this file, a leader with a hanging
-//! disk would stay the leader, and the whole cluster would wait for it. The checks run on the monitor thread, and continue
-//! during a shutdown.
+//! The consensus thread sends heartbeats whatever the rest of the process does. Without this file, a leader with a
+//! hanging disk would stay the leader, and the whole cluster would wait for it. The checks run on the monitor thread,
+//! and continue during a shutdown.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -163,7 +163,7 @@ impl Node {
     /// Returns why writes would wait for as long as this member is the leader.
     fn unfit_reason(&self) -> Option<&'static str> {
         let voters: BTreeSet<u64> = self.raft().voter_ids().collect();
-        if self.peers().is_unheard(voters.into_iter()) {
+        if self.peers().is_unreachable_for_majority(voters.into_iter()) {
             return Some("most members cannot reach this leader");
         }
         if self.is_disk_low() && !self.lacks_space() {

@@ -104,8 +104,8 @@ impl Node {
         self.0.identity
     }
 
-    /// Returns once this member knows the incarnation of its cluster, and will know it after a crash. Before that it must
-    /// not publish its URLs: see [`Cluster::has_started`](crate::cluster::Cluster::has_started).
+    /// Returns once this member knows the incarnation of its cluster, and will know it after a crash. Before that it
+    /// must not publish its URLs: see [`Cluster::has_started`](crate::cluster::Cluster::has_started).
     pub async fn founded(&self) {
         let mut applied = self.applied();
         let known = applied.wait_for(|_| self.state().incarnation() != 0);
@@ -248,7 +248,7 @@ impl Node {
         self.0.removed.cancelled().await;
     }
 
-    pub(in crate::raft) fn note_removed(&self) {
+    pub(in crate::raft) fn mark_removed(&self) {
         self.0.removed.cancel();
     }
 

@@ -6,8 +6,8 @@
 //! *No event is lost.* No member had applied a write that was committed after the request arrived, so its revision is
 //! higher than both.
 //!
-//! *No old event is reported*, not even by a member that lags: writes that were acknowledged earlier than "shortly before"
-//! are covered by the leader's revision. Without a leader, only this member's own revision counts.
+//! *No old event is reported*, not even by a member that lags: writes that were acknowledged earlier than "shortly
+//! before" are covered by the leader's revision. Without a leader, only this member's own revision counts.
 //!
 //! "Shortly" is half a heartbeat interval, which is longer than most round trips. The margin has two reasons. The
 //! leader cannot know when the request arrived here, only that it arrived before the leader was asked. And the request
@@ -82,9 +82,9 @@ impl Node {
     async fn leader_before(&self, at: Uptime) -> kvpb::Applied {
         let mut last = self.0.watch_answer.lock().await;
         if let Some(last) = &*last {
-            let heard = self.0.role.heard_any().unwrap_or_default();
+            let last_contact = self.0.role.last_contact_of_any_leader().unwrap_or_default();
             let is_still_alone =
-                last.applied.is_none() && !self.has_leader() && heard <= last.until;
+                last.applied.is_none() && !self.has_leader() && last_contact <= last.until;
             if is_still_alone || (last.from..=last.until).contains(&at) {
                 return last.applied.unwrap_or_default();
             }

@@ -17,7 +17,7 @@ type Accepted = (u64, u64);
 #[derive(Debug, Default)]
 pub struct Followed {
     requests: Mutex<Requests>,
-    news: Notify,
+    changed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -45,17 +45,17 @@ impl Followed {
         let last = requests.accepted.entry(id).or_default();
         *last = (*last).max((term, number));
         drop(requests);
-        self.news.notify_waiters();
+        self.changed.notify_waiters();
     }
 
     /// Returns once a majority of each set of `voters` has accepted a request of `term` that was sent after `since`.
     pub async fn by_majority(&self, own: u64, voters: &[BTreeSet<u64>], term: u64, since: u64) {
         loop {
-            let news = self.news.notified();
+            let changed = self.changed.notified();
             if self.is_majority(own, voters, term, since) {
                 return;
             }
-            news.await;
+            changed.await;
         }
     }
 
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_says_nothing_of_later_requests() {
+    fn response_to_an_earlier_request_does_not_confirm_a_read() {
         let followed = Followed::default();
         let voters = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 3, 4])];
         let before = followed.next();

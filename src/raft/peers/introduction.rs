@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_member_notices_that_it_has_forgotten_the_others() {
+    fn sole_member_is_outdated_if_an_unknown_peer_has_its_incarnation() {
         let cases = [
             // incarnation of the sender, applied index that it remembers for the receiver, objection
             // The sender was added after the receiver's data was copied.

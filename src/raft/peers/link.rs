@@ -43,12 +43,12 @@ const WRITE_BYTES: usize = 256 << 10;
 
 /// The lowest supported bandwidth, in bytes per second. Timeouts are extended by the transmission time at this rate.
 /// Otherwise a large entry could time out on every attempt, and no later entry would be committed.
-const SLOWEST_BYTES: u64 = 128 << 10;
+const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
 
 /// A request to another member has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("member {to:x} is unreachable: {reason}")]
-pub struct Unreached {
+pub struct LinkError {
     pub to: u64,
     pub reason: String,
     /// The request may have arrived. If this is false, it never will.
@@ -57,10 +57,10 @@ pub struct Unreached {
     pub foreign: bool,
 }
 
-impl Unreached {
+impl LinkError {
     /// Creates the error for a request that was sent, but got no usable response.
-    pub fn after(to: u64, reason: impl Into<String>) -> Unreached {
-        Unreached {
+    pub fn after(to: u64, reason: impl Into<String>) -> LinkError {
+        LinkError {
             to,
             reason: reason.into(),
             sent: true,
@@ -73,9 +73,9 @@ impl Unreached {
 /// are the receiver's ID and whether the request is the first.
 pub type Sign = Arc<dyn Fn(u64, bool, &mut PeerRequest) + Send + Sync>;
 
-type Waiter = oneshot::Sender<Result<Answer, Unreached>>;
+type Waiter = oneshot::Sender<Result<Answer, LinkError>>;
 
-struct Question {
+struct Request {
     ask: Ask,
     waiter: Waiter,
 }
@@ -84,32 +84,32 @@ struct Question {
 #[derive(Clone)]
 pub struct Link {
     pub to: u64,
-    queue: mpsc::UnboundedSender<Question>,
+    queue: mpsc::UnboundedSender<Request>,
     appends: Arc<Appends>,
     pub followed: Arc<Followed>,
 }
 
 impl Link {
     /// Queues the request at once, even if the future is polled later. Callers must limit their pending requests.
-    pub fn ask(&self, ask: Ask) -> impl Future<Output = Result<Answer, Unreached>> + Send + use<> {
+    pub fn ask(&self, ask: Ask) -> impl Future<Output = Result<Answer, LinkError>> + Send + use<> {
         if matches!(ask, Ask::Append(_)) {
             self.appends.sent.fetch_add(1, Ordering::Relaxed);
         }
         let (waiter, answer) = oneshot::channel();
-        let sent = self.queue.send(Question { ask, waiter }).is_ok();
+        let sent = self.queue.send(Request { ask, waiter }).is_ok();
         let to = self.to;
         async move {
             answer.await.unwrap_or_else(|_| {
-                let stopping = Unreached::after(to, "this member is stopping");
-                Err(Unreached { sent, ..stopping })
+                let stopping = LinkError::after(to, "this member is stopping");
+                Err(LinkError { sent, ..stopping })
             })
         }
     }
 
     /// Like [`Link::ask`], but fails after `ttl`.
-    pub async fn ask_within(&self, ask: Ask, ttl: Duration) -> Result<Answer, Unreached> {
+    pub async fn ask_within(&self, ask: Ask, ttl: Duration) -> Result<Answer, LinkError> {
         let answered = tokio::time::timeout(ttl, self.ask(ask)).await;
-        answered.unwrap_or_else(|_| Err(Unreached::after(self.to, "request timed out")))
+        answered.unwrap_or_else(|_| Err(LinkError::after(self.to, "request timed out")))
     }
 }
 
@@ -119,7 +119,7 @@ pub struct Links {
     sign: Sign,
     connect: Arc<dyn Connect>,
     /// The timeout for connecting, and for a response.
-    patience: Duration,
+    timeout: Duration,
     /// One shared link for each member and lane.
     links: Mutex<HashMap<(u64, Lane), Link>>,
     pub appends: Arc<Appends>,
@@ -128,21 +128,21 @@ pub struct Links {
 }
 
 /// The response to the last chunk of a snapshot comes only after the whole snapshot is installed.
-const SNAPSHOT_PATIENCE: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Links {
     pub fn new(
         own: Identity,
         sign: Sign,
         connect: Arc<dyn Connect>,
-        patience: Duration,
+        timeout: Duration,
         tasks: Tasks,
     ) -> Links {
         Links {
             own,
             sign,
             connect,
-            patience,
+            timeout,
             links: Mutex::default(),
             appends: Arc::default(),
             followed: Arc::default(),
@@ -155,16 +155,16 @@ impl Links {
         links
             .entry((id, lane))
             .or_insert_with(|| match lane {
-                Lane::Snapshot => self.make(id, lane, SNAPSHOT_PATIENCE),
-                Lane::Control | Lane::Append | Lane::Hello => self.make(id, lane, self.patience),
+                Lane::Snapshot => self.create(id, lane, SNAPSHOT_TIMEOUT),
+                Lane::Control | Lane::Append | Lane::Hello => self.create(id, lane, self.timeout),
             })
             .clone()
     }
 
-    /// Returns a link for a request whose response may take long. On a shared link, it would time out after one election
-    /// timeout and fail all other requests. The connection is closed when the link is dropped.
+    /// Returns a link for a request whose response may take long. On a shared link, it would time out after one
+    /// election timeout and fail all other requests. The connection is closed when the link is dropped.
     pub fn separate(&self, id: u64) -> Link {
-        self.make(id, Lane::Control, SNAPSHOT_PATIENCE)
+        self.create(id, Lane::Control, SNAPSHOT_TIMEOUT)
     }
 
     /// Closes the links to the members that `is_needed` rejects, once no request uses them.
@@ -182,8 +182,9 @@ impl Links {
         self.connect.open(self.own, to, Lane::Control)
     }
 
-    /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `asker`, an ID that
-    /// no founder knows. With this member's ID, a waiting founder would count it as a co-founder and start a cluster.
+    /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `asker`, an ID
+    /// that no founder knows. With this member's ID, a waiting founder would count it as a co-founder and start a
+    /// cluster.
     pub async fn who_is_at(&self, id: u64, asker: u64) -> Option<u64> {
         let asker = Identity {
             member_id: asker,
@@ -192,27 +193,27 @@ impl Links {
         let opening = self.connect.open(asker, id, Lane::Hello);
         let hello = Ask::Hello(Hello { stranger: false });
         let asked = async { ask_once(opening.await?, hello).await };
-        match tokio::time::timeout(self.patience, asked).await {
+        match tokio::time::timeout(self.timeout, asked).await {
             Ok(Ok(Answer::Greeting(greeting))) => Some(greeting.member_id),
             _ => None,
         }
     }
 
-    fn make(&self, to: u64, lane: Lane, patience: Duration) -> Link {
+    fn create(&self, to: u64, lane: Lane, timeout: Duration) -> Link {
         // Unbounded, because `Link::ask` never waits. Callers limit their pending requests.
-        let (queue, questions) = mpsc::unbounded_channel();
-        let talk = Talk {
+        let (queue, requests) = mpsc::unbounded_channel();
+        let use_connection = LinkTask {
             own: self.own,
             sign: self.sign.clone(),
             connect: self.connect.clone(),
             to,
             lane,
-            dial: self.patience,
-            patience,
-            questions,
+            connect_timeout: self.timeout,
+            timeout,
+            requests,
             number: 0,
         };
-        self.tasks.spawn_consensus(talk.run());
+        self.tasks.spawn_consensus(use_connection.run());
         Link {
             to,
             queue,
@@ -223,63 +224,63 @@ impl Links {
 }
 
 /// The task behind a link.
-struct Talk {
+struct LinkTask {
     own: Identity,
     sign: Sign,
     connect: Arc<dyn Connect>,
     to: u64,
     lane: Lane,
-    dial: Duration,
-    patience: Duration,
-    questions: mpsc::UnboundedReceiver<Question>,
+    connect_timeout: Duration,
+    timeout: Duration,
+    requests: mpsc::UnboundedReceiver<Request>,
     /// The number of the last request.
     number: u64,
 }
 
 /// The pending requests, shared by the writing and the reading half of a connection.
-type Waiting = Mutex<Unanswered>;
+type Waiting = Mutex<PendingRequests>;
 
 #[derive(Default)]
-struct Unanswered {
+struct PendingRequests {
     /// By number: the size, the latest expected arrival at the peer, and the waiter.
-    questions: BTreeMap<u64, (u64, Instant, Waiter)>,
+    requests: BTreeMap<u64, (u64, Instant, Waiter)>,
     /// The total size. Requests are transmitted in sequence, so each waits for the earlier ones.
     bytes: u64,
 }
 
-impl Unanswered {
+impl PendingRequests {
     fn add(&mut self, number: u64, bytes: u64, waiter: Waiter) {
         self.bytes += bytes;
-        let takes = Duration::from_micros(self.bytes * 1_000_000 / SLOWEST_BYTES);
+        let takes = Duration::from_micros(self.bytes * 1_000_000 / MIN_BYTES_PER_SECOND);
         let asked = (bytes, Instant::now() + takes, waiter);
-        self.questions.insert(number, asked);
+        self.requests.insert(number, asked);
     }
 
     fn remove(&mut self, number: u64) -> Option<Waiter> {
-        let (bytes, _, waiter) = self.questions.remove(&number)?;
+        let (bytes, _, waiter) = self.requests.remove(&number)?;
         self.bytes -= bytes;
         Some(waiter)
     }
 }
 
-impl Talk {
+impl LinkTask {
     async fn run(mut self) {
-        while let Some(first) = self.questions.recv().await {
+        while let Some(first) = self.requests.recv().await {
             let opening = self.connect.open(self.own, self.to, self.lane);
-            let opened = tokio::time::timeout(self.dial, opening).await;
+            let opened = tokio::time::timeout(self.connect_timeout, opening).await;
             match opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-                Ok(wire) => self.talk(wire, first).await,
+                Ok(wire) => self.use_connection(wire, first).await,
                 Err(error) => self.refuse(first, &error),
             }
         }
     }
 
     /// Fails all queued requests after a failed attempt to connect.
-    fn refuse(&mut self, first: Question, error: &io::Error) {
+    fn refuse(&mut self, first: Request, error: &io::Error) {
         let mut next = Some(first);
-        while let Some(question) = next {
-            self.fail(question.waiter, error, false);
-            next = self.questions.try_recv().ok();
+        while let Some(request) = next {
+            self.fail(request.waiter, error, false);
+            next = self.requests.try_recv().ok();
         }
     }
 
@@ -287,7 +288,7 @@ impl Talk {
         metrics::PEER_SENT_FAILURES
             .with_label_values(&[&format!("{:x}", self.to)])
             .inc();
-        let unreached = Unreached {
+        let unreached = LinkError {
             to: self.to,
             reason: error.to_string(),
             sent,
@@ -297,31 +298,31 @@ impl Talk {
     }
 
     /// Uses a connection until it breaks.
-    async fn talk(&mut self, wire: Box<dyn Wire>, first: Question) {
+    async fn use_connection(&mut self, wire: Box<dyn Wire>, first: Request) {
         let (read, write) = tokio::io::split(Metered::new(wire, self.to));
         let waiting = Waiting::default();
-        let patience = self.patience;
+        let timeout = self.timeout;
         let error = tokio::select! {
             biased;
-            error = listen(read, &waiting, patience) => error,
-            error = self.speak(write, &waiting, first) => error,
+            error = read_responses(read, &waiting, timeout) => error,
+            error = self.write_requests(write, &waiting, first) => error,
         };
-        for (_, _, waiter) in waiting.into_inner().questions.into_values() {
+        for (_, _, waiter) in waiting.into_inner().requests.into_values() {
             self.fail(waiter, &error, true);
         }
     }
 
-    async fn speak(
+    async fn write_requests(
         &mut self,
         mut write: WriteHalf<Metered>,
         waiting: &Waiting,
-        first: Question,
+        first: Request,
     ) -> io::Error {
         let mut out = BytesMut::new();
         let mut next = Some(first);
         let mut is_first = true;
         loop {
-            while let Some(Question { ask, waiter }) = next {
+            while let Some(Request { ask, waiter }) = next {
                 // Skip cancelled requests, which would only delay others on a slow network.
                 if !waiter.is_closed() {
                     self.number += 1;
@@ -339,7 +340,7 @@ impl Talk {
                     waiting.lock().add(self.number, bytes, waiter);
                 }
                 next = match out.len() < WRITE_BYTES {
-                    true => self.questions.try_recv().ok(),
+                    true => self.requests.try_recv().ok(),
                     false => None,
                 };
             }
@@ -347,7 +348,7 @@ impl Talk {
                 return error;
             }
             out.clear();
-            next = self.questions.recv().await;
+            next = self.requests.recv().await;
             if next.is_none() {
                 return io::ErrorKind::NotConnected.into();
             }
@@ -369,10 +370,14 @@ pub async fn ask_once(mut wire: Box<dyn Wire>, ask: Ask) -> io::Result<Answer> {
     answer.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-async fn listen(read: ReadHalf<Metered>, waiting: &Waiting, patience: Duration) -> io::Error {
+async fn read_responses(
+    read: ReadHalf<Metered>,
+    waiting: &Waiting,
+    timeout: Duration,
+) -> io::Error {
     let mut frames = Frames::new(read);
     loop {
-        let next = tokio::time::timeout(patience, frames.next::<PeerResponse>()).await;
+        let next = tokio::time::timeout(timeout, frames.next::<PeerResponse>()).await;
         match next {
             Ok(Ok(Some((number, response)))) => {
                 let waiter = waiting.lock().remove(number);
@@ -386,10 +391,10 @@ async fn listen(read: ReadHalf<Metered>, waiting: &Waiting, patience: Duration) 
         }
         let oldest = waiting
             .lock()
-            .questions
+            .requests
             .first_key_value()
             .map(|(_, (_, arrived, _))| *arrived);
-        if oldest.is_some_and(|arrived| arrived.elapsed() >= patience) {
+        if oldest.is_some_and(|arrived| arrived.elapsed() >= timeout) {
             return io::ErrorKind::TimedOut.into();
         }
     }
@@ -427,7 +432,7 @@ mod tests {
         }
     }
 
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const TIMEOUT: Duration = Duration::from_secs(1);
 
     /// Returns a link, and the other end of its connection.
     fn link() -> (Link, DuplexStream) {
@@ -444,7 +449,7 @@ mod tests {
             },
             Arc::new(|_, _, _| {}),
             Arc::new(Once(Mutex::new(Some(near)))),
-            PATIENCE,
+            TIMEOUT,
             Tasks::new(Threads::current()),
         );
         (links, far)
@@ -469,7 +474,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_entry_has_the_time_that_it_takes() {
+    async fn timeout_is_extended_for_a_large_entry() {
         let (link, mut far) = link();
         let ask = append(1 << 20);
         let mut frame = BytesMut::new();
@@ -482,7 +487,7 @@ mod tests {
             let mut left = frame.len();
             let mut piece = vec![0; 64 << 10];
             while left > 0 {
-                tokio::time::sleep(PATIENCE / 4).await;
+                tokio::time::sleep(TIMEOUT / 4).await;
                 left -= far.read(&mut piece).await.expect("an open connection");
             }
             answer(&mut far, 1).await;
@@ -496,7 +501,7 @@ mod tests {
         let (links, mut far) = links();
         let link = links.separate(2);
         let slow = async {
-            tokio::time::sleep(10 * PATIENCE).await;
+            tokio::time::sleep(10 * TIMEOUT).await;
             answer(&mut far, 1).await;
         };
         let (answer, ()) = tokio::join!(link.ask(append(1)), slow);
@@ -515,12 +520,12 @@ mod tests {
         tokio::join!(asked, answering).0.expect("it is kept");
         links.retain(|id| id != 2);
         let mut rest = Vec::new();
-        let closed = tokio::time::timeout(10 * PATIENCE, far.read_to_end(&mut rest)).await;
+        let closed = tokio::time::timeout(10 * TIMEOUT, far.read_to_end(&mut rest)).await;
         assert!(closed.is_ok());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_nobody_waits_for_is_not_sent() {
+    async fn cancelled_request_is_not_sent() {
         let (link, far) = link();
         let first = link.ask(append(5));
         drop(link.ask(append(6)));
@@ -529,8 +534,8 @@ mod tests {
         let mut frames = Frames::new(read);
         let answering = async {
             for (number, bytes) in [(1, 5), (2, 7)] {
-                let next = frames.next::<PeerRequest>().await.expect("a sound wire");
-                let request = next.expect("another question").1;
+                let next = frames.next::<PeerRequest>().await.expect("a valid frame");
+                let request = next.expect("another request").1;
                 assert_eq!(request.ask, Some(append(bytes)));
                 answer(&mut write, number).await;
             }
@@ -540,14 +545,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_dead_member_is_noticed_however_much_it_has_answered() {
+    async fn completed_requests_do_not_extend_the_timeout() {
         let (link, far) = link();
         let (read, mut write) = tokio::io::split(far);
         let mut frames = Frames::new(read);
         for number in 1..=100 {
             let answering = async {
                 let next = frames.next::<PeerRequest>().await;
-                assert!(next.expect("a sound wire").is_some());
+                assert!(next.expect("a valid frame").is_some());
                 answer(&mut write, number).await;
             };
             let (answer, ()) = tokio::join!(link.ask(append(1 << 20)), answering);
@@ -555,6 +560,6 @@ mod tests {
         }
         let start = Instant::now();
         link.ask(append(1)).await.expect_err("it is dead");
-        assert!(start.elapsed() <= 3 * PATIENCE);
+        assert!(start.elapsed() <= 3 * TIMEOUT);
     }
 }

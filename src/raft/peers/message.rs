@@ -161,7 +161,7 @@ mod tests {
     use crate::raft::log::entry::Vote;
 
     #[test]
-    fn what_is_sent_is_what_arrives() {
+    fn messages_survive_encoding_and_decoding() {
         let vote = Vote::new_committed(3, 7);
         let last = Some(entry::log_id(3, 9));
         let sent = AppendEntriesRequest {

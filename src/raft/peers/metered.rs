@@ -73,11 +73,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn bytes_are_counted_on_both_ways() {
+    async fn bytes_are_counted_in_both_directions() {
         let (near, mut far) = tokio::io::duplex(64);
         let mut wire = Metered::new(Box::new(near), 0xabc);
-        wire.write_all(b"hello").await.expect("room for it");
-        far.write_all(b"hi").await.expect("room for it");
+        wire.write_all(b"hello").await.expect("buffer space");
+        far.write_all(b"hi").await.expect("buffer space");
         let mut answer = [0; 2];
         wire.read_exact(&mut answer).await.expect("an answer");
         let text = metrics::text();

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::foreign::Foreign;
-use self::traffic::Trips;
+use self::traffic::RoundTrips;
 use crate::proto::kvpb::LogId;
 use crate::proto::kvpb::Pong;
 use crate::proto::kvpb::StateMark;
@@ -31,15 +31,15 @@ use crate::util::clock::Uptime;
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// The interval between log lines about a member that does not respond, as in etcd.
-const TELL_SILENT_EVERY: Duration = Duration::from_secs(5);
+const LOG_SILENCE_EVERY: Duration = Duration::from_secs(5);
 
 /// The shortest interval between two log lines about a candidate that gets no vote.
 const LOG_REFUSED_VOTE_EVERY: Duration = Duration::from_secs(60);
 
-/// How long a silent voter might still contradict a report that this member was removed. The time is shorter for a voter
-/// that has never responded, because it has most likely been gone for long.
-const NEVER_HEARD_PATIENCE: Duration = Duration::from_secs(10);
-const FELL_SILENT_PATIENCE: Duration = Duration::from_secs(60);
+/// How long a silent voter might still contradict a report that this member was removed. The time is shorter for a
+/// voter that has never responded, because it has most likely been gone for long.
+const NEVER_SEEN_TIMEOUT: Duration = Duration::from_secs(10);
+const SILENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of the other members, mostly from their responses to pings.
 #[derive(Default)]
@@ -47,7 +47,7 @@ pub struct Peers {
     /// By member ID.
     known: Mutex<BTreeMap<u64, Peer>>,
     /// Notified when a member without a connection opens one.
-    pub(super) news: Notify,
+    pub(super) changed: Notify,
     pub(super) foreign: Foreign,
 }
 
@@ -67,13 +67,13 @@ struct Peer {
     /// When the first of these pings failed.
     silent_since: Option<Uptime>,
     /// When its silence was last logged.
-    silence_told: Option<Uptime>,
+    silence_logged: Option<Uptime>,
     /// It reports that its pings to this member fail.
     unheard: bool,
     /// Its disk is nearly full.
     is_disk_low: bool,
     /// It reports that this member was removed.
-    disowns: bool,
+    has_reported_removal: bool,
     /// The process that last responded at its address; 0 if none has.
     process: u64,
     /// The last entry that it has reported as applied and synced.
@@ -82,7 +82,7 @@ struct Peer {
     refused_vote_logged: Option<Uptime>,
     /// Since when it reports that another process responds at the address of this member.
     duplicate_since: Option<Uptime>,
-    trips: Trips,
+    trips: RoundTrips,
 }
 
 impl Peers {
@@ -95,13 +95,13 @@ impl Peers {
         peer.last = pong.last;
         peer.unheard = pong.unheard;
         peer.is_disk_low = pong.disk_low;
-        peer.disowns = false;
+        peer.has_reported_removal = false;
         peer.process = pong.process;
         peer.applied = pong.applied;
         peer.duplicate_since = None;
         peer.missed = 0;
         peer.silent_since = None;
-        peer.silence_told = None;
+        peer.silence_logged = None;
         peer.active_since
             .replace(peer.active_since.unwrap_or(now))
             .is_none()
@@ -118,13 +118,13 @@ impl Peers {
     }
 
     /// Returns the round-trip statistics of a silent member whenever its silence is due to be logged.
-    pub(super) fn long_silent(&self, id: u64, now: Uptime) -> Option<Trips> {
+    pub(super) fn silence_to_log(&self, id: u64, now: Uptime) -> Option<RoundTrips> {
         let mut peers = self.known.lock();
         let peer = peers.get_mut(&id)?;
-        let since = peer.silence_told.or(peer.silent_since)?;
-        let is_due = now.saturating_sub(since) >= TELL_SILENT_EVERY;
+        let since = peer.silence_logged.or(peer.silent_since)?;
+        let is_due = now.saturating_sub(since) >= LOG_SILENCE_EVERY;
         is_due.then(|| {
-            peer.silence_told = Some(now);
+            peer.silence_logged = Some(now);
             peer.trips
         })
     }
@@ -135,7 +135,7 @@ impl Peers {
         let peer = peers.entry(id).or_default();
         peer.connections += 1;
         if peer.connections == 1 {
-            self.news.notify_one();
+            self.changed.notify_one();
         }
     }
 
@@ -170,7 +170,7 @@ impl Peers {
     }
 
     /// Returns true if at least one ping to the member has succeeded or failed.
-    pub(super) fn is_asked(&self, id: u64) -> bool {
+    pub(super) fn was_pinged(&self, id: u64) -> bool {
         self.is(id, |peer| peer.active_since.is_some() || peer.missed > 0)
     }
 
@@ -191,7 +191,10 @@ impl Peers {
     }
 
     /// Returns true if a majority of the voters responds, but reports that its own pings to this member fail.
-    pub(super) fn is_unheard(&self, voters: impl ExactSizeIterator<Item = u64>) -> bool {
+    pub(super) fn is_unreachable_for_majority(
+        &self,
+        voters: impl ExactSizeIterator<Item = u64>,
+    ) -> bool {
         let (peers, count) = (self.known.lock(), voters.len());
         let without = voters.filter_map(|id| peers.get(&id));
         let without = without.filter(|peer| peer.active_since.is_some() && peer.unheard);
@@ -234,25 +237,28 @@ impl Peers {
         *peer.duplicate_since.get_or_insert(now)
     }
 
-    /// Records that the member reports this member as removed. Returns true once the voters that might contradict are not
-    /// a majority. Voters that have been silent for long do not count, because they may have been removed too.
-    pub(super) fn disowned(&self, id: u64, voters: &BTreeSet<u64>, now: Uptime) -> bool {
+    /// Records that the member reports this member as removed. Returns true once the voters that might contradict are
+    /// not a majority. Voters that have been silent for long do not count, because they may have been removed too.
+    pub(super) fn reports_removal(&self, id: u64, voters: &BTreeSet<u64>, now: Uptime) -> bool {
         let mut peers = self.known.lock();
-        peers.entry(id).or_default().disowns = true;
+        peers.entry(id).or_default().has_reported_removal = true;
         let known = |id: &u64| peers.get(id);
-        let told = voters.iter().filter_map(known).any(|peer| peer.disowns);
+        let reported = voters
+            .iter()
+            .filter_map(known)
+            .any(|peer| peer.has_reported_removal);
         let silent = |peer: &Peer| {
-            let patience = if peer.version.is_empty() {
-                NEVER_HEARD_PATIENCE
+            let timeout = if peer.version.is_empty() {
+                NEVER_SEEN_TIMEOUT
             } else {
-                FELL_SILENT_PATIENCE
+                SILENT_TIMEOUT
             };
-            let long = |at| now.saturating_sub(at) >= patience;
+            let long = |at| now.saturating_sub(at) >= timeout;
             peer.silent_since.is_some_and(long)
         };
-        let lost = |peer: &Peer| peer.disowns || silent(peer);
+        let lost = |peer: &Peer| peer.has_reported_removal || silent(peer);
         let others = voters.iter().filter(|id| !known(id).is_some_and(lost));
-        told && others.count() * 2 <= voters.len()
+        reported && others.count() * 2 <= voters.len()
     }
 
     /// Returns true if all pings to the member have succeeded for [`SETTLED_AFTER`].
@@ -272,20 +278,20 @@ impl Peers {
     /// Returns the state hash that each member has reported for the entry at `index`.
     pub(super) fn hashes(&self, index: u64) -> Vec<(u64, u64)> {
         let peers = self.known.lock();
-        let told = peers.iter().filter_map(|(id, peer)| {
+        let reported = peers.iter().filter_map(|(id, peer)| {
             let mark = peer.marks.iter().find(|mark| mark.index == index)?;
             Some((*id, mark.hash))
         });
-        told.collect()
+        reported.collect()
     }
 
-    pub(super) fn note_trip(&self, id: u64, took: Duration) {
+    pub(super) fn record_round_trip(&self, id: u64, took: Duration) {
         let mut peers = self.known.lock();
         peers.entry(id).or_default().trips.add(took);
     }
 
     /// Returns the round-trip statistics of each member.
-    pub fn trips(&self) -> Vec<(u64, Trips)> {
+    pub fn trips(&self) -> Vec<(u64, RoundTrips)> {
         let peers = self.known.lock();
         peers.iter().map(|(id, peer)| (*id, peer.trips)).collect()
     }
@@ -305,19 +311,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_was_not_there_is_news() {
+    fn only_the_first_connection_of_a_peer_notifies() {
         let peers = Peers::default();
-        let is_news = || peers.news.notified().now_or_never().is_some();
+        let is_notified = || peers.changed.notified().now_or_never().is_some();
         peers.connected(7);
-        assert!(is_news());
+        assert!(is_notified());
         peers.connected(7);
-        assert!(!is_news() && !peers.disconnected(7) && peers.disconnected(7));
+        assert!(!is_notified() && !peers.disconnected(7) && peers.disconnected(7));
         peers.connected(7);
-        assert!(is_news());
+        assert!(is_notified());
     }
 
     #[test]
-    fn a_member_is_removed_if_the_rest_is_no_majority() {
+    fn removal_is_believed_once_no_majority_can_contradict_it() {
         let cases: [(&[u64], &[u64]); 6] = [
             // voters, and the members whose reports are needed
             (&[1, 2], &[2]),
@@ -328,39 +334,45 @@ mod tests {
             (&[2, 3], &[2]),
             (&[2, 3, 4], &[2, 3]),
         ];
-        for (voters, tell) in cases {
+        for (voters, reporters) in cases {
             let peers = Peers::default();
             let voters = voters.iter().copied().collect();
-            let disowned = |id| peers.disowned(id, &voters, Uptime::default());
-            assert!(!disowned(9), "{voters:?}: it has no say");
-            let (last, first) = tell.split_last().expect("somebody");
+            let reports_removal = |id| peers.reports_removal(id, &voters, Uptime::default());
+            assert!(!reports_removal(9), "{voters:?}: it is not a voter");
+            let (last, first) = reporters.split_last().expect("at least one member");
             for id in first {
-                assert!(!disowned(*id) && !disowned(*id), "{voters:?}: {id}");
+                assert!(
+                    !reports_removal(*id) && !reports_removal(*id),
+                    "{voters:?}: {id}"
+                );
             }
-            assert!(disowned(*last), "{voters:?}: {last}");
+            assert!(reports_removal(*last), "{voters:?}: {last}");
         }
         let peers = Peers::default();
         let voters = BTreeSet::from([1, 2, 3]);
-        let disowned = |id| peers.disowned(id, &voters, Uptime(NEVER_HEARD_PATIENCE));
-        assert!(!disowned(2));
+        let reports_removal = |id| peers.reports_removal(id, &voters, Uptime(NEVER_SEEN_TIMEOUT));
+        assert!(!reports_removal(2));
         peers.answered(2, &Pong::default(), Uptime::default());
-        assert!(!disowned(3), "the other one has taken it back");
+        assert!(
+            !reports_removal(3),
+            "the other member has withdrawn its report"
+        );
 
         let pong = Pong {
             version: "3.7.0".into(),
             ..Pong::default()
         };
-        for (answered, patience) in [(false, NEVER_HEARD_PATIENCE), (true, FELL_SILENT_PATIENCE)] {
+        for (answered, timeout) in [(false, NEVER_SEEN_TIMEOUT), (true, SILENT_TIMEOUT)] {
             let peers = Peers::default();
             if answered {
                 peers.answered(2, &pong, Uptime::default());
             }
             peers.missed(2, Uptime::default());
-            let early = peers.disowned(3, &voters, Uptime::default());
+            let early = peers.reports_removal(3, &voters, Uptime::default());
             assert!(!early, "the other one may only be starting");
             let moment = Duration::from_millis(1);
-            assert!(!peers.disowned(3, &voters, Uptime(patience - moment)));
-            assert!(peers.disowned(3, &voters, Uptime(patience)));
+            assert!(!peers.reports_removal(3, &voters, Uptime(timeout - moment)));
+            assert!(peers.reports_removal(3, &voters, Uptime(timeout)));
         }
     }
 
@@ -386,16 +398,16 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_told_every_few_seconds() {
+    fn silent_peer_is_logged_every_five_seconds() {
         let at = |seconds| Uptime(Duration::from_secs(seconds));
         let peers = Peers::default();
-        let told = |seconds| {
+        let reported = |seconds| {
             peers.missed(1, at(seconds));
-            peers.long_silent(1, at(seconds)).is_some()
+            peers.silence_to_log(1, at(seconds)).is_some()
         };
-        assert!(!told(10) && !told(14) && told(15) && !told(16) && told(20));
+        assert!(!reported(10) && !reported(14) && reported(15) && !reported(16) && reported(20));
         peers.answered(1, &Pong::default(), at(21));
-        assert!(!told(22) && !told(26) && told(27));
+        assert!(!reported(22) && !reported(26) && reported(27));
     }
 
     #[test]
@@ -406,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_healthy_after_a_while_without_a_break() {
+    fn link_is_healthy_after_five_seconds_without_a_failure() {
         let at = |seconds| Uptime(Duration::from_secs(seconds));
         let peers = Peers::default();
         let pong = Pong {
@@ -421,7 +433,11 @@ mod tests {
         let now = Uptime::default();
         assert!(peers.missed(1, now) && !peers.missed(1, now));
         assert!(!peers.is_active(1) && !peers.is_settled(1, at(16)));
-        assert_eq!(peers.version(1).as_deref(), Some("3.7.1"), "last heard");
+        assert_eq!(
+            peers.version(1).as_deref(),
+            Some("3.7.1"),
+            "the last reported version"
+        );
         assert!(peers.answered(1, &pong, at(20)) && !peers.is_settled(1, at(24)));
         peers.retain(&BTreeSet::new());
         assert_eq!(peers.version(1), None);

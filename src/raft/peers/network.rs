@@ -36,8 +36,8 @@ use openraft::vote::RaftLeaderId;
 use super::link::Answer;
 use super::link::Ask;
 use super::link::Link;
+use super::link::LinkError;
 use super::link::Links;
-use super::link::Unreached;
 use super::message;
 use super::sender::Sender;
 use super::wire::Lane;
@@ -53,7 +53,8 @@ use crate::raft::placement::Placement;
 use crate::raft::state::State;
 use crate::raft::state::snapshot::Content;
 
-/// Limits for pipelined appends: high enough to fill a round trip, and low enough to be sent within an election timeout.
+/// Limits for pipelined appends: high enough to fill a round trip, and low enough to be sent within an election
+/// timeout.
 const APPENDS_IN_FLIGHT: usize = 128;
 const APPEND_BYTES_IN_FLIGHT: usize = 8 << 20;
 
@@ -114,22 +115,22 @@ pub struct Client {
     heartbeats: bool,
 }
 
-fn unreachable(error: &Unreached) -> RPCError<Types> {
+fn unreachable(error: &LinkError) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::new(error))
 }
 
 /// Returns the error for a refusal, or for a response of the wrong type.
-fn unexpected(to: u64, answer: Answer) -> Unreached {
+fn unexpected(to: u64, answer: Answer) -> LinkError {
     let reason = match answer {
         Answer::Refusal(refusal) => refusal.reason,
         answer => format!("unexpected response: {answer:?}"),
     };
-    Unreached::after(to, reason)
+    LinkError::after(to, reason)
 }
 
 impl Client {
     fn damaged(&self, error: &io::Error) -> RPCError<Types> {
-        unreachable(&Unreached::after(self.to, error.to_string()))
+        unreachable(&LinkError::after(self.to, error.to_string()))
     }
 
     async fn ballot(
@@ -157,7 +158,7 @@ impl RaftNetworkV2<Types> for Client {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        UnderWay::send(&self.link, &self.log, &request).answer.await
+        InFlight::send(&self.link, &self.log, &request).answer.await
     }
 
     fn stream_append<'s, S>(
@@ -176,7 +177,7 @@ impl RaftNetworkV2<Types> for Client {
             log: self.log.clone(),
             retention: (!self.heartbeats).then(|| self.retention.clone()),
             input: Some(input),
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             bytes: 0,
         });
         Box::pin(async { Ok(appends) })
@@ -236,25 +237,25 @@ impl RaftNetworkV2<Types> for Client {
 type Appended = Result<AppendEntriesResponse<Types>, RPCError<Types>>;
 
 /// An append that waits for its response.
-struct UnderWay {
+struct InFlight {
     previous: Option<LogId>,
     last: Option<LogId>,
     bytes: usize,
     answer: BoxFuture<'static, Appended>,
 }
 
-impl UnderWay {
-    fn send(link: &Link, log: &Log, request: &AppendEntriesRequest<Types>) -> UnderWay {
+impl InFlight {
+    fn send(link: &Link, log: &Log, request: &AppendEntriesRequest<Types>) -> InFlight {
         // The receiver may acknowledge these writes before openraft reports the commit here. A read on another thread
         // would then miss them: see `Node::read_index`.
-        log.note_committed(request.leader_commit.map_or(0, |id| id.index()));
+        log.raise_committed(request.leader_commit.map_or(0, |id| id.index()));
         let append = message::append(request);
         let last = request.entries.last().map(|entry| entry.log_id);
         let bytes = bytes(&append);
         let (followed, number) = (link.followed.clone(), link.followed.next());
         let (to, term) = (link.to, request.vote.leader_id().term());
         let answer = read_answer(to, link.ask(Ask::Append(append)));
-        UnderWay {
+        InFlight {
             previous: request.prev_log_id,
             last: last.or(request.prev_log_id),
             bytes,
@@ -275,8 +276,8 @@ fn bytes(append: &Append) -> usize {
     append.entries.iter().map(|entry| entry.data.len()).sum()
 }
 
-async fn read_answer(to: u64, answer: impl Future<Output = Result<Answer, Unreached>>) -> Appended {
-    let damaged = |error: io::Error| Unreached::after(to, error.to_string());
+async fn read_answer(to: u64, answer: impl Future<Output = Result<Answer, LinkError>>) -> Appended {
+    let damaged = |error: io::Error| LinkError::after(to, error.to_string());
     let read = match answer.await {
         Ok(Answer::Appended(appended)) => message::read_appended(&appended).map_err(damaged),
         Ok(answer) => Err(unexpected(to, answer)),
@@ -285,8 +286,8 @@ async fn read_answer(to: u64, answer: impl Future<Output = Result<Answer, Unreac
     read.map_err(|error| unreachable(&error))
 }
 
-/// Pipelines appends, and yields the responses in order. Ends at the first failure. Also ends if the follower lags so far
-/// that the log should not be kept for it, because openraft does not purge entries while it sends them.
+/// Pipelines appends, and yields the responses in order. Ends at the first failure. Also ends if the follower lags so
+/// far that the log should not be kept for it, because openraft does not purge entries while it sends them.
 struct Appends<S> {
     link: Link,
     log: Arc<Log>,
@@ -294,7 +295,7 @@ struct Appends<S> {
     retention: Option<Arc<Retention>>,
     /// `None` once the input has ended, or an append has failed.
     input: Option<S>,
-    under_way: VecDeque<UnderWay>,
+    in_flight: VecDeque<InFlight>,
     bytes: usize,
 }
 
@@ -303,15 +304,15 @@ where
     S: Stream<Item = AppendEntriesRequest<Types>> + Unpin,
 {
     fn send(&mut self, context: &mut Context<'_>) {
-        while self.under_way.len() < APPENDS_IN_FLIGHT
+        while self.in_flight.len() < APPENDS_IN_FLIGHT
             && self.bytes < APPEND_BYTES_IN_FLIGHT
             && let Some(input) = &mut self.input
         {
             match input.poll_next_unpin(context) {
                 Poll::Ready(Some(request)) => {
-                    let sent = UnderWay::send(&self.link, &self.log, &request);
+                    let sent = InFlight::send(&self.link, &self.log, &request);
                     self.bytes += sent.bytes;
-                    self.under_way.push_back(sent);
+                    self.in_flight.push_back(sent);
                 }
                 Poll::Ready(None) => self.input = None,
                 Poll::Pending => return,
@@ -328,7 +329,7 @@ where
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.send(context);
-        let Some(oldest) = self.under_way.front_mut() else {
+        let Some(oldest) = self.in_flight.front_mut() else {
             return match self.input {
                 Some(_) => Poll::Pending,
                 None => Poll::Ready(None),
@@ -337,9 +338,9 @@ where
         let Poll::Ready(answer) = oldest.answer.as_mut().poll(context) else {
             return Poll::Pending;
         };
-        let done = self.under_way.pop_front().expect("it has a front");
+        let done = self.in_flight.pop_front().expect("it has a front");
         self.bytes -= done.bytes;
-        debug_assert!(!self.under_way.is_empty() || self.bytes == 0);
+        debug_assert!(!self.in_flight.is_empty() || self.bytes == 0);
         let mut result = answer.map(|answer| answer.into_stream_result(done.previous, done.last));
         let matched = |last: &Option<LogId>| last.map_or(0, |last| last.index());
         if let Ok(Ok(last)) = &result
@@ -347,11 +348,11 @@ where
             && retention.is_given_up(matched(last))
         {
             let reason = "its log is too far behind; it needs a snapshot";
-            result = Err(unreachable(&Unreached::after(self.link.to, reason)));
+            result = Err(unreachable(&LinkError::after(self.link.to, reason)));
         }
         if !matches!(result, Ok(Ok(_))) {
             self.input = None;
-            self.under_way.clear();
+            self.in_flight.clear();
         } else {
             // The response has freed capacity, and no waker is registered for the input while the pipeline is full.
             self.send(context);

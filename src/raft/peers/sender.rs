@@ -14,7 +14,7 @@ use tracing::warn;
 use super::link::Answer;
 use super::link::Ask;
 use super::link::Link;
-use super::link::Unreached;
+use super::link::LinkError;
 use crate::machine::snapshot::Export;
 use crate::proto::kvpb::Ping;
 use crate::proto::kvpb::SnapshotPart;
@@ -28,19 +28,19 @@ use crate::util::text;
 use crate::util::turns::blocking;
 
 /// The longest pause after a chunk. One delayed chunk does not mean that the next one will be slow.
-const LONGEST_REST: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 /// The timeout of the ping that precedes a transfer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a leader waits after the member has reported a full disk: the member rejects all snapshots for a while.
-const FULL_REST: Duration = Duration::from_secs(10);
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 
 /// How often a leader checks whether a compaction has finished, after it has canceled a snapshot for that.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The size of a chunk. It is limited because the consensus thread copies and checksums each chunk.
-const PART_BYTES: usize = 4 << 20;
+const CHUNK_BYTES: usize = 4 << 20;
 
 /// The leader's side of a transfer.
 pub struct Sender {
@@ -84,9 +84,9 @@ impl Sender {
     }
 
     /// Sends the snapshot, and returns the follower's vote. If that is higher than the leader's, nothing was installed.
-    pub async fn send(mut self, link: &Link) -> Result<Vote, Unreached> {
+    pub async fn send(mut self, link: &Link) -> Result<Vote, LinkError> {
         // openraft tries again every second. A member that is down must not stop the purging of the log each time.
-        link.ask_within(Ask::Ping(Ping {}), ANSWER_TIMEOUT).await?;
+        link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT).await?;
         let to = format!("{:x}", self.to);
         let start = Instant::now();
         info!(to, "sending merged snapshot");
@@ -116,7 +116,7 @@ impl Sender {
             }
         }
         if self.is_full {
-            tokio::time::sleep(FULL_REST).await;
+            tokio::time::sleep(DISK_FULL_PAUSE).await;
         }
         if let Some(revision) = self.compaction {
             self.wait_for_compaction(revision).await;
@@ -136,10 +136,10 @@ impl Sender {
         }
     }
 
-    async fn transfer(&mut self, link: &Link) -> Result<(Vote, u64), Unreached> {
+    async fn transfer(&mut self, link: &Link) -> Result<(Vote, u64), LinkError> {
         let (sending, since) = (self.retention.sending(self.to), Instant::now());
         let to = self.to;
-        let failed = |reason: String| Unreached::after(to, reason);
+        let failed = |reason: String| LinkError::after(to, reason);
         let state = self.state.clone();
         let begin = move || (state.tables.live(), Export::begin(&state.machine.read()));
         let (size, mut export) = blocking(begin).await;
@@ -169,7 +169,7 @@ impl Sender {
             }
             let data = piece
                 .as_mut()
-                .map(|piece| piece.split_to(piece.len().min(PART_BYTES)));
+                .map(|piece| piece.split_to(piece.len().min(CHUNK_BYTES)));
             let part = SnapshotPart {
                 vote: Some(entry::vote_record(&self.vote)),
                 offset,
@@ -194,7 +194,7 @@ impl Sender {
             }
             sending.taken(offset);
             // Leave CPU and disk time for other work, on both members.
-            tokio::time::sleep(start.elapsed().min(LONGEST_REST)).await;
+            tokio::time::sleep(start.elapsed().min(MAX_PAUSE)).await;
         }
     }
 }

@@ -12,7 +12,7 @@ pub struct Appends {
 
 /// Round-trip times to another member, in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Trips {
+pub struct RoundTrips {
     pub answered: u64,
     pub missed: u64,
     pub last: f64,
@@ -23,7 +23,7 @@ pub struct Trips {
     spread: f64,
 }
 
-impl Trips {
+impl RoundTrips {
     pub fn add(&mut self, took: Duration) {
         let took = took.as_secs_f64();
         self.answered += 1;
@@ -48,8 +48,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trips_come_to_an_average_and_how_far_they_are_from_it() {
-        let mut trips = Trips::default();
+    fn round_trips_have_an_average_and_a_standard_deviation() {
+        let mut trips = RoundTrips::default();
         assert_eq!(trips.deviation(), 0.0);
         for seconds in [2, 4, 4, 4, 5, 5, 7, 9] {
             trips.add(Duration::from_secs(seconds));

@@ -75,13 +75,13 @@ impl Connect for Alone {
 const HEAD_BYTES: usize = 16;
 
 /// A longer frame counts as damaged. The size of an entry is bounded by the largest request.
-const LONGEST_BYTES: usize = 1 << 30;
+const MAX_FRAME_BYTES: usize = 1 << 30;
 // The length field has four bytes.
-const _: () = assert!(LONGEST_BYTES <= u32::MAX as usize);
+const _: () = assert!(MAX_FRAME_BYTES <= u32::MAX as usize);
 
 /// The read timeout inside a frame. It exceeds TCP's retransmission delay after a short outage. It detects a damaged
 /// length field, which could otherwise block a snapshot connection for minutes.
-const REST_PATIENCE: Duration = Duration::from_secs(30);
+const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Bytes reserved before each read. The buffer grows with the received data, not with the length field.
 const READ_BYTES: usize = 64 << 10;
@@ -103,7 +103,7 @@ pub struct Frames<R> {
     wire: R,
     buffer: BytesMut,
     /// When the last bytes arrived.
-    heard: Instant,
+    last_read: Instant,
 }
 
 impl<R: AsyncRead + Unpin> Frames<R> {
@@ -111,7 +111,7 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         Frames {
             wire,
             buffer: BytesMut::new(),
-            heard: Instant::now(),
+            last_read: Instant::now(),
         }
     }
 
@@ -127,9 +127,9 @@ impl<R: AsyncRead + Unpin> Frames<R> {
             let read = self.wire.read_buf(&mut self.buffer);
             let read = match is_between {
                 true => read.await?,
-                false => tokio::time::timeout_at(self.heard + REST_PATIENCE, read).await??,
+                false => tokio::time::timeout_at(self.last_read + FRAME_TIMEOUT, read).await??,
             };
-            self.heard = Instant::now();
+            self.last_read = Instant::now();
             if read == 0 {
                 return match self.buffer.is_empty() {
                     true => Ok(None),
@@ -147,7 +147,7 @@ fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u64, Bytes)>> {
     let mut head = &buffer[..HEAD_BYTES];
     let (length, sum, number) = (head.get_u32_le(), head.get_u32_le(), head.get_u64_le());
     let length = length as usize;
-    if length > LONGEST_BYTES {
+    if length > MAX_FRAME_BYTES {
         return Err(damaged("the frame is too long"));
     }
     if buffer.len() < HEAD_BYTES + length {
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_come_out_as_they_went_in() {
+    async fn frames_are_reassembled_from_partial_reads() {
         let mut bytes = BytesMut::new();
         for number in 0..3 {
             write_frame(&mut bytes, number, &id(1 << (20 * number)));
@@ -190,7 +190,7 @@ mod tests {
             let reading = async move {
                 let mut frames = Frames::new(near);
                 for number in 0..3 {
-                    let next = frames.next::<LogId>().await.expect("sound");
+                    let next = frames.next::<LogId>().await.expect("no fault");
                     assert_eq!(next, Some((number, id(1 << (20 * number)))));
                 }
                 let end = frames.next::<LogId>().await.expect("a clean end");
@@ -201,35 +201,40 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_rest_of_a_frame_is_not_waited_for_forever() {
+    async fn incomplete_frame_times_out() {
         let (near, mut far) = tokio::io::duplex(1 << 10);
         let mut frames = Frames::new(near);
         let mut bytes = BytesMut::new();
         write_frame(&mut bytes, 5, &id(9));
         let next = async {
-            tokio::time::sleep(10 * REST_PATIENCE).await;
+            tokio::time::sleep(10 * FRAME_TIMEOUT).await;
             send(&mut far, &bytes).await.expect("it is read");
             frames.next::<LogId>().await
         };
-        assert!(next.await.is_ok(), "between two it is quiet for long");
+        assert!(next.await.is_ok(), "there is no timeout between frames");
         // Damage the length field.
         bytes[1] ^= 1;
         send(&mut far, &bytes).await.expect("it is read");
-        let error = frames.next::<LogId>().await.expect_err("there is no rest");
+        let error = frames
+            .next::<LogId>()
+            .await
+            .expect_err("the frame is incomplete");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn wrong_bytes_are_never_a_message() {
-        let mut sound = BytesMut::new();
-        write_frame(&mut sound, 5, &id(9));
-        for at in 0..sound.len() {
-            let mut bytes = sound.clone();
+    async fn damaged_or_truncated_frame_is_rejected() {
+        let mut intact = BytesMut::new();
+        write_frame(&mut intact, 5, &id(9));
+        for at in 0..intact.len() {
+            let mut bytes = intact.clone();
             bytes[at] ^= 0x40;
             let found = Frames::new(&bytes[..]).next::<LogId>().await;
             assert!(found.is_err(), "byte {at}: {found:?}");
         }
-        let torn = Frames::new(&sound[..sound.len() - 1]).next::<LogId>().await;
+        let torn = Frames::new(&intact[..intact.len() - 1])
+            .next::<LogId>()
+            .await;
         assert!(torn.is_err(), "{torn:?}");
     }
 }

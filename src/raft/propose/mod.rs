@@ -59,7 +59,7 @@ const _: () = assert!(ENTRIES_IN_FLIGHT_TO_OTHERS <= ENTRIES_IN_FLIGHT);
 const REFUSED_PAUSE: Duration = Duration::from_millis(20);
 
 /// The result of submitting an entry.
-enum Fate {
+enum Submission {
     /// The entry may be in the log. Its waiters get a response when it is applied, or are requeued in a later term.
     Sent,
     /// The entry was certainly not appended.
@@ -87,17 +87,18 @@ impl Proposer {
     pub async fn run(mut self) {
         let mut route = self.role.route();
         let mut queue = Queue::default();
-        let mut in_flight: FuturesUnordered<BoxFuture<'static, Fate>> = FuturesUnordered::new();
+        let mut in_flight: FuturesUnordered<BoxFuture<'static, Submission>> =
+            FuturesUnordered::new();
         let mut refused = false;
         loop {
             let to = *route.borrow_and_update();
-            let most = match self.log.is_sole_voter() {
+            let max_in_flight = match self.log.is_sole_voter() {
                 true => ENTRIES_IN_FLIGHT,
                 false => ENTRIES_IN_FLIGHT_TO_OTHERS,
             };
             queue.refuse_outdated(to);
-            while to != Route::Nowhere && !refused && in_flight.len() < most {
-                while queue.has_room()
+            while to != Route::Nowhere && !refused && in_flight.len() < max_in_flight {
+                while queue.has_capacity()
                     && let Ok(waiting) = self.queue.try_recv()
                 {
                     queue.push(waiting);
@@ -114,27 +115,27 @@ impl Proposer {
                     Route::Nowhere => None,
                 };
                 match sent {
-                    Some(fate) => in_flight.push(fate),
+                    Some(submission) => in_flight.push(submission),
                     None => return,
                 }
                 debug_assert!(in_flight.len() <= ENTRIES_IN_FLIGHT);
             }
-            let room = queue.is_empty() && in_flight.len() < most;
+            let can_receive = queue.is_empty() && in_flight.len() < max_in_flight;
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => return,
-                Some(fate) = in_flight.next() => match fate {
-                    Fate::Sent => {}
-                    Fate::Refused(waiting) => {
+                Some(submission) = in_flight.next() => match submission {
+                    Submission::Sent => {}
+                    Submission::Refused(waiting) => {
                         queue.put_back(waiting);
                         refused = true;
                     }
-                    Fate::Unknown(batch) => fail(batch, ApiError::LeaderChanged),
+                    Submission::Unknown(batch) => fail(batch, ApiError::LeaderChanged),
                 },
-                Some(waiting) = self.queue.recv(), if room => queue.push(waiting),
-                Some(more) = self.forwarded.recv(), if queue.has_room_for_forwarded() => {
+                Some(waiting) = self.queue.recv(), if can_receive => queue.push(waiting),
+                Some(more) = self.forwarded.recv(), if queue.can_queue_forwarded() => {
                     queue.push_forwarded(more);
-                    while queue.has_room_for_forwarded() && let Ok(more) = self.forwarded.try_recv() {
+                    while queue.can_queue_forwarded() && let Ok(more) = self.forwarded.try_recv() {
                         queue.push_forwarded(more);
                     }
                 }
@@ -158,7 +159,7 @@ impl Proposer {
         term: u64,
         batch: Batch,
         taken: Vec<Taken>,
-    ) -> Option<BoxFuture<'static, Fate>> {
+    ) -> Option<BoxFuture<'static, Submission>> {
         let waiters = self.waiters.clone();
         // No other member can truncate the log of a sole voter, so the waiters stay with the batch.
         let alone = self.log.is_sole_voter();
@@ -173,26 +174,26 @@ impl Proposer {
             .with_leader(entry::leader_id(term))
             .responder(responder);
         write.await.ok()?;
-        let fate = result.map(move |result| {
+        let submission = result.map(move |result| {
             let never = matches!(result, Ok(Err(ClientWriteError::ForwardToLeader(_))));
             for from_peer in taken {
                 from_peer.send(!never).ok();
             }
             match result {
-                Ok(Ok(_)) => Fate::Sent,
-                Ok(Err(_)) if never => Fate::Refused(refused(&waiters, &batch, term)),
+                Ok(Ok(_)) => Submission::Sent,
+                Ok(Err(_)) if never => Submission::Refused(refused(&waiters, &batch, term)),
                 // The entry was truncated. All other errors are about memberships and preconditions, and this entry has
                 // none.
-                Ok(Err(_)) if alone => Fate::Unknown(batch),
+                Ok(Err(_)) if alone => Submission::Unknown(batch),
                 // No result means that openraft has stopped. Dropping the batch closes the waiters.
-                Ok(Err(_)) | Err(_) => Fate::Sent,
+                Ok(Err(_)) | Err(_) => Submission::Sent,
             }
         });
-        Some(fate.boxed())
+        Some(submission.boxed())
     }
 
     /// Forwards a batch to the remote leader.
-    fn forward(&self, leader: u64, term: u64, batch: Batch) -> BoxFuture<'static, Fate> {
+    fn forward(&self, leader: u64, term: u64, batch: Batch) -> BoxFuture<'static, Submission> {
         let waiters = self.waiters.clone();
         // Register first, as in `submit`: the entry may be applied here before the leader responds.
         waiters.add(&batch, term);
@@ -203,22 +204,22 @@ impl Proposer {
         // This lane is otherwise idle, because a follower sends no entries to the leader.
         let link = self.links.to(leader, Lane::Append);
         let mut leadership = self.role.leadership();
-        let fate = async move {
+        let submission = async move {
             let answer = tokio::select! {
                 answer = link.ask(ask) => answer,
                 // Lost proposals are requeued when an entry of the new term is applied.
-                _ = leadership.wait_for(|now| now.term > term) => return Fate::Sent,
+                _ = leadership.wait_for(|now| now.term > term) => return Submission::Sent,
             };
             match answer {
                 Ok(Answer::Forwarded(done)) if !done.taken => {
-                    Fate::Refused(refused(&waiters, &batch, term))
+                    Submission::Refused(refused(&waiters, &batch, term))
                 }
-                Err(error) if !error.sent => Fate::Refused(refused(&waiters, &batch, term)),
+                Err(error) if !error.sent => Submission::Refused(refused(&waiters, &batch, term)),
                 // The entry may be in the log, even if the leader has stopped. If it is not, the next term shows that.
-                Ok(_) | Err(_) => Fate::Sent,
+                Ok(_) | Err(_) => Submission::Sent,
             }
         };
-        fate.boxed()
+        submission.boxed()
     }
 }
 
@@ -249,13 +250,13 @@ mod tests {
 
     #[test]
     fn a_lost_entry_fails_with_leader_changed() {
-        let (waiter, mut heard) = oneshot::channel();
+        let (waiter, mut result) = oneshot::channel();
         let proposals = vec![kvpb::Proposal::default()];
         fail(
             Batch::with_waiters(proposals, vec![Some(waiter)]),
             ApiError::LeaderChanged,
         );
-        let answer = heard.try_recv().expect("an answer");
+        let answer = result.try_recv().expect("an answer");
         assert!(matches!(answer, Err(Error::Api(ApiError::LeaderChanged))));
     }
 }

@@ -1,7 +1,7 @@
 //! Queues proposals, and selects those for the next log entry.
 //!
-//! The order is first in, first out. Local and forwarded proposals have separate, equal limits in each entry. A different
-//! fairness policy would need changes only in this file.
+//! The order is first in, first out. Local and forwarded proposals have separate, equal limits in each entry. A
+//! different fairness policy would need changes only in this file.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const ENTRY_PROPOSALS: usize = 256;
 const ENTRY_BYTES: usize = 256 * 1024;
 
 /// Capacity of the queue of forwarded batches. Each member has only a few in flight.
-pub const MOST_FORWARDED: usize = 64;
+pub const MAX_FORWARDED: usize = 64;
 
 /// A proposal and its waiter.
 pub struct Pending {
@@ -80,12 +80,12 @@ impl Queue {
     }
 
     /// Returns false once the local proposals fill an entry.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.own.len() < ENTRY_PROPOSALS
     }
 
-    pub fn has_room_for_forwarded(&self) -> bool {
-        self.forwarded.len() < MOST_FORWARDED
+    pub fn can_queue_forwarded(&self) -> bool {
+        self.forwarded.len() < MAX_FORWARDED
     }
 
     pub fn push(&mut self, pending: Pending) {
@@ -178,9 +178,9 @@ mod tests {
     use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::kvpb::internal_raft_request::Command;
 
-    type Heard = oneshot::Receiver<Result<Unfilled, Error>>;
+    type Response = oneshot::Receiver<Result<Unfilled, Error>>;
 
-    fn pending(id: u64, bytes: usize) -> (Pending, Heard) {
+    fn pending(id: u64, bytes: usize) -> (Pending, Response) {
         let command = Command::Put(PutRequest {
             value: vec![0; bytes],
             ..Default::default()
@@ -194,27 +194,27 @@ mod tests {
             request: Some(request),
             origin: None,
         };
-        let (waiter, heard) = oneshot::channel();
-        (Pending::new(proposal, waiter), heard)
+        let (waiter, response) = oneshot::channel();
+        (Pending::new(proposal, waiter), response)
     }
 
     /// Queues proposals with values of these sizes, numbered from 0.
-    fn queue(sizes: impl IntoIterator<Item = usize>) -> (Queue, Vec<Heard>) {
+    fn queue(sizes: impl IntoIterator<Item = usize>) -> (Queue, Vec<Response>) {
         let numbered = (0..).zip(sizes);
-        let (own, heard) = numbered.map(|(id, bytes)| pending(id, bytes)).unzip();
+        let (own, response) = numbered.map(|(id, bytes)| pending(id, bytes)).unzip();
         let queue = Queue {
             own,
             ..Queue::default()
         };
-        (queue, heard)
+        (queue, response)
     }
 
     fn forwarded(term: u64, ids: std::ops::Range<u64>) -> (Forwarded, oneshot::Receiver<bool>) {
-        bring(term, ids.map(|id| pending(id, 1).0.proposal).collect())
+        forward(term, ids.map(|id| pending(id, 1).0.proposal).collect())
     }
 
-    fn bring(term: u64, proposals: Vec<kvpb::Proposal>) -> (Forwarded, oneshot::Receiver<bool>) {
-        let (taken, told) = oneshot::channel();
+    fn forward(term: u64, proposals: Vec<kvpb::Proposal>) -> (Forwarded, oneshot::Receiver<bool>) {
+        let (taken, result) = oneshot::channel();
         let encoded = Batch::new(proposals.clone()).encoded().clone();
         let forwarded = Forwarded {
             term,
@@ -222,7 +222,7 @@ mod tests {
             encoded,
             taken,
         };
-        (forwarded, told)
+        (forwarded, result)
     }
 
     fn ids(batch: &Batch) -> Vec<u64> {
@@ -235,23 +235,27 @@ mod tests {
     }
 
     #[test]
-    fn what_others_bring_goes_into_the_same_entry() {
-        let (mut queue, _heard) = queue([1, 1, 1]);
-        let brought = [10..12, 20..23, 100..355].map(|ids| forwarded(7, ids));
-        let (brought, _told): (Vec<_>, Vec<_>) = brought.into_iter().unzip();
-        brought.into_iter().for_each(|it| queue.push_forwarded(it));
+    fn forwarded_and_local_proposals_share_an_entry() {
+        let (mut queue, _responses) = queue([1, 1, 1]);
+        let batches = [10..12, 20..23, 100..355].map(|ids| forwarded(7, ids));
+        let (batches, _results): (Vec<_>, Vec<_>) = batches.into_iter().unzip();
+        batches.into_iter().for_each(|it| queue.push_forwarded(it));
         let (batch, taken) = queue.next_entry().expect("an entry");
         assert_eq!(ids(&batch), [0, 1, 2, 10, 11, 20, 21, 22]);
         assert_eq!(taken.len(), 2);
         let same = Batch::new(batch.proposals().to_vec());
         assert_eq!(batch.encoded(), same.encoded());
         let waiters = batch.take_waiters();
-        assert_eq!(waiters.iter().flatten().count(), 3, "others wait elsewhere");
+        assert_eq!(
+            waiters.iter().flatten().count(),
+            3,
+            "forwarded proposals have no local waiter"
+        );
         assert_eq!(next_ids(&mut queue).expect("an entry").len(), 255);
     }
 
     #[test]
-    fn only_the_leader_of_their_term_takes_what_is_forwarded() {
+    fn forwarded_proposals_are_accepted_only_by_the_leader_of_their_term() {
         let elsewhere = Route::To { leader: 1, term: 8 };
         for (to, stay) in [
             (Route::Here { term: 7 }, vec![7]),
@@ -260,28 +264,28 @@ mod tests {
             (Route::Nowhere, vec![]),
         ] {
             let mut queue = Queue::default();
-            let told = [7, 8].map(|term| {
-                let (forwarded, told) = forwarded(term, 0..1);
+            let result = [7, 8].map(|term| {
+                let (forwarded, result) = forwarded(term, 0..1);
                 queue.push_forwarded(forwarded);
-                told
+                result
             });
             queue.refuse_outdated(to);
             let terms: Vec<u64> = queue.forwarded.iter().map(|it| it.term).collect();
             assert_eq!(terms, stay, "{to:?}");
-            let refused = told.into_iter().filter_map(|mut it| it.try_recv().ok());
+            let refused = result.into_iter().filter_map(|mut it| it.try_recv().ok());
             assert_eq!(refused.collect::<Vec<_>>(), vec![false; 2 - stay.len()]);
         }
     }
 
     #[test]
-    fn an_entry_takes_what_is_there_within_its_limits() {
-        let (mut many, _heard) = queue([1; 300]);
-        assert!(!many.has_room());
+    fn entry_is_limited_in_proposals_and_bytes() {
+        let (mut many, _responses) = queue([1; 300]);
+        assert!(!many.has_capacity());
         assert_eq!(next_ids(&mut many).expect("an entry").len(), 256);
         assert_eq!(next_ids(&mut many).expect("an entry").len(), 44);
         assert!(many.is_empty() && next_ids(&mut many).is_none());
 
-        let (mut large, _heard) = queue([100_000, 100_000, 100_000, 900_000, 1]);
+        let (mut large, _responses) = queue([100_000, 100_000, 100_000, 900_000, 1]);
         let entries = std::iter::from_fn(|| next_ids(&mut large));
         let entries: Vec<_> = entries.collect();
         assert_eq!(entries, [vec![0, 1], vec![2], vec![3], vec![4]]);
@@ -291,22 +295,22 @@ mod tests {
     #[test]
     fn puts_that_keep_a_value_are_spread_over_entries() {
         let keep = |id: u64| {
-            let (mut pending, heard) = pending(id, 0);
+            let (mut pending, response) = pending(id, 0);
             let request = pending.proposal.request.as_mut().expect("a request");
             request.command = Some(Command::Put(PutRequest {
                 ignore_value: true,
                 ..Default::default()
             }));
-            (pending, heard)
+            (pending, response)
         };
-        let (own, _heard): (VecDeque<_>, Vec<_>) = (0..200).map(keep).unzip();
+        let (own, _responses): (VecDeque<_>, Vec<_>) = (0..200).map(keep).unzip();
         let mut queue = Queue {
             own,
             ..Queue::default()
         };
         for ids in [1000..1100, 2000..2100] {
             let proposals = ids.map(|id| keep(id).0.proposal).collect();
-            queue.push_forwarded(bring(7, proposals).0);
+            queue.push_forwarded(forward(7, proposals).0);
         }
         let entries = std::iter::from_fn(|| next_ids(&mut queue));
         let entries: Vec<usize> = entries.map(|ids| ids.len()).collect();
@@ -320,16 +324,16 @@ mod tests {
             let range = RequestOp {
                 request: Some(Request::RequestRange(RangeRequest::default())),
             };
-            let (mut pending, heard) = pending(0, 0);
+            let (mut pending, response) = pending(0, 0);
             let request = pending.proposal.request.as_mut().expect("a request");
             request.command = Some(Command::Txn(TxnRequest {
                 success: vec![range; ranges],
                 ..Default::default()
             }));
-            (pending, heard)
+            (pending, response)
         };
         for (ranges, first) in [(1, 256), (4, 256), (128, 8)] {
-            let (own, _heard): (VecDeque<_>, Vec<_>) = (0..300).map(|_| find(ranges)).unzip();
+            let (own, _responses): (VecDeque<_>, Vec<_>) = (0..300).map(|_| find(ranges)).unzip();
             let mut queue = Queue {
                 own,
                 ..Queue::default()
@@ -340,13 +344,13 @@ mod tests {
     }
 
     #[test]
-    fn who_gave_up_is_left_out_and_who_comes_back_is_first() {
-        let (mut queue, mut heard) = queue([1; 4]);
-        heard.remove(2);
+    fn cancelled_proposals_are_skipped_and_requeued_ones_come_first() {
+        let (mut queue, mut response) = queue([1; 4]);
+        response.remove(2);
         let (batch, _) = queue.next_entry().expect("an entry");
         assert_eq!(ids(&batch), [0, 1, 3]);
-        heard.remove(0);
-        let (late, _heard) = pending(9, 1);
+        response.remove(0);
+        let (late, _responses) = pending(9, 1);
         queue.push(late);
         queue.put_back(Pending::of(&batch, batch.take_waiters()));
         assert_eq!(next_ids(&mut queue), Some(vec![1, 3, 9]));

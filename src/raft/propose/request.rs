@@ -13,9 +13,9 @@ use crate::raft::config::Timing;
 use crate::util::clock::Clock;
 
 pub struct Requests {
-    /// The ID of the next proposal. The first one is random, because the ID alone matches a proposal to its waiter, among
-    /// the proposals of all members and earlier runs. etcd builds IDs from two bytes of the member ID and the start time,
-    /// which can be equal on two members.
+    /// The ID of the next proposal. The first one is random, because the ID alone matches a proposal to its waiter,
+    /// among the proposals of all members and earlier runs. etcd builds IDs from two bytes of the member ID and the
+    /// start time, which can be equal on two members.
     next: AtomicU64,
     /// The minimum TTL of a lease, in seconds.
     min_lease_ttl: i64,
@@ -55,7 +55,7 @@ mod tests {
     use crate::util::clock::ManualClock;
 
     #[test]
-    fn members_that_start_together_number_their_proposals_apart() {
+    fn members_that_start_together_use_different_proposal_ids() {
         let clock: Arc<dyn Clock> = Arc::new(ManualClock::default());
         let member = || Requests::new(&Timing::default(), &clock);
         let number = |requests: &Requests| {

@@ -37,7 +37,7 @@ use crate::util::turns::blocking;
 const PROPOSALS_PER_LOCK: usize = 512;
 
 /// How often to check whether the engine has capacity again.
-const ROOM_CHECK_PAUSE: Duration = Duration::from_millis(1);
+const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The retry interval for an entry that depends on a damaged record.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
@@ -75,9 +75,9 @@ impl Adapter {
         self.has_started.clone()
     }
 
-    /// Describes the state as a snapshot at `last`. The state may be ahead of `last`, but has the same membership, because
-    /// the fast path applies only proposals. That is harmless: the receiver takes its log position from the data itself,
-    /// and the sender, which relies on `last`, at worst sends entries that the receiver already has.
+    /// Describes the state as a snapshot at `last`. The state may be ahead of `last`, but has the same membership,
+    /// because the fast path applies only proposals. That is harmless: the receiver takes its log position from the
+    /// data itself, and the sender, which relies on `last`, at worst sends entries that the receiver already has.
     fn capture(&self) -> io::Result<Snapshot<Content>> {
         let mut meta = snapshot::meta(&self.applier.state.machine.read())?;
         debug_assert!(self.last <= meta.last_log_id, "not applied yet");
@@ -129,7 +129,7 @@ impl RaftStateMachine<Types> for Adapter {
                         let tables = state.tables.clone();
                         values = Some(blocking(move || missing.load(&*tables)).await);
                     }
-                    Some(Pause::Full) => tokio::time::sleep(ROOM_CHECK_PAUSE).await,
+                    Some(Pause::Full) => tokio::time::sleep(CAPACITY_CHECK_INTERVAL).await,
                     Some(Pause::Blocked) => tokio::time::sleep(BLOCKED_PAUSE).await,
                     Some(Pause::Yield) => tokio::task::yield_now().await,
                 }
@@ -174,8 +174,8 @@ impl RaftStateMachine<Types> for Adapter {
     }
 }
 
-/// Builds a snapshot by flushing the engine up to the captured index. No data is copied: the snapshot only shows openraft
-/// how far the log may be purged.
+/// Builds a snapshot by flushing the engine up to the captured index. No data is copied: the snapshot only shows
+/// openraft how far the log may be purged.
 pub struct Builder {
     captured: Option<io::Result<Snapshot<Content>>>,
     tables: Arc<Tables>,

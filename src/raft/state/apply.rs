@@ -3,11 +3,11 @@
 //! Entries are applied in runs, each under one write lock. The changes of a run are visible, and in the history, before
 //! responses are sent. Watchers are notified last.
 //!
-//! Under this lock, nothing is read from disk. If an entry depends on stored values that are not in memory, the run ends
-//! before it, and the next one begins when they are loaded.
+//! Under this lock, nothing is read from disk. If an entry depends on stored values that are not in memory, the run
+//! ends before it, and the next one begins when they are loaded.
 //!
-//! A fault stops the process, because a member must not skip an entry. The exception is damage to a record that an entry
-//! depends on:
+//! A fault stops the process, because a member must not skip an entry. The exception is damage to a record that an
+//! entry depends on:
 //!
 //! - If only the reply needs the record, the entry is applied, and the reply is an error.
 //! - A member without others refuses the command. Members that a later entry of the log removes do not count.
@@ -29,7 +29,7 @@ use tracing::warn;
 use super::State;
 use super::history::Change;
 use super::history::History;
-use super::pace::SnapshotPace;
+use super::schedule::SnapshotSchedule;
 use super::waiters::Waiters;
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -60,7 +60,7 @@ pub struct Applier {
     pub log: Arc<Log>,
     /// The waiters of proposals that were submitted or forwarded to a leader.
     pub waiters: Arc<Waiters>,
-    pub pace: Arc<SnapshotPace>,
+    pub schedule: Arc<SnapshotSchedule>,
     pub clock: Arc<dyn Clock>,
     /// Gets a message for each proposal that exceeds the quota, with the response to send once the alarm is raised.
     pub out_of_space: mpsc::UnboundedSender<Option<Answer>>,
@@ -83,7 +83,7 @@ struct Outcome {
 }
 
 /// A run yields to other tasks after this time. Most runs are shorter.
-const MOST_TIME: Duration = Duration::from_millis(10);
+const MAX_RUN_TIME: Duration = Duration::from_millis(10);
 
 /// An entry, and the responder that notifies openraft when it is applied.
 pub type Item = EntryResponder<Types>;
@@ -109,15 +109,15 @@ impl Applier {
         }
         let mut items = VecDeque::from([(entry, None)]);
         match self.run(&mut items, None) {
-            Ok(None) => self.log.sole_voter.note_applied(index),
+            Ok(None) => self.log.sole_voter.mark_applied(index),
             // openraft will deliver the entry on the normal path.
             Ok(Some(_)) => {}
             Err(fault) => self.fatal.stop(&fault),
         }
     }
 
-    /// Applies entries, and removes them from `items`. Returns why it has to pause, unless all are applied. `values` are
-    /// those for the first entry, if they were loaded.
+    /// Applies entries, and removes them from `items`. Returns why it has to pause, unless all are applied. `values`
+    /// are those for the first entry, if they were loaded.
     pub(super) fn run(
         &self,
         items: &mut VecDeque<Item>,
@@ -131,7 +131,7 @@ impl Applier {
         {
             let mut machine = state.machine.write();
             while let Some((entry, _)) = items.front() {
-                if outcome.applied && self.clock.uptime().saturating_sub(start) > MOST_TIME {
+                if outcome.applied && self.clock.uptime().saturating_sub(start) > MAX_RUN_TIME {
                     pause = Some(Pause::Yield);
                     break;
                 }
@@ -167,13 +167,13 @@ impl Applier {
         responders.into_iter().for_each(|it| it.send(()));
         // Watchers are woken last, so that many of them do not delay the response to the writer.
         if changed {
-            state.history.tell();
+            state.history.notify();
         }
         Ok(pause)
     }
 
     /// Logs, once for each entry, that a damaged record prevents applying it.
-    fn note_blocked(&self, index: u64, fault: &Fault) {
+    fn log_blocked(&self, index: u64, fault: &Fault) {
         self.state.tables.note_damage(fault);
         if !self.state.is_blocked.load(Ordering::Relaxed) {
             error!(
@@ -194,7 +194,7 @@ impl Applier {
         let index = machine.applied().map_or(0, |last| last.index);
         self.log.set_applied(index);
         let result = self.state.publish(machine, extend_history);
-        self.pace.passed(index, self.log.appended());
+        self.schedule.passed(index, self.log.appended());
         result
     }
 
@@ -215,8 +215,8 @@ impl Applier {
             now: self.clock.uptime(),
             size: self.state.size(),
         };
-        // By the newest membership in the log, which may be a later entry: after --force-new-cluster, the former members
-        // apply nothing any more. A learner counts, because it applies the same entries.
+        // By the newest membership in the log, which may be a later entry: after --force-new-cluster, the former
+        // members apply nothing any more. A learner counts, because it applies the same entries.
         machine.is_alone = self.log.sole_voter.is_alone();
         let payload = &entry.payload;
         let writes = match (&payload.batch, &payload.membership) {
@@ -227,7 +227,7 @@ impl Applier {
                 }
                 match self.apply_batch(machine, context, batch, values, outcome) {
                     Err(fault) if fault.is_damage() => {
-                        self.note_blocked(context.index, &fault);
+                        self.log_blocked(context.index, &fault);
                         return Ok(Some(Pause::Blocked));
                     }
                     writes => writes?,
@@ -239,7 +239,7 @@ impl Applier {
                 let number = payload.incarnation;
                 let writes = machine.skip(context, record.as_ref(), number);
                 if let Some(before) = before {
-                    self.tell_members(&before, &machine.cluster);
+                    self.log_member_changes(&before, &machine.cluster);
                 }
                 writes
             }
@@ -275,10 +275,10 @@ impl Applier {
                      its changes are lost"
                 );
                 // The snapshot replaces this entry in the log, so that no member applies it that is added later.
-                self.pace.due.notify_one();
+                self.schedule.due.notify_one();
             }
         }
-        self.note_apply(batch, self.clock.uptime().saturating_sub(start));
+        self.record_duration(batch, self.clock.uptime().saturating_sub(start));
         let mut waiters = batch.take_waiters().into_iter();
         for (proposal, result) in proposals.iter().zip(effect.outcomes) {
             let waiter = waiters.next().flatten();
@@ -306,7 +306,7 @@ impl Applier {
     }
 
     /// Logs added, changed and removed members with etcd's messages.
-    fn tell_members(&self, before: &Cluster, now: &Cluster) {
+    fn log_member_changes(&self, before: &Cluster, now: &Cluster) {
         let cluster = format!("{:x}", self.identity.cluster_id);
         let own = format!("{:x}", self.identity.member_id);
         for member in now.members() {
@@ -349,7 +349,7 @@ impl Applier {
         }
     }
 
-    fn note_apply(&self, batch: &Batch, took: Duration) {
+    fn record_duration(&self, batch: &Batch, took: Duration) {
         let first = batch.proposals().first();
         let command = first.and_then(|it| it.request.as_ref()?.command.as_ref());
         let op = command.map_or("None", operation);

@@ -50,7 +50,7 @@ const IDLE_WAIT_SHARE: u32 = 10;
 const ALL_PER_NEW_AT_STOP: u64 = 10;
 
 /// How often to check whether a checkpoint is due.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An immediate retry would not help on a full disk, and a missing checkpoint only slows down the next start.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(60);
@@ -61,10 +61,10 @@ const LONGEST_AUDIT_PAUSE: Duration = Duration::from_secs(60);
 /// A checkpoint blocks compaction. A running compaction gets five times the checkpoint's duration before the next one.
 const RECLAIM_PER_CHECKPOINT: u32 = 5;
 
-// Writing and verifying pause after each slice, for four times as long as it took. The pause is only as long as the slice
-// if a compaction is waiting, or if so much is written that the checkpoint would be outdated when it is done.
-const REST_PER_SLICE: u32 = 4;
-const PRESSING_REST_PER_SLICE: u32 = 1;
+// Writing and verifying pause after each slice, for four times as long as it took. The pause is only as long as the
+// slice if a compaction is waiting, or if so much is written that the checkpoint would be outdated when it is done.
+const PAUSE_PER_SLICE: u32 = 4;
+const URGENT_PAUSE_PER_SLICE: u32 = 1;
 
 /// Where a member keeps its checkpoint.
 #[derive(Clone)]
@@ -166,7 +166,7 @@ fn check_others(tables: &Tables, expected: u64) -> Result<(), Fault> {
 }
 
 /// The figures of the store that the schedule depends on.
-struct Look {
+struct StoreStats {
     revision: i64,
     /// Records since the last checkpoint.
     since: u64,
@@ -175,9 +175,9 @@ struct Look {
     reclaims: bool,
 }
 
-impl Look {
-    fn at(store: &Store) -> Look {
-        Look {
+impl StoreStats {
+    fn at(store: &Store) -> StoreStats {
+        StoreStats {
             revision: store.revision(),
             since: store.records_since_checkpoint(),
             records: store.records(),
@@ -185,14 +185,14 @@ impl Look {
         }
     }
 
-    fn has_much_new(&self) -> bool {
+    fn has_many_new_records(&self) -> bool {
         self.since * ALL_PER_NEW >= self.records
     }
 }
 
 /// When the next checkpoint is due.
 #[derive(Clone, Copy)]
-struct Pace {
+struct Schedule {
     /// When the last checkpoint was written, or this process started.
     last: Instant,
     /// The store's revision at the last check.
@@ -208,10 +208,10 @@ struct Pace {
     covers_damage: bool,
 }
 
-impl Pace {
-    fn new(fewest: u64) -> Pace {
+impl Schedule {
+    fn new(fewest: u64) -> Schedule {
         let now = Instant::now();
-        Pace {
+        Schedule {
             fewest,
             last: now,
             revision: 0,
@@ -222,8 +222,8 @@ impl Pace {
         }
     }
 
-    fn due(&mut self, now: Instant, store: &Look) -> bool {
-        let Look {
+    fn due(&mut self, now: Instant, store: &StoreStats) -> bool {
+        let StoreStats {
             revision,
             since,
             records,
@@ -238,7 +238,7 @@ impl Pace {
             true => WAIT_PER_RECORD * (records / IDLE_WAIT_SHARE),
             false => WAIT_PER_RECORD * records,
         };
-        store.has_much_new() || now - self.last >= wait
+        store.has_many_new_records() || now - self.last >= wait
     }
 }
 
@@ -263,7 +263,7 @@ impl Retry {
     fn new() -> Retry {
         Retry {
             at: Instant::now(),
-            pause: LOOK_EVERY,
+            pause: CHECK_INTERVAL,
         }
     }
 
@@ -288,7 +288,7 @@ impl Checkpointer {
     /// Runs until the member stops. Stops the member if it finds damage, unless the quorum needs it (`is_needed`).
     pub async fn run(self, is_needed: impl Fn() -> bool + Send + Sync) {
         let checkpointer = Arc::new(self);
-        let mut pace = Pace::new(checkpointer.place.fewest);
+        let mut schedule = Schedule::new(checkpointer.place.fewest);
         let (mut unread, mut retry) = (checkpointer.unread(), Retry::new());
         while !checkpointer.stop.is_cancelled() {
             let work = {
@@ -300,14 +300,14 @@ impl Checkpointer {
                         true => checkpointer.audit(unread),
                         false => Ok(unread),
                     };
-                    if checkpointer.is_due(&mut pace) {
-                        checkpointer.write_or_warn(REST_PER_SLICE, &mut pace);
+                    if checkpointer.is_due(&mut schedule) {
+                        checkpointer.write_or_warn(PAUSE_PER_SLICE, &mut schedule);
                     }
-                    Ok((pace, audited))
+                    Ok((schedule, audited))
                 }
             };
             let audited = blocking(work).await.and_then(|(next, audited)| {
-                pace = next;
+                schedule = next;
                 audited
             });
             match audited {
@@ -321,18 +321,18 @@ impl Checkpointer {
             }
             tokio::select! {
                 () = checkpointer.stop.cancelled() => {}
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
             }
         }
     }
 
     /// Writes a final checkpoint if it speeds up the next start enough. Applying must have stopped.
     pub fn close(&self) {
-        let Look { since, records, .. } = Look::at(&self.machine().read().store);
+        let StoreStats { since, records, .. } = StoreStats::at(&self.machine().read().store);
         let fewest = self.place.fewest;
         let is_worth_it = since >= fewest && since * ALL_PER_NEW_AT_STOP >= records;
         if is_worth_it || self.is_damaged() {
-            self.write_or_warn(0, &mut Pace::new(fewest));
+            self.write_or_warn(0, &mut Schedule::new(fewest));
         }
     }
 
@@ -340,13 +340,13 @@ impl Checkpointer {
         &self.state.machine
     }
 
-    fn is_due(&self, pace: &mut Pace) -> bool {
+    fn is_due(&self, schedule: &mut Schedule) -> bool {
         let now = Instant::now();
-        if self.is_damaged() && !pace.covers_damage {
-            return now >= pace.again;
+        if self.is_damaged() && !schedule.covers_damage {
+            return now >= schedule.again;
         }
-        let look = Look::at(&self.machine().read().store);
-        pace.due(now, &look)
+        let stats = StoreStats::at(&self.machine().read().store);
+        schedule.due(now, &stats)
     }
 
     /// Returns true if records are unreadable. A start without a checkpoint would then fail.
@@ -387,7 +387,7 @@ impl Checkpointer {
             return Ok(None);
         };
         let begin = Instant::now();
-        while !self.stop.is_cancelled() && begin.elapsed() < LOOK_EVERY {
+        while !self.stop.is_cancelled() && begin.elapsed() < CHECK_INTERVAL {
             let next = Audit::start(&self.machine().read().store, unread.from, unread.last);
             let mut audit = match next {
                 Next::Begun(audit) => audit,
@@ -400,7 +400,7 @@ impl Checkpointer {
             unread.from = loop {
                 let start = Instant::now();
                 let compared = self.compare(&mut audit, unread.engine)?;
-                thread::sleep(start.elapsed() * REST_PER_SLICE);
+                thread::sleep(start.elapsed() * PAUSE_PER_SLICE);
                 match compared {
                     Some(next) => break next,
                     None if self.stop.is_cancelled() => return Ok(Some(unread)),
@@ -411,8 +411,8 @@ impl Checkpointer {
         Ok(Some(unread))
     }
 
-    /// Reads and compares the next page of an audit that began in `engine`. After the last page, returns the revision at
-    /// which the next audit starts.
+    /// Reads and compares the next page of an audit that began in `engine`. After the last page, returns the revision
+    /// at which the next audit starts.
     pub(in crate::raft) fn compare(
         &self,
         audit: &mut Audit,
@@ -430,9 +430,9 @@ impl Checkpointer {
     }
 
     /// A failure is only logged, because it only slows down the next start.
-    fn write_or_warn(&self, pause: u32, pace: &mut Pace) {
+    fn write_or_warn(&self, pause: u32, schedule: &mut Schedule) {
         let (start, is_damaged) = (Instant::now(), self.is_damaged());
-        match self.write(pause, pace.yields) {
+        match self.write(pause, schedule.yields) {
             Ok(Some((revision, bytes))) => {
                 info!(
                     revision,
@@ -440,15 +440,15 @@ impl Checkpointer {
                     took = %text::format_duration(start.elapsed()),
                     "saved the index checkpoint"
                 );
-                pace.last = Instant::now();
-                pace.rested = pace.last + RECLAIM_PER_CHECKPOINT * start.elapsed();
-                pace.yields = true;
-                pace.covers_damage = is_damaged;
+                schedule.last = Instant::now();
+                schedule.rested = schedule.last + RECLAIM_PER_CHECKPOINT * start.elapsed();
+                schedule.yields = true;
+                schedule.covers_damage = is_damaged;
             }
-            Ok(None) => pace.yields = false,
+            Ok(None) => schedule.yields = false,
             Err(fault) => {
                 warn!(error = %fault, "cannot save the index checkpoint; the next start takes longer");
-                pace.again = Instant::now() + RETRY_AFTER_FAILURE;
+                schedule.again = Instant::now() + RETRY_AFTER_FAILURE;
             }
         }
     }
@@ -526,7 +526,7 @@ impl Checkpointer {
         yields: bool,
     ) -> Result<bool, Fault> {
         loop {
-            let (block, took, look) = {
+            let (block, took, stats) = {
                 let machine = self.machine().read();
                 if !self.is_same(owner.engine) {
                     return Ok(false);
@@ -534,19 +534,19 @@ impl Checkpointer {
                 // Only the work is timed: waiting for the lock or the disk uses no CPU.
                 let start = Instant::now();
                 let block = machine.checkpoint_block(checkpoint);
-                (block, start.elapsed(), Look::at(&machine.store))
+                (block, start.elapsed(), StoreStats::at(&machine.store))
             };
             let Some(block) = block else {
                 return Ok(true);
             };
             writer.append(&block)?;
             if pause > 0 {
-                if self.stop.is_cancelled() || (look.reclaims && yields) {
+                if self.stop.is_cancelled() || (stats.reclaims && yields) {
                     return Ok(false);
                 }
-                let is_pressing = look.reclaims || look.has_much_new();
-                let pause = if is_pressing {
-                    PRESSING_REST_PER_SLICE
+                let is_urgent = stats.reclaims || stats.has_many_new_records();
+                let pause = if is_urgent {
+                    URGENT_PAUSE_PER_SLICE
                 } else {
                     pause
                 };
@@ -561,7 +561,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn due_by_share_by_time_and_when_idle() {
+    fn checkpoint_is_due_by_new_records_or_by_time() {
         let begin = Instant::now();
         let at = |seconds: u64| begin + Duration::from_secs(seconds);
         let cases = [
@@ -578,7 +578,7 @@ mod tests {
             (5, true, true, 50_000, 50_000, true),
         ];
         for (seconds, busy, reclaims, since, records, due) in cases {
-            let mut pace = Pace {
+            let mut schedule = Schedule {
                 last: begin,
                 revision: if busy { 1 } else { 2 },
                 again: begin,
@@ -587,14 +587,14 @@ mod tests {
                 covers_damage: false,
                 fewest: 50_000,
             };
-            let look = Look {
+            let stats = StoreStats {
                 revision: 2,
                 since,
                 records,
                 reclaims,
             };
             assert_eq!(
-                pace.due(at(seconds), &look),
+                schedule.due(at(seconds), &stats),
                 due,
                 "{seconds} s, {since} of {records}"
             );

@@ -14,11 +14,11 @@ const ENTRIES_PER_HASH: u64 = 64;
 const HASHES_KEPT: usize = 256;
 
 /// Sixteen hashes cover about a thousand entries, so members that far apart still have an index in common.
-const HASHES_TOLD_AT_ONCE: usize = 16;
-const _: () = assert!(HASHES_TOLD_AT_ONCE <= HASHES_KEPT);
+const HASHES_PER_PONG: usize = 16;
+const _: () = assert!(HASHES_PER_PONG <= HASHES_KEPT);
 
-/// The newest hashes, in order. The last one belongs to the last applied entry, whatever its index, because idle members
-/// all have that index.
+/// The newest hashes, in order. The last one belongs to the last applied entry, whatever its index, because idle
+/// members all have that index.
 #[derive(Default)]
 pub struct StateHashes(Mutex<VecDeque<StateMark>>);
 
@@ -45,7 +45,7 @@ impl StateHashes {
     /// Returns the hashes to send to other members, oldest first.
     pub fn newest(&self) -> Vec<StateMark> {
         let marks = self.0.lock();
-        let skip = marks.len().saturating_sub(HASHES_TOLD_AT_ONCE);
+        let skip = marks.len().saturating_sub(HASHES_PER_PONG);
         marks.iter().skip(skip).copied().collect()
     }
 
@@ -61,17 +61,17 @@ impl StateHashes {
     }
 }
 
-/// Returns the members whose hash differs from that of a majority of all `members`. If all have reported and there is no
-/// majority, returns ID 0, which stands for the whole cluster.
-pub fn offenders(told: &[(u64, u64)], members: usize) -> Vec<u64> {
-    let votes = |hash: u64| told.iter().filter(|(_, other)| *other == hash).count();
-    let right = told.iter().find(|(_, hash)| votes(*hash) > members / 2);
+/// Returns the members whose hash differs from that of a majority of all `members`. If all have reported and there is
+/// no majority, returns ID 0, which stands for the whole cluster.
+pub fn offenders(reported: &[(u64, u64)], members: usize) -> Vec<u64> {
+    let votes = |hash: u64| reported.iter().filter(|(_, other)| *other == hash).count();
+    let right = reported.iter().find(|(_, hash)| votes(*hash) > members / 2);
     match right {
         Some((_, right)) => {
-            let wrong = told.iter().filter(|(_, hash)| hash != right);
+            let wrong = reported.iter().filter(|(_, hash)| hash != right);
             wrong.map(|(id, _)| *id).collect()
         }
-        None if told.len() == members => vec![0],
+        None if reported.len() == members => vec![0],
         // The members that have not reported yet may still form a majority.
         None => Vec::new(),
     }
@@ -99,16 +99,16 @@ mod tests {
             (0..99_999, 99_998, None),
             (0..1000, 0, None),
         ];
-        for (range, wrong, told) in cases {
+        for (range, wrong, reported) in cases {
             let theirs = hashes(range.clone(), wrong).newest();
             let found = own.difference(&theirs).map(|mark| mark.index);
-            assert_eq!(found, told, "{range:?} {wrong}");
+            assert_eq!(found, reported, "{range:?} {wrong}");
         }
         assert_eq!(own.newest().len(), 16);
     }
 
     #[test]
-    fn a_majority_tells_who_is_wrong() {
+    fn members_that_differ_from_the_majority_are_corrupt() {
         let cases = [
             // hashes of members 1, 2, ...; cluster size; expected offenders
             (vec![7, 7, 8], 3, vec![3]),
@@ -119,8 +119,8 @@ mod tests {
             (vec![7, 7, 8, 9, 7], 5, vec![3, 4]),
         ];
         for (hashes, members, wrong) in cases {
-            let told: Vec<(u64, u64)> = (1..).zip(hashes).collect();
-            assert_eq!(offenders(&told, members), wrong, "{told:?}");
+            let reported: Vec<(u64, u64)> = (1..).zip(hashes).collect();
+            assert_eq!(offenders(&reported, members), wrong, "{reported:?}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The in-memory history of recent changes, shared by all watchers.
 //!
 //! The applier appends changes to a linked list, and readers follow it with cursors, without a lock. A cursor is a weak
-//! reference, so a slow reader keeps no memory alive. If its link is gone, the reader is behind and reads from the store.
-//! The list is limited in bytes. The two newest changes always stay, so that one large change does not put an
+//! reference, so a slow reader keeps no memory alive. If its link is gone, the reader is behind and reads from the
+//! store. The list is limited in bytes. The two newest changes always stay, so that one large change does not put an
 //! up-to-date reader behind.
 
 use std::collections::VecDeque;
@@ -49,8 +49,8 @@ struct Link {
     next: OnceLock<Arc<Link>>,
 }
 
-/// Drops the following links in a loop, because recursion would overflow the stack. A reader that holds a link while the
-/// history restarts is the last owner of all later links.
+/// Drops the following links in a loop, because recursion would overflow the stack. A reader that holds a link while
+/// the history restarts is the last owner of all later links.
 impl Drop for Link {
     fn drop(&mut self) {
         let mut next = self.next.take();
@@ -119,8 +119,8 @@ impl History {
         self.more.notify_waiters();
     }
 
-    /// Appends changes, oldest first. Readers can see them at once; [`History::notify`] wakes waiting readers. Returns the
-    /// evicted changes: freeing them can take long, so the caller drops them after releasing its locks.
+    /// Appends changes, oldest first. Readers can see them at once; [`History::notify`] wakes waiting readers. Returns
+    /// the evicted changes: freeing them can take long, so the caller drops them after releasing its locks.
     pub fn push(&self, changes: impl IntoIterator<Item = Change>) -> Evicted {
         let mut chain = self.chain.lock();
         for change in changes {
@@ -148,7 +148,7 @@ impl History {
     }
 
     /// Wakes the waiting readers.
-    pub fn tell(&self) {
+    pub fn notify(&self) {
         self.more.notify_waiters();
     }
 
@@ -161,8 +161,8 @@ impl History {
 
     /// Returns a cursor after the last change at or below `revision`, if all later changes are still here.
     pub fn after(&self, revision: i64) -> Option<Cursor> {
-        let place = self.last_link(|change| change.revision <= revision)?;
-        Some(Cursor(Arc::downgrade(&place)))
+        let position = self.last_link(|change| change.revision <= revision)?;
+        Some(Cursor(Arc::downgrade(&position)))
     }
 
     /// The last change for which `is_past` is true. `None` if that one is not kept any more.
@@ -178,27 +178,27 @@ impl History {
 
     /// Reads up to `limit` changes after `cursor`, and advances it. Takes no lock.
     pub fn read(&self, cursor: &mut Cursor, limit: usize) -> Result<Vec<Arc<Change>>, Behind> {
-        let mut place = cursor.0.upgrade().ok_or(Behind)?;
+        let mut position = cursor.0.upgrade().ok_or(Behind)?;
         let mut changes = Vec::new();
         while changes.len() < limit
-            && let Some(next) = place.next.get().cloned()
+            && let Some(next) = position.next.get().cloned()
         {
             changes.push(next.change.clone());
-            place = next;
+            position = next;
         }
-        cursor.0 = Arc::downgrade(&place);
+        cursor.0 = Arc::downgrade(&position);
         Ok(changes)
     }
 
     /// Returns once there is something after `cursor`, or it is behind.
     pub fn wait(&self, cursor: &Cursor) -> impl Future<Output = ()> + Send + use<'_> {
-        let place = cursor.0.clone();
+        let position = cursor.0.clone();
         async move {
-            let news = || place.upgrade().is_none_or(|it| it.next.get().is_some());
+            let is_ready = || position.upgrade().is_none_or(|it| it.next.get().is_some());
             loop {
                 let mut more = std::pin::pin!(self.more.notified());
                 more.as_mut().enable();
-                if news() {
+                if is_ready() {
                     return;
                 }
                 more.await;
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_follow_at_their_own_pace() {
+    fn readers_advance_independently() {
         let history = History::new(start(1), 1 << 20);
         let (mut slow, mut fast) = (history.tip(), history.tip());
         history.push([change(2, 1), change(3, 1)]);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_whose_place_is_gone_is_behind() {
+    fn reader_is_behind_once_its_position_is_evicted() {
         let history = History::new(start(1), 1000);
         let mut cursor = history.tip();
         history.push([change(2, 400)]);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_finds_its_place_while_it_is_kept() {
+    fn revision_has_a_cursor_until_it_is_evicted() {
         let history = History::new(start(1), 1000);
         history.push([change(2, 1), change(4, 1), change(5, 1)]);
         for (revision, rest) in [
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_beginning_leaves_every_reader_behind() {
+    async fn restart_leaves_every_reader_behind() {
         let history = History::new(start(1), 1000);
         history.push([change(2, 1)]);
         let mut cursor = history.tip();
@@ -309,12 +309,12 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_may_be_the_last_to_let_go_of_a_long_history() {
+    fn dropping_a_long_history_does_not_overflow_the_stack() {
         let history = History::new(start(1), 1000);
-        let place = history.tip().0.upgrade();
+        let position = history.tip().0.upgrade();
         history.push((2..300_000).map(start));
         history.restart(start(300_000));
-        drop(place);
+        drop(position);
         assert!(history.after(300_000).is_some());
     }
 
@@ -330,8 +330,8 @@ mod tests {
         assert!(!waiting.is_finished());
         history.push([change(2, 1)]);
         tokio::task::yield_now().await;
-        assert!(!waiting.is_finished(), "told before the writer");
-        history.tell();
+        assert!(!waiting.is_finished(), "readers must wait for `notify`");
+        history.notify();
         waiting.await.expect("no panic");
     }
 }

@@ -98,8 +98,8 @@ impl Installer {
         Ok(())
     }
 
-    /// Removes the marker of an installed snapshot once the log has durably reached it. From then on, a start that finds
-    /// the log behind the engine knows that entries were lost.
+    /// Removes the marker of an installed snapshot once the log has durably reached it. From then on, a start that
+    /// finds the log behind the engine knows that entries were lost.
     pub fn follow_log(&self) -> Result<(), Fault> {
         let Applier { state, log, .. } = &*self.applier;
         // The lock prevents another installation meanwhile.

@@ -6,8 +6,8 @@ pub mod checkpoint;
 pub mod hashes;
 pub mod history;
 pub mod install;
-pub mod pace;
 pub mod purger;
+pub mod schedule;
 pub mod snapshot;
 pub mod space;
 pub mod waiters;
@@ -86,8 +86,8 @@ pub struct State {
     pub measured: AtomicU64,
 }
 
-/// The lock around the state machine. It is never held across an `await`. A large deletion holds it for up to a second, so
-/// the consensus thread must not take it.
+/// The lock around the state machine. It is never held across an `await`. A large deletion holds it for up to a second,
+/// so the consensus thread must not take it.
 pub struct StoreLock(RwLock<Machine>);
 
 impl StoreLock {
@@ -166,8 +166,8 @@ impl State {
         measured.max(self.tables.live())
     }
 
-    /// Measures the tables on disk. The result is at least the uncompressed size of the live pairs, so that the quota does
-    /// not depend on how well values compress. Blocks.
+    /// Measures the tables on disk. The result is at least the uncompressed size of the live pairs, so that the quota
+    /// does not depend on how well values compress. Blocks.
     pub fn measure(&self) -> Result<(), Fault> {
         let id = self.tables.id();
         let (disk, live) = self.tables.size()?;
@@ -195,8 +195,8 @@ impl State {
     /// Publishes what can be read without the lock. The caller holds the write lock, so a thread that has seen a change
     /// in `machine` also finds it here.
     ///
-    /// The order matters. Permissions precede the events, which `extend_history` adds: the hub checks permissions after it
-    /// has read events. `applied` comes last, because a thread that waits for it then reads the rest.
+    /// The order matters. Permissions precede the events, which `extend_history` adds: the hub checks permissions after
+    /// it has read events. `applied` comes last, because a thread that waits for it then reads the rest.
     pub fn publish<T>(&self, machine: &Machine, extend_history: impl FnOnce(&History) -> T) -> T {
         if !Arc::ptr_eq(&self.cluster.load(), &machine.cluster) {
             let is_learner = is_learner(&machine.cluster, self.member_id);

@@ -10,7 +10,7 @@ use tracing::info;
 
 use super::State;
 use super::adapter::Adapter;
-use super::pace::SnapshotPace;
+use super::schedule::SnapshotSchedule;
 use crate::raft::log::Log;
 use crate::raft::log::entry::Types;
 use crate::raft::log::retention;
@@ -18,7 +18,7 @@ use crate::raft::log::retention::Retention;
 use crate::util::clock::Clock;
 
 /// How often to check whether a follower has caught up, or a snapshot is complete.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The retry interval for a purge.
 const PURGE_AGAIN_AFTER: Duration = Duration::from_secs(1);
@@ -27,7 +27,7 @@ pub struct Purger {
     pub raft: Raft<Types, Adapter>,
     pub log: Arc<Log>,
     pub state: Arc<State>,
-    pub pace: Arc<SnapshotPace>,
+    pub schedule: Arc<SnapshotSchedule>,
     pub retention: Arc<Retention>,
     pub clock: Arc<dyn Clock>,
 }
@@ -40,18 +40,19 @@ impl Purger {
 
     async fn take_next(&self) -> Result<(), Ended<Types>> {
         // openraft delays a purge while it sends those entries, and forgets it when it takes a snapshot. So retry.
-        let patience = match self.purge().await? {
+        let timeout = match self.purge().await? {
             true => PURGE_AGAIN_AFTER,
             false => Duration::MAX,
         };
-        let due = self.pace.due.notified();
-        if tokio::time::timeout(patience, due).await.is_err() {
+        let due = self.schedule.due.notified();
+        if tokio::time::timeout(timeout, due).await.is_err() {
             return Ok(());
         }
-        // Delay the snapshot for a follower that catches up, unless the log is too large: only a snapshot allows a purge.
+        // Delay the snapshot for a follower that catches up, unless the log is too large: only a snapshot allows a
+        // purge.
         while self.surplus() <= self.snapshot() && self.is_held() {
             self.purge().await?;
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         let applied = self.state.index();
         info!(
@@ -62,7 +63,7 @@ impl Purger {
         // openraft builds one snapshot at a time, and ignores triggers meanwhile.
         while self.snapshot() < Some(applied) {
             self.raft.trigger().snapshot().await?;
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
         info!("snapshot-index" = self.snapshot(), "saved snapshot to disk");
         Ok(())
@@ -79,13 +80,15 @@ impl Purger {
         Ok(true)
     }
 
-    /// Returns the index up to which the log is purged regardless of openraft's settings: all of it without other members,
-    /// else the part above the size limit.
+    /// Returns the index up to which the log is purged regardless of openraft's settings: all of it without other
+    /// members, else the part above the size limit.
     fn surplus(&self) -> Option<u64> {
         if self.is_only_member() {
             return Some(u64::MAX);
         }
-        let upto = self.log.surplus(self.retention.most(self.state.size()));
+        let upto = self
+            .log
+            .surplus(self.retention.max_bytes(self.state.size()));
         // The index can decrease when the data grows. Entries that are kept after all are then replicated again.
         self.retention
             .give_up(upto.min(self.snapshot()).unwrap_or(0));

@@ -83,7 +83,7 @@ impl Incoming {
     }
 }
 
-/// The member's side of a transfer, as far as it has come.
+/// The receiving side of a snapshot transfer.
 pub struct Receiver {
     successor: Successor,
     space: Arc<Space>,
@@ -92,35 +92,35 @@ pub struct Receiver {
     offset: u64,
     synced: u64,
     start: Instant,
-    under_way: UnderWay,
-    /// Last: whoever has the directory next may use the same names in it.
+    metrics: TransferMetrics,
+    /// Dropped last, because the next owner of the directory may use the same file names.
     lock: Arc<DirLock>,
 }
 
-/// Counts a transfer while it lives.
-struct UnderWay {
+/// Counts a transfer in the metrics until it is dropped.
+struct TransferMetrics {
     transfers: IntGauge,
     durations: Histogram,
 }
 
-impl UnderWay {
-    fn from(member: &str) -> UnderWay {
+impl TransferMetrics {
+    fn from(member: &str) -> TransferMetrics {
         let transfers = metrics::SNAPSHOT_RECEIVE_INFLIGHTS.with_label_values(&[member]);
         transfers.inc();
-        UnderWay {
+        TransferMetrics {
             transfers,
             durations: metrics::SNAPSHOT_RECEIVE_DURATION.with_label_values(&[member]),
         }
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for TransferMetrics {
     fn drop(&mut self) {
         self.transfers.dec();
     }
 }
 
-/// A state that is complete and verified.
+/// A snapshot that is complete and verified.
 pub struct Received {
     pub machine: Machine,
     pub ready: Ready,
@@ -129,7 +129,7 @@ pub struct Received {
 }
 
 impl Receiver {
-    /// Begins to fill an engine with the state that member `from` sends. Blocks.
+    /// Creates an engine for the snapshot that member `from` sends. Blocks.
     pub fn begin(
         space: &Arc<Space>,
         options: machine::Options,
@@ -144,12 +144,12 @@ impl Receiver {
             offset: 0,
             synced: 0,
             start: Instant::now(),
-            under_way: UnderWay::from(from),
+            metrics: TransferMetrics::from(from),
             lock,
         })
     }
 
-    /// Takes the next part. Blocks.
+    /// Writes the next chunk. Blocks.
     pub fn push(&mut self, offset: u64, data: &[u8]) -> Result<(), Fault> {
         if offset != self.offset {
             let reason = format!("chunk at offset {offset}, expected offset {}", self.offset);
@@ -165,14 +165,14 @@ impl Receiver {
             let timer = metrics::SNAP_DB_FSYNC.start_timer();
             tables.flush().map_err(|fault| self.space.lose(fault))?;
             timer.observe_duration();
-            // After the flush, which tells of an engine that the disk has failed already.
+            // After the flush, so that a write that has already failed is reported to `Space::lose` first.
             self.space.check(self.offset)?;
             self.synced = self.offset;
         }
         Ok(())
     }
 
-    /// Makes the state one that can take the place of ours. Blocks.
+    /// Verifies the snapshot, and prepares it for installation. Blocks.
     pub fn finish(self) -> Result<(SnapshotMeta, Received), Fault> {
         let status = self.import.finish()?;
         let machine = Machine::restore(self.successor.tables(), &self.options)?;
@@ -182,11 +182,11 @@ impl Receiver {
         let timer = metrics::SNAP_DB_FSYNC.start_timer();
         let ready = self.successor.finish();
         let ready = ready.map_err(|fault| self.space.lose(fault))?;
-        self.space.suffices();
+        self.space.reset_delay();
         timer.observe_duration();
         let took = self.start.elapsed().as_secs_f64();
         metrics::SNAP_DB_SAVE.observe(took);
-        self.under_way.durations.observe(took);
+        self.metrics.durations.observe(took);
         info!(
             revision = status.revision,
             "incoming-snapshot-size-bytes" = status.size,
@@ -202,7 +202,7 @@ impl Receiver {
     }
 }
 
-/// What openraft wants to know of a state.
+/// Returns openraft's snapshot metadata for the state.
 pub fn meta(machine: &Machine) -> io::Result<SnapshotMeta> {
     Ok(SnapshotMeta {
         last_log_id: machine.applied().as_ref().map(entry::log_id_from),

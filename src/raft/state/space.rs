@@ -1,7 +1,7 @@
-//! The disk's space for a second copy of the data: a member that is sent a whole state fills an engine beside its own.
+//! Checks the disk space for an incoming snapshot, which is a second copy of the data.
 //!
-//! On a full disk the member itself could not go on, and what sled has in memory when it meets one stays there until
-//! the process ends. So a copy is given up while some space is left, and the next one is not begun at once.
+//! A full disk would also block the member itself. And if sled meets a full disk, its buffers stay in memory until the
+//! process exits. So a transfer is aborted while some space is left, and the next one is delayed.
 
 use std::io;
 use std::path::PathBuf;
@@ -21,40 +21,40 @@ use crate::util::clock::Clock;
 use crate::util::clock::Uptime;
 use crate::util::text;
 
-/// How long the next copy waits after one that was given up: twice as long each time.
+/// The delay after an aborted transfer. It doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 
-/// When the disk has failed this many of sled's engines, the member ends: each of them may keep 256 MiB of memory.
-const MOST_LOST: u32 = 3;
+/// The member stops after disk errors in this many sled engines, because each may leak 256 MiB of memory.
+const MAX_LOST_ENGINES: u32 = 3;
 
-/// Makes the engines for copies, one after the other.
+/// Creates the engines for incoming snapshots.
 pub struct Space {
     pub engine: Kind,
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
     pub clock: Arc<dyn Clock>,
     pub fatal: Fatal,
-    /// A copy may end while the next one is asked for.
-    pub past: Mutex<Past>,
+    /// Locked, because one transfer may end while the next one begins.
+    pub failures: Mutex<Failures>,
 }
 
-/// What has come of the copies so far.
+/// The failures of earlier transfers.
 #[derive(Default)]
-pub struct Past {
-    /// Why the last one was given up, and when there may be another.
+pub struct Failures {
+    /// Why the last transfer was aborted, and the earliest time for the next one.
     given_up: Option<(Fault, Uptime)>,
-    /// How long that was put off; zero after one that is complete.
+    /// The last delay; zero after a complete transfer.
     pause: Duration,
-    /// Engines of sled's that the disk has failed.
+    /// The number of sled engines that had a disk error.
     lost: u32,
 }
 
 impl Space {
-    /// Begins a copy, unless there is no space for it, or the one before was given up a moment ago.
+    /// Creates an engine for a transfer. Fails if disk space is low, or during the delay after an aborted transfer.
     pub fn begin(&self) -> Result<Successor, Fault> {
         let now = self.clock.uptime();
-        if let Some((fault, until)) = &self.past.lock().given_up
+        if let Some((fault, until)) = &self.failures.lock().given_up
             && now < *until
         {
             return Err(fault.again());
@@ -64,7 +64,7 @@ impl Space {
         successor.map_err(|fault| self.lose(fault))
     }
 
-    /// Gives up a copy of which `bytes` have come if there is little space left.
+    /// Aborts the transfer if disk space is low. `bytes` is the amount received so far, for the error message.
     pub fn check(&self, bytes: u64) -> Result<(), Fault> {
         let free = match self.engine {
             Kind::Memory => None,
@@ -83,31 +83,31 @@ impl Space {
         Err(self.give_up(fault))
     }
 
-    /// The disk has failed the engine of a copy.
+    /// Aborts the transfer after a disk error in its engine.
     pub fn lose(&self, fault: Fault) -> Fault {
         let fault = self.give_up(fault);
         let lost = {
-            let mut past = self.past.lock();
-            past.lost += u32::from(self.engine == Kind::Sled);
-            past.lost
+            let mut failures = self.failures.lock();
+            failures.lost += u32::from(self.engine == Kind::Sled);
+            failures.lost
         };
-        if lost == MOST_LOST {
+        if lost == MAX_LOST_ENGINES {
             self.fatal.stop(&fault);
         }
         fault
     }
 
-    /// A copy is complete.
-    pub fn suffices(&self) {
-        self.past.lock().pause = Duration::ZERO;
+    /// Resets the delay after a complete transfer.
+    pub fn reset_delay(&self) {
+        self.failures.lock().pause = Duration::ZERO;
     }
 
     fn give_up(&self, fault: Fault) -> Fault {
         let pause = {
-            let mut past = self.past.lock();
-            past.pause = (2 * past.pause).clamp(FIRST_PAUSE, LONGEST_PAUSE);
-            past.given_up = Some((fault.again(), self.clock.uptime() + past.pause));
-            past.pause
+            let mut failures = self.failures.lock();
+            failures.pause = (2 * failures.pause).clamp(FIRST_PAUSE, LONGEST_PAUSE);
+            failures.given_up = Some((fault.again(), self.clock.uptime() + failures.pause));
+            failures.pause
         };
         warn!(
             error = %fault,
@@ -131,12 +131,12 @@ mod tests {
             dir: "/member/snap".into(),
             clock: clock.clone(),
             fatal,
-            past: Mutex::default(),
+            failures: Mutex::default(),
         }
     }
 
     #[test]
-    fn a_small_disk_has_room_for_little_data() {
+    fn small_disk_accepts_a_snapshot_until_it_is_nearly_full() {
         let disk = SimDisk::new(1);
         let fatal = Fatal::new(|fault| panic!("{fault}"));
         let space = space(&disk, &Arc::default(), fatal);
@@ -147,27 +147,27 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_fails_one_engine_after_the_other_ends_a_member_with_sled() {
+    fn repeated_disk_errors_stop_a_member_only_with_sled() {
         for (engine, ends) in [(Kind::Sled, 1), (Kind::Redb, 0)] {
             let (disk, clock) = (SimDisk::new(1), Arc::new(ManualClock::default()));
-            let heard = Arc::new(Mutex::new(Vec::new()));
-            let told = heard.clone();
-            let fatal = Fatal::new(move |fault| told.lock().push(fault.to_string()));
+            let faults = Arc::new(Mutex::new(Vec::new()));
+            let reported = faults.clone();
+            let fatal = Fatal::new(move |fault| reported.lock().push(fault.to_string()));
             let space = Space {
                 engine,
                 ..space(&disk, &clock, fatal)
             };
             assert!(space.begin().is_ok());
             disk.cut_power();
-            for _ in 0..MOST_LOST {
-                assert!(heard.lock().is_empty());
-                // Only the first of them gets as far as the disk.
+            for _ in 0..MAX_LOST_ENGINES {
+                assert!(faults.lock().is_empty());
+                // Only the first attempt reaches the disk. The others fall into the delay.
                 for _ in 0..10 {
                     assert!(space.begin().is_err());
                 }
                 clock.advance(LONGEST_PAUSE);
             }
-            assert_eq!(heard.lock().len(), ends, "{engine}");
+            assert_eq!(faults.lock().len(), ends, "{engine}");
         }
     }
 }

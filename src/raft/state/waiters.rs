@@ -1,4 +1,4 @@
-//! The requests that wait here for the outcome of proposals which were handed to a leader.
+//! Local requests that wait for the result of proposals which were sent to a leader.
 
 use std::collections::HashMap;
 use std::collections::hash_map;
@@ -13,26 +13,26 @@ use crate::raft::log::entry;
 use crate::raft::log::entry::Batch;
 use crate::raft::log::entry::Waiter;
 
-/// Who waits for proposals that were handed to the leader of a term, be it here or elsewhere. They come back
-/// through the log, or never.
+/// The waiters of proposals that were sent to the leader of a term, which may be this member. A proposal's result
+/// arrives only by applying the log.
 #[derive(Default)]
 pub struct Waiters {
-    /// By number of the proposal: put here by the task that proposes, taken out by who applies.
+    /// By proposal ID. The proposer inserts waiters, and the applier removes them.
     parked: Mutex<HashMap<u64, Parked>>,
-    /// `parked.len()`, so that apply does not lock for nothing.
+    /// `parked.len()`, so that the applier can skip the lock if there are no waiters.
     waiting: AtomicUsize,
 }
 
 struct Parked {
     term: u64,
     batch: Batch,
-    /// Which proposal of the batch it is.
+    /// The index of the proposal in the batch.
     at: usize,
     waiter: Waiter,
 }
 
 impl Waiters {
-    /// Takes the waiters out of `batch` before it goes to the leader of `term`.
+    /// Moves the waiters of `batch` here, before it is sent to the leader of `term`.
     pub fn add(&self, batch: &Batch, term: u64) {
         let mut parked = self.parked.lock();
         parked.retain(|_, it| !it.waiter.is_closed());
@@ -54,12 +54,12 @@ impl Waiters {
         self.waiting.store(parked.len(), Ordering::Release);
     }
 
-    /// The waiter of the proposal, if it waits here.
+    /// Removes the waiter of the proposal, if it has one on this member.
     pub fn take(&self, proposal: &kvpb::Proposal) -> Option<Waiter> {
         self.take_if(proposal, |_| true)
     }
 
-    /// The same for a proposal that the leader of `term` has refused, unless it has gone to another one since.
+    /// Removes the waiter of a proposal that the leader of `term` has rejected, unless it was resent in another term.
     pub fn take_refused(&self, proposal: &kvpb::Proposal, term: u64) -> Option<Waiter> {
         self.take_if(proposal, |it| it.term == term)
     }
@@ -77,7 +77,7 @@ impl Waiters {
         found.map(|it| it.waiter)
     }
 
-    /// Fails what may be in a snapshot that ends in `term`: nobody can tell whether it is.
+    /// Fails the proposals that a snapshot ending in `term` may contain, because their outcome is unknown.
     pub(super) fn fail_covered(&self, term: u64) {
         let mut parked = self.parked.lock();
         let covered: Vec<_> = parked.extract_if(|_, it| it.term <= term).collect();
@@ -88,8 +88,8 @@ impl Waiters {
         }
     }
 
-    /// What was handed to leaders of terms before `term`, once an entry of that is applied here: terms only
-    /// grow in the log, so it never comes any more, and may be proposed again.
+    /// Removes the proposals of terms before `term`. Call it once an entry of `term` is applied here. Terms never
+    /// decrease in the log, so these proposals will never be applied, and can be proposed again.
     pub fn take_lost(&self, term: u64) -> Vec<(kvpb::Proposal, Waiter)> {
         if self.waiting.load(Ordering::Acquire) == 0 {
             return Vec::new();
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_that_left_finds_its_slot_by_id() {
+    fn waiter_is_found_by_proposal_id() {
         let waiting = Waiters::default();
         assert!(waiting.take(&proposal(1)).is_none());
         let (first, _kept) = oneshot::channel();
@@ -138,7 +138,10 @@ mod tests {
         drop(given_up);
         waiting.add(&Batch::new(Vec::new()), 3);
         assert!(waiting.take(&proposal(3)).is_none());
-        assert!(waiting.take(&proposal(2)).is_none(), "it gave up");
+        assert!(
+            waiting.take(&proposal(2)).is_none(),
+            "the request was cancelled"
+        );
         assert!(waiting.take(&proposal(1)).is_some());
         assert!(waiting.take(&proposal(1)).is_none());
 
@@ -146,7 +149,7 @@ mod tests {
         let waiters = waiters.into_iter().map(Some).collect();
         let proposals = vec![proposal(5), proposal(4), proposal(6)];
         waiting.add(&Batch::with_waiters(proposals, waiters), 3);
-        assert!(waiting.take_lost(3).is_empty(), "its term goes on");
+        assert!(waiting.take_lost(3).is_empty(), "its term has not ended");
         assert!(waiting.take(&proposal(6)).is_some());
         let lost = waiting.take_lost(4);
         let ids: Vec<u64> = lost.iter().map(|(it, _)| entry::proposal_id(it)).collect();
@@ -154,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_refusal_leaves_the_next_attempt_alone() {
+    fn late_rejection_does_not_affect_the_retry() {
         let waiting = Waiters::default();
         let (waiter, mut answer) = oneshot::channel();
         let batch = |waiter| Batch::with_waiters(vec![proposal(7)], vec![Some(waiter)]);
@@ -166,7 +169,10 @@ mod tests {
 
         waiting.add(&batch(waiter), 4);
         waiting.fail_covered(3);
-        assert!(answer.try_recv().is_err(), "it may still come");
+        assert!(
+            answer.try_recv().is_err(),
+            "the proposal may still be applied"
+        );
         waiting.fail_covered(4);
         let answer = answer.try_recv().expect("an answer");
         assert!(matches!(answer, Err(Error::Api(ApiError::LeaderChanged))));

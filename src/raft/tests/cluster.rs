@@ -25,18 +25,24 @@ async fn three_members_agree_and_one_may_fail() {
         put_at(node, &format!("k{number}"), "v").await;
         assert_eq!(get(node, &format!("k{number}")), "v");
         for node in &nodes {
-            node.read_index().await.expect("a majority lives");
+            node.read_index().await.expect("there is a quorum");
             assert_eq!(get(node, &format!("k{number}")), "v");
             until("it knows the leader", || node.has_leader()).await;
         }
     }
     assert_eq!(nodes[0].machine().cluster.members().len(), 3);
-    until("all are here", || nodes.iter().all(Node::is_dispensable)).await;
+    until("all members are connected", || {
+        nodes.iter().all(Node::is_dispensable)
+    })
+    .await;
 
     let failed = nodes.remove(leader(&nodes).await);
     net.stop(failed).await;
     until("another leader", || nodes.iter().any(Node::is_leader)).await;
-    until("none may fail", || !nodes.iter().any(Node::is_dispensable)).await;
+    until("the quorum needs every member", || {
+        !nodes.iter().any(Node::is_dispensable)
+    })
+    .await;
     for node in &nodes {
         put_at(node, "after", "v").await;
     }
@@ -66,8 +72,11 @@ async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
     until("a leader", || nodes.iter().any(Node::is_leader)).await;
     if follower.is_leader() {
         let id = leader.identity().member_id;
-        follower.transfer_leader(id).await.expect("it is there");
-        until("it leads", || leader.is_leader()).await;
+        follower
+            .transfer_leader(id)
+            .await
+            .expect("the member is reachable");
+        until("the member leads", || leader.is_leader()).await;
     }
     put_at(follower, "k", "v").await;
     let tables = leader.tables().clone();
@@ -111,7 +120,7 @@ async fn linearizable_reads_work_with_high_latency() {
     for node in &nodes {
         let read = tokio::time::timeout(Duration::from_secs(5), node.read_index());
         let read = read.await.expect("heartbeats are answered");
-        read.expect("a majority lives");
+        read.expect("there is a quorum");
     }
     for node in nodes {
         net.stop(node).await;
@@ -158,7 +167,7 @@ async fn stopped_leader_is_replaced_before_the_election_timeout() {
         nodes.push(net.start(options).await);
     }
     let elect = nodes[0].raft().trigger().elect(false).await;
-    elect.expect("it runs");
+    elect.expect("openraft is running");
     until("a leader", || nodes.iter().any(Node::is_leader)).await;
     put_at(&nodes[2], "k", "v").await;
     let failed = nodes.remove(leader(&nodes).await);
@@ -176,7 +185,7 @@ async fn stopped_leader_is_replaced_before_the_election_timeout() {
 #[tokio::test]
 async fn unreachable_leader_transfers_leadership() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let mut nodes = net.found_with(&scratch, 3, steady).await;
+    let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
     let unheard = nodes.remove(leader(&nodes).await);
     let id = unheard.identity().member_id;
     net.1.lock()[&id].cancel();
@@ -195,7 +204,7 @@ async fn unreachable_leader_transfers_leadership() {
 }
 
 /// A large transaction that changes nothing, so the quota never rejects it.
-fn vain(bytes: usize) -> Command {
+fn no_op_txn(bytes: usize) -> Command {
     let compare = Compare {
         key: "missing".into(),
         target: CompareTarget::Version.into(),
@@ -232,8 +241,8 @@ async fn large_entries_do_not_fill_the_log_while_a_member_is_partitioned() {
     let id = nodes[2].identity().member_id;
     net.1.lock()[&id].cancel();
     for _ in 0..150 {
-        let answered = nodes[0].propose(vain(ENTRY), Caller::default()).await;
-        answered.expect("two of three are there");
+        let answered = nodes[0].propose(no_op_txn(ENTRY), Caller::default()).await;
+        answered.expect("two of three are a quorum");
     }
     put_at(&nodes[0], "after", "v").await;
     let is_short = |node: &Node| {
@@ -253,12 +262,12 @@ async fn large_entries_do_not_fill_the_log_while_a_member_is_partitioned() {
 #[tokio::test]
 async fn force_new_cluster_works_after_a_crash_during_snapshot_installation() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let lasting = |options: &mut Options| options.engine = Kind::Sled;
+    let persistent = |options: &mut Options| options.engine = Kind::Sled;
     let member = scratch.0.join("1/member");
     let (log, old) = (member.join("wal"), scratch.0.join("old"));
     let mut vote = Bytes::new();
     for value in ["first", "second"] {
-        let nodes = net.found_with(&scratch, 2, lasting).await;
+        let nodes = net.found_with(&scratch, 2, persistent).await;
         put_at(&nodes[0], "k", value).await;
         until_equal(&nodes).await;
         vote = entry::encode_vote(&nodes[0].vote());
@@ -279,13 +288,16 @@ async fn force_new_cluster_works_after_a_crash_during_snapshot_installation() {
     // The member had saved the vote of the leader that sent the snapshot.
     let ignored = Box::new(|_: &Fault| {});
     let opened = Wal::open(Arc::new(RealDisk), &log, wal::Options::default(), ignored);
-    opened.expect("sound").0.save_vote(vote, Box::new(|_| {}));
+    opened
+        .expect("no fault")
+        .0
+        .save_vote(vote, Box::new(|_| {}));
 
     let mut options = founder(&scratch, 1, 2);
-    lasting(&mut options);
+    persistent(&mut options);
     options.force_new_cluster = true;
     let node = start(options).await;
-    until("it leads", || node.is_leader()).await;
+    until("the member leads", || node.is_leader()).await;
     assert_eq!(get(&node, "k"), "second");
     put_at(&node, "k", "third").await;
     node.shutdown().await;
@@ -325,11 +337,14 @@ async fn entries_due_for_purging_are_not_replicated() {
         };
         let requests = futures_util::stream::iter([request]);
         let sent = client.stream_append(requests, RPCOption::new(Duration::ZERO));
-        let mut answers = sent.await.expect("it is there");
-        answers.next().await.expect("one answer for each")
+        let mut answers = sent.await.expect("the member is reachable");
+        answers.next().await.expect("one response for each request")
     };
     let mut client = network.new_client(to, &Peer::default()).await;
-    assert_eq!(ask(&mut client).await.expect("it answers"), Ok(last));
+    assert_eq!(
+        ask(&mut client).await.expect("the member responds"),
+        Ok(last)
+    );
     let last = last.map_or(0, |id| id.index());
     retention.give_up(last);
     assert!(ask(&mut client).await.is_ok());
@@ -338,7 +353,7 @@ async fn entries_due_for_purging_are_not_replicated() {
     let mut heartbeats = network.new_heartbeat_client(to, &Peer::default()).await;
     assert!(
         ask(&mut heartbeats).await.is_ok(),
-        "it follows nevertheless"
+        "heartbeats still succeed"
     );
     for node in nodes {
         net.stop(node).await;
@@ -348,7 +363,7 @@ async fn entries_due_for_purging_are_not_replicated() {
 #[tokio::test]
 async fn added_member_catches_up_becomes_voter_and_removes_the_founder() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let mut nodes = net.found_with(&scratch, 1, steady).await;
+    let mut nodes = net.found_with(&scratch, 1, long_election_timeout).await;
     for number in 0..50 {
         put_at(&nodes[0], &format!("{number}"), "v").await;
     }
@@ -367,18 +382,18 @@ async fn added_member_catches_up_becomes_voter_and_removes_the_founder() {
     nodes[0]
         .change_members(add(77, "http://new:1", false))
         .await
-        .expect("the first addition needs nobody");
+        .expect("a sole voter can add a member");
     put_at(&nodes[0], "meanwhile", "v").await;
 
     let mut options = scratch.options(Kind::Memory);
-    steady(&mut options);
+    long_election_timeout(&mut options);
     options.data_dir.push("new");
     options.initial.state = InitialState::Existing(Some(Identity {
         cluster_id: nodes[0].identity().cluster_id,
         member_id: 77,
     }));
     nodes.push(net.start(options).await);
-    until("it votes", || {
+    until("the member is a voter", || {
         let members = nodes[0].raft().voter_ids();
         members.count() == 2
     })
@@ -394,7 +409,7 @@ async fn added_member_catches_up_becomes_voter_and_removes_the_founder() {
         start: 1,
     });
     let published = nodes[1].propose(named, Caller::default()).await;
-    published.expect("a member may say its name");
+    published.expect("a member can publish its name");
     let refused = nodes[0].change_members(add(78, "http://new:1", true)).await;
     assert!(matches!(
         refused,
@@ -409,16 +424,16 @@ async fn added_member_catches_up_becomes_voter_and_removes_the_founder() {
         .transfer_leader(to)
         .await
         .expect("it has caught up");
-    until("it leads", || nodes[1].is_leader()).await;
+    until("the member leads", || nodes[1].is_leader()).await;
     let mut rules = nodes[1].change_members(change(removal.clone())).await;
     while matches!(rules, Err(Error::Api(ApiError::Unhealthy))) {
         tokio::time::sleep(Duration::from_millis(100)).await;
         rules = nodes[1].change_members(change(removal.clone())).await;
     }
-    rules.expect("one is enough");
+    rules.expect("one member is a quorum");
     tokio::time::timeout(Duration::from_secs(10), nodes[0].removed())
         .await
-        .expect("it hears that it is none any more");
+        .expect("the member learns of its removal");
     put_at(&nodes[1], "alone", "v").await;
     for node in nodes {
         net.stop(node).await;
@@ -431,7 +446,7 @@ async fn the_member_that_receives_a_change_decides_whether_to_be_strict() {
     let mut nodes = Vec::new();
     for number in 1..=3 {
         let mut options = founder(&scratch, number, 3);
-        steady(&mut options);
+        long_election_timeout(&mut options);
         options.rules.strict = number == 1;
         nodes.push(net.start(options).await);
     }
@@ -441,7 +456,7 @@ async fn the_member_that_receives_a_change_decides_whether_to_be_strict() {
     if leads != 0 {
         let strict = nodes[0].identity().member_id;
         let handed_over = nodes[leads].transfer_leader(strict).await;
-        handed_over.expect("it is there");
+        handed_over.expect("the member is reachable");
     }
     until("the strict member leads", || nodes[0].is_leader()).await;
     let add = MemberChange {
@@ -459,7 +474,7 @@ async fn the_member_that_receives_a_change_decides_whether_to_be_strict() {
         "{refused:?}"
     );
     let added = nodes[1].change_members(add).await;
-    added.expect("a majority is there");
+    added.expect("there is a quorum");
     for node in nodes {
         net.stop(node).await;
     }
@@ -473,7 +488,7 @@ async fn member_that_removes_itself_gets_a_success_response() {
     let follower = &nodes[(leader(&nodes).await + 1) % 3];
     let removed = follower.change_members(removal(follower));
     let removed = tokio::time::timeout(Duration::from_secs(10), removed).await;
-    removed.expect("an answer").expect("two are left");
+    removed.expect("an answer").expect("two members remain");
     for node in nodes {
         net.stop(node).await;
     }
@@ -487,7 +502,7 @@ async fn requests_to_a_removed_member_fail_as_stopped() {
     let leads = leader(&nodes).await;
     let (leader, follower) = (&nodes[leads], &nodes[(leads + 1) % 3]);
     let removed = leader.change_members(removal(follower)).await;
-    removed.expect("two are left");
+    removed.expect("two members remain");
     let asked = async {
         tokio::join!(
             follower.propose(put("k", "v"), Caller::default()),
@@ -517,16 +532,20 @@ async fn member_removed_before_its_first_entry_learns_of_its_removal() {
     }
     until("a leader", || nodes.iter().any(Node::is_leader)).await;
     let options = founder(&scratch, 3, 3);
-    let plan = options.initial.plan().expect("sound flags");
+    let plan = options.initial.plan().expect("valid flags");
     let id = plan.identity.member_id;
     net.1.lock().entry(id).or_default().cancel();
     let last = net.start(options).await;
     let leads = leader(&nodes).await;
     let removed = nodes[leads].change_members(removal(&last)).await;
-    removed.expect("two are left");
+    removed.expect("two members remain");
     let ends = tokio::time::timeout(Duration::from_secs(10), last.removed());
-    ends.await.expect("both say so");
-    assert_eq!(last.status().applied, 0, "nobody has reached it");
+    ends.await.expect("both peers report the removal");
+    assert_eq!(
+        last.status().applied,
+        0,
+        "the member has received no entries"
+    );
     for node in nodes.into_iter().chain([last]) {
         net.stop(node).await;
     }
@@ -535,7 +554,7 @@ async fn member_removed_before_its_first_entry_learns_of_its_removal() {
 #[tokio::test]
 async fn status_shows_the_new_leader_immediately_after_a_transfer() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let nodes = net.found_with(&scratch, 3, steady).await;
+    let nodes = net.found_with(&scratch, 3, long_election_timeout).await;
     for _ in 0..5 {
         let from = leader(&nodes).await;
         let to = (from + 1) % nodes.len();
@@ -544,14 +563,22 @@ async fn status_shows_the_new_leader_immediately_after_a_transfer() {
             while !nodes[to].leads() {
                 tokio::task::yield_now().await;
             }
-            assert_eq!(nodes[to].status().leader, next, "to itself");
+            assert_eq!(
+                nodes[to].status().leader,
+                next,
+                "transfer to the current leader"
+            );
         };
         let moved = async { tokio::join!(nodes[from].transfer_leader(next), leads) };
         let moved = tokio::time::timeout(Duration::from_secs(60), moved).await;
-        let (moved, ()) = moved.expect("it leads in time");
-        moved.expect("it follows and is alive");
-        assert_eq!(nodes[from].status().leader, next, "to who led before");
-        until("it is settled", || nodes[to].is_leader()).await;
+        let (moved, ()) = moved.expect("the transfer ends in time");
+        moved.expect("the target is a live follower");
+        assert_eq!(
+            nodes[from].status().leader,
+            next,
+            "the former leader knows its successor"
+        );
+        until("the new leader is established", || nodes[to].is_leader()).await;
     }
     for node in nodes {
         net.stop(node).await;
@@ -592,8 +619,10 @@ async fn member_behind_the_purged_log_gets_a_snapshot() {
             new_id: id,
             ..MemberChange::default()
         };
-        node.change_members(add).await.expect("a learner may come");
-        until("all is there", || {
+        node.change_members(add)
+            .await
+            .expect("a learner can be added");
+        until("the learner has caught up", || {
             second.machine().store.revision() == node.machine().store.revision()
         })
         .await;
@@ -604,10 +633,12 @@ async fn member_behind_the_purged_log_gets_a_snapshot() {
         assert_eq!(put_at(&second, "through it", "v").await, 603, "{engine}");
 
         let ready = joining.data_dir.join("member/snap/ready");
-        until("its log has followed", || !ready.exists()).await;
+        until("the log has reached the snapshot", || !ready.exists()).await;
         net.stop(second).await;
         joining.initial.state = InitialState::Existing(None);
-        second = Node::start(joining, environment().0).await.expect("sound");
+        second = Node::start(joining, environment().0)
+            .await
+            .expect("no fault");
         assert_eq!(get(&second, "99"), "599", "{engine} after a restart");
         second.shutdown().await;
         net.stop(node).await;

@@ -28,7 +28,7 @@ fn block_main_threads(nodes: &[Node], leader: &Node) {
 #[tokio::test]
 async fn blocked_main_threads_cause_no_election() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let nodes = net.found_with(&scratch, 3, steady).await;
+    let nodes = net.found_with(&scratch, 3, long_election_timeout).await;
     let leader = &nodes[leader(&nodes).await];
     put_at(leader, "k", "v").await;
     let vote = leader.vote();
@@ -50,7 +50,7 @@ async fn leader_with_a_blocked_main_thread_is_replaced() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let options = |number| {
         let mut options = founder(&scratch, number, 3);
-        steady(&mut options);
+        long_election_timeout(&mut options);
         options
     };
     let main = Threads::start(Handle::current(), 2).expect("threads");
@@ -86,7 +86,7 @@ async fn leader_with_a_blocked_main_thread_is_replaced() {
 async fn commit_index_is_raised_before_it_is_sent() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
-    node.read_index().await.expect("it leads by itself");
+    node.read_index().await.expect("a sole voter elects itself");
     let links = Links::new(
         node.identity(),
         Arc::new(|_, _, _| {}),

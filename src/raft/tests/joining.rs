@@ -12,7 +12,7 @@ impl Net {
     /// Creates a founder that has not started yet, and makes it reachable.
     fn newcomer(&self, options: &Options) -> Arc<Newcomer> {
         let newcomer = Newcomer::founder(&options.initial, Arc::new(self.clone()));
-        let newcomer = Arc::new(newcomer.expect("sound flags"));
+        let newcomer = Arc::new(newcomer.expect("valid flags"));
         let id = newcomer.identity().member_id;
         self.2.lock().insert(id, newcomer.clone());
         newcomer
@@ -21,13 +21,16 @@ impl Net {
     /// Lets a founder negotiate with the others, then starts it.
     async fn begin(&self, mut options: Options) -> Node {
         let newcomer = self.newcomer(&options);
-        options.initial.state = newcomer.found(&nobody).await.expect("it may begin");
+        options.initial.state = newcomer
+            .found(&find_none)
+            .await
+            .expect("the cluster can be founded");
         self.2.lock().remove(&newcomer.identity().member_id);
         self.start(options).await
     }
 
     /// The same network, as seen from a machine that cannot reach the existing newcomers.
-    fn apart(&self) -> Net {
+    fn without_newcomers(&self) -> Net {
         Net {
             2: Arc::default(),
             ..self.clone()
@@ -36,9 +39,9 @@ impl Net {
 
     /// Lets a newcomer join. The others reach it at the member's address, but it cannot reach that address itself.
     async fn join(&self, find: &Find<'_>) -> Result<InitialState, String> {
-        let known = find().await.expect("they answer");
+        let known = find().await.expect("the members respond");
         let id = known.own.member_id;
-        let joiner = Arc::new(Newcomer::joiner(&known, Arc::new(self.apart())));
+        let joiner = Arc::new(Newcomer::joiner(&known, Arc::new(self.without_newcomers())));
         self.2.lock().insert(id, joiner.clone());
         let joined = joiner.join(known, find, Duration::ZERO).await;
         self.2.lock().remove(&id);
@@ -49,7 +52,7 @@ impl Net {
 impl Net {
     /// Starts a member as the server does: determines its identity, then opens the data directory. The others can reach
     /// it only during that negotiation, at the address of the member that `find` returns.
-    async fn start_again<'a>(
+    async fn start_like_server<'a>(
         &self,
         mut options: Options,
         find: &'a Find<'a>,
@@ -83,8 +86,8 @@ impl Net {
 }
 
 /// A `find` that reaches no member.
-fn nobody() -> BoxFuture<'static, Result<Known, String>> {
-    async { Err("nobody is there".into()) }.boxed()
+fn find_none() -> BoxFuture<'static, Result<Known, String>> {
+    async { Err("no member is reachable".into()) }.boxed()
 }
 
 /// The response of `node` to a newcomer at the address of `own`.
@@ -103,10 +106,10 @@ async fn founded(here: usize, members: usize) -> Option<Duration> {
     let options = (1..=here).map(|number| founder(&scratch, number, members));
     let newcomers: Vec<_> = options.map(|it| net.newcomer(&it)).collect();
     let start = tokio::time::Instant::now();
-    let founded = newcomers.iter().map(|newcomer| newcomer.found(&nobody));
+    let founded = newcomers.iter().map(|newcomer| newcomer.found(&find_none));
     let founded = futures_util::future::try_join_all(founded);
     let founded = tokio::time::timeout(Duration::from_secs(3600), founded).await;
-    let states = founded.ok()?.expect("nobody has been there before");
+    let states = founded.ok()?.expect("the cluster is new");
     assert_eq!(states, vec![InitialState::New; here]);
     Some(start.elapsed())
 }
@@ -114,7 +117,9 @@ async fn founded(here: usize, members: usize) -> Option<Duration> {
 #[tokio::test(start_paused = true)]
 async fn founders_start_together_or_as_a_majority_after_a_timeout() {
     for members in 1..=5 {
-        let took = founded(members, members).await.expect("all are there");
+        let took = founded(members, members)
+            .await
+            .expect("all founders are present");
         // A sole founder listens for three seconds, because its cluster may already exist.
         let limit = if members == 1 { 3_100 } else { 100 };
         assert!(took < Duration::from_millis(limit), "{members}: {took:?}");
@@ -156,15 +161,15 @@ impl Connect for Starting {
 async fn founders_wait_for_a_member_that_is_still_starting() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let options = [1, 2, 3].map(|number| founder(&scratch, number, 3));
-    let third = options[2].initial.plan().expect("sound flags").identity;
+    let third = options[2].initial.plan().expect("valid flags").identity;
     let connect = Arc::new(Starting {
         net: net.clone(),
         id: third.member_id,
         accepted: Mutex::default(),
     });
     net.newcomer(&options[0]);
-    let second = Newcomer::founder(&options[1].initial, connect).expect("sound flags");
-    let found = tokio::time::timeout(Duration::from_secs(3600), second.found(&nobody)).await;
+    let second = Newcomer::founder(&options[1].initial, connect).expect("valid flags");
+    let found = tokio::time::timeout(Duration::from_secs(3600), second.found(&find_none)).await;
     assert!(
         found.is_err(),
         "it may have the data of the cluster: {found:?}"
@@ -181,13 +186,16 @@ async fn a_late_founder_gets_its_vote_from_the_others() {
     until("a leader", || nodes.iter().any(Node::is_leader)).await;
     put_at(&nodes[0], "k", "v").await;
     let options = founder(&scratch, 3, 3);
-    let planned = options.initial.plan().expect("sound flags").identity;
+    let planned = options.initial.plan().expect("valid flags").identity;
     let late = net.begin(options.clone()).await;
     assert_eq!(late.identity(), planned);
     // Stop it, possibly before it has received anything, and restart it with the same flags.
     net.stop(late).await;
     nodes.push(net.start(options).await);
-    until("it votes", || nodes[0].raft().voter_ids().count() == 3).await;
+    until("the member is a voter", || {
+        nodes[0].raft().voter_ids().count() == 3
+    })
+    .await;
     until_equal(&nodes).await;
     let first = nodes.remove(0);
     net.stop(first).await;
@@ -205,7 +213,7 @@ async fn member_that_lost_its_log_gets_a_new_id() {
     let lost = nodes.remove((leader(&nodes).await + 1) % 3);
     let own = lost.identity();
     // Every possible next leader must know that the member has run.
-    until("all know it", || {
+    until("all members know of the start", || {
         let mut others = nodes.iter().map(|node| node.peers());
         others.all(|peers| peers.version(own.member_id).is_some())
     })
@@ -219,12 +227,12 @@ async fn member_that_lost_its_log_gets_a_new_id() {
         .expect("a number");
     let mut options = founder(&scratch, number, 3);
     options.data_dir.push("anew");
-    let found = net.newcomer(&options).found(&nobody).await;
+    let found = net.newcomer(&options).found(&find_none).await;
     assert_eq!(found, Ok(InitialState::Existing(None)), "it has to join");
     net.2.lock().clear();
 
     let find = || async { Ok(known(&nodes[0], own)) }.boxed();
-    let state = net.join(&find).await.expect("a place");
+    let state = net.join(&find).await.expect("the member is admitted");
     let InitialState::Existing(Some(identity)) = state else {
         panic!("{state:?}");
     };
@@ -247,7 +255,7 @@ async fn member_that_lost_its_log_gets_a_new_id() {
     options.initial.state = state;
     let node = Node::start(options.clone(), environment)
         .await
-        .expect("sound");
+        .expect("no fault");
     assert_eq!(node.log_bounds().0, None);
     node.shutdown().await;
     drop(node);
@@ -255,7 +263,7 @@ async fn member_that_lost_its_log_gets_a_new_id() {
     options.initial.state = founding;
     nodes.push(net.start(options).await);
     assert_eq!(nodes[2].identity(), identity);
-    until("it votes", || {
+    until("the member is a voter", || {
         nodes[0]
             .raft()
             .voter_ids()
@@ -278,7 +286,10 @@ async fn member_that_lost_its_log_needs_a_quorum_of_the_others_to_rejoin() {
         let (first, own) = (nodes[0].clone(), nodes[members - 1].identity());
         let too_few = members / 2;
         let knows_it = |node: &Node| node.peers().version(own.member_id).is_some();
-        until("they know it", || nodes[..too_few].iter().all(knows_it)).await;
+        until("the peers know of the start", || {
+            nodes[..too_few].iter().all(knows_it)
+        })
+        .await;
         for node in nodes.split_off(too_few) {
             net.stop(node).await;
         }
@@ -292,19 +303,19 @@ async fn member_that_lost_its_log_needs_a_quorum_of_the_others_to_rejoin() {
         let mut joined = std::pin::pin!(net.join(&find));
         tokio::select! {
             joined = &mut joined => panic!("{joined:?}"),
-            () = until("it has asked again and again", again) => {}
+            () = until("the newcomer has retried several times", again) => {}
         }
         if members > 2 {
             let one_more = founder(&scratch, too_few + 1, members);
             nodes.push(net.start(one_more).await);
-            let state = joined.await.expect("a place");
+            let state = joined.await.expect("the member is admitted");
             let votes = || first.raft().voter_ids().count();
-            until("its vote is gone", || votes() < members).await;
+            until("the member is no longer a voter", || votes() < members).await;
             let mut options = founder(&scratch, members, members);
             options.data_dir.push("anew");
             options.initial.state = state;
             nodes.push(net.start(options).await);
-            until("it votes again", || votes() == members).await;
+            until("the member is a voter again", || votes() == members).await;
         }
         for node in nodes {
             net.stop(node).await;
@@ -323,30 +334,30 @@ async fn member_is_not_replaced_by_a_process_at_another_address() {
         let meant = nodes.pop().expect("three");
         let own = meant.identity();
         let is_active = || nodes[0].peers().is_active(own.member_id);
-        until("the leader knows it", is_active).await;
+        until("the leader sees the member as active", is_active).await;
 
         let asked = AtomicU64::new(0);
         let find = || {
             asked.fetch_add(1, Ordering::Relaxed);
             async { Ok(known(&nodes[0], own)) }.boxed()
         };
-        let (found, machine) = (known(&nodes[0], own), net.apart());
+        let (found, machine) = (known(&nodes[0], own), net.without_newcomers());
         let copy = Arc::new(Newcomer::joiner(&found, Arc::new(machine.clone())));
         if finds_itself {
             machine.2.lock().insert(own.member_id, copy.clone());
         } else {
             let reason = copy.join(found.clone(), &find, Duration::ZERO).await;
-            let reason = reason.expect_err("the other one is well");
+            let reason = reason.expect_err("the original member is healthy");
             assert!(reason.contains("belongs to another process"), "{reason}");
         }
 
         // The real member is down for a moment.
         net.stop(meant).await;
-        until("it is missed", || !is_active()).await;
+        until("the member is inactive", || !is_active()).await;
         let again = || asked.load(Ordering::Relaxed) > 5;
         tokio::select! {
             joined = copy.join(found, &find, Duration::ZERO) => panic!("{joined:?}"),
-            () = until("it has asked again and again", again) => {}
+            () = until("the newcomer has retried several times", again) => {}
         }
         let is_member = |node: &Node| node.machine().cluster.member(own.member_id).is_some();
         assert!(nodes.iter().all(is_member));
@@ -362,7 +373,7 @@ async fn address_check_by_a_leader_does_not_count_as_a_waiting_founder() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let plan = founder(&scratch, 1, 3).initial.plan();
     let links = Links::new(
-        plan.expect("sound flags").identity,
+        plan.expect("valid flags").identity,
         Arc::new(|_, _, _| {}),
         Arc::new(net.clone()),
         Duration::from_secs(1),
@@ -371,7 +382,7 @@ async fn address_check_by_a_leader_does_not_count_as_a_waiting_founder() {
     let waiting = net.newcomer(&founder(&scratch, 2, 3));
     let id = waiting.identity().member_id;
     assert_eq!(links.who_is_at(id, 77).await, Some(id));
-    let found = waiting.found(&nobody).await;
+    let found = waiting.found(&find_none).await;
     assert_eq!(found, Ok(InitialState::Existing(None)), "there is a leader");
 }
 
@@ -383,7 +394,7 @@ async fn no_cluster_is_founded_after_an_unlisted_member_connects() {
         let founders: Vec<_> = founders.map(|options| net.newcomer(&options)).collect();
         let (_later, visit) = tokio::io::duplex(1 << 10);
         let visited = founders[0].serve(77, Box::new(visit));
-        let found = founders.iter().map(|founder| founder.found(&nobody));
+        let found = founders.iter().map(|founder| founder.found(&find_none));
         let (states, _) = tokio::join!(join_all(found), visited);
         for state in states {
             assert_eq!(state, Ok(InitialState::Existing(None)), "a second cluster");
@@ -396,16 +407,19 @@ async fn no_cluster_is_founded_after_an_unlisted_member_connects() {
 async fn no_cluster_is_founded_with_two_processes_that_share_an_id() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let third = founder(&scratch, 3, 3).initial.plan();
-    let third = third.expect("sound flags").identity.member_id;
+    let third = third.expect("valid flags").identity.member_id;
     let copy = net.newcomer(&founder(&scratch, 2, 3));
     *net.2.lock() = HashMap::from([(third, copy.clone())]);
     let first = net.newcomer(&founder(&scratch, 1, 3));
-    let found = tokio::time::timeout(Duration::from_secs(3600), first.found(&nobody)).await;
-    assert!(found.is_err(), "the third is not there: {found:?}");
+    let found = tokio::time::timeout(Duration::from_secs(3600), first.found(&find_none)).await;
+    assert!(found.is_err(), "the third founder is missing: {found:?}");
 
     let second = net.newcomer(&founder(&scratch, 2, 3));
     for one in [second, copy] {
-        let reason = one.found(&nobody).await.expect_err("there is another one");
+        let reason = one
+            .found(&find_none)
+            .await
+            .expect_err("another process has the same ID");
         assert!(reason.contains("has the same ID as this one"), "{reason}");
     }
 }
@@ -416,10 +430,13 @@ async fn duplicate_of_a_founder_stops_before_founding() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let founders = [1, 2].map(|number| net.newcomer(&founder(&scratch, number, 2)));
     let copy = Newcomer::founder(&founder(&scratch, 2, 2).initial, Arc::new(net.clone()));
-    let copy = copy.expect("sound flags");
-    let reason = copy.found(&nobody).await.expect_err("there is another one");
+    let copy = copy.expect("valid flags");
+    let reason = copy
+        .found(&find_none)
+        .await
+        .expect_err("another process has the same ID");
     assert!(reason.contains("has the same ID as this one"), "{reason}");
-    let found = founders.iter().map(|founder| founder.found(&nobody));
+    let found = founders.iter().map(|founder| founder.found(&find_none));
     for state in join_all(found).await {
         assert_eq!(state, Ok(InitialState::New));
     }
@@ -432,20 +449,23 @@ async fn duplicate_of_a_starting_founder_stops_too() {
     let options = founder(&scratch, 2, 2);
     let _first = net.newcomer(&founder(&scratch, 1, 2));
     let second = net.newcomer(&options);
-    assert_eq!(second.found(&nobody).await, Ok(InitialState::New));
+    assert_eq!(second.found(&find_none).await, Ok(InitialState::New));
     let copy = Newcomer::founder(&options.initial, Arc::new(net.clone()));
-    let copy = copy.expect("sound flags");
+    let copy = copy.expect("valid flags");
     // The node is unreachable while the newcomer is still registered at its address.
     let node = net.start(options).await;
     let id = second.identity().member_id;
     net.1.lock().remove(&id);
     let begins = async {
         // Connecting to a member creates its token.
-        until("the copy looks", || net.1.lock().contains_key(&id)).await;
+        until("the copy checks its address", || {
+            net.1.lock().contains_key(&id)
+        })
+        .await;
         net.2.lock().remove(&id);
     };
-    let (found, ()) = tokio::join!(copy.found(&nobody), begins);
-    let reason = found.expect_err("there is another one");
+    let (found, ()) = tokio::join!(copy.found(&find_none), begins);
+    let reason = found.expect_err("another process has the same ID");
     assert!(reason.contains("has the same ID as this one"), "{reason}");
     net.stop(node).await;
 }
@@ -456,7 +476,7 @@ async fn removal_check_by_an_unknown_member_does_not_stop_a_restored_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let (environment, reasons) = environment();
     let node = Node::start(scratch.options(Kind::Memory), environment).await;
-    let node = node.expect("a sound member");
+    let node = node.expect("the member starts");
     let own = node.identity();
     net.0.lock().insert(own.member_id, node.clone());
     let left_over = Identity {
@@ -465,7 +485,10 @@ async fn removal_check_by_an_unknown_member_does_not_stop_a_restored_member() {
     };
     let members = [(own.member_id, Vec::new())];
     let others = Newcomer::new(left_over, members, Arc::new(net.clone()));
-    assert!(!others.disown(left_over).await, "nobody has removed it");
+    assert!(
+        !others.disown(left_over).await,
+        "the member was not removed"
+    );
     assert!(reasons.lock().is_empty(), "{:?}", reasons.lock());
     net.stop(node).await;
 }
@@ -476,7 +499,7 @@ async fn change(node: &Node, change: Change, new_id: u64) {
         new_id,
         ..MemberChange::default()
     });
-    changed.await.expect("it decides alone");
+    changed.await.expect("a sole voter commits alone");
 }
 
 async fn add(node: &Node, new_id: u64) {
@@ -492,12 +515,12 @@ fn log_of(options: &Options) -> (Wal, wal::Recovered) {
     let (disk, place) = (Arc::new(RealDisk), options.data_dir.join("member/wal"));
     let ignored = Box::new(|_: &Fault| {});
     let opened = Wal::open(disk, &place, wal::Options::default(), ignored);
-    opened.expect("a sound log")
+    opened.expect("the log opens")
 }
 
 /// Adds member 77 to a single-member cluster, and creates its empty log. With `has_voted`, the log contains a vote, as
 /// if the member had stopped while it received its data.
-async fn let_in(scratch: &Scratch, node: &Node, has_voted: bool) -> Options {
+async fn admit_with_empty_log(scratch: &Scratch, node: &Node, has_voted: bool) -> Options {
     add(node, 77).await;
     let mut options = scratch.options(Kind::Redb);
     options.data_dir.push("new");
@@ -523,7 +546,7 @@ async fn admitted_member_without_entries_rechecks_its_identity() {
     for has_voted in [false, true] {
         let (scratch, net) = (Scratch::new(), Net::default());
         let mut nodes = net.found(&scratch, 1).await;
-        let mut options = let_in(&scratch, &nodes[0], has_voted).await;
+        let mut options = admit_with_empty_log(&scratch, &nodes[0], has_voted).await;
         // A founder's flags do not describe this cluster.
         for (state, id) in [(InitialState::New, 77), (InitialState::Existing(None), 78)] {
             if id == 78 {
@@ -537,17 +560,24 @@ async fn admitted_member_without_entries_rechecks_its_identity() {
                 ..nodes[0].identity()
             };
             let find = || async { Ok(known(&nodes[0], own)) }.boxed();
-            let node = net.start_again(options.clone(), &find).await;
-            let node = node.expect("a place");
+            let node = net.start_like_server(options.clone(), &find).await;
+            let node = node.expect("the member is admitted");
             assert_eq!(node.identity(), own);
             node.shutdown().await;
             drop(node);
             let vote = log_of(&options).1.vote;
-            assert_eq!(vote.is_some(), has_voted && id == 77, "it goes with the id");
+            assert_eq!(
+                vote.is_some(),
+                has_voted && id == 77,
+                "the vote belongs to the member ID"
+            );
         }
         let last = net.start(options).await;
         nodes.push(last);
-        until("it votes", || nodes[0].raft().voter_ids().count() == 2).await;
+        until("the member is a voter", || {
+            nodes[0].raft().voter_ids().count() == 2
+        })
+        .await;
         until_equal(&nodes).await;
         for node in nodes {
             net.stop(node).await;
@@ -580,9 +610,9 @@ async fn member_without_a_vote_does_not_take_over_leadership() {
     let id = leader.identity().member_id;
     // The leader's address refuses connections from now on, as if its process had exited.
     net.0.lock().remove(&id);
-    joining.note_gone(id);
+    joining.on_disconnect(id);
     drop(changing);
-    until("it votes", || joining.has_vote(77)).await;
+    until("the member is a voter", || joining.has_vote(77)).await;
     assert!(leader.leads());
     for node in nodes.into_iter().chain([joining]) {
         net.stop(node).await;
@@ -593,7 +623,7 @@ async fn member_without_a_vote_does_not_take_over_leadership() {
 async fn member_without_entries_replaces_the_one_that_has_its_address_now() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found(&scratch, 1).await;
-    let mut options = let_in(&scratch, &nodes[0], false).await;
+    let mut options = admit_with_empty_log(&scratch, &nodes[0], false).await;
     options.initial.state = InitialState::Existing(None);
     let removal = Change::Remove(MemberRemoveRequest { id: 77 });
     change(&nodes[0], removal, 0).await;
@@ -611,7 +641,10 @@ async fn member_without_entries_replaces_the_one_that_has_its_address_now() {
         ..nodes[0].identity()
     };
     let find = || async { Ok(known(&nodes[0], own)) }.boxed();
-    let node = net.start_again(options, &find).await.expect("a place");
+    let node = net
+        .start_like_server(options, &find)
+        .await
+        .expect("the member is admitted");
     assert!(![77, 78].contains(&node.identity().member_id));
     net.admit(&node);
     nodes.push(node);
@@ -634,7 +667,7 @@ async fn replaced_member_joins_again_with_its_old_data_directory() {
     let url = own.expect("a member").peer_ur_ls[0].clone();
     let number = url[8..9].parse().expect("a number");
     let know_it = || nodes.iter().all(|node| node.peers().version(id).is_some());
-    until("the others know it", know_it).await;
+    until("the peers know of the start", know_it).await;
     net.stop(away).await;
 
     let first = nodes[0].clone();
@@ -654,22 +687,25 @@ async fn replaced_member_joins_again_with_its_old_data_directory() {
     let options = founder(&scratch, number, 3);
     let mut without_disk = options.clone();
     without_disk.data_dir = scratch.0.join("unmounted");
-    let other = net.start_again(without_disk, &find).await.expect("a place");
+    let other = net
+        .start_like_server(without_disk, &find)
+        .await
+        .expect("the member is admitted");
     net.admit(&other);
-    until("it votes", || votes(&other)).await;
+    until("the member is a voter", || votes(&other)).await;
     net.stop(other).await;
 
     let removed = net.start(options.clone()).await;
-    let told = tokio::time::timeout(Duration::from_secs(60), removed.removed());
-    told.await.expect("the others tell it");
+    let result = tokio::time::timeout(Duration::from_secs(60), removed.removed());
+    result.await.expect("the peers report the removal");
     let repair = Repair::new(Arc::new(RealDisk), &options.data_dir, None);
     assert!(repair.can_rejoin(&removed, &find).await);
     net.stop(removed).await;
 
-    let node = net.start_again(options.clone(), &find).await;
-    let node = node.expect("a place");
+    let node = net.start_like_server(options.clone(), &find).await;
+    let node = node.expect("the member is admitted");
     net.admit(&node);
-    until("it votes again", || votes(&node)).await;
+    until("the member is a voter again", || votes(&node)).await;
     put_at(&node, "k", "w").await;
     nodes.push(node);
     until_equal(&nodes).await;
@@ -687,10 +723,10 @@ async fn admitted_member_without_entries_learns_of_its_removal() {
     for has_voted in [false, true] {
         let (scratch, net) = (Scratch::new(), Net::default());
         let nodes = net.found(&scratch, 1).await;
-        let mut options = let_in(&scratch, &nodes[0], has_voted).await;
+        let mut options = admit_with_empty_log(&scratch, &nodes[0], has_voted).await;
         options.initial.state = InitialState::Existing(None);
-        let start = async || net.start_again(options.clone(), &nobody).await;
-        let node = start().await.expect("whoever was asked may be behind");
+        let start = async || net.start_like_server(options.clone(), &find_none).await;
+        let node = start().await.expect("the responding member may be stale");
         node.shutdown().await;
         drop(node);
         let removal = Change::Remove(MemberRemoveRequest { id: 77 });

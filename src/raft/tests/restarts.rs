@@ -10,7 +10,10 @@ async fn acknowledged_writes_survive_a_restart() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     let mut leadership = node.leadership();
-    let led = leadership.wait_for(|it| it.leader).await.expect("it runs");
+    let led = leadership
+        .wait_for(|it| it.leader)
+        .await
+        .expect("openraft is running");
     let first_term = led.term;
     drop(led);
     for number in 0..50 {
@@ -30,7 +33,7 @@ async fn acknowledged_writes_survive_a_restart() {
     let mut options = scratch.options(Kind::Memory);
     options.initial.name = "ignored on a restart".into();
     let node = start(options).await;
-    node.read_index().await.expect("it leads by itself");
+    node.read_index().await.expect("a sole voter elects itself");
     assert_eq!(get(&node, "k"), "49");
     assert_eq!(node.machine().store.revision(), 51);
     assert_eq!(node.identity().member_id, status.id);
@@ -43,7 +46,7 @@ async fn acknowledged_writes_survive_a_restart() {
 
     // With the memory engine only the log survives a restart, so none of it may be purged.
     let node = start(scratch.options(Kind::Memory)).await;
-    node.read_index().await.expect("it leads by itself");
+    node.read_index().await.expect("a sole voter elects itself");
     assert_eq!(get(&node, "k"), "49");
     node.shutdown().await;
 }
@@ -68,9 +71,9 @@ async fn discovered_founders_survive_a_crash_before_the_first_entry() {
     drop(node);
 
     // The log has entries now, so the list of founders is no longer needed.
-    std::fs::remove_file(options.data_dir.join("member/founders")).expect("a note");
+    std::fs::remove_file(options.data_dir.join("member/founders")).expect("the file exists");
     let node = start(options).await;
-    node.read_index().await.expect("it leads by itself");
+    node.read_index().await.expect("a sole voter elects itself");
     assert_eq!(get(&node, "k"), "v");
     node.shutdown().await;
 }
@@ -97,7 +100,7 @@ async fn member_that_has_voted_ignores_the_initial_flags() {
         apply_now: Arc::new(|_| {}),
     };
     let vote = entry::Vote::new(3, 7);
-    store.save_vote(&vote).await.expect("a sound disk");
+    store.save_vote(&vote).await.expect("no disk error");
     opened.log.close().expect("closed");
     drop((store, opened));
 
@@ -116,7 +119,7 @@ async fn storage_is_opened_on_a_blocking_thread() {
     let node = Node::start(scratch.options(Kind::Memory), environment).await;
     let opener = held.opener.get().expect("it was opened");
     assert_ne!(*opener, std::thread::current().id());
-    node.expect("a sound member").shutdown().await;
+    node.expect("the member starts").shutdown().await;
 }
 
 #[tokio::test]
@@ -128,7 +131,7 @@ async fn canceled_start_releases_the_directory() {
     let node = loop {
         match Node::start(options.clone(), environment().0).await {
             Err(Fault::InUse(_)) => tokio::task::yield_now().await,
-            started => break started.expect("a sound member"),
+            started => break started.expect("the member starts"),
         }
     };
     assert_eq!(put_at(&node, "k", "v").await, 2);
@@ -149,7 +152,7 @@ fn acknowledged_writes_survive_a_crash() {
                 .expect("a runtime");
             runtime.block_on(async {
                 let node = start(options.clone()).await;
-                node.read_index().await.expect("it leads by itself");
+                node.read_index().await.expect("a sole voter elects itself");
                 assert_eq!(node.machine().store.revision(), expected, "{engine}");
                 for number in 0..40 {
                     let key = format!("{round}/{number}");
@@ -177,8 +180,8 @@ fn a_crash_is_followed_by_a_start_from_the_checkpoint() {
             let (environment, reasons) = environment();
             until_crash(async {
                 let node = Node::start(options.clone(), environment).await;
-                let node = node.expect("a sound member");
-                node.read_index().await.expect("it leads by itself");
+                let node = node.expect("the member starts");
+                node.read_index().await.expect("a sole voter elects itself");
                 let store = |of: fn(&crate::mvcc::Store) -> Option<i64>| of(&node.machine().store);
                 let found = store(crate::mvcc::Store::last_checkpoint);
                 assert_eq!(found.is_some(), round > 0, "{engine}");
@@ -295,19 +298,22 @@ async fn unusable_checkpoint_is_removed_without_data_loss() {
         text.contains("index has format 2, but this version of kv reads formats up to 1"),
         "{text}"
     );
-    assert_eq!(std::fs::read(&index).expect("left alone"), newer);
+    assert_eq!(
+        std::fs::read(&index).expect("the file is still there"),
+        newer
+    );
 }
 
-/// The key whose record [`spoil_record`] damages.
-const SPOILED: &str = "20";
+/// The key whose record [`damage_record`] damages.
+const DAMAGED_KEY: &str = "20";
 
 /// A transaction that puts `key` if the damaged key has its original value.
-fn put_if_unspoiled(key: &str) -> Command {
-    txn_if(SPOILED, "v", put_op(key, "v"))
+fn put_if_undamaged(key: &str) -> Command {
+    txn_if(DAMAGED_KEY, "v", put_op(key, "v"))
 }
 
 /// Damages one of the older records of a stopped member.
-fn spoil_record(options: &Options) {
+fn damage_record(options: &Options) {
     let snap = options.data_dir.join("member/snap");
     let engine = engine::open(options.engine, &snap).expect("opened");
     let all = engine.scan(Table::Revisions, b"", None, 100);
@@ -331,29 +337,32 @@ fn a_sole_member_runs_with_a_damaged_record() {
             let mut options = options.clone();
             options.tables.interval = Duration::from_secs(3600);
             let node = start(options).await;
-            let done = node.propose(put_if_unspoiled("before"), Caller::default());
+            let done = node.propose(put_if_undamaged("before"), Caller::default());
             assert!(matches!(done.await, Ok(Reply::Txn(reply)) if reply.succeeded));
         });
-        spoil_record(&options);
+        damage_record(&options);
         let (environment, reasons) = environment();
         until_crash(async {
             let node = Node::start(options.clone(), environment).await;
             let node = node.expect("it starts");
-            node.read_index().await.expect("it leads by itself");
+            node.read_index().await.expect("a sole voter elects itself");
             assert_eq!(
                 get(&node, "before"),
                 "",
                 "{engine}: decided without the value"
             );
-            let reason = node.tables().damage().expect("the start has met it");
+            let reason = node
+                .tables()
+                .damage()
+                .expect("the start has found the damage");
             assert!(reason.contains("does not match its checksum"), "{reason}");
 
-            let refused = node.propose(put_if_unspoiled("after"), Caller::default());
+            let refused = node.propose(put_if_undamaged("after"), Caller::default());
             let refused = refused.await.expect_err("it depends on the value");
             assert!(refused.to_string().contains("revision 22.0"), "{refused}");
             assert_eq!(get(&node, "after"), "");
             let with_previous = Command::Put(PutRequest {
-                key: SPOILED.into(),
+                key: DAMAGED_KEY.into(),
                 value: "new".into(),
                 prev_kv: true,
                 ..PutRequest::default()
@@ -361,15 +370,18 @@ fn a_sole_member_runs_with_a_damaged_record() {
             let lost = node.propose(with_previous, Caller::default()).await;
             let lost = lost.expect_err("the reply needs the old value").to_string();
             assert!(lost.contains("was applied"), "{lost}");
-            assert_eq!(get(&node, SPOILED), "new");
+            assert_eq!(get(&node, DAMAGED_KEY), "new");
 
             put_at(&node, "last", "v").await;
         });
         assert!(reasons.lock().is_empty(), "{engine}: {:?}", reasons.lock());
         until_crash(async {
             let node = start(options).await;
-            node.read_index().await.expect("it leads by itself");
-            assert_eq!((get(&node, SPOILED), live_keys(&node)), ("new".into(), 41));
+            node.read_index().await.expect("a sole voter elects itself");
+            assert_eq!(
+                (get(&node, DAMAGED_KEY), live_keys(&node)),
+                ("new".into(), 41)
+            );
         });
     }
 }
@@ -389,11 +401,11 @@ async fn the_index_is_saved_when_damage_is_found() {
 #[tokio::test]
 async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let lasting = |options: &mut Options| {
+    let persistent = |options: &mut Options| {
         options.engine = Kind::Redb;
         options.checkpoint_records = 10;
     };
-    let mut nodes = net.found_with(&scratch, 3, lasting).await;
+    let mut nodes = net.found_with(&scratch, 3, persistent).await;
     for number in 0..40 {
         put_at(&nodes[0], &number.to_string(), "v").await;
     }
@@ -403,8 +415,8 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
     net.stop(nodes.remove(1)).await;
 
     let mut options = founder(&scratch, 2, 3);
-    lasting(&mut options);
-    spoil_record(&options);
+    persistent(&mut options);
+    damage_record(&options);
     let (mut environment, reasons) = environment();
     environment.connect = Arc::new(net.clone());
     let node = Node::start(options, environment).await.expect("it starts");
@@ -417,10 +429,13 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
     let id = node.identity().member_id;
     net.0.lock().insert(id, node.clone());
     // A check that stops the member is the last one, so a second check shows that the first did not stop it.
-    until("a second look", || met.load(Ordering::Relaxed) > 1).await;
-    let done = nodes[0].propose(put_if_unspoiled("then"), Caller::default());
+    until("the record is read again", || {
+        met.load(Ordering::Relaxed) > 1
+    })
+    .await;
+    let done = nodes[0].propose(put_if_undamaged("then"), Caller::default());
     assert!(matches!(done.await, Ok(Reply::Txn(reply)) if reply.succeeded));
-    until("it cannot apply that", || {
+    until("applying is blocked", || {
         node.state().is_blocked.load(Ordering::Relaxed)
     })
     .await;
@@ -430,18 +445,18 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
 
     net.1.lock().remove(&away);
     let is_stopped = || !reasons.lock().is_empty();
-    until("the others do without it", is_stopped).await;
+    until("the damaged member stops", is_stopped).await;
     for node in nodes.into_iter().chain([node]) {
         net.stop(node).await;
     }
 
     // Without the other members, that entry cannot be applied with the right value.
     let mut options = founder(&scratch, 2, 3);
-    lasting(&mut options);
+    persistent(&mut options);
     options.force_new_cluster = true;
     let started = tokio::time::timeout(Duration::from_secs(60), start(options));
     let node = started.await.expect("it applies its log");
-    node.read_index().await.expect("it leads by itself");
+    node.read_index().await.expect("a sole voter elects itself");
     assert_eq!(
         (get(&node, "then"), get(&node, "needs both")),
         ("".into(), "v".into())

@@ -42,11 +42,11 @@ fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {
         engine: options.engine,
         skipped: 0,
     };
-    let planned = restore.plan().expect("nothing in the way");
-    let status = snapshot::status(&mut &snapshot[..]).expect("a sound snapshot");
+    let planned = restore.plan().expect("the directory is usable");
+    let status = snapshot::status(&mut &snapshot[..]).expect("a valid snapshot");
     planned
         .run(&status, &mut &snapshot[..])
-        .expect("a sound snapshot");
+        .expect("a valid snapshot");
     options
 }
 
@@ -69,7 +69,7 @@ async fn members_restored_from_one_snapshot_form_a_cluster() {
     }
     until("a leader", || nodes.iter().any(Node::is_leader)).await;
     for node in &nodes {
-        node.read_index().await.expect("a majority lives");
+        node.read_index().await.expect("there is a quorum");
         assert_eq!(
             (get(node, "k9"), get(node, "late")),
             ("99".into(), "".into())
@@ -136,7 +136,7 @@ async fn two_clusters_that_were_founded_with_the_same_flags_do_not_mix() {
     assert_eq!(third.identity(), old);
     for _ in 0..2 {
         let elected = third.raft().trigger().elect(false).await;
-        elected.expect("it runs");
+        elected.expect("openraft is running");
     }
     // Advance the time by an hour for each call, because foreign members are reported at most once a minute.
     let hours = AtomicU64::new(1);
@@ -153,7 +153,7 @@ async fn two_clusters_that_were_founded_with_the_same_flags_do_not_mix() {
     let (refusing, refused) = (Mutex::default(), Mutex::default());
     until("the old one is refused", || met(&third, &refusing) == 2).await;
     until("it refuses the others", || met(&nodes[0], &refused) == 1).await;
-    until("its election", || third.term() > term).await;
+    until("the member campaigns", || third.term() > term).await;
     assert!(!third.has_leader());
     put_at(&nodes[1], "k", "newer").await;
     until_equal(&nodes).await;
@@ -200,7 +200,7 @@ async fn member_with_outdated_data_stops_before_it_votes() {
             .iter()
             .all(|node| node.peers().applied(id) >= applied)
     };
-    until("the others know it", remember).await;
+    until("the peers know of the start", remember).await;
     net.stop(nodes.remove(2)).await;
 
     let (mut environment, reasons) = environment();
@@ -209,12 +209,17 @@ async fn member_with_outdated_data_stops_before_it_votes() {
         data_dir: image,
         ..options
     };
-    let node = Node::start(older, environment).await.expect("sound data");
+    let node = Node::start(older, environment)
+        .await
+        .expect("the member starts");
     net.0.lock().insert(id, node.clone());
-    until("it notices", || !reasons.lock().is_empty()).await;
+    until("the member reports a fatal error", || {
+        !reasons.lock().is_empty()
+    })
+    .await;
     assert!(reasons.lock()[0].contains("an older copy"), "{reasons:?}");
     let elected = node.raft().trigger().elect(false).await;
-    elected.expect("it runs");
+    elected.expect("openraft is running");
     assert!(put_at(&nodes[0], "k", "x").await > revision);
     assert_eq!(get(&node, "k"), "v", "it takes no entries");
     for node in nodes.into_iter().chain([node]) {
@@ -249,9 +254,14 @@ async fn member_with_outdated_data_stops_even_if_all_others_restarted() {
     }
     let (mut environment, reasons) = environment();
     environment.connect = Arc::new(net.clone());
-    let node = Node::start(older, environment).await.expect("sound data");
+    let node = Node::start(older, environment)
+        .await
+        .expect("the member starts");
     net.0.lock().insert(node.identity().member_id, node.clone());
-    until("it notices", || !reasons.lock().is_empty()).await;
+    until("the member reports a fatal error", || {
+        !reasons.lock().is_empty()
+    })
+    .await;
     assert!(reasons.lock()[0].contains("an older copy"), "{reasons:?}");
     for node in nodes.into_iter().chain([node]) {
         net.stop(node).await;
@@ -298,8 +308,10 @@ async fn second_process_with_the_same_data_gets_no_vote_and_stops() {
 
     let (mut environment, reasons) = environment();
     environment.connect = Arc::new(net.clone());
-    let second = Node::start(second, environment).await.expect("sound data");
-    until("it ends", || !reasons.lock().is_empty()).await;
+    let second = Node::start(second, environment)
+        .await
+        .expect("the member starts");
+    until("the member stops", || !reasons.lock().is_empty()).await;
     assert!(
         reasons.lock()[0].contains("responds at its peer address"),
         "{reasons:?}"
@@ -328,7 +340,7 @@ async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
     let (mut environment, _) = environment();
     environment.connect = Arc::new(net.clone());
     let copy = Node::start(copied, environment).await;
-    let copy = copy.expect("sound data");
+    let copy = copy.expect("the member starts");
     for node in &nodes {
         let ballot = Ask::Ballot(kvpb::Ballot {
             vote: Some(entry::vote_record(&copy.vote())),
@@ -337,7 +349,7 @@ async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
             ..Default::default()
         });
         let link = copy.links().to(node.identity().member_id, Lane::Control);
-        let answer = link.ask(ballot).await.expect("it is reached");
+        let answer = link.ask(ballot).await.expect("the member is reachable");
         let refused = matches!(&answer, Answer::Refusal(it) if it.reason.contains("peer address"));
         assert!(refused, "{answer:?}");
     }
@@ -350,14 +362,14 @@ async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
         term: leader.term(),
         entry: entry::Batch::new(vec![published]).encoded().clone(),
     });
-    let answer = link.ask(forward).await.expect("it is reached");
+    let answer = link.ask(forward).await.expect("the member is reachable");
     let refused = matches!(&answer, Answer::Forwarded(it) if !it.taken);
     assert!(refused, "{answer:?}");
     let removal = Ask::Change(MemberChange {
         skip_strict_check: true,
         ..removal(&copy)
     });
-    let answer = link.ask(removal).await.expect("it is reached");
+    let answer = link.ask(removal).await.expect("the member is reachable");
     let refused = matches!(&answer, Answer::Refusal(it) if it.error() == Some(ApiError::NoLeader));
     assert!(refused, "{answer:?}");
     net.stop(copy).await;
@@ -388,12 +400,12 @@ async fn partly_restored_member_does_not_start() {
         engine: options.engine,
         skipped: 0,
     };
-    let planned = restore.plan().expect("nothing in the way");
-    let status = snapshot::status(&mut &snapshot[..]).expect("a sound snapshot");
+    let planned = restore.plan().expect("the directory is usable");
+    let status = snapshot::status(&mut &snapshot[..]).expect("a valid snapshot");
     let cut = &snapshot[..snapshot.len() - 300];
     assert!(planned.run(&status, &mut &*cut).is_err());
     assert!(!scratch.0.exists(), "nothing is left behind");
-    let dir = planned.open().expect("nothing in the way");
+    let dir = planned.open().expect("the directory is usable");
     assert!(planned.fill(&dir, &status, &mut &*cut).is_err());
     assert!(planned.run(&status, &mut &*cut).is_err(), "it is in use");
     drop(dir);
@@ -420,7 +432,7 @@ fn failed_restore_does_not_block_the_next_attempt() {
         skipped: 0,
     };
     for _ in 0..2 {
-        let planned = restore.clone().plan().expect("nothing in the way");
+        let planned = restore.clone().plan().expect("the directory is usable");
         assert!(planned.run(&Status::default(), &mut io::empty()).is_err());
     }
 }

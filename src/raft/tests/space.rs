@@ -12,19 +12,19 @@ async fn start_on(disk: &SimDisk, net: &Net, options: Options) -> Node {
     environment.disk = Arc::new(disk.clone());
     environment.connect = Arc::new(net.clone());
     let node = Node::start(options, environment).await;
-    let node = node.expect("a sound member");
+    let node = node.expect("the member starts");
     net.0.lock().insert(node.identity().member_id, node.clone());
     node
 }
 
 /// Lets files of other programs take all but `free` bytes of the disk.
-fn leave(disk: &SimDisk, free: u64) {
+fn leave_free(disk: &SimDisk, free: u64) {
     disk.set_others(0);
     let (all, _) = disk.free(Path::new("/")).expect("a size");
     disk.set_others(all - free);
 }
 
-fn is_refused(result: &Result<Reply, Error>) -> bool {
+fn is_no_space(result: &Result<Reply, Error>) -> bool {
     matches!(result, Err(Error::Api(ApiError::NoSpace)))
 }
 
@@ -41,11 +41,11 @@ async fn full_disk_rejects_writes_until_there_is_space() {
     let node = start_on(&disk, &Net::default(), options).await;
     put_at(&node, "k", "v").await;
 
-    leave(&disk, 0);
+    leave_free(&disk, 0);
     let own = node.identity().member_id;
     until("the alarm", || alarms(&node) == [own]).await;
     let refused = node.propose(put("k", "w"), Caller::default()).await;
-    assert!(is_refused(&refused), "{refused:?}");
+    assert!(is_no_space(&refused), "{refused:?}");
     assert_eq!(get(&node, "k"), "v");
     let delete = Command::DeleteRange(DeleteRangeRequest {
         key: "k".into(),
@@ -84,7 +84,7 @@ async fn alarm_for_the_quota_outlives_a_full_disk() {
     let node = start_on(&disk, &Net::default(), scratch.options(Kind::Sled)).await;
     let own = node.identity().member_id;
     node.raise_alarm(AlarmType::Nospace, own).await;
-    leave(&disk, 0);
+    leave_free(&disk, 0);
     until("a full disk", || node.lacks_space()).await;
     assert_eq!(alarms(&node), [own]);
     disk.set_others(0);
@@ -104,16 +104,16 @@ async fn cluster_writes_while_a_majority_has_disk_space() {
     until("a leader", || nodes.iter().any(Node::is_leader)).await;
     let first = nodes.iter().position(Node::is_leader).expect("a leader");
     let (second, third) = ((first + 1) % 3, (first + 2) % 3);
-    leave(&disks[first], 0);
+    leave_free(&disks[first], 0);
     let others = [&nodes[second], &nodes[third]];
     until("another leader", || others.iter().any(|it| it.is_leader())).await;
     put_at(others[1], "k", "v").await;
     assert!(alarms(others[1]).is_empty());
 
-    leave(&disks[second], 0);
+    leave_free(&disks[second], 0);
     until("the alarms", || alarms(others[1]).len() == 2).await;
     let refused = others[1].propose(put("k", "w"), Caller::default()).await;
-    assert!(is_refused(&refused), "{refused:?}");
+    assert!(is_no_space(&refused), "{refused:?}");
 
     disks[second].set_others(0);
     until("the end of the alarms", || alarms(others[1]).is_empty()).await;

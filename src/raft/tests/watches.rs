@@ -5,7 +5,7 @@ use super::*;
 #[tokio::test]
 async fn a_new_watch_reports_what_is_written_after_its_request() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let nodes = net.found_with(&scratch, 3, steady).await;
+    let nodes = net.found_with(&scratch, 3, long_election_timeout).await;
     let leads = leader(&nodes).await;
     put_at(&nodes[leads], "k", "old").await;
     until_equal(&nodes).await;

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use crate::raft::options::Options;
 
 /// Notifies `due` after a number of applied entries, or of appended log bytes, since the last snapshot.
-pub struct SnapshotPace {
+pub struct SnapshotSchedule {
     entries: u64,
     bytes: u64,
     last: AtomicU64,
@@ -16,17 +16,18 @@ pub struct SnapshotPace {
     pub due: Notify,
 }
 
-impl SnapshotPace {
-    /// Resumes after a start. The index of the last snapshot is estimated as the purged index plus the catch-up entries.
-    pub fn resume(options: &Options, purged: Option<u64>, applied: u64) -> SnapshotPace {
+impl SnapshotSchedule {
+    /// Resumes after a start. The index of the last snapshot is estimated as the purged index plus the catch-up
+    /// entries.
+    pub fn resume(options: &Options, purged: Option<u64>, applied: u64) -> SnapshotSchedule {
         let kept = options.snapshot_catchup_entries;
         let snapshot = purged.map_or(0, |purged| purged + kept);
         let bytes = options.tables.bytes as u64;
-        SnapshotPace::new(options.snapshot_count, bytes, snapshot.min(applied))
+        SnapshotSchedule::new(options.snapshot_count, bytes, snapshot.min(applied))
     }
 
-    fn new(entries: u64, bytes: u64, applied: u64) -> SnapshotPace {
-        SnapshotPace {
+    fn new(entries: u64, bytes: u64, applied: u64) -> SnapshotSchedule {
+        SnapshotSchedule {
             entries: entries.max(1),
             bytes,
             last: AtomicU64::new(applied),
@@ -54,7 +55,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_snapshot_is_due_every_so_many_entries_or_bytes() {
-        let pace = SnapshotPace::new(10, 1000, 5);
+        let schedule = SnapshotSchedule::new(10, 1000, 5);
         let cases = [
             // applied, appended, due
             (14, 999, false),
@@ -66,9 +67,9 @@ mod tests {
             (40, 3998, true),
         ];
         for (applied, appended, due) in cases {
-            pace.passed(applied, appended);
-            let told = pace.due.notified().now_or_never().is_some();
-            assert_eq!(told, due, "{applied} {appended}");
+            schedule.passed(applied, appended);
+            let notified = schedule.due.notified().now_or_never().is_some();
+            assert_eq!(notified, due, "{applied} {appended}");
         }
     }
 }

@@ -29,7 +29,7 @@ async fn a_directory_of_etcd_is_refused_and_left_as_it_was() {
     assert_eq!(std::fs::read(snap.join("db")).expect("the file"), page);
     assert!(!scratch.0.join("member/wal").exists());
 
-    std::fs::remove_file(snap.join("db")).expect("ours to remove");
+    std::fs::remove_file(snap.join("db")).expect("the file is removed");
     std::fs::write(snap.join("0000000000000002-0000000000000005.snap"), b"x").expect("a file");
     let reason = refusal(Node::start(scratch.options(Kind::Sled), environment().0).await);
     assert!(reason.contains(".snap was written by etcd"), "{reason}");
@@ -65,21 +65,21 @@ async fn missing_engine_or_log_fails_the_start() {
     node.shutdown().await;
     drop(node);
 
-    let (wal, aside) = (scratch.0.join("member/wal"), scratch.0.join("aside"));
+    let (wal, moved) = (scratch.0.join("member/wal"), scratch.0.join("moved"));
     let refused = async || {
         let started = Node::start(options.clone(), environment().0).await;
         started.err().expect("a refusal")
     };
     // A disk that is not mounted yet must not be reported as damage.
     for dir in [&scratch.0.join("member/snap"), &wal] {
-        std::fs::rename(dir, &aside).expect("a directory");
+        std::fs::rename(dir, &moved).expect("a directory");
         let fault = refused().await;
         assert!(
             !fault.is_damage() && fault.to_string().contains("is its disk mounted?"),
             "{fault}"
         );
         std::fs::remove_dir_all(dir).expect("a directory");
-        std::fs::rename(&aside, dir).expect("a directory");
+        std::fs::rename(&moved, dir).expect("a directory");
         start(options.clone()).await.shutdown().await;
     }
 

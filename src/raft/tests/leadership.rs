@@ -24,24 +24,28 @@ fn id(node: &Node) -> u64 {
 async fn deposed_leader_does_not_report_lease_ttls() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
-    until("it leads", || node.is_leader()).await;
+    until("the member leads", || node.is_leader()).await;
     let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
     let granted = node.propose(grant, Caller::default()).await;
-    granted.expect("it decides alone");
+    granted.expect("a sole voter commits alone");
     let request = LeaseTimeToLiveRequest { id: 7, keys: false };
-    let told = node.time_to_live_here(&request).await;
-    assert!((58..=60).contains(&told.expect("it leads").ttl));
+    let response = node.time_to_live_here(&request).await;
+    assert!((58..=60).contains(&response.expect("the member leads").ttl));
     node.machine_mut().lessor.demote();
-    let told = node.time_to_live_here(&request).await;
+    let response = node.time_to_live_here(&request).await;
     assert!(
-        matches!(told, Err(Error::Api(ApiError::NoLeader))),
-        "{told:?}"
+        matches!(response, Err(Error::Api(ApiError::NoLeader))),
+        "{response:?}"
     );
     node.shutdown().await;
 }
 
 /// Starts three members. Returns the leader and the followers.
-async fn three(scratch: &Scratch, net: &Net, adapt: impl Fn(&mut Options)) -> (Node, Vec<Node>) {
+async fn three_members(
+    scratch: &Scratch,
+    net: &Net,
+    adapt: impl Fn(&mut Options),
+) -> (Node, Vec<Node>) {
     let mut nodes = net.found_with(scratch, 3, adapt).await;
     let leader = nodes.remove(leader(&nodes).await);
     put_at(&leader, "k", "v").await;
@@ -51,7 +55,7 @@ async fn three(scratch: &Scratch, net: &Net, adapt: impl Fn(&mut Options)) -> (N
 #[tokio::test]
 async fn leadership_is_not_transferred_to_a_stopped_or_unknown_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let (leader, mut others) = three(&scratch, &net, steady).await;
+    let (leader, mut others) = three_members(&scratch, &net, long_election_timeout).await;
     let gone = others.remove(0);
     let to = id(&gone);
     net.stop(gone).await;
@@ -95,14 +99,17 @@ async fn leadership_is_not_transferred_to_a_lagging_member() {
 #[tokio::test]
 async fn failed_leadership_transfer_falls_back_to_another_follower() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let mut nodes = net.found_with(&scratch, 3, steady).await;
+    let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
     // Among members with equal logs, the smallest ID starts elections. Make that one the leader, so that none does.
     nodes.sort_by_key(id);
     let first = id(&nodes[0]);
     let present = &nodes[leader(&nodes).await];
     if id(present) != first {
-        present.transfer_leader(first).await.expect("it is there");
-        until("it leads", || nodes[0].is_leader()).await;
+        present
+            .transfer_leader(first)
+            .await
+            .expect("the member is reachable");
+        until("the member leads", || nodes[0].is_leader()).await;
     }
     let [leader, next, gone] = &nodes[..] else {
         unreachable!("three were started");
@@ -112,7 +119,7 @@ async fn failed_leadership_transfer_falls_back_to_another_follower() {
     next.raft().runtime_config().elect(false);
     net.stop(gone.clone()).await;
 
-    leader.hand_over(id(gone)).await.expect("it leads");
+    leader.hand_over(id(gone)).await.expect("the member leads");
     put_at(next, "k", "v").await;
     assert!(next.is_leader());
     for node in &nodes[..2] {
@@ -141,7 +148,7 @@ impl SlowDisk {
     fn recover(&self, node: &Node) {
         self.slow_down(0);
         while node.log().is_writing() {
-            assert!(self.1.give(), "nobody writes the log");
+            assert!(self.1.give(), "no log write is queued");
         }
     }
 }
@@ -150,7 +157,7 @@ impl SlowDisk {
 async fn with_disks(scratch: &Scratch, net: &Net) -> (Vec<Node>, Vec<SlowDisk>) {
     let disks = Mutex::new(Vec::new());
     let own_disk = |options: &mut Options| {
-        steady(options);
+        long_election_timeout(options);
         disks.lock().push(SlowDisk::new());
     };
     let nodes = net.found_with(scratch, 3, own_disk).await;
@@ -186,23 +193,27 @@ async fn member_whose_disk_hangs_rejects_entries() {
     until_equal(&nodes).await;
     let (former, next) = (nodes[leads].clone(), nodes[(leads + 1) % 3].clone());
     let (hung, disk) = (&nodes[(leads + 2) % 3], disks.remove((leads + 2) % 3));
-    until("all is written", || !hung.log().is_writing()).await;
+    until("the log is written", || !hung.log().is_writing()).await;
     disk.slow_down(3_600_000);
     let handed_over = former.transfer_leader(id(&next)).await;
-    handed_over.expect("it is there");
-    until("it is noticed", || hung.disk_hangs()).await;
+    handed_over.expect("the member is reachable");
+    until("the stall is detected", || hung.disk_hangs()).await;
 
     let append = kvpb::Append {
         vote: Some(entry::vote_record(&next.vote())),
         entries: vec![kvpb::EntryRecord::default()],
         ..Default::default()
     };
-    let wire = next.links().open(id(hung)).await.expect("it is there");
+    let wire = next
+        .links()
+        .open(id(hung))
+        .await
+        .expect("the member is reachable");
     let asked = tokio::time::timeout(Duration::from_secs(10), ask_once(wire, Ask::Append(append)));
     let answer = asked.await.expect("in time").expect("an answer");
-    let told = "disk writes of this member hang";
+    let expected = "disk writes of this member hang";
     assert!(
-        matches!(&answer, Answer::Refusal(it) if it.reason == told),
+        matches!(&answer, Answer::Refusal(it) if it.reason == expected),
         "{answer:?}"
     );
 
@@ -253,8 +264,8 @@ async fn watch_on_a_deposed_leader_reports_no_stale_events() {
     put_at(&former, "k", "v").await;
     net.1.lock().entry(id(&former)).or_default().cancel();
     let next = &nodes[0];
-    former.hand_over(id(next)).await.expect("it leads");
-    until("the next one leads", || next.is_leader()).await;
+    former.hand_over(id(next)).await.expect("the member leads");
+    until("the successor leads", || next.is_leader()).await;
     let old = put_at(next, "k", "w").await;
     // The slower the leader responds, the older the changes that are reported.
     tokio::time::sleep(10 * former.timing().heartbeat).await;
@@ -272,7 +283,7 @@ async fn leader_without_peer_connections_does_not_assume_a_quorum() {
     let patient = |options: &mut Options| options.timing.election = Duration::from_secs(5);
     let mut nodes = net.found_with(&scratch, 3, patient).await;
     let leader = nodes.remove(leader(&nodes).await);
-    until("it is sure", || leader.is_followed()).await;
+    until("the leader has a quorum", || leader.is_followed()).await;
     for node in nodes {
         let other = id(&node);
         net.stop(node).await;
@@ -293,7 +304,7 @@ async fn removed_leader_rejects_lease_renewals() {
     let mut nodes = net.found_with(&scratch, 3, rash).await;
     let former = nodes.remove(leader(&nodes).await);
     let removed = former.change_members(removal(&former)).await;
-    removed.expect("two are left");
+    removed.expect("two members remain");
     until("another one leads", || nodes.iter().any(Node::is_leader)).await;
     let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 });
     let granted = nodes[0].propose(grant, Caller::default()).await;
@@ -326,7 +337,7 @@ async fn member_over_its_quota_raises_the_alarm_without_local_writes() {
 }
 
 /// Makes `node` wrongly believe that `gone` was removed, as after a mistaken `--force-new-cluster`.
-fn disown(node: &Node, gone: u64) {
+fn pretend_removed(node: &Node, gone: u64) {
     let mut machine = node.machine_mut();
     let members = machine.cluster.members().filter(|it| it.id != gone);
     let nodes: Vec<Place> = members
@@ -349,33 +360,39 @@ fn disown(node: &Node, gone: u64) {
 #[tokio::test]
 async fn false_removal_report_from_one_member_does_not_stop_another() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let (leader, others) = three(&scratch, &net, steady).await;
+    let (leader, others) = three_members(&scratch, &net, long_election_timeout).await;
     let (one, mistaken) = (&others[0], &others[1]);
     until("it knows the members", || get(mistaken, "k") == "v").await;
-    until("it answers", || one.peers().is_active(id(mistaken))).await;
-    disown(mistaken, id(one));
-    until("it was told", || !one.peers().is_active(id(mistaken))).await;
+    until("the member responds", || {
+        one.peers().is_active(id(mistaken))
+    })
+    .await;
+    pretend_removed(mistaken, id(one));
+    until("the peer reports the removal", || {
+        !one.peers().is_active(id(mistaken))
+    })
+    .await;
     assert!(one.removed().now_or_never().is_none());
     put_at(one, "k", "w").await;
 
-    disown(&leader, id(one));
+    pretend_removed(&leader, id(one));
     let ends = tokio::time::timeout(Duration::from_secs(10), one.removed());
-    ends.await.expect("both say so");
+    ends.await.expect("both peers report the removal");
     for node in others.into_iter().chain([leader]) {
         net.stop(node).await;
     }
 }
 
 /// Uses a persistent engine, for members that are restarted.
-fn lasting(options: &mut Options) {
+fn persistent(options: &mut Options) {
     options.engine = Kind::Sled;
     options.timing.election = Duration::from_secs(2);
 }
 
 /// Restarts one of three founders with its data.
-async fn again(scratch: &Scratch, net: &Net, number: usize, forced: bool) -> Node {
+async fn restart_founder(scratch: &Scratch, net: &Net, number: usize, forced: bool) -> Node {
     let mut options = founder(scratch, number, 3);
-    lasting(&mut options);
+    persistent(&mut options);
     options.force_new_cluster = forced;
     if forced {
         // A forced start asks the others for two election timeouts whether they have a leader.
@@ -385,8 +402,8 @@ async fn again(scratch: &Scratch, net: &Net, number: usize, forced: bool) -> Nod
 }
 
 /// Starts three members and stops the followers. Returns the leader and the members' numbers, the leader's first.
-async fn one_left(scratch: &Scratch, net: &Net) -> (Node, [usize; 3]) {
-    let mut nodes = net.found_with(scratch, 3, lasting).await;
+async fn leader_without_quorum(scratch: &Scratch, net: &Net) -> (Node, [usize; 3]) {
+    let mut nodes = net.found_with(scratch, 3, persistent).await;
     let leads = leader(&nodes).await;
     put_at(&nodes[leads], "k", "v").await;
     until_equal(&nodes).await;
@@ -400,12 +417,12 @@ async fn one_left(scratch: &Scratch, net: &Net) -> (Node, [usize; 3]) {
 #[tokio::test]
 async fn force_new_cluster_is_rejected_while_the_others_have_a_leader() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let mut nodes = net.found_with(&scratch, 3, lasting).await;
+    let mut nodes = net.found_with(&scratch, 3, persistent).await;
     until_equal(&nodes).await;
     net.stop(nodes.remove(0)).await;
     leader(&nodes).await;
     let mut options = founder(&scratch, 1, 3);
-    lasting(&mut options);
+    persistent(&mut options);
     options.force_new_cluster = true;
     let mut environment = environment().0;
     environment.connect = Arc::new(net.clone());
@@ -423,23 +440,26 @@ async fn force_new_cluster_is_rejected_while_the_others_have_a_leader() {
 #[tokio::test]
 async fn members_abandoned_by_force_new_cluster_elect_no_leader() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let (last, [forced, one, other]) = one_left(&scratch, &net).await;
+    let (last, [forced, one, other]) = leader_without_quorum(&scratch, &net).await;
     net.stop(last).await;
-    let forced = again(&scratch, &net, forced, true).await;
+    let forced = restart_founder(&scratch, &net, forced, true).await;
     put_at(&forced, "k", "alone").await;
     for number in [one, other] {
-        let node = again(&scratch, &net, number, false).await;
-        until("it is told", || node.is_given_up()).await;
+        let node = restart_founder(&scratch, &net, number, false).await;
+        until("the member learns that its cluster was given up", || {
+            node.is_given_up()
+        })
+        .await;
         net.stop(node).await;
     }
     // The new cluster is down when they start the next time.
     net.stop(forced).await;
-    let one = again(&scratch, &net, one, false).await;
-    let other = again(&scratch, &net, other, false).await;
+    let one = restart_founder(&scratch, &net, one, false).await;
+    let other = restart_founder(&scratch, &net, other, false).await;
     let before = one.term();
     let elected = one.raft().trigger().elect(false).await;
-    elected.expect("it runs");
-    until("it asks for votes", || one.term() > before).await;
+    elected.expect("openraft is running");
+    until("the member campaigns", || one.term() > before).await;
     assert!(one.is_given_up() && !one.has_leader() && !other.has_leader());
     for node in [one, other] {
         net.stop(node).await;
@@ -449,13 +469,13 @@ async fn members_abandoned_by_force_new_cluster_elect_no_leader() {
 #[tokio::test]
 async fn member_that_returns_to_a_leader_ignores_a_forced_new_cluster() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let (leader, [_, mistaken, other]) = one_left(&scratch, &net).await;
-    let mistaken = again(&scratch, &net, mistaken, true).await;
+    let (leader, [_, mistaken, other]) = leader_without_quorum(&scratch, &net).await;
+    let mistaken = restart_founder(&scratch, &net, mistaken, true).await;
     let members = mistaken.machine().cluster.members().len();
     assert_eq!(members, 1, "before the others can reach it");
     put_at(&mistaken, "k", "alone").await;
-    let other = again(&scratch, &net, other, false).await;
-    until("it is led", || other.has_leader()).await;
+    let other = restart_founder(&scratch, &net, other, false).await;
+    until("the member has a leader", || other.has_leader()).await;
     put_at(&other, "k", "w").await;
     for node in [&leader, &other] {
         assert!(node.removed().now_or_never().is_none());
@@ -471,7 +491,7 @@ async fn proposals_before_and_after_quorum_loss_get_different_errors() {
     let (scratch, net) = (Scratch::new(), Net::default());
     // A proposal without a quorum times out after five seconds plus two election timeouts.
     let quick = |options: &mut Options| options.timing.election = Duration::from_secs(1);
-    let (leader, others) = three(&scratch, &net, quick).await;
+    let (leader, others) = three_members(&scratch, &net, quick).await;
     // Partition all members from each other.
     for node in others.iter().chain([&leader]) {
         net.1.lock().entry(id(node)).or_default().cancel();
@@ -511,9 +531,9 @@ async fn lease_ttls_restart_when_the_quorum_returns() {
     let granted = leader.propose(grant, Caller::default()).await;
     granted.expect("there is a quorum");
     net.stop(other.clone()).await;
-    until("nobody answers the leader", || !leader.is_leader()).await;
+    until("the leader has no quorum", || !leader.is_leader()).await;
     let ended = leader.clock().uptime() + Duration::from_secs(2);
-    until("its time is up", || leader.clock().uptime() > ended).await;
+    until("the TTL has passed", || leader.clock().uptime() > ended).await;
 
     let other = net.start(founder(&scratch, 2 - leads, 2)).await;
     let settled = || [leader, &other].into_iter().any(Node::is_leader);
@@ -544,7 +564,7 @@ async fn lease_with_a_logged_expiry_is_not_restarted_when_the_quorum_returns() {
         ending.propose_in(ending.term(), expire).await
     });
     until("it is in the log", || leader.log_bounds().0 > last).await;
-    until("nobody answers the leader", || !leader.is_leader()).await;
+    until("the leader has no quorum", || !leader.is_leader()).await;
     assert!(leader.machine().lessor.exists(LeaseId(7)));
 
     net.1.lock().remove(&id(other));

@@ -110,19 +110,23 @@ async fn reads_in_progress_fail_when_a_snapshot_is_installed() {
     assert_eq!(hash.feed(&old.machine().store), Ok(None));
 
     let installer = old.installer();
-    let mut receiver = installer.receive("2").expect("room for both");
-    receiver.push(0, &export(&new)).expect("a sound snapshot");
-    let (meta, received) = receiver.finish().expect("all of it");
+    let mut receiver = installer.receive("2").expect("space for both engines");
+    receiver.push(0, &export(&new)).expect("a valid snapshot");
+    let (meta, received) = receiver.finish().expect("a complete snapshot");
     let full = 1 << 40;
     old.state().measured.store(full, Ordering::Relaxed);
     installer.install(&meta, received).expect("exchanged");
 
-    let ended = Status::from(backup.next(tables).expect_err("half of it is gone"));
+    let ended = Status::from(
+        backup
+            .next(tables)
+            .expect_err("the data was replaced during the backup"),
+    );
     assert_eq!(ended.code(), Code::Unavailable, "{ended}");
     let compacted = ApiError::Compacted;
     assert_eq!(range.step(&old.machine().store), Err(compacted));
     assert_eq!(hash.feed(&old.machine().store), Err(compacted));
-    assert!(old.size() < full, "the quota is about what is there now");
+    assert!(old.size() < full, "the quota counts only the new tables");
     assert_eq!(old.status().applied, new.status().applied);
     assert_eq!(get(&old, "00000"), "n".repeat(1000));
 }
@@ -134,13 +138,13 @@ async fn snapshot_is_not_installed_before_the_log_is_durable() {
     let node = start(scratch.options(Kind::Memory)).await;
     put_at(&node, "k", "sent").await;
     let installer = node.installer();
-    let mut receiver = installer.receive("2").expect("room for both");
-    receiver.push(0, &export(&node)).expect("a sound snapshot");
-    let (meta, received) = receiver.finish().expect("all of it");
+    let mut receiver = installer.receive("2").expect("space for both engines");
+    receiver.push(0, &export(&node)).expect("a valid snapshot");
+    let (meta, received) = receiver.finish().expect("a complete snapshot");
     put_at(&node, "k", "own").await;
 
     // A closed log never reports anything as durable.
-    node.log().close().expect("a sound disk");
+    node.log().close().expect("no disk error");
     let mut adapter = Adapter::new(installer.applier.clone(), installer.clone());
     let content = Content::Received(Box::new(received));
     let installed = adapter.install_snapshot(&meta, content).await;
@@ -155,7 +159,10 @@ async fn directory_stays_locked_while_a_snapshot_is_written() {
     let scratch = Scratch::new();
     let options = scratch.options(Kind::Redb);
     let node = start(options.clone()).await;
-    let receiver = node.installer().receive("2").expect("room for both");
+    let receiver = node
+        .installer()
+        .receive("2")
+        .expect("space for both engines");
     node.shutdown().await;
     let refused = Node::start(options.clone(), environment().0).await;
     assert!(matches!(refused, Err(Fault::InUse(_))));
@@ -174,7 +181,7 @@ async fn snapshot_is_aborted_on_a_full_disk_and_retried_with_backoff() {
     environment.disk = Arc::new(disk.clone());
     environment.clock = clock.clone();
     let node = Node::start(Scratch::new().options(Kind::Sled), environment).await;
-    let node = node.expect("a sound member");
+    let node = node.expect("the member starts");
     // More data than one flush writes.
     for value in [b'a', b'b', b'c'] {
         fill(&node, value).await;
@@ -183,7 +190,7 @@ async fn snapshot_is_aborted_on_a_full_disk_and_retried_with_backoff() {
     disk.set_others(1 << 30);
     let full = Some((1 << 30) + (50 << 20));
 
-    let mut receiver = receive().expect("room for both");
+    let mut receiver = receive().expect("space for both engines");
     disk.set_capacity(full);
     let given_up = receiver.push(0, &export(&node)).expect_err("it is full");
     let given_up = given_up.to_string();
@@ -197,7 +204,7 @@ async fn snapshot_is_aborted_on_a_full_disk_and_retried_with_backoff() {
     assert!(receive().is_err(), "full again");
     disk.set_capacity(None);
     clock.advance(Duration::from_secs(1));
-    assert!(receive().is_err(), "it takes longer each time");
+    assert!(receive().is_err(), "the delay doubles");
     clock.advance(Duration::from_secs(1));
     assert!(receive().is_ok());
     node.shutdown().await;
@@ -206,11 +213,11 @@ async fn snapshot_is_aborted_on_a_full_disk_and_retried_with_backoff() {
 #[tokio::test]
 async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let lasting = |options: &mut Options| {
+    let persistent = |options: &mut Options| {
         options.engine = Kind::Redb;
         options.timing.election = Duration::from_secs(1);
     };
-    let nodes = net.found_with(&scratch, 2, lasting).await;
+    let nodes = net.found_with(&scratch, 2, persistent).await;
     let leader = leader(&nodes).await;
     let (own, other) = (&nodes[leader], &nodes[1 - leader]);
     put_at(own, "k", "v").await;
@@ -231,7 +238,9 @@ async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
             data: Bytes::copy_from_slice(data),
             last: false,
         };
-        link.ask(Ask::Snapshot(part)).await.expect("it is there")
+        link.ask(Ask::Snapshot(part))
+            .await
+            .expect("the member is reachable")
     };
     let dir = scratch.0.join(format!("{}/member/snap", 2 - leader));
     let unfinished = || {
@@ -257,7 +266,7 @@ async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
     assert_eq!(unfinished(), 1);
 
     let elected = other.raft().trigger().elect(false).await;
-    elected.expect("it runs");
+    elected.expect("openraft is running");
     until("it is gone", || unfinished() == 0).await;
     for node in nodes {
         net.stop(node).await;
@@ -318,7 +327,7 @@ async fn snapshot_sender_backs_off_if_the_receivers_disk_is_full() {
     let (mut environment, _) = environment();
     environment.disk = Arc::new(disk.clone());
     let node = Node::start(Scratch::new().options(Kind::Sled), environment).await;
-    let node = node.expect("a sound member");
+    let node = node.expect("the member starts");
     put_at(&node, "k", "v").await;
     disk.set_others(1 << 30);
     disk.set_capacity(Some((1 << 30) + (50 << 20)));
@@ -356,10 +365,10 @@ async fn a_long_value_is_sent_in_several_parts() {
         received.extend_from_slice(&part.data);
     });
     tokio::select! {
-        sent = sender.send(&link) => sent.expect("all is taken"),
+        sent = sender.send(&link) => sent.expect("all chunks are accepted"),
         () = receiving => panic!("the connection has ended"),
     };
-    snapshot::status(&mut &received[..]).expect("a sound snapshot");
+    snapshot::status(&mut &received[..]).expect("a valid snapshot");
     node.shutdown().await;
 }
 
@@ -398,7 +407,7 @@ async fn compaction_finishes_while_a_snapshot_is_installed() {
         }
     });
     tokio::select! {
-        sent = sender.send(&link) => sent.expect("all is taken"),
+        sent = sender.send(&link) => sent.expect("all chunks are accepted"),
         () = receiving => panic!("the connection has ended"),
     };
     assert!(is_compacted);
@@ -416,7 +425,7 @@ async fn a_snapshot_is_canceled_for_a_compaction_only_near_the_quota() {
         let fill_times = async |times| {
             for value in 0..times {
                 fill(&node, value).await;
-                node.tables().flush().expect("a sound engine");
+                node.tables().flush().expect("no engine error");
             }
         };
         fill_times(2).await;
@@ -435,7 +444,7 @@ async fn a_snapshot_is_canceled_for_a_compaction_only_near_the_quota() {
             (sent, node.machine().store.is_reclaiming())
         };
         let reclaiming = async {
-            has_grown.await.expect("a part arrives");
+            has_grown.await.expect("a chunk arrives");
             reclaim(&node).await;
         };
         let ((sent, is_reclaiming), ()) = tokio::select! {

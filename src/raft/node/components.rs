@@ -24,35 +24,35 @@ use crate::raft::state::adapter::Adapter;
 use crate::raft::state::apply::Answer;
 use crate::raft::state::apply::Applier;
 use crate::raft::state::install::Installer;
-use crate::raft::state::pace::SnapshotPace;
+use crate::raft::state::schedule::SnapshotSchedule;
 use crate::raft::state::snapshot::Incoming;
 use crate::raft::state::space::Space;
 use crate::raft::state::waiters::Waiters;
 
-pub struct Parts {
+pub struct Components {
     pub applier: Arc<Applier>,
     pub installer: Arc<Installer>,
     pub waiters: Arc<Waiters>,
-    pub pace: Arc<SnapshotPace>,
+    pub schedule: Arc<SnapshotSchedule>,
     pub retention: Arc<Retention>,
     /// Receives a message each time that an applied proposal finds this member over its quota.
     pub full: mpsc::UnboundedReceiver<Option<Answer>>,
 }
 
-impl Parts {
-    pub fn new(opened: &Opened, options: &Options, environment: &Environment) -> Parts {
+impl Components {
+    pub fn new(opened: &Opened, options: &Options, environment: &Environment) -> Components {
         let Opened { log, state, .. } = opened;
         // Unbounded, because applying must not wait. Only proposals from before the alarm send a message.
         let (out_of_space, full) = mpsc::unbounded_channel();
         let waiters = Arc::new(Waiters::default());
-        let pace = SnapshotPace::resume(options, purged(log), state.index());
-        let pace = Arc::new(pace);
+        let schedule = SnapshotSchedule::resume(options, purged(log), state.index());
+        let schedule = Arc::new(schedule);
         let applier = Arc::new(Applier {
             identity: opened.identity,
             state: state.clone(),
             log: log.clone(),
             waiters: waiters.clone(),
-            pace: pace.clone(),
+            schedule: schedule.clone(),
             clock: environment.clock.clone(),
             out_of_space,
             warn_apply: options.warn_apply,
@@ -64,7 +64,7 @@ impl Parts {
             dir: opened.dir.snap.clone(),
             clock: environment.clock.clone(),
             fatal: environment.fatal.clone(),
-            past: Mutex::default(),
+            failures: Mutex::default(),
         };
         let installer = Installer {
             applier: applier.clone(),
@@ -75,13 +75,13 @@ impl Parts {
             ahead_of_log: AtomicU64::new(opened.ahead_of_log),
         };
         let log_disk = environment.disk.free(&opened.dir.wal);
-        let most_log = log_disk.map_or(u64::MAX, |(_, size)| size / 4);
-        Parts {
+        let max_log_bytes = log_disk.map_or(u64::MAX, |(_, size)| size / 4);
+        Components {
             applier,
             installer: Arc::new(installer),
             waiters,
-            pace,
-            retention: Arc::new(Retention::new(options.kept_log_bytes, most_log)),
+            schedule,
+            retention: Arc::new(Retention::new(options.kept_log_bytes, max_log_bytes)),
             full,
         }
     }
