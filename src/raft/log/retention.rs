@@ -7,6 +7,7 @@
 //!
 //! Purging never waits once the log is larger than the data, because a snapshot is then cheaper to send.
 
+use std::collections::BTreeSet;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -31,6 +32,8 @@ pub struct Retention {
     given_up: AtomicU64,
     /// The members that were sent a snapshot and have not yet caught up.
     receivers: Mutex<BTreeMap<u64, Receiver>>,
+    /// The members whose last snapshot was canceled for a compaction. Their next one is not, so that they do catch up.
+    pub canceled: Mutex<BTreeSet<u64>>,
 }
 
 #[derive(Default)]

@@ -142,6 +142,7 @@ impl Sender {
         let failed = |reason: String| LinkError::after(to, reason);
         let state = self.state.clone();
         let begin = move || (state.tables.live(), Export::begin(&state.machine.read()));
+        let may_cancel = !self.retention.canceled.lock().remove(&to);
         let (size, mut export) = blocking(begin).await;
         let applied = export.header().applied.map_or(0, |applied| applied.index);
         assert!(applied >= self.from, "the applied index never decreases");
@@ -153,15 +154,16 @@ impl Sender {
                 let next;
                 (export, next, self.compaction) = blocking(move || {
                     let next = export.next(&*state.tables);
-                    let is_reading = export.is_reading();
-                    let urgent = urgent_compaction(&state, size).filter(|_| is_reading);
+                    let may_cancel = may_cancel && export.is_reading();
+                    let urgent = urgent_compaction(&state, size).filter(|_| may_cancel);
                     (export, next, urgent)
                 })
                 .await;
                 if self.compaction.is_some() {
+                    self.retention.canceled.lock().insert(to);
                     return Err(failed(
                         "the snapshot delays a compaction, and the database is near its quota. It is sent again after the \
-                         compaction; if this repeats, increase --quota-backend-bytes"
+                         compaction, and then in full; consider a larger --quota-backend-bytes"
                             .into(),
                     ));
                 }
