@@ -48,11 +48,11 @@ use clap::Subcommand;
 use context::Context;
 use flags::Globals;
 
-use crate::cli::help::Group;
 use crate::cli;
 use crate::cli::about;
 use crate::cli::failure::Failure;
 use crate::cli::help;
+use crate::cli::help::Group;
 use crate::cli::parse;
 use crate::cli::voice::Voice;
 use crate::util::task;

@@ -297,6 +297,11 @@ impl Charge {
         self.bytes
     }
 
+    /// Returns true if copying this many bytes would delay the other calls of a thread by milliseconds.
+    pub fn is_large(&self) -> bool {
+        self.bytes > LARGE_BYTES
+    }
+
     /// Marks a response that cannot wait until the client has read others, such as the response to an applied write.
     pub fn set_urgent(&mut self) {
         self.is_urgent = true;

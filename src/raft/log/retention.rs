@@ -7,8 +7,8 @@
 //!
 //! Purging never waits once the log is larger than the data, because a snapshot is then cheaper to send.
 
-use std::collections::BTreeSet;
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -41,6 +41,7 @@ use crate::rpc::Encoded;
 use crate::rpc::message;
 use crate::util::turns::Permit;
 use crate::util::turns::blocking;
+use crate::util::turns::blocking_if;
 
 /// The response to a write waits for memory if it may have this many keys.
 const LONG_REPLY_KEYS: usize = 64;
@@ -54,6 +55,9 @@ const KEY_BYTES: usize = 128;
 
 /// Keys of a lease that are counted in one step, which takes well under a millisecond.
 const COUNTED_KEYS: usize = 4096;
+
+/// With this many keys or more, a large result is decoded on a blocking thread.
+const DECODED_INLINE: usize = 4096;
 
 /// A stream reads ahead by at most this fraction of the memory for responses.
 const STREAM_FRACTION: usize = 16;
@@ -339,8 +343,13 @@ impl Node {
                 keys = 0;
             }
             used -= scan.bytes();
-            let response = self.read_range(scan, used, memory).await?.into_response();
-            let length = response.encoded_len();
+            let range = self.read_range(scan, used, memory).await?;
+            let is_long = range.count() >= DECODED_INLINE as i64 && memory.is_large();
+            let decode = move || {
+                let response = range.into_response();
+                (response.encoded_len(), response)
+            };
+            let (length, response) = blocking_if(is_long, decode).await;
             used += response_memory(response.kvs.len(), length);
             bytes += length + size_of_val(&response.kvs[..]);
             keys += response.kvs.len().max(1);

@@ -27,6 +27,7 @@ use crate::rpc::Method;
 use crate::rpc::message::decode;
 use crate::server::session::Session;
 use crate::util::turns::blocking;
+use crate::util::turns::blocking_if;
 
 /// Comparisons and operations of a transaction, including nested ones, unless `--max-txn-ops` allows more. Decoding them
 /// blocks the thread.
@@ -60,7 +61,8 @@ pub async fn range(session: &mut Session, request: RangeRequest) -> Result<Encod
     let start = Instant::now();
     let found = read(session, &request).await?;
     let (header, count) = (session.member.header_at(found.revision()), found.count());
-    let response = found.into_encoded(&header);
+    let encode = move || found.into_encoded(&header);
+    let response = blocking_if(session.memory.is_large(), encode).await;
     log_stats(session, Method::Range, start, || Sizes {
         requests: 0,
         request_bytes: request.encoded_len(),

@@ -56,6 +56,7 @@ use crate::rpc::Shape;
 use crate::rpc::head;
 use crate::rpc::message;
 use crate::util::ids::Ids;
+use crate::util::turns::blocking_if;
 
 type Result<T, E = Status> = std::result::Result<T, E>;
 
@@ -211,11 +212,18 @@ async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<En
         _ => {}
     }
     authorize(session, method, &message).await?;
-    // Futures are boxed unless they are `inline`, so that the future of a put stays small.
+    // Futures are boxed unless they are `inline` or `large`, so that the future of a put stays small. A `large` response may
+    // have millions of keys, and is then encoded on a blocking thread.
     macro_rules! serve {
         (inline $service:path) => {{
             let response = $service(session, decode(message)?).await?;
             encode(session, response)
+        }};
+        (large $service:path) => {{
+            let mut response = $service(session, decode(message)?).await?;
+            sign(session, &mut response);
+            let encode = move || message::write(&response);
+            blocking_if(session.memory.is_large(), encode).await
         }};
         ($service:path) => {{
             let response = Box::pin($service(session, decode(message)?)).await?;
@@ -225,8 +233,8 @@ async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<En
     match method {
         Method::Range => Box::pin(kv::range(session, decode(message)?)).await,
         Method::Put => serve!(inline kv::put),
-        Method::DeleteRange => serve!(inline kv::delete_range),
-        Method::Txn => serve!(inline kv::txn),
+        Method::DeleteRange => serve!(large kv::delete_range),
+        Method::Txn => serve!(large kv::txn),
         Method::Compact => serve!(kv::compact),
         Method::LeaseGrant => serve!(lease::grant),
         Method::LeaseRevoke => serve!(lease::revoke),
@@ -296,10 +304,14 @@ fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M> {
 }
 
 fn encode(session: &Session, mut response: impl prost::Message + Answer) -> Result<Encoded> {
+    sign(session, &mut response);
+    message::write(&response)
+}
+
+fn sign(session: &Session, response: &mut impl Answer) {
     if let Some(header) = response.header_mut() {
         session.member.sign(header);
     }
-    message::write(&response)
 }
 
 /// Makes `charge` cover a large response that its service has not reserved, such as a list of users.
