@@ -68,7 +68,7 @@ fn resident() -> usize {
 
 /// A fifth of the limit stays free for the allocator, and for growth between two measurements. Clients always get a
 /// sixteenth, so that an operator can still read and delete data.
-fn capacity(limit: usize, data: usize) -> usize {
+pub(super) fn capacity(limit: usize, data: usize) -> usize {
     (limit / 5 * 4).saturating_sub(data).max(limit / 16)
 }
 

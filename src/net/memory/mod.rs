@@ -11,8 +11,8 @@
 //! | watches | 1 KiB and five times the key, until the watch ends | 15 % | rejected |
 //! | events | queued for a watch stream, until they are sent | 10 % | the watcher catches up later |
 //!
-//! Each connection has an [`Account`]. It may hold as much of a share as it leaves to the others. Its first
-//! [`FREE_BYTES`] of each kind are always granted, and touch no shared counter.
+//! Each connection has an [`Account`]. It may hold as much of a share as it leaves to the others ([`Charge::headroom`]
+//! has the exceptions). Its first [`FREE_BYTES`] of each kind are always granted, and touch no shared counter.
 //!
 //! These rules prevent a deadlock:
 //!
@@ -32,6 +32,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 pub use self::limit::enforce;
 pub use self::limit::set_limit;
@@ -77,6 +78,9 @@ const LARGE_BYTES: usize = 4 << 20;
 /// Longer than it takes to close a stalled connection.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// How long a charge waits that is larger than its share allows now. The share grows within a second if caches shrink.
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A connection is stalled if it reads less than this many bytes in this time.
 const STALL_BYTES: usize = 1 << 20;
 const STALL_TIME: Duration = Duration::from_secs(5);
@@ -84,6 +88,14 @@ const STALL_TIME: Duration = Duration::from_secs(5);
 /// Memory of a call that keeps `bytes` of a message. Rounded, so that a small message does not change a charge.
 pub fn call_bytes(bytes: usize) -> usize {
     CALL_BYTES + bytes - bytes % (CALL_BYTES / 2)
+}
+
+/// How much of a share may be in use after a charge of `bytes` is granted.
+fn usable(share: usize, bytes: usize) -> usize {
+    match bytes {
+        ..=LARGE_BYTES => share,
+        _ => share - share / 8,
+    }
 }
 
 /// The budget of this process. Until [`set_limit`] is called, as in simulations, it has 16 GiB.
@@ -136,6 +148,12 @@ impl Budget {
         self.is_full.load(SeqCst)
     }
 
+    /// True if a charge of `bytes` would be granted in a process without data and without other charges.
+    fn can_ever_fit(&self, kind: Kind, bytes: usize) -> bool {
+        let capacity = limit::capacity(self.limit.load(SeqCst), 0);
+        bytes <= usable(capacity / 100 * TABLE[kind as usize].1, bytes)
+    }
+
     fn is_short(&self, kind: Kind) -> bool {
         self.pools[kind as usize].waiters.load(SeqCst) > 0
             || self.available(kind) < self.share(kind) / 4
@@ -159,6 +177,10 @@ struct Held {
     charges: [usize; TABLE.len()],
     /// Bytes that only wait for the client to read them.
     unsent: [usize; TABLE.len()],
+    /// The lowest value of `unsent` since the last check for a stall.
+    least_unsent: [usize; TABLE.len()],
+    /// Bytes in charges of more than [`LARGE_BYTES`].
+    large: [usize; TABLE.len()],
 }
 
 impl Held {
@@ -261,12 +283,17 @@ impl Account {
     /// would not show this: with a flow-control window of zero, nothing is written.
     pub async fn stalled(&self) {
         loop {
-            let before = self.held.lock().unsent;
+            {
+                let mut held = self.held.lock();
+                held.least_unsent = held.unsent;
+            }
             self.sent.store(0, SeqCst);
             tokio::time::sleep(STALL_TIME).await;
+            // A cancelled response is not read, but it no longer has to be read either.
+            let unread = self.held.lock().least_unsent;
             let sent = self.sent.load(SeqCst);
             let is_stalled = |kind| {
-                sent < before[kind as usize].min(STALL_BYTES)
+                sent < unread[kind as usize].min(STALL_BYTES)
                     && self.used(kind) > FREE_BYTES
                     && self.budget.is_short(kind)
             };
@@ -302,7 +329,8 @@ impl Charge {
         self.bytes > LARGE_BYTES
     }
 
-    /// Marks a response that cannot wait until the client has read others, such as the response to an applied write.
+    /// Marks a response that cannot wait until the client has read others: the response to an applied write, or the rest
+    /// of a stream. The client may read the others only afterwards.
     pub fn set_urgent(&mut self) {
         self.is_urgent = true;
     }
@@ -356,10 +384,10 @@ impl Charge {
 
     async fn wait_in_queue(&mut self, bytes: usize) -> Result<(), ApiError> {
         let (account, kind) = (self.account.clone(), self.kind);
-        if bytes > account.budget.limit.load(SeqCst) / 100 * TABLE[kind as usize].1 {
+        if !account.budget.can_ever_fit(kind, bytes) {
             return Err(ApiError::TooManyRequests);
         }
-        let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
+        let (mut start, mut last_fit) = (Instant::now(), Instant::now());
         // A stream that has started must not wait for other responses: its client may read those only afterwards.
         let is_new = self.bytes == 0 && !self.is_urgent;
         let _first = match is_new {
@@ -368,11 +396,19 @@ impl Charge {
         };
         let pool = &account.budget.pools[kind as usize];
         loop {
-            if is_new {
+            if is_new && account.held.lock().is_behind(kind, 1) {
                 account.wait_while(|held| held.is_behind(kind, 1)).await;
+                (start, last_fit) = (Instant::now(), Instant::now());
+            }
+            // If even an empty share is too small, closing other connections does not help. So this is no waiter then.
+            let fits = bytes <= usable(account.budget.share(kind), bytes);
+            let mut deadline = start + WAIT_TIMEOUT;
+            match fits {
+                true => last_fit = Instant::now(),
+                false => deadline = deadline.min(last_fit + GROWTH_TIMEOUT),
             }
             // Registered before the check, so that no release between the check and the wait is missed.
-            let (_waiter, released) = (Waiter::new(pool), pool.released.notified());
+            let (_waiter, released) = (fits.then(|| Waiter::new(pool)), pool.released.notified());
             if self.resize(bytes).is_ok() {
                 return Ok(());
             }
@@ -401,6 +437,17 @@ impl Charge {
         Bytes::from_owner(Charged(bytes, self))
     }
 
+    /// The part of the share that must stay free for other connections if this charge grows to `bytes`.
+    fn headroom(&self, held: &Held, bytes: usize) -> usize {
+        let kind = self.kind as usize;
+        let others = match bytes {
+            // A long list does not block the small responses of its own connection.
+            ..=LARGE_BYTES => held.bytes[kind] - held.large[kind] - self.bytes,
+            _ => held.bytes[kind] - self.bytes,
+        };
+        if self.is_urgent { others / 8 } else { others }
+    }
+
     /// Returns false, and changes nothing, if the size is `checked` and too large.
     fn change(&mut self, bytes: usize, checked: bool) -> bool {
         if bytes == self.bytes {
@@ -417,15 +464,16 @@ impl Charge {
         let shared = |bytes: usize| others.saturating_add(bytes).saturating_sub(FREE_BYTES);
         let (before, after) = (shared(self.bytes), shared(bytes));
         if after > before {
-            let share = account.budget.share(self.kind);
-            let most = match bytes {
-                _ if !checked => usize::MAX,
-                ..=LARGE_BYTES => share.saturating_sub(others),
-                _ => (share - share / 8).saturating_sub(others),
+            let most = match checked {
+                true => usable(account.budget.share(self.kind), bytes)
+                    .saturating_sub(self.headroom(&held, bytes)),
+                false => usize::MAX,
             };
             let add = |used: usize| used.checked_add(after - before).filter(|it| *it <= most);
             if pool.used.fetch_update(SeqCst, SeqCst, add).is_err() {
-                pool.was_short.store(true, SeqCst);
+                if account.budget.can_ever_fit(self.kind, bytes) {
+                    pool.was_short.store(true, SeqCst);
+                }
                 return false;
             }
         } else if after < before {
@@ -435,8 +483,11 @@ impl Charge {
         held.bytes[kind] = others + bytes;
         held.charges[kind] =
             held.charges[kind] + usize::from(bytes > 0) - usize::from(self.bytes > 0);
+        let large = |bytes| if bytes > LARGE_BYTES { bytes } else { 0 };
+        held.large[kind] = held.large[kind] + large(bytes) - large(self.bytes);
         if self.is_unsent {
             held.unsent[kind] = held.unsent[kind] + bytes - self.bytes;
+            held.least_unsent[kind] = held.least_unsent[kind].min(held.unsent[kind]);
         }
         drop(held);
         if after < before && pool.waiters.load(SeqCst) > 0 {
@@ -452,14 +503,20 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        if self.is_unsent {
-            self.account.note_sent(self.bytes);
-        }
         self.set(0);
     }
 }
 
-struct Charged(Bytes, #[expect(dead_code, reason = "only dropped")] Charge);
+struct Charged(Bytes, Charge);
+
+impl Drop for Charged {
+    /// `Bytes` do not report how much of them is consumed, so they count as read when they are dropped.
+    fn drop(&mut self) {
+        if self.1.is_unsent {
+            self.1.account.note_sent(self.1.bytes);
+        }
+    }
+}
 
 impl AsRef<[u8]> for Charged {
     fn as_ref(&self) -> &[u8] {

@@ -1,7 +1,6 @@
 use std::pin::pin;
 
 use futures_util::FutureExt;
-use tokio::time::Instant;
 use tokio::time::timeout;
 
 use super::Kind::*;
@@ -104,6 +103,78 @@ async fn only_connections_that_do_not_read_stall_and_only_under_pressure() {
         is_stalled = is_stalled(&reading) => assert!(!is_stalled),
         () = read => {}
     }
+}
+
+#[test]
+fn a_list_does_not_block_small_responses_of_its_connection() {
+    let [client] = accounts(100 * MIB);
+    let _list = client.try_charge(Responses, 40 * MIB).expect("alone");
+    let values = fill(&client, Responses, MIB);
+    assert_eq!(values.len(), 5, "half of the rest");
+    let mut reply = client.charge(Responses);
+    reply.set_urgent();
+    assert_eq!(reply.resize(3 * MIB), Ok(()));
+}
+
+#[test]
+fn a_started_stream_continues_while_others_of_its_connection_are_unread() {
+    let [client] = accounts(400 * MIB);
+    let mut streams = fill(&client, Responses, 10 * MIB);
+    assert!(streams[0].resize(50 * MIB).is_err());
+    streams[0].set_urgent();
+    assert_eq!(streams[0].resize(50 * MIB), Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_list_that_cannot_fit_does_not_make_memory_short() {
+    let [client] = accounts(100 * MIB);
+    let (budget, mut list, start) = (client.budget, client.charge(Responses), Instant::now());
+    assert!(list.wait(45 * MIB).await.is_err());
+    assert!(!budget.pools[Responses as usize].was_short.load(SeqCst));
+    assert_eq!(start.elapsed(), Duration::ZERO);
+    // The data leaves too little now, but caches may shrink.
+    budget.capacity.store(50 * MIB, SeqCst);
+    let mut waiting = pin!(list.wait(30 * MIB));
+    assert_eq!((&mut waiting).now_or_never(), None);
+    assert!(!budget.is_short(Responses));
+    assert!(waiting.await.is_err());
+    assert_eq!(start.elapsed(), GROWTH_TIMEOUT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_timeout_starts_after_the_wait_for_a_backlog() {
+    let [slow, other] = accounts(1000 * MIB);
+    let unread = fill(&slow, Responses, MIB);
+    let mut others = other.charge(Responses);
+    others.set(1000 * MIB);
+    let mut next = slow.charge(Responses);
+    let mut waiting = pin!(next.wait(MIB));
+    assert!(timeout(2 * WAIT_TIMEOUT, &mut waiting).await.is_err());
+    drop(unread);
+    assert!(timeout(WAIT_TIMEOUT / 2, &mut waiting).await.is_err());
+    drop(others);
+    assert_eq!(waiting.await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelling_a_response_does_not_count_as_reading() {
+    let [client, other] = accounts(100 * MIB);
+    let _short = other.try_charge(Responses, 40 * MIB).expect("alone");
+    let is_stalled = async || {
+        let cancel = async {
+            loop {
+                let _unread = client.charge(Responses).unsent(2 * STALL_BYTES);
+                tokio::time::sleep(STALL_TIME / 3).await;
+            }
+        };
+        tokio::select! {
+            stalled = timeout(10 * STALL_TIME, client.stalled()) => stalled.is_ok(),
+            () = cancel => unreachable!(),
+        }
+    };
+    assert!(!is_stalled().await, "no response stays unread");
+    let _unread = client.charge(Responses).unsent(2 * STALL_BYTES);
+    assert!(is_stalled().await);
 }
 
 /// Only one charge fits at a time, so a lost wake-up ends in a timeout.

@@ -125,6 +125,7 @@ impl RangeStream {
     ) -> Result<(Encoded, Charge, Option<RangeStream>), Error> {
         tokio::task::yield_now().await;
         self.memory.wait(self.most).await?;
+        self.memory.set_urgent();
         while self.node.machine().step_stream(&mut self.chunks)? {
             tokio::task::yield_now().await;
         }
