@@ -29,7 +29,6 @@ use crate::machine::Machine;
 use crate::machine::Reply;
 use crate::machine::command;
 use crate::net::Remote;
-use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::rpc::Access;
@@ -113,12 +112,9 @@ impl Session {
             .await
     }
 
-    /// Rejects `cost` more bytes if they exceed the memory limit or the quota. The quota also raises an alarm.
+    /// Rejects `cost` more bytes if they exceed the quota, and raises an alarm.
     pub async fn check_space(&self, cost: u64, command: impl Fn() -> Command) -> Result<(), Error> {
         let member = &self.member;
-        if cost > 0 && BUDGET.is_full() {
-            return Err(ApiError::TooManyRequests.into());
-        }
         let fits = |quota| member.node.size().saturating_add(cost) < quota;
         if cost == 0 || command::quota(member.config.quota).is_none_or(fits) {
             return Ok(());

@@ -102,6 +102,9 @@ impl Node {
         if self.lacks_space() && command::cost(&command) > 0 {
             return Err(ApiError::NoSpace.into());
         }
+        if BUDGET.is_full() && command::cost(&command) > 0 {
+            return Err(ApiError::TooManyRequests.into());
+        }
         let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
         loaded.await.map_err(|_| ApiError::Timeout)??;
         let kept = (command::kept(&command) as usize).saturating_mul(inner.max_request_bytes);
