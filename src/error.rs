@@ -302,6 +302,22 @@ impl Error {
     }
 }
 
+/// The source of an error that replaces the response to a transaction whose comparisons succeeded. It has the revision
+/// after the transaction. It is not sent to clients.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the transaction succeeded at revision {0}")]
+pub struct Succeeded(pub i64);
+
+impl Succeeded {
+    pub fn of(status: &Status) -> Option<Succeeded> {
+        std::error::Error::source(status)?.downcast_ref().copied()
+    }
+
+    pub fn attach(self, status: &mut Status) {
+        status.set_source(std::sync::Arc::new(self));
+    }
+}
+
 impl From<Unlisted> for Error {
     fn from(refusal: Unlisted) -> Error {
         Error::Status(Box::new(Status::from(refusal)))

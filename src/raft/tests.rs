@@ -1145,6 +1145,8 @@ async fn responses_without_capacity_fail_and_the_write_is_applied() {
     let refused = update("new", 100).await.expect_err("there is no capacity");
     assert!(refused.to_string().contains("too large to return"));
     assert_eq!(get(&node, "k"), "new");
+    let succeeded = crate::error::Succeeded::of(&refused.into()).expect("it has a revision");
+    assert_eq!(succeeded.0, node.query_local(|it| it.store.revision()));
     assert!(update("newer", 1).await.is_ok(), "a small value fits");
     drop(others);
     assert!(update("newest", 100).await.is_ok());

@@ -16,6 +16,7 @@ use super::reads;
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::error::Error;
+use crate::error::Succeeded;
 use crate::error::Unlisted;
 use crate::machine::Command;
 use crate::machine::Reply;
@@ -62,7 +63,13 @@ impl Node {
         let Unfilled { mut reply, ranges } = submitted?;
         if !ranges.is_empty() {
             // Boxed, so that other calls do not carry the room for it.
-            reply.fill(Box::pin(self.read_reply(ranges, memory)).await?);
+            let mut found = Box::pin(self.read_reply(ranges, memory)).await;
+            if let (Err(Error::Status(status)), Reply::Txn(txn)) = (&mut found, &reply)
+                && let Some(header) = txn.header.filter(|_| txn.succeeded)
+            {
+                Succeeded(header.revision).attach(status);
+            }
+            reply.fill(found?);
         }
         Ok(reply)
     }

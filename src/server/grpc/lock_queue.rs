@@ -38,6 +38,7 @@ use crate::client::concurrency::compare;
 use crate::client::concurrency::delete_if;
 use crate::client::concurrency::put_if;
 use crate::error::ApiError;
+use crate::error::Succeeded;
 use crate::error::Unlisted;
 use crate::error::plain_reason;
 use crate::lease::LeaseId;
@@ -226,7 +227,11 @@ impl Attempt<'_> {
     async fn enqueue(&self, name: &[u8], value: &[u8]) -> Result<Position, Status> {
         loop {
             let queued = Turn::take(self.client.clone(), self.lease, name, value);
-            let (turn, line) = queued.await?;
+            let (turn, line) = queued.await.inspect_err(|status| {
+                // If the key was created and only the response is lost, the key must not block the queue.
+                let created = Succeeded::of(status).map(|it| it.0);
+                self.keys().note(&self.key, created);
+            })?;
             let since = turn.revision();
             let first = line.first.as_ref();
             let is_first = first.is_none_or(|kv| kv.create_revision == since);
@@ -351,10 +356,14 @@ impl LocalClient {
 
 /// An error as etcd returns it from these services. They use its client library, which keeps only the text.
 pub fn without_code(status: Status) -> Status {
-    match status.code() {
-        Code::Cancelled | Code::DeadlineExceeded => status,
-        _ => Status::unknown(status.message()),
+    if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
+        return status;
     }
+    let mut plain = Status::unknown(status.message());
+    if let Some(succeeded) = Succeeded::of(&status) {
+        succeeded.attach(&mut plain);
+    }
+    plain
 }
 
 impl Calls for LocalClient {
