@@ -28,10 +28,12 @@ use tonic::Status;
 use crate::client::Forwarded;
 use crate::client::Relayed;
 use crate::client::ResponseBody;
+use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::rpc::Encoding;
+use crate::rpc::Method;
 use crate::rpc::head;
 use crate::rpc::message::PREFIX;
 use crate::util::task;
@@ -86,6 +88,7 @@ struct Remainder {
 
 /// A response that is streamed from the cluster to the client.
 pub struct Streamed {
+    method: Method,
     /// `None` once the response was dropped.
     rest: Mutex<Option<Remainder>>,
     /// The number of polls by the client, used to detect a stalled client.
@@ -96,8 +99,9 @@ pub struct Streamed {
 
 impl Streamed {
     /// Takes over the rest of a response, and starts a task that drops it if the client stalls.
-    fn watched(rest: Remainder) -> Arc<Streamed> {
+    fn watched(method: Method, rest: Remainder) -> Arc<Streamed> {
         let streamed = Arc::new(Streamed {
+            method,
             rest: Mutex::new(Some(rest)),
             polls: AtomicUsize::new(0),
             is_waiting: AtomicBool::new(false),
@@ -124,9 +128,8 @@ impl Streamed {
     fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let mut rest = self.rest.lock();
         let Some(rest) = &mut *rest else {
-            let text =
-                "the proxy dropped this response: the client did not read it for 10 s; try again";
-            return Poll::Ready(Some(Err(Status::resource_exhausted(text))));
+            let reason = "the client did not read it for 10 s; try again";
+            return Poll::Ready(Some(Err(dropped(self.method, reason))));
         };
         let polled = match rest.received.next() {
             Some(data) => Poll::Ready(Some(Ok(Frame::data(data)))),
@@ -148,6 +151,7 @@ impl Streamed {
 /// All clients share the connections to the members, so unread data on them delays every client. A small response is
 /// therefore buffered completely before it is sent, and charged to the client's budget for unread bytes.
 pub async fn relay(
+    method: Method,
     answer: Relayed,
     max_bytes: usize,
     remote: &Arc<Remote>,
@@ -187,14 +191,17 @@ pub async fn relay(
         } else {
             size
         };
-        reserve(&mut charge, kept)?;
+        reserve(method, &mut charge, kept)?;
         if is_large {
-            let streamed = Streamed::watched(Remainder {
-                received: frames.into_iter(),
-                body,
-                charge: Some(charge.unsent(kept)),
-                _ticket: None,
-            });
+            let streamed = Streamed::watched(
+                method,
+                Remainder {
+                    received: frames.into_iter(),
+                    body,
+                    charge: Some(charge.unsent(kept)),
+                    _ticket: None,
+                },
+            );
             return Ok(Response::from_parts(head, Body::Streamed(streamed, None)));
         }
     }
@@ -213,25 +220,40 @@ fn urgent(remote: &Remote) -> Charge {
     charge
 }
 
-fn reserve(charge: &mut Charge, size: usize) -> Result<(), Status> {
-    charge.reserve(size, size).map_err(|_| {
-        let text = "the proxy dropped this response: the client has too many unread responses; read them and try again";
-        Status::resource_exhausted(text)
-    })
+fn reserve(method: Method, charge: &mut Charge, size: usize) -> Result<(), Status> {
+    let reason = "the client has too many unread responses; read them and try again";
+    let reserved = charge.reserve(size, size);
+    reserved.map_err(|_| dropped(method, reason))
+}
+
+/// The error for a response that the proxy has dropped. A write is applied by then, so the client must not repeat it.
+fn dropped(method: Method, reason: &str) -> Status {
+    match method.writes_keys() {
+        true => Unlisted::AnswerTooLong.into(),
+        false => Status::resource_exhausted(format!("the proxy dropped this response: {reason}")),
+    }
 }
 
 /// Relays the messages of a stream as they arrive, because the stream may never end.
-pub fn follow(answer: Relayed, max_bytes: usize, ticket: Arc<()>) -> Response<Body> {
+pub fn follow(
+    method: Method,
+    answer: Relayed,
+    max_bytes: usize,
+    ticket: Arc<()>,
+) -> Response<Body> {
     answer.map(|body| match http_body::Body::is_end_stream(&body) {
         true => Body::Done,
         false => {
-            let streamed = Streamed::watched(Remainder {
-                received: Vec::new().into_iter(),
-                body,
-                // Not charged, so that a client with many open streams can still send other calls.
-                charge: None,
-                _ticket: Some(ticket),
-            });
+            let streamed = Streamed::watched(
+                method,
+                Remainder {
+                    received: Vec::new().into_iter(),
+                    body,
+                    // Not charged, so that a client with many open streams can still send other calls.
+                    charge: None,
+                    _ticket: Some(ticket),
+                },
+            );
             Body::Streamed(streamed, Some(max_bytes))
         }
     })
@@ -252,11 +274,12 @@ fn check_length(frame: &Frame<Bytes>, max_bytes: usize) -> Result<usize, Status>
 /// Builds a response with one message from the proxy itself. It is charged to the client's budget, because a client can
 /// send many requests before it reads a response.
 pub fn reply(
+    method: Method,
     frame: Bytes,
     encoding: Encoding,
     remote: &Arc<Remote>,
 ) -> Result<Response<Body>, Status> {
-    reserve(&mut urgent(remote), frame.len())?;
+    reserve(method, &mut urgent(remote), frame.len())?;
     let frames = vec![remote.memory.unsent(frame)];
     let trailers = trailers_for(&Status::ok(""));
     Ok(head::reply(encoding).map(|()| Body::Messages(frames.into_iter(), Some(trailers))))
@@ -355,9 +378,13 @@ mod tests {
     fn unread_responses_are_limited_per_client() {
         let remote = Remote::new("127.0.0.1:1".into());
         let frame = Bytes::from(vec![7; 1 << 20]);
-        let answer = || reply(frame.clone(), Encoding::Identity, &remote).ok();
+        let call = |method| reply(method, frame.clone(), Encoding::Identity, &remote);
+        let answer = || call(Method::Range).ok();
         let unread: Vec<_> = std::iter::from_fn(answer).take(1000).collect();
         assert_eq!(unread.len(), 512);
+        let advice = |method| call(method).err().expect("dropped").message().to_string();
+        assert!(advice(Method::Range).contains("try again"));
+        assert!(advice(Method::Txn).contains("was applied"));
         drop(unread);
         assert!(answer().is_some());
     }

@@ -132,7 +132,12 @@ impl Front {
         if method == Method::MemberList && self.registry.answers() {
             let members = self.registry.members().await;
             let encoding = Encoding::of(&head.headers)?;
-            return body::reply(message::encode(&members, encoding)?, encoding, remote);
+            return body::reply(
+                method,
+                message::encode(&members, encoding)?,
+                encoding,
+                remote,
+            );
         }
         let frame = match self.is_ordered && method == Method::Range {
             true => linearizable(frame, &head.headers)?,
@@ -151,19 +156,24 @@ impl Front {
             Method::Range => self.range(head.headers, frame, remote).await,
             Method::RangeStream | Method::Snapshot => {
                 let answer = self.bulk_client.relay(method, head.headers, frame);
-                body::relay(answer.await?, self.max_receive, remote).await
+                body::relay(method, answer.await?, self.max_receive, remote).await
             }
             Method::Observe | Method::HealthWatch => {
                 let (client, ticket) = self.hub.lane();
                 let answer = client.relay(method, head.headers, frame);
-                Ok(body::follow(answer.await?, self.max_receive, ticket))
+                Ok(body::follow(
+                    method,
+                    answer.await?,
+                    self.max_receive,
+                    ticket,
+                ))
             }
             _ => {
                 let waits = matches!(method, Method::Lock | Method::Campaign);
                 let lane = waits.then(|| self.hub.lane());
                 let client = lane.as_ref().map_or(&self.client, |(client, _)| client);
                 let answer = client.relay(method, head.headers, frame);
-                body::relay(answer.await?, self.max_receive, remote).await
+                body::relay(method, answer.await?, self.max_receive, remote).await
             }
         }
     }
@@ -179,7 +189,7 @@ impl Front {
             false => &self.bulk_client,
         };
         let answer = client.relay(Method::Range, headers, frame);
-        body::relay(answer.await?, self.max_receive, remote).await
+        body::relay(Method::Range, answer.await?, self.max_receive, remote).await
     }
 
     /// Handles a call whose keys need the `--namespace` prefix.
@@ -195,7 +205,7 @@ impl Front {
         let message = message::unpack(frame, encoding, MAX_REQUEST_BYTES)?;
         let client = Caller::of(headers).client(client);
         let frame = namespaced::answer(&client, method, &message, encoding).await?;
-        body::reply(frame, encoding, remote)
+        body::reply(method, frame, encoding, remote)
     }
 }
 

@@ -190,6 +190,11 @@ impl Method {
         self.row().repeats
     }
 
+    /// Returns true if it can change keys, and return keys in its response.
+    pub fn writes_keys(self) -> bool {
+        matches!(self, Method::Put | Method::DeleteRange | Method::Txn)
+    }
+
     pub fn access(self) -> Access {
         self.row().access
     }

@@ -317,10 +317,12 @@ fn sign(session: &Session, response: &mut impl Answer) {
 /// Makes `charge` cover a large response that its service has not reserved, such as a list of users.
 fn cover(charge: &mut Charge, method: Method, bytes: usize) -> Result<()> {
     charge.set_urgent();
-    charge.reserve(bytes, bytes).map_err(|error| match method {
-        Method::Put | Method::DeleteRange | Method::Txn => Unlisted::AnswerTooLong.into(),
-        _ => error.into(),
-    })
+    charge
+        .reserve(bytes, bytes)
+        .map_err(|error| match method.writes_keys() {
+            true => Unlisted::AnswerTooLong.into(),
+            false => error.into(),
+        })
 }
 
 /// Cancels a call at its deadline. `work` is pinned, because a copy in each arm would triple the size of the future.
