@@ -91,7 +91,9 @@ impl Values {
         if !self.extent.is_blank() {
             self.dropped += self.seen;
         }
-        self.text.clear();
+        // `clear` would keep the memory.
+        self.text = BytesMut::new();
+        self.charge.set(0);
         self.seen = 0;
     }
 
@@ -139,6 +141,17 @@ mod tests {
             next.map(|value| value.map_err(|status| status.message().to_string()))
         };
         std::iter::from_fn(next).collect()
+    }
+
+    #[test]
+    fn dropped_text_frees_its_memory() {
+        let open = Bytes::from(format!("\"{}", "a".repeat(1000)));
+        let frames = stream::iter([Ok(Frame::data(open))]);
+        let body = StreamBody::new(futures_util::StreamExt::chain(frames, stream::pending()));
+        let [account] = accounts(1 << 30);
+        let mut values = Values::new(body.boxed_unsync(), 100, account.charge(Kind::Requests));
+        assert!(poll_fn(|cx| values.poll_next(cx)).now_or_never().is_none());
+        assert_eq!((values.dropped, values.text.capacity()), (1001, 0));
     }
 
     #[test]

@@ -187,7 +187,7 @@ async fn receive(mut body: Incoming, client: &Client<'_>) -> Result<Bytes, Statu
             value.extend_from_slice(&frame.into_data().unwrap_or_default());
             if value.len() > longest || dropped > 0 {
                 dropped += value.len();
-                value.clear();
+                value = BytesMut::new();
             }
             charge.resize(value.len())?;
         }
