@@ -19,7 +19,6 @@ use super::data::Data;
 use super::grpc::counted::Watched;
 use crate::net::memory::Account;
 use crate::net::memory::Kind;
-use crate::net::memory::SMALL_BYTES;
 
 pub enum Body {
     Text(Option<Data>),
@@ -63,11 +62,12 @@ impl Body {
 
     /// Charges the body to a connection until the client has read it. gRPC calls charge their responses themselves.
     pub fn charged(self, account: &Arc<Account>) -> Body {
+        self.charged_as(account, Kind::Responses)
+    }
+
+    pub fn charged_as(self, account: &Arc<Account>, kind: Kind) -> Body {
         let account = account.clone();
-        let charge = move |data: Data| match data.remaining() {
-            ..SMALL_BYTES => data,
-            _ => data.charged(account.charge(Kind::Responses)),
-        };
+        let charge = move |data: Data| data.charged_to(&account, kind);
         match self {
             Body::Text(text) => Body::Text(text.map(charge)),
             Body::Stream(stream) => {

@@ -1,12 +1,16 @@
 //! The bytes that a response sends next. Large pieces are shared with other responses, small ones are copied together.
 
+use std::sync::Arc;
 use std::vec;
 
 use bytes::Buf;
 use bytes::BufMut;
 use bytes::Bytes;
 
+use crate::net::memory::Account;
 use crate::net::memory::Charge;
+use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
 
 /// Pieces from this size on are shared. To copy a smaller one costs less than another piece.
 const SHARED_BYTES: usize = 512;
@@ -47,6 +51,14 @@ impl Data {
     pub fn charged(mut self, charge: Charge) -> Data {
         self.charge = Some(charge.unsent(self.left));
         self
+    }
+
+    /// The same with a new charge, unless the bytes are few.
+    pub fn charged_to(self, account: &Arc<Account>, kind: Kind) -> Data {
+        match self.left {
+            ..SMALL_BYTES => self,
+            _ => self.charged(account.charge(kind)),
+        }
     }
 
     /// Visits the bytes in their order, piece by piece.

@@ -210,6 +210,26 @@ async fn unread_history_stays_below_the_limit() {
     member.check(flood).await;
 }
 
+/// A small window lets HTTP/2 take the event from the outbox, and keep it.
+#[tokio::test]
+async fn an_event_is_charged_until_the_client_has_read_it() {
+    let dir = TempDir::new("memory-event");
+    let server = Server::start(dir.path(), &["--unsafe-no-fsync", LONG_REQUESTS]);
+    let mut kv = KvClient::new(server.channel());
+    kv.put(put("k", 1 << 20)).await.expect("it fits");
+    let mut request = watch("k", "l");
+    request.start_revision = 1;
+    let mut stream = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a connection");
+    let call = call(1000, "/etcdserverpb.Watch/Watch", &create(request));
+    stream.write_all(&call).expect("an open connection");
+    // Only the event can fill the window.
+    std::io::Read::read_exact(&mut stream, &mut [0; 1000]).expect("the start of the event");
+    let charged = async || metric(&server, r#"kv_budget_used_bytes{budget="events"}"#).await;
+    eventually("it is charged", async || charged().await > 900e3).await;
+    drop(stream);
+    eventually("it is released", async || charged().await == 0.0).await;
+}
+
 /// The index is not charged, and long keys fill it quickly.
 #[tokio::test]
 async fn a_member_at_its_limit_rejects_puts_and_accepts_deletions() {

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Context;
 use std::task::Poll;
 use std::time::Duration;
@@ -29,6 +30,8 @@ use super::counted::Messages;
 use super::counted::Received;
 use crate::auth::Who;
 use crate::error::Error;
+use crate::net::memory::Account;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchRequest;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -54,7 +57,10 @@ type Arrived = (Result<Option<WatchRequest>, Status>, Arrival);
 pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messages, Status> {
     let (member, account) = (session.member.clone(), session.remote.memory.clone());
     let opened = member.node.arrival();
-    let (requests, responses) = member.hub.open(Some(account.clone()), account).await?;
+    let (requests, responses) = member
+        .hub
+        .open(Some(account.clone()), account.clone())
+        .await?;
     let watching = Watching {
         session,
         requests,
@@ -62,11 +68,11 @@ pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messa
     };
     let arrivals = Arrivals::new(inbound, &member.node, opened);
     member.streams.spawn(boxed(watching.follow(arrivals)));
-    Ok(Sent(responses).boxed_unsync())
+    Ok(Sent(responses, account).boxed_unsync())
 }
 
 /// The body of a response: what is ready goes out together. It ends with an error, which becomes the trailers.
-struct Sent(Responses);
+struct Sent(Responses, Arc<Account>);
 
 impl http_body::Body for Sent {
     type Data = Data;
@@ -77,7 +83,9 @@ impl http_body::Body for Sent {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Data>, Status>>> {
         let ready = self.0.poll(cx, TOGETHER_BYTES);
-        ready.map_ok(|responses| http_body::Frame::data(timed(responses)))
+        // HTTP/2 polls again while it still buffers this frame, and that ends the charge of the outbox.
+        let charged = |responses| timed(responses).charged_to(&self.1, Kind::Events);
+        ready.map_ok(|responses| http_body::Frame::data(charged(responses)))
     }
 }
 

@@ -21,6 +21,7 @@ use super::frame::Frame;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
 use crate::util::metrics;
 
 /// Responses that may wait, and the bytes they may have. One response is taken whatever its size.
@@ -211,7 +212,8 @@ impl Outbox {
     ) -> Poll<Option<Result<Vec<Frame>, Status>>> {
         let mut queue = self.queue.lock();
         if queue.charge.bytes() > 0 {
-            self.events.note_sent(queue.sending);
+            // Larger responses have a charge of their own, and count while the client reads them.
+            self.events.note_sent(queue.sending.min(SMALL_BYTES));
         }
         queue.sending = 0;
         if queue.frames.is_empty() {

@@ -36,6 +36,7 @@ use super::status_code;
 use super::values::Values;
 use crate::error::Unlisted;
 use crate::net::Remote;
+use crate::net::memory::Kind;
 use crate::proto::json;
 use crate::proto::json::Escape;
 use crate::proto::json::Type;
@@ -80,18 +81,18 @@ pub async fn call(
     };
     Ok(match answers(response) {
         Ok(answers) => {
-            // What is watched is counted apart.
-            let remote = (method != Method::Watch).then_some(remote);
+            // The outbox of a watch charges its events until they are written as JSON.
+            let (kind, unwritten) = match method {
+                Method::Watch => (Kind::Events, None),
+                _ => (Kind::Responses, Some(remote.clone())),
+            };
             let lines = Lines {
                 first: None,
-                answers: Written::new(answers, remote.cloned()),
+                answers: Written::new(answers, unwritten),
                 of: route.gives,
             };
             let response = respond(lines).await;
-            match remote {
-                Some(remote) => response.map(|body| body.charged(&remote.memory)),
-                None => response,
-            }
+            response.map(|body| body.charged_as(&remote.memory, kind))
         }
         Err(status) => refuse(&status),
     })
@@ -238,6 +239,10 @@ impl Answers {
     pub fn take(&mut self) -> Option<Bytes> {
         let end = self.next_end()?;
         let mut message = self.rest.split_to(end).freeze();
+        if self.rest.is_empty() {
+            // An idle stream would keep the buffer of its longest message.
+            self.rest = BytesMut::new();
+        }
         message.advance(PREFIX);
         Some(message)
     }
@@ -343,7 +348,6 @@ impl http_body::Body for Lines {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::memory::Kind;
 
     /// A message of `size` bytes that has come.
     fn come(size: usize) -> Answers {

@@ -31,7 +31,10 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame as Fragment;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::Data;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::OpCode;
 use tracing::debug;
 
 use super::super::error;
@@ -53,6 +56,9 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// Read buffer of each socket. The library's default of 128 KiB would cost 512 MiB for all sockets.
 const READ_BUFFER_BYTES: usize = 4 << 10;
+
+/// Longer messages are sent in fragments, so that the stall check sees progress and the write buffer stays small.
+const FRAGMENT_BYTES: usize = 128 << 10;
 
 /// Returns true if the client wants to leave HTTP for a WebSocket.
 pub fn is_wanted(headers: &HeaderMap) -> bool {
@@ -191,10 +197,11 @@ async fn serve(
             };
             let mut text = Vec::new();
             data.each(&mut |piece| text.extend_from_slice(piece));
-            for line in String::from_utf8_lossy(&text).lines() {
+            for fragment in String::from_utf8_lossy(&text).lines().flat_map(fragments) {
+                let bytes = fragment.payload().len();
                 // If the client is gone, `read` ends.
-                let _ = output.send(Message::text(line)).await;
-                remote.memory.note_sent(line.len());
+                let _ = output.send(Message::Frame(fragment)).await;
+                remote.memory.note_sent(bytes);
             }
         }
         CloseCode::Normal
@@ -208,6 +215,21 @@ async fn serve(
     // The client may have closed the socket already.
     let _ = output.send(close).await;
     let _ = output.close().await;
+}
+
+/// The frames of a text message.
+fn fragments(text: &str) -> impl Iterator<Item = Fragment> {
+    let last = text.len().saturating_sub(1) / FRAGMENT_BYTES;
+    (0..=last).map(move |number| {
+        let rest = &text.as_bytes()[number * FRAGMENT_BYTES..];
+        let payload = rest[..rest.len().min(FRAGMENT_BYTES)].to_vec();
+        let kind = if number == 0 {
+            Data::Text
+        } else {
+            Data::Continue
+        };
+        Fragment::message(payload, OpCode::Data(kind), number == last)
+    })
 }
 
 /// Passes messages on to the call until the client ends. Returns the code to close with.
@@ -241,6 +263,23 @@ async fn read(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_client_joins_the_fragments_of_a_long_message() {
+        let (server, client) = tokio::io::duplex(8 * FRAGMENT_BYTES);
+        let mut server = WebSocketStream::from_raw_socket(server, Role::Server, None).await;
+        let mut client = WebSocketStream::from_raw_socket(client, Role::Client, None).await;
+        // A character has three bytes, so a fragment ends within one.
+        for (characters, count) in [(0, 1), (1, 1), (FRAGMENT_BYTES, 3), (FRAGMENT_BYTES + 1, 4)] {
+            let text = "€".repeat(characters);
+            assert_eq!(fragments(&text).count(), count);
+            for fragment in fragments(&text) {
+                server.send(Message::Frame(fragment)).await.expect("open");
+            }
+            let received = client.next().await.expect("open").expect("valid");
+            assert_eq!(received, Message::text(text));
+        }
+    }
 
     #[test]
     fn the_key_comes_back_as_the_standard_shows() {
