@@ -75,6 +75,9 @@ pub async fn time_to_live(
 ) -> Result<LeaseTimeToLiveResponse> {
     let node = &session.member.node;
     if request.keys {
+        // An anonymous client must not reserve memory.
+        let is_user = session.member.allow(|it| it.auth.check_user(&session.who));
+        is_user.await?;
         // The keys come from the leader. The keys that this member knows are a good estimate.
         let size = node.lease_keys_memory(LeaseId(request.id)).await;
         session.memory.wait(size).await?;

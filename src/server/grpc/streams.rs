@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::Stream;
 use futures_util::StreamExt;
 use futures_util::stream;
@@ -117,22 +118,26 @@ async fn open(
         };
         return Ok(head::reply(Encoding::Identity).map(|()| responses));
     }
-    // The permission is checked after these waits, because the user may lose it meanwhile.
+    // The permission is checked after this wait, because the user may lose it meanwhile.
     let message = message::receive(&mut body, encoding, limit, &session.remote).await?;
     drop(body);
     let _message = session
         .remote
         .memory
         .try_charge(Kind::Requests, message.len())?;
-    if method == Method::Snapshot {
-        snapshot::reserve(&mut session).await?;
-    }
     match super::authorize(&mut session, method, &message).await {
         // etcd ends this stream without an error.
         Err(_) if method == Method::Observe => {
             return Ok(frames(Encoding::Identity, stream::empty()));
         }
         authorized => authorized?,
+    }
+    // The same applies to a wait for memory. Only an authorised client may reserve it, so the check is repeated.
+    if method == Method::Snapshot
+        && !matches!(snapshot::reserve(&mut session).now_or_never(), Some(Ok(())))
+    {
+        snapshot::reserve(&mut session).await?;
+        session.authorize(method).await?;
     }
     let account = session.remote.memory.clone();
     let charged = move |encoded: Result<Encoded>| {
