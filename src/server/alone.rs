@@ -1,4 +1,4 @@
-//! A member of its own for unit tests: no others, no engine on disk, and a clock that stands still.
+//! A single-member cluster for unit tests, with the memory engine and a manual clock.
 
 use std::sync::Arc;
 
@@ -12,12 +12,12 @@ use crate::storage::disk::RealDisk;
 use crate::storage::engine::Kind;
 use crate::util::clock::ManualClock;
 
-/// Runs `test` with a member that leads. `name` is that of its directory.
+/// Runs `test` with a member that is the leader. `name` is part of the name of its data directory.
 pub async fn with_member(name: &str, test: impl AsyncFnOnce(&Node, &ManualClock)) {
     with_member_on(RealDisk, 0, name, test).await;
 }
 
-/// The same on another disk, with `cache_bytes` for values.
+/// Like [`with_member`], on `disk` and with a value cache of `cache_bytes`.
 pub async fn with_member_on(
     disk: impl Disk,
     cache_bytes: usize,

@@ -1,4 +1,4 @@
-//! The body of a response: a finished text, the answer of a unary call, a gRPC stream under watch, or another stream.
+//! The body of an HTTP response: a complete text, a unary gRPC response, a gRPC stream, or any other stream.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,11 +24,11 @@ pub enum Body {
     Text(Option<Data>),
     Unary(Unary),
     Grpc(Box<Watched>),
-    /// Anything that becomes known bit by bit.
+    /// A body that is produced incrementally.
     Stream(UnsyncBoxBody<Data, Status>),
 }
 
-/// What is still to be sent of a call that went well.
+/// The next frame of a successful unary call.
 pub enum Unary {
     Message(Data),
     Trailers,
@@ -48,7 +48,7 @@ impl Unary {
     }
 }
 
-/// What follows the messages of a call that went well.
+/// Returns the trailers of a successful gRPC call.
 pub fn trailers() -> Frame<Data> {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
@@ -114,7 +114,7 @@ impl http_body::Body for Body {
             Body::Text(text) => {
                 SizeHint::with_exact(text.as_ref().map_or(0, |text| text.remaining() as u64))
             }
-            // A length in the headers would be one more thing to disagree about.
+            // No content-length header: it is optional, and a mismatch would fail the call.
             Body::Unary(_) | Body::Grpc(_) | Body::Stream(_) => SizeHint::default(),
         }
     }

@@ -1,5 +1,7 @@
-//! Compaction without being asked: when to compact is decided by pure schedules, driven by the leader's
-//! task; and what is compacted is reclaimed by another task, in slices between other work.
+//! Auto compaction, and the deletion of compacted records.
+//!
+//! A task on the leader proposes compactions according to a schedule that does no I/O. Another task, on every member,
+//! deletes ("reclaims") the compacted records in short slices, so that other work can run in between.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,29 +32,29 @@ use crate::util::text;
 use crate::util::turns::blocking;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// How often revisions are counted, as in etcd.
+/// Interval of auto compaction in revision mode, as in etcd.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
-/// How often reclaiming is tried again while a reader holds old revisions.
+/// Retry interval for reclaiming while a reader holds old revisions.
 const HELD_RETRY: Duration = Duration::from_millis(50);
-/// How long a slice waits for the engine.
-const ROOM_PATIENCE: Duration = Duration::from_millis(100);
+/// How long a slice waits for a storage engine that is behind with its writes.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 /// The storage engine writes the page of a dropped record to another place before it frees the old page.
 const PAGE_BYTES: u64 = 8 << 10;
-/// What a dropped record takes in the write buffer, at least.
+/// Minimum size of a dropped record in the write buffer.
 const DROPPED_BYTES: u64 = 100;
-/// How often a flush is tried again while the disk is full.
+/// Retry interval for a flush while the disk is full.
 const SPACE_RETRY: Duration = Duration::from_secs(1);
 
-/// When to compact so that a period of history is kept.
+/// The schedule of periodic mode, which keeps one period of history.
 ///
-/// The revision is sampled ten times a period (or an hour, if that is shorter); the oldest sample in the
-/// window is the revision of a period ago.
+/// The revision is sampled ten times per period, or per hour if that is shorter. The oldest sample in the window is the
+/// revision of one period ago.
 pub struct Periodic {
     period: Duration,
     window: VecDeque<i64>,
     last_revision: i64,
     last_success: Uptime,
-    /// A whole period before the first compaction, then at most an hour.
+    /// Minimum time between compactions: a whole period before the first one, then at most an hour.
     wait: Duration,
 }
 
@@ -84,7 +86,7 @@ impl Periodic {
         }
     }
 
-    /// The revision to compact at, if it is time. Asked an interval after the last sample.
+    /// Returns the revision to compact at, if a compaction is due. Call it one interval after the last sample.
     pub fn due(&mut self, now: Uptime) -> Option<i64> {
         let revision = *self.window.front()?;
         if revision == self.last_revision || now.saturating_sub(self.last_success) < self.wait {
@@ -99,7 +101,7 @@ impl Periodic {
     }
 }
 
-/// When to compact so that a number of revisions is kept. Asked every five minutes.
+/// The schedule of revision mode, which keeps a number of revisions. It is checked every five minutes.
 pub struct Revisions {
     keep: i64,
     last: i64,
@@ -120,7 +122,7 @@ impl Revisions {
     }
 }
 
-/// Compacts by the member's retention until `stop`.
+/// Runs auto compaction with the configured retention until `stop`.
 pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     let work = async {
         match member.config.retention {
@@ -214,7 +216,7 @@ fn revision(member: &Member) -> i64 {
     member.node.machine().store.revision()
 }
 
-/// Somebody else's compaction at a later revision is as good.
+/// Proposes a compaction. Also succeeds if the store is already compacted at this or a later revision.
 async fn compact(member: &Member, revision: i64) -> Result<(), Error> {
     let request = CompactionRequest {
         revision,
@@ -226,35 +228,35 @@ async fn compact(member: &Member, revision: i64) -> Result<(), Error> {
     }
 }
 
-/// How reclaiming goes on. Left to itself it takes slices as large as they need to be and does not rest.
+/// Limits on the speed of reclaiming. By default there is no extra limit on the slice size and no pause.
 #[derive(Clone, Copy)]
-pub struct Pace {
-    /// Records dropped in one slice at most.
+pub struct ReclaimLimits {
+    /// Maximum number of records dropped in one slice.
     records: usize,
-    /// Between two slices.
+    /// Pause between two slices.
     pause: Duration,
 }
 
-impl Pace {
-    pub fn of(config: &Config) -> Pace {
-        Pace {
+impl ReclaimLimits {
+    pub fn of(config: &Config) -> ReclaimLimits {
+        ReclaimLimits {
             records: config.compaction_batch.unwrap_or(usize::MAX),
             pause: config.compaction_pause.unwrap_or_default(),
         }
     }
 }
 
-/// Reclaims what compactions left, until `stop`. Tells how far it is through `reclaimed`.
+/// Deletes compacted records until `stop`. Publishes the revision of the last finished compaction in `reclaimed`.
 pub async fn reclaim(
     node: Node,
-    pace: Pace,
+    limits: ReclaimLimits,
     reclaimed: watch::Sender<i64>,
     stop: CancellationToken,
 ) -> Result<(), Fault> {
     let mut compacted = node.compacted();
     loop {
         let work = async {
-            reclaim_all(&node, pace, &reclaimed).await?;
+            reclaim_all(&node, limits, &reclaimed).await?;
             let _ = compacted.changed().await;
             Ok(())
         };
@@ -265,25 +267,30 @@ pub async fn reclaim(
     }
 }
 
-async fn reclaim_all(node: &Node, pace: Pace, reclaimed: &watch::Sender<i64>) -> Result<(), Fault> {
+async fn reclaim_all(
+    node: &Node,
+    limits: ReclaimLimits,
+    reclaimed: &watch::Sender<i64>,
+) -> Result<(), Fault> {
     while node.machine().store.is_reclaiming() {
         let hash = remember_hash(node).await?;
         let start = Instant::now();
         let before = node.machine().store.compaction_finished();
         let finished = loop {
-            leave_room(node).await;
+            wait_for_engine(node).await;
             let slice = Instant::now();
-            let most = (node.free_space().free() / PAGE_BYTES).max(1);
-            let (progress, finished) = reclaim_slice(node, pace.records.min(most as usize));
+            let max_records = (node.free_space().free() / PAGE_BYTES).max(1);
+            let (progress, finished) =
+                reclaim_slice(node, limits.records.min(max_records as usize));
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);
             reclaimed.send_replace(finished);
             match progress {
                 _ if finished > before => break finished,
-                // Another member's tables have taken the place of these.
+                // A snapshot from another member replaced the tables.
                 Progress::Done => break finished,
                 Progress::Held => tokio::time::sleep(HELD_RETRY).await,
-                Progress::More if pace.pause.is_zero() => tokio::task::yield_now().await,
-                Progress::More => tokio::time::sleep(pace.pause).await,
+                Progress::More if limits.pause.is_zero() => tokio::task::yield_now().await,
+                Progress::More => tokio::time::sleep(limits.pause).await,
             }
         };
         let took = start.elapsed();
@@ -303,9 +310,9 @@ async fn reclaim_all(node: &Node, pace: Pace, reclaimed: &watch::Sender<i64>) ->
     Ok(())
 }
 
-/// Lets the engine catch up, so that no writer waits behind what is reclaimed. Not for ever: where writers keep
-/// it busy, reclaiming must go on as well.
-async fn leave_room(node: &Node) {
+/// Waits for the storage engine to catch up, so that reclaiming does not delay writers. The wait for an engine that is
+/// only behind has a timeout, because reclaiming must also make progress under constant writes.
+async fn wait_for_engine(node: &Node) {
     let flush = || {
         let tables = node.tables().clone();
         blocking(move || tables.flush())
@@ -314,15 +321,16 @@ async fn leave_room(node: &Node) {
     while needed() > node.free_space().free() && flush().await.is_err_and(|it| it.is_full()) {
         tokio::time::sleep(SPACE_RETRY).await;
     }
-    // Last, because the caller must not block.
+    // Checked last, so that the caller's write does not block on a full buffer.
     let start = Instant::now();
-    while !node.tables().has_room() || node.tables().is_behind() && start.elapsed() < ROOM_PATIENCE
+    while !node.tables().has_room()
+        || node.tables().is_behind() && start.elapsed() < CATCH_UP_TIMEOUT
     {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// One slice, written before the machine is let go, so that slices stay in order with everything else.
+/// Reclaims one slice. Writes it while holding the state machine's lock, so that it stays in order with other writes.
 fn reclaim_slice(node: &Node, records: usize) -> (Progress, i64) {
     let mut machine = node.machine_mut();
     let held = Instant::now();
@@ -336,8 +344,8 @@ fn reclaim_slice(node: &Node, records: usize) -> (Progress, i64) {
     (progress, machine.store.compaction_finished())
 }
 
-/// Computes the hash that stays known of the next compaction, before its revisions are gone. What was written before
-/// the last compaction, or before this start, is read for it.
+/// Computes and stores the hash of the next compaction, before its revisions are deleted. This reads the records that
+/// were written before the last compaction or before this process started.
 async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
     let scan = node.machine().store.compaction_hash();
     let Some(mut scan) = scan else {
@@ -356,7 +364,7 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
                 return Ok(Some(hash.hash));
             }
             Ok(None) => tokio::task::yield_now().await,
-            // The data was exchanged for that of a snapshot, in which this compaction has begun or is over.
+            // A snapshot replaced the data. In the snapshot, this compaction has started or finished.
             Err(_) => return Ok(None),
         }
         scan = next;
@@ -372,7 +380,7 @@ mod tests {
     use crate::util::clock::Clock;
     use crate::util::clock::ManualClock;
 
-    /// Samples a store that gets one revision an interval; tells when it compacts, and at what.
+    /// Simulates a store that gains one revision per interval. Returns the interval and revision of each compaction.
     fn compactions(period: Duration, intervals: i64) -> Vec<(i64, i64)> {
         let clock = ManualClock::default();
         let mut schedule = Periodic::new(period, clock.uptime());
@@ -389,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_period_up_to_an_hour_is_kept_once_to_twice() {
+    fn periodic_mode_keeps_one_to_two_periods_up_to_an_hour() {
         for minutes in [1, 30, 60] {
             let period = Duration::from_secs(60 * minutes);
             assert_eq!(
@@ -423,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_compaction_is_tried_again_at_the_next_sample() {
+    fn a_failed_compaction_is_retried_at_the_next_sample() {
         let clock = ManualClock::default();
         let mut schedule = Periodic::new(HOUR, clock.uptime());
         let mut tried = Vec::new();
@@ -436,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_of_revisions_is_kept() {
+    fn revision_mode_keeps_the_configured_number_of_revisions() {
         let mut schedule = Revisions::new(100);
         let cases = [
             (50, None),
@@ -453,7 +461,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_hash_at_a_compaction_outlives_the_next_one() {
+    async fn a_compaction_hash_is_kept_after_the_next_compaction() {
         with_member("compaction-hashes", async |node, _| {
             let propose = async |command| {
                 let done = node.propose(command, Caller::default()).await;
@@ -474,11 +482,11 @@ mod tests {
                     physical: false,
                 };
                 propose(Command::Compaction(request)).await;
-                let pace = Pace {
+                let limits = ReclaimLimits {
                     records: usize::MAX,
                     pause: Duration::ZERO,
                 };
-                reclaim_all(node, pace, &reclaimed).await.expect("sound");
+                reclaim_all(node, limits, &reclaimed).await.expect("sound");
                 revision
             };
             let revision = compact().await;

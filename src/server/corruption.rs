@@ -1,7 +1,7 @@
-//! etcd's three checks that members have the same history: each asks the others for their HashKV.
+//! etcd's three corruption checks: initial, periodic and compaction hash. Each compares HashKV between members.
 //!
-//! They are off unless asked for. That members come to the same state is compared at all times by `raft`, which
-//! needs no reading; these also read what is stored.
+//! They are off by default. `raft` always compares the members' state, without reading from disk. These checks also
+//! read the stored data.
 
 use std::io;
 use std::sync::Arc;
@@ -27,10 +27,10 @@ use crate::proto::etcdserverpb::AlarmType;
 use crate::raft;
 use crate::util::text;
 
-/// What another member says of its history.
+/// Another member's response to a hash request.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
-struct Told {
+struct PeerHash {
     header: Header,
     hash: u32,
     compact_revision: i64,
@@ -42,9 +42,9 @@ struct Header {
     revision: i64,
 }
 
-/// Asks every other member for its hash at `revision`. Those who cannot tell are among the answers too: that is
-/// everybody where this member has no key, because such hashes may differ.
-async fn ask_all(member: &Member, revision: i64) -> Vec<(u64, Option<Told>)> {
+/// Requests the hash at `revision` from every other member. The result is `None` for a member that returns no hash.
+/// It is `None` for all members if the store has no live key at `revision`, because such hashes may differ.
+async fn fetch_peer_hashes(member: &Member, revision: i64) -> Vec<(u64, Option<PeerHash>)> {
     let own = member.identity().member_id;
     let peers: Vec<(u64, Vec<String>)> = {
         let machine = member.node.machine();
@@ -56,8 +56,8 @@ async fn ask_all(member: &Member, revision: i64) -> Vec<(u64, Option<Told>)> {
     };
     let asked = peers.into_iter().map(|(id, urls)| async move {
         for url in urls {
-            match ask(member, &url, revision).await {
-                Ok(told) => return (id, Some(told)),
+            match fetch_hash(member, &url, revision).await {
+                Ok(reported) => return (id, Some(reported)),
                 Err(error) => warn!(
                     "requested-revision" = revision,
                     "remote-peer-endpoint" = url,
@@ -71,7 +71,7 @@ async fn ask_all(member: &Member, revision: i64) -> Vec<(u64, Option<Told>)> {
     join_all(asked).await
 }
 
-async fn ask(member: &Member, url: &str, revision: i64) -> io::Result<Told> {
+async fn fetch_hash(member: &Member, url: &str, revision: i64) -> io::Result<PeerHash> {
     let target = Url::parse(url).map_err(io::Error::other)?.target();
     let body = Bytes::from(json!({ "revision": revision }).to_string());
     let mut request = Dialer::request(&target, "/members/hashkv", body)?;
@@ -90,7 +90,7 @@ async fn ask(member: &Member, url: &str, revision: i64) -> io::Result<Told> {
     Ok(serde_json::from_slice(&page.body)?)
 }
 
-/// With the gate InitialCorruptCheck: refuses to serve data that differs from the others'.
+/// With the feature gate InitialCorruptCheck, fails if this member's data differs from another member's.
 pub async fn check_at_start(member: &Member) -> Result<(), String> {
     if !member.config.gate("InitialCorruptCheck") {
         return Ok(());
@@ -103,19 +103,19 @@ pub async fn check_at_start(member: &Member) -> Result<(), String> {
     );
     let own = member.hash_newest().await;
     let (own, _) = own.map_err(|error| format!("{id} failed to fetch hash ({error})"))?;
-    let mut sound = true;
-    for (peer, told) in ask_all(member, own.hash_revision).await {
-        if told.is_some_and(|told| contradicts(told, own)) {
+    let mut consistent = true;
+    for (peer, reported) in fetch_peer_hashes(member, own.hash_revision).await {
+        if reported.is_some_and(|reported| contradicts(reported, own)) {
             warn!(
                 "local-member-revision" = own.hash_revision,
                 "local-member-hash" = own.hash,
                 "remote-peer-id" = format!("{peer:x}"),
                 "found different hash values from remote peer"
             );
-            sound = false;
+            consistent = false;
         }
     }
-    if !sound {
+    if !consistent {
         return Err(format!("{id} found data inconsistency with peers"));
     }
     info!(
@@ -126,12 +126,12 @@ pub async fn check_at_start(member: &Member) -> Result<(), String> {
 }
 
 /// Hashes can only be compared after the same compaction.
-fn contradicts(told: Told, own: HashKv) -> bool {
-    told.compact_revision == own.compact_revision && told.hash != own.hash
+fn contradicts(reported: PeerHash, own: HashKv) -> bool {
+    reported.compact_revision == own.compact_revision && reported.hash != own.hash
 }
 
-/// As the leader, compares the members' data every `--corrupt-check-time`, and with the gate CompactHashCheck what
-/// their compactions left, until `stop`.
+/// On the leader, compares the members' hashes every `--corrupt-check-time`, until `stop`. With the feature gate
+/// CompactHashCheck, also compares their compaction hashes.
 pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     let now = async {
         loop {
@@ -159,7 +159,7 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// Waits until an interval has passed at the end of which the member leads; that of zero never does.
+/// Sleeps for `interval`, repeatedly, until this member is the leader. Never returns if `interval` is zero.
 async fn due(member: &Member, interval: Duration) {
     if interval.is_zero() {
         std::future::pending().await
@@ -174,7 +174,7 @@ async fn due(member: &Member, interval: Duration) {
 
 async fn compare_now(member: &Member) -> Result<(), Error> {
     let (before, _) = member.hash_newest().await?;
-    let peers = ask_all(member, before.hash_revision).await;
+    let peers = fetch_peer_hashes(member, before.hash_revision).await;
     member.node.read_index().await?;
     let (after, current) = member.hash_newest().await?;
     let own = member.identity().member_id;
@@ -188,7 +188,10 @@ async fn compare_now(member: &Member) -> Result<(), Error> {
         );
         member.node.raise_alarm(AlarmType::Corrupt, id).await;
     }
-    let checked = peers.iter().filter(|(_, told)| told.is_some()).count();
+    let checked = peers
+        .iter()
+        .filter(|(_, reported)| reported.is_some())
+        .count();
     info!(
         "number-of-peers-checked" = checked,
         "finished peer corruption check"
@@ -196,28 +199,28 @@ async fn compare_now(member: &Member) -> Result<(), Error> {
     Ok(())
 }
 
-/// The first member whose history cannot be right, given what the leader had before and after the others told
-/// theirs, and its revision in the end.
+/// Returns the first member whose history must be corrupt. `before` and `after` are the leader's hashes before and after
+/// it queried the peers. `current` is the leader's revision at the end.
 fn offender(
     leader: u64,
     (before, after, current): (HashKv, HashKv, i64),
-    peers: &[(u64, Option<Told>)],
+    peers: &[(u64, Option<PeerHash>)],
 ) -> Option<u64> {
     let at = |hash: HashKv| (hash.hash_revision, hash.compact_revision);
     if at(before) == at(after) && before.hash != after.hash {
         return Some(leader);
     }
-    let wrong = |told: Told| {
-        told.header.revision > current
-            || told.compact_revision > after.compact_revision
-            || contradicts(told, before)
+    let wrong = |reported: PeerHash| {
+        reported.header.revision > current
+            || reported.compact_revision > after.compact_revision
+            || contradicts(reported, before)
     };
     let mut peers = peers.iter();
-    let found = peers.find(|(_, told)| told.is_some_and(wrong));
+    let found = peers.find(|(_, reported)| reported.is_some_and(wrong));
     found.map(|(id, _)| *id)
 }
 
-/// Looks for the newest compaction that every member remembers. `checked` is the last that was found good.
+/// Compares the newest compaction hash that all members have. `checked` is the revision of the last one that matched.
 async fn compare_compactions(member: &Member, checked: &mut i64) {
     info!("starting compact hash check");
     let hashes: Vec<HashKv> = {
@@ -227,21 +230,22 @@ async fn compare_compactions(member: &Member, checked: &mut i64) {
             .take_while(|hash| hash.hash_revision > *checked)
             .collect()
     };
-    let mut looked_at = 0;
+    let mut hashes_checked = 0;
     for own in hashes {
-        looked_at += 1;
-        let peers = ask_all(member, own.hash_revision).await;
+        hashes_checked += 1;
+        let peers = fetch_peer_hashes(member, own.hash_revision).await;
         let members = peers.len() + 1;
-        let mut told = vec![(member.identity().member_id, u64::from(own.hash))];
-        let comparable = peers.into_iter().filter_map(|(id, told)| {
-            let told = told.filter(|told| told.compact_revision == own.compact_revision)?;
-            Some((id, u64::from(told.hash)))
+        let mut by_member = vec![(member.identity().member_id, u64::from(own.hash))];
+        let comparable = peers.into_iter().filter_map(|(id, reported)| {
+            let reported =
+                reported.filter(|reported| reported.compact_revision == own.compact_revision)?;
+            Some((id, u64::from(reported.hash)))
         });
-        told.extend(comparable);
-        let agree = told.iter().all(|(_, hash)| *hash == told[0].1);
-        if agree && told.len() < members {
+        by_member.extend(comparable);
+        let agree = by_member.iter().all(|(_, hash)| *hash == by_member[0].1);
+        if agree && by_member.len() < members {
             warn!(
-                "number-of-peers-checked" = told.len() - 1,
+                "number-of-peers-checked" = by_member.len() - 1,
                 "number-of-peers" = members - 1,
                 revision = own.hash_revision,
                 "skipped revision in compaction hash check; was not able to check all peers"
@@ -256,7 +260,7 @@ async fn compare_compactions(member: &Member, checked: &mut i64) {
                 "successfully checked hash on whole cluster"
             );
         }
-        for id in raft::offenders(&told, members) {
+        for id in raft::offenders(&by_member, members) {
             error!(
                 "leader-revision" = own.hash_revision,
                 "leader-compact-revision" = own.compact_revision,
@@ -269,7 +273,7 @@ async fn compare_compactions(member: &Member, checked: &mut i64) {
         break;
     }
     info!(
-        "number-of-hashes-checked" = looked_at,
+        "number-of-hashes-checked" = hashes_checked,
         "finished compaction hash check"
     );
 }
@@ -279,14 +283,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_impossible_history_is_told() {
+    fn the_first_member_with_an_impossible_history_is_reported() {
         let own = |hash, compact_revision, hash_revision| HashKv {
             hash,
             compact_revision,
             hash_revision,
         };
-        let told = |hash, compact_revision, revision| {
-            Some(Told {
+        let reported = |hash, compact_revision, revision| {
+            Some(PeerHash {
                 header: Header { revision },
                 hash,
                 compact_revision,
@@ -294,25 +298,25 @@ mod tests {
         };
         let steady = (own(7, 3, 10), own(8, 3, 12), 12);
         let cases = [
-            ("all agree", steady, vec![told(7, 3, 11), None], None),
-            ("another compaction", steady, vec![told(9, 2, 11)], None),
+            ("all agree", steady, vec![reported(7, 3, 11), None], None),
+            ("another compaction", steady, vec![reported(9, 2, 11)], None),
             (
                 "another hash",
                 steady,
-                vec![told(7, 3, 9), told(9, 3, 10)],
+                vec![reported(7, 3, 9), reported(9, 3, 10)],
                 Some(3),
             ),
-            ("ahead", steady, vec![told(7, 3, 13)], Some(2)),
+            ("ahead", steady, vec![reported(7, 3, 13)], Some(2)),
             (
                 "a compaction nobody asked for",
                 steady,
-                vec![told(9, 4, 12)],
+                vec![reported(9, 4, 12)],
                 Some(2),
             ),
             (
                 "the leader itself",
                 (own(7, 3, 10), own(8, 3, 10), 10),
-                vec![told(7, 3, 10)],
+                vec![reported(7, 3, 10)],
                 Some(1),
             ),
         ];

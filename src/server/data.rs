@@ -1,4 +1,4 @@
-//! The bytes that a response sends next. Large pieces are shared with other responses, small ones are copied together.
+//! The buffer for response bytes. Large pieces are shared with other responses, small ones are copied into one buffer.
 
 use std::sync::Arc;
 use std::vec;
@@ -12,10 +12,10 @@ use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
 
-/// Pieces from this size on are shared. To copy a smaller one costs less than another piece.
+/// Pieces of this size or larger are shared. Copying a smaller piece is cheaper than tracking it separately.
 const SHARED_BYTES: usize = 512;
 
-/// Bytes that follow each other and need not lie together.
+/// A non-contiguous sequence of bytes: parts of `own`, alternating with shared pieces.
 #[derive(Default)]
 pub struct Data {
     own: Bytes,
@@ -23,13 +23,13 @@ pub struct Data {
     gap: usize,
     next: Bytes,
     later: vec::IntoIter<Piece>,
-    /// Bytes in all of them.
+    /// Total number of bytes that remain.
     left: usize,
-    /// Held until the socket has taken the last byte.
+    /// Held until the last byte is written to the socket.
     charge: Option<Charge>,
 }
 
-/// A piece that is shared, and how many of the own bytes come before it.
+/// A shared piece. `gap` is the number of bytes of `own` between the previous piece and this one.
 struct Piece {
     gap: usize,
     shared: Bytes,
@@ -61,7 +61,7 @@ impl Data {
         }
     }
 
-    /// Visits the bytes in their order, piece by piece.
+    /// Calls `visit` with each piece, in order.
     pub fn each(&self, visit: &mut dyn FnMut(&[u8])) {
         let (first, mut own) = self.own.split_at(self.gap);
         visit(first);
@@ -110,23 +110,23 @@ impl Buf for Data {
     }
 }
 
-/// Puts pieces together.
+/// Builds a [`Data`] from pieces.
 #[derive(Default)]
 pub struct Joined {
     own: Vec<u8>,
     pieces: Vec<Piece>,
-    /// Bytes of `own` before the last piece, and of all pieces.
+    /// Bytes of `own` before the last piece. `shared` is the total size of the shared pieces.
     before: usize,
     shared: usize,
 }
 
 impl Joined {
-    /// Where small things are written.
+    /// Returns the buffer for bytes that are not shared.
     pub fn small(&mut self) -> &mut Vec<u8> {
         &mut self.own
     }
 
-    /// Adds bytes that others may have too.
+    /// Appends bytes that other responses may also send. Copies them only if they are small.
     pub fn share(&mut self, bytes: Bytes) {
         if bytes.len() < SHARED_BYTES {
             return self.own.put_slice(&bytes);
@@ -161,7 +161,7 @@ impl Joined {
 mod tests {
     use super::*;
 
-    /// Pieces of these sizes, and what they say.
+    /// Returns a `Data` with pieces of these sizes, and its expected content.
     fn joined(sizes: &[usize]) -> (Data, Vec<u8>) {
         let (mut joined, mut all) = (Joined::default(), Vec::new());
         for (at, size) in sizes.iter().enumerate() {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_read_in_any_steps() {
+    fn content_is_the_same_for_every_read_size() {
         for sizes in [
             &[][..],
             &[0],

@@ -1,7 +1,7 @@
-//! Reaches other members at their peer addresses, on connections that leave HTTP behind.
+//! Opens connections to other members and upgrades them from HTTP to the peer protocol.
 //!
-//! The peer port speaks HTTP/1.1 alone, as etcd's does. A member asks for `/raft/wire` with an upgrade, names
-//! itself and whom it means, and from then on both sides use the stream for frames.
+//! The peer port serves only HTTP/1.1, as in etcd. A member sends an upgrade request for `/raft/wire`, with its own ID
+//! and the recipient's ID in headers. After the upgrade, both sides exchange frames on the stream.
 
 use std::collections::HashMap;
 use std::io;
@@ -26,10 +26,10 @@ use crate::raft::Identity;
 use crate::raft::Lane;
 use crate::raft::Wire;
 
-/// Where the peer port answers members.
+/// The path of the upgrade request.
 pub const PATH: &str = "/raft/wire";
 
-/// What a connection for frames is upgraded to.
+/// The value of the `Upgrade` header.
 pub const PROTOCOL: HeaderValue = HeaderValue::from_static("kv-peer");
 
 pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
@@ -39,19 +39,19 @@ pub const TO: HeaderName = HeaderName::from_static("x-raft-to");
 /// How long another member may take to accept a connection. The kernel repeats a lost request after one second.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
-/// Stands for the id of whoever is at an address.
+/// A recipient ID that matches any member.
 pub const ANYBODY: u64 = 0;
 
-/// What a member says to one of another cluster.
+/// The error text for a peer from another cluster.
 pub const OTHER_CLUSTER: &str = "cluster ID mismatch";
 
-/// Which cluster the member that showed a page belongs to.
+/// Returns the cluster ID in the headers of a peer's response.
 pub fn cluster_id(page: &Page) -> Option<u64> {
     let id = page.headers.get(CLUSTER_ID)?;
     u64::from_str_radix(id.to_str().ok()?, 16).ok()
 }
 
-/// Opens connections to members at the addresses they were last known to have.
+/// Opens connections to members at their last known peer URLs.
 #[derive(Clone, Default)]
 pub struct PeerDialer {
     dialer: Dialer,
@@ -90,7 +90,7 @@ impl Connect for PeerDialer {
                 let unknown = "no peer URL is known for this member";
                 return Err(io::Error::new(io::ErrorKind::NotFound, unknown));
             }
-            // All at once: one that nobody answers at must not keep the next from its turn.
+            // Try all URLs concurrently, so that an unresponsive one does not delay the others.
             let attempts = urls
                 .iter()
                 .map(|url| Box::pin(upgrade(&dialer, url, from, to)));

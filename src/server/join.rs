@@ -1,5 +1,5 @@
-//! Who a member without data is in a cluster that runs already, by its addresses. Whether it may begin as that
-//! one is up to the cluster: see `raft/start/newcomer.rs`.
+//! Finds the ID of a member without data in a running cluster, by its peer URLs. The cluster then decides whether the
+//! member may start with that ID: see `raft/start/newcomer.rs`.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -21,14 +21,14 @@ use crate::raft::Known;
 use crate::util::release::CLUSTER_VERSION;
 use crate::util::turns::blocking;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Members = BTreeMap<String, Vec<Url>>;
 
-/// Finds the address that a host name stands for. May block.
+/// Resolves a host name to an address. May block.
 type Resolve = fn(&str) -> Option<String>;
 
-/// A member as `/members` tells it.
+/// A member in the response of `/members`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Row {
@@ -49,7 +49,7 @@ pub fn others(config: &Config) -> Vec<Url> {
     others.flat_map(|(_, urls)| urls).collect()
 }
 
-/// Asks the others who has this member's addresses.
+/// Fetches the member list from `others`, and finds the member that has this member's peer URLs.
 pub async fn find_by_address(
     config: &Config,
     dialer: &Dialer,
@@ -99,7 +99,7 @@ fn resolve_all(urls: &[String], resolve: Resolve) -> BTreeSet<String> {
     urls.collect()
 }
 
-/// Finds a member without data in the cluster that the others run.
+/// Finds a member without data in the running cluster.
 ///
 /// A new member is found by its name, and `--initial-cluster` must list exactly the members of the cluster, as in etcd. A
 /// member that has run before has lost its data, and may have an outdated list. It is found by its address.
@@ -135,15 +135,17 @@ pub async fn find_by_name(
 }
 
 fn read_rows(page: Page) -> Option<Vec<Row>> {
-    let sound = page.status.is_success();
-    serde_json::from_slice(&page.body).ok().filter(|_| sound)
+    let is_success = page.status.is_success();
+    serde_json::from_slice(&page.body)
+        .ok()
+        .filter(|_| is_success)
 }
 
 async fn fetch_members(dialer: &Dialer, others: &[&Url]) -> Result<(u64, Vec<Row>), String> {
     let mut sorted = others.to_vec();
     sorted.sort();
     for url in sorted {
-        match dialer.get(&url.target(), "/members", PATIENCE).await {
+        match dialer.get(&url.target(), "/members", REQUEST_TIMEOUT).await {
             // A member that is still starting.
             Ok(page) if page.status == StatusCode::SERVICE_UNAVAILABLE => {}
             Ok(page) => {
@@ -163,7 +165,7 @@ async fn fetch_members(dialer: &Dialer, others: &[&Url]) -> Result<(u64, Vec<Row
     Err("cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs".into())
 }
 
-/// Refuses a cluster that speaks a newer version than this member does.
+/// Fails if the cluster version is newer than this member's, or older than 3.0.
 async fn check_versions(dialer: &Dialer, others: &[&Url]) -> Result<(), String> {
     #[derive(Deserialize)]
     struct Versions {
@@ -171,11 +173,11 @@ async fn check_versions(dialer: &Dialer, others: &[&Url]) -> Result<(), String> 
     }
     let own = version::read(CLUSTER_VERSION);
     for url in others {
-        let Ok(page) = dialer.get(&url.target(), "/version", PATIENCE).await else {
+        let Ok(page) = dialer.get(&url.target(), "/version", REQUEST_TIMEOUT).await else {
             continue;
         };
         let versions: Option<Versions> = serde_json::from_slice(&page.body).ok();
-        // One that has not decided yet will take ours into account.
+        // A cluster without a version yet will take this member's version into account.
         let cluster = versions.and_then(|it| version::read(&it.etcdcluster));
         if cluster.is_some_and(|cluster| cluster < (3, 0) || Some(cluster) > own) {
             return Err("incompatible with current running cluster".into());
@@ -184,8 +186,8 @@ async fn check_versions(dialer: &Dialer, others: &[&Url]) -> Result<(), String> 
     Ok(())
 }
 
-/// Matches the members of the cluster with those of `--initial-cluster` by their addresses, all of them, and
-/// returns the id of the one called `name`.
+/// Matches each member of the cluster with an entry of `--initial-cluster` by its peer URLs. Returns the ID of the member
+/// called `name`.
 fn find(name: &str, members: &Members, rows: &[Row], resolve: Resolve) -> Result<u64, String> {
     if members.len() != rows.len() {
         return Err("error validating peerURLs: member count is unequal".into());

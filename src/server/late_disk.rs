@@ -30,7 +30,7 @@ type Id = (u64, u64);
 pub struct Directories {
     data_dir: PathBuf,
     wal_dir: Option<PathBuf>,
-    /// Each of them, or the directory where it will be created. The process does not change these IDs, but a mount does.
+    /// Path and ID of each directory, or of its nearest existing ancestor. Only a mount changes these IDs.
     ids: Vec<(PathBuf, Option<Id>)>,
 }
 
@@ -50,8 +50,8 @@ impl Directories {
         }
     }
 
-    /// Starts this process again once a disk with other data is mounted over one of the directories: new files would be
-    /// created among those of the other data. Returns if that fails.
+    /// Restarts the process when a disk with other data is mounted over one of the directories. Otherwise new files would
+    /// be mixed with that data. Returns only if the restart fails.
     pub async fn restart_if_covered(&self) -> Fault {
         // The kernel reports a priority event on this file for each change.
         let mounts = File::open("/proc/self/mountinfo");
@@ -78,7 +78,7 @@ impl Directories {
         }
     }
 
-    /// Returns true if other directories, which have data, are at the same paths now.
+    /// Returns true if the paths now lead to other directories, and those contain data.
     pub fn are_covered(&self) -> bool {
         let is_blank = || raft::is_blank(&RealDisk, &self.data_dir, self.wal_dir.as_deref());
         let is_other = |(path, before): &(PathBuf, Option<Id>)| id(path) != *before;

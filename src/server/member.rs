@@ -1,4 +1,4 @@
-//! What every service, endpoint and task of a running member shares.
+//! The state shared by all services, endpoints and tasks of a running member.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ use crate::raft::Node;
 use crate::util::metrics;
 use crate::util::turns::blocking;
 
-/// Hashes that are computed for clients at the same time, and as many for the other members. More would take the
-/// processors from everything else.
+/// Limit on concurrent hash computations, applied separately to clients and to peers. More would starve other work of
+/// CPU time.
 pub const MOST_HASHES: usize = 2;
 
 pub struct Member {
@@ -43,24 +43,24 @@ pub struct Member {
     pub node: Node,
     pub hub: Hub,
     pub tls: Tls,
-    /// Takes the calls that are traced, if any are.
+    /// `None` if distributed tracing is off.
     pub traces: Option<Traces>,
     pub logins: Logins,
     pub services: Services,
-    /// Set once clients are let in.
+    /// Set once the member serves clients.
     pub is_open: AtomicBool,
-    /// Cancelled when clients are to be let go.
+    /// Cancelled at shutdown to close client connections.
     pub stop: CancellationToken,
-    /// Tasks that belong to single streams of clients, or clean up after one. They end before the member's own.
+    /// Tasks that serve a client stream or clean up after one. They end before the background tasks.
     pub streams: TaskTracker,
     /// Connections from other members. They end with the node.
-    pub visits: TaskTracker,
-    /// Bytes the database has come to since space was last given back. Compaction alone does not shrink a
-    /// database, and operators expect to see that until they defragment.
+    pub peer_connections: TaskTracker,
+    /// Peak database size in bytes since the last defragmentation. In etcd, compaction alone does not shrink the
+    /// database, and operators expect the same here.
     pub allocated: AtomicU64,
-    /// The tables that this is about, see [`Tables::id`](crate::storage::buffer::Tables::id).
+    /// The ID of the tables that `allocated` refers to, see [`Tables::id`](crate::storage::buffer::Tables::id).
     pub allocated_by: AtomicU64,
-    /// The last compaction that is reclaimed to its end.
+    /// Revision of the last compaction whose records are all deleted.
     pub reclaimed: watch::Receiver<i64>,
     /// Permits to compute a hash for a request on the peer port.
     pub peer_hashes: Semaphore,
@@ -71,7 +71,7 @@ impl Member {
         self.node.identity()
     }
 
-    /// A header with the store's present revision.
+    /// Returns a response header with the store's current revision.
     pub fn header(&self) -> ResponseHeader {
         let revision = self.node.machine().store.revision();
         self.header_at(revision)
@@ -84,45 +84,45 @@ impl Member {
             member_id: identity.member_id,
             revision,
             raft_term: self.node.term(),
-            leader_id: self.told_leader(),
+            leader_id: self.header_leader_id(),
         }
     }
 
-    /// The leader as headers name it: etcd before 3.8 does not.
-    pub fn told_leader(&self) -> u64 {
+    /// Returns the leader ID for response headers, or 0 if they omit it, as in etcd before 3.8.
+    pub fn header_leader_id(&self) -> u64 {
         match self.config.leader_in_headers {
             true => self.node.status().leader,
             false => 0,
         }
     }
 
-    /// The header of an answer that has none before etcd 3.8.
+    /// Returns the header for a response that has a header only since etcd 3.8.
     pub fn late_header(&self) -> Option<ResponseHeader> {
         self.config.leader_in_headers.then(|| self.header())
     }
 
-    /// Says in a header who answers, and in which term. The revision is the answer's own.
+    /// Fills in all fields of a response header except the revision.
     pub fn sign(&self, header: &mut ResponseHeader) {
         *header = self.header_at(header.revision);
     }
 
-    /// Proposes on the member's own behalf.
+    /// Proposes a command with the member itself as the caller.
     pub async fn propose(&self, command: Command) -> Result<Reply, Error> {
         self.node.propose(command, Caller::member()).await
     }
 
-    /// What HashKV answers for `revision`.
+    /// Computes the result of HashKV at `revision`.
     pub async fn hash_kv(&self, revision: i64) -> Result<(HashKv, i64), Error> {
         self.hash_from(|store| HashScan::start(store, revision))
             .await
     }
 
-    /// The hash at the newest revision, for members to compare. HashKV at 0 may be another one.
+    /// Computes the hash at the newest revision, for comparison between members. It may differ from HashKV at revision 0.
     pub async fn hash_newest(&self) -> Result<(HashKv, i64), Error> {
         self.hash_from(HashScan::newest).await
     }
 
-    /// Computes a hash page by page. The revision that was the newest then comes with it.
+    /// Computes a hash page by page. Also returns the store's revision at the start of the scan.
     async fn hash_from(
         &self,
         start: impl Fn(&Store) -> Result<HashScan, ApiError>,
@@ -140,7 +140,7 @@ impl Member {
             match fed {
                 Ok(Some(hash)) => break hash,
                 Ok(None) => {}
-                // The data was exchanged for that of a snapshot.
+                // A snapshot replaced the data: restart the scan.
                 Err(_) => (scan, current) = begin()?,
             }
             tokio::task::yield_now().await;
@@ -150,24 +150,24 @@ impl Member {
         Ok((hash, current))
     }
 
-    /// Bytes the database takes, and those of them that are live, measured where blocking hurts nobody.
+    /// Returns the database size and the size in use, in bytes. Measures them on a blocking thread.
     pub async fn sizes(&self) -> Result<(u64, u64), Error> {
         let tables = self.node.tables().clone();
         let (disk, live) = blocking(move || tables.size()).await?;
         Ok((self.allocated(disk.max(live)), live))
     }
 
-    /// The size of the database to be told, now that it has come to `size`.
+    /// Records the current database `size` and returns the size to report: the peak since the last defragmentation.
     pub fn allocated(&self, size: u64) -> u64 {
         let tables = self.node.tables().id();
         if self.allocated_by.swap(tables, Ordering::Relaxed) != tables {
-            // A snapshot has taken the place of all that was there.
+            // A snapshot replaced the data, so the old peak no longer applies.
             self.allocated.store(size, Ordering::Relaxed);
         }
         self.allocated.fetch_max(size, Ordering::Relaxed).max(size)
     }
 
-    /// Ends when a stream that asked for a leader has been without one for three elections.
+    /// Completes after three election timeouts in a row without a leader. Ends streams that require a leader.
     pub fn leader_lost(self: &Arc<Member>) -> impl Future<Output = Status> + Send + use<> {
         let member = self.clone();
         async move {
@@ -184,7 +184,7 @@ impl Member {
         }
     }
 
-    /// The cluster's version as three numbers, if it is known.
+    /// Returns the cluster version as `major.minor.0`, or `None` if it is not set yet.
     pub fn cluster_version(&self) -> Option<String> {
         let machine = self.node.machine();
         let version = machine.cluster.version();
@@ -193,7 +193,7 @@ impl Member {
     }
 }
 
-/// Takes in a page of history where that holds nobody up.
+/// Reads and hashes one page of history on a blocking thread.
 pub(super) async fn hash_page(
     node: &Node,
     mut scan: HashScan,

@@ -1,14 +1,15 @@
-//! The server: reads what was typed, builds everything in order, runs, and takes it down in reverse.
+//! The server: parses the command line, starts its components in order, and stops them in reverse order.
 //!
 //! | step | where |
 //! |---|---|
-//! | what was typed becomes a configuration | `flags`, `file`, `configure`, [`config`] |
-//! | sockets, the other members, the member itself | `start`, with [`discovery`], `join`, `lobby`, `dial`, `repair` and `start_line` |
-//! | everything that runs for a member, and how it ends | `running`: the watch [`hub`]; the member's own work in `leases`, `compactor`, `corruption` and `version`; what is told of it by `quorum`, `monitor` and `traces` |
-//! | what clients and peers reach | `front`, [`grpc`], [`http`] |
-//! | who asks, and what they may | `caller`, `logins`, `admission`, `tls` |
-//! | what all of these share | [`member`], `tasks`, [`body`], `data`, `process` |
-//! | what is no member, and a member without sockets | `old_proxy`, [`inside`] |
+//! | command line and configuration | `flags`, `file`, `configure`, [`config`] |
+//! | startup: sockets, cluster membership, the Raft node | `start`, with [`discovery`], `join`, `startup_listener`, `dial`, `repair`, `late_disk` and `startup_log` |
+//! | background tasks and shutdown | `running`, the watch [`hub`], `leases`, `compactor`, `corruption`, `version` |
+//! | logs, metrics and traces | `quorum`, `monitor`, `traces` |
+//! | services for clients and peers | `router`, [`grpc`], [`http`] |
+//! | authentication | `session`, `logins`, `tls` |
+//! | shared by all of these | [`member`], `tasks`, [`body`], `data`, `process` |
+//! | the v2 proxy mode, and a member without sockets | `old_proxy`, [`embedded`] |
 
 #[cfg(test)]
 mod alone;
@@ -20,17 +21,15 @@ mod corruption;
 mod data;
 mod dial;
 pub mod discovery;
+pub mod embedded;
 pub mod file;
 pub mod flags;
-mod front;
 pub mod grpc;
 pub mod http;
 pub mod hub;
-pub mod inside;
 mod join;
 mod late_disk;
 mod leases;
-mod lobby;
 mod logins;
 pub mod member;
 mod monitor;
@@ -38,10 +37,12 @@ mod old_proxy;
 mod process;
 mod quorum;
 mod repair;
+mod router;
 mod running;
 mod session;
 mod start;
-mod start_line;
+mod startup_listener;
+mod startup_log;
 mod tasks;
 mod tls;
 mod traces;
@@ -75,7 +76,7 @@ const OK: u8 = 0;
 const REFUSED: u8 = 1;
 const MISUSED: u8 = 2;
 
-/// Runs the server with the given command line, the program's name first.
+/// Runs the server. `args` is the command line, including the program name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
     engine::sled::hide_sync();
     telemetry::init();
@@ -132,7 +133,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// The usage under the name that the user knows.
+/// Returns the usage text with the program name that the user typed.
 fn usage(voice: Voice) -> String {
     match voice {
         Voice::Etcd => flags::USAGE.to_string(),
@@ -140,9 +141,9 @@ fn usage(voice: Voice) -> String {
     }
 }
 
-/// Whoever sits at a terminal and has no wishes for the log reads only what is wrong.
+/// Logs only warnings and errors, as plain text. This is the default at a terminal.
 fn log_for_people() {
-    // Standard error is open already.
+    // Cannot fail: standard error is already open.
     let _ = telemetry::configure(telemetry::Options {
         level: telemetry::Level::Warn,
         format: telemetry::Format::Plain,
@@ -151,7 +152,8 @@ fn log_for_people() {
     });
 }
 
-/// What some damage to the storage ends in is a panic of the engine's library: one line names the files.
+/// Some storage corruption makes the engine's library panic. Reports such a panic as one line that names the files, and
+/// starts a repair.
 fn report_panics() {
     let otherwise = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| match engine::describe_panic(panic) {
@@ -179,7 +181,7 @@ fn refuse(reason: &str) -> ExitCode {
     ExitCode::from(REFUSED)
 }
 
-/// The last words at a terminal: the reason, and what helps.
+/// Prints the reason for a failure at a terminal, and returns the exit code.
 fn complain(reason: &str) -> ExitCode {
     cli::end(Voice::Own, Err(Failure::error(reason)))
 }
@@ -197,7 +199,7 @@ fn run(mut config: Config) -> ExitCode {
         Err(error) => return fail(&format!("cannot start the threads: {error}")),
     };
     let ended = task::run(&runtime, start::run(config, threads));
-    // Storage calls that are still under way have nothing to answer any more.
+    // No request waits for the storage calls that are still running.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match ended {
         Ok(ending) => ending.end_process(),

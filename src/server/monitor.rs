@@ -1,4 +1,4 @@
-//! What a member sees to by itself: that the cluster knows it, that files do not run out.
+//! A member's housekeeping: publishing its attributes, monitoring file descriptors and memory, defragmenting at startup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,8 +28,8 @@ const FILES_INTERVAL: Duration = Duration::from_secs(600);
 /// The pause after a failed attempt to publish. Clients are served only once one succeeds, so it is short.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Tells the cluster this member's name and client addresses, once it has a version. Tried until it succeeds: a
-/// member without a quorum does not get beyond this.
+/// Publishes this member's name and client URLs through Raft, once the cluster has a version. Retries until it
+/// succeeds, so it does not return without a quorum.
 pub async fn publish(member: &Member) {
     if version::known(member).await.is_err() {
         return;
@@ -92,7 +92,7 @@ pub fn describe(member: &Member) {
     metrics::GO_VERSION.with_label_values(&["none"]).set(1);
     metrics::SERVER_ID.with_label_values(&[&id]).set(1);
     metrics::QUOTA.set(member.config.effective_quota());
-    // etcd uses its tree from the start, so that these two always show.
+    // etcd uses its v2 store at startup, so these two series always exist.
     metrics::STORE_READS.with_label_values(&["getRecursive"]);
     metrics::STORE_WRITES.with_label_values(&["set"]);
     for (name, stage, _) in GATES {
@@ -102,7 +102,7 @@ pub fn describe(member: &Member) {
     }
 }
 
-/// Warns while open files are about to run out, until `stop`.
+/// Logs a warning while 80% or more of the file descriptors are in use, until `stop`.
 pub async fn watch_files(stop: CancellationToken) {
     loop {
         let (open, limit) = process::files();
@@ -128,7 +128,7 @@ pub async fn watch_memory(node: Node, stop: CancellationToken) {
     stop.run_until_cancelled(memory::enforce(limit_cache)).await;
 }
 
-/// Gives space back at the start, if it is as much as the threshold.
+/// Defragments the storage at startup if that frees at least the configured threshold.
 pub async fn defragment_at_start(member: &Arc<Member>) {
     let threshold = member.config.defrag_threshold;
     if threshold == 0 {

@@ -1,4 +1,4 @@
-//! What the operating system says of this process: open files, memory, processor time, signals.
+//! Resource usage and limits of this process: open files, memory and CPU time.
 
 use std::fs;
 use std::time::SystemTime;
@@ -9,26 +9,26 @@ use rustix::process::getrlimit;
 
 use crate::util::metrics;
 
-/// Keeps the allocator's memory in small pages: of huge ones, all is resident as soon as a part is used, and
-/// clearing what nobody uses took a sixth of the time of a put.
+/// Turns off transparent huge pages. A huge page becomes resident as soon as any part of it is used, and zeroing the
+/// unused parts took a sixth of the time of a put.
 pub fn use_small_pages() {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
         tracing::debug!(error = %error, "cannot turn off transparent huge pages; this process may use more memory");
     }
 }
 
-/// Open files, and how many may be open.
+/// Returns the number of open files and their limit.
 pub fn files() -> (u64, u64) {
     let open = fs::read_dir("/proc/self/fd").map_or(0, |entries| entries.count() as u64);
     (open, limit_of(Resource::Nofile))
 }
 
-/// The largest number if there is no limit.
+/// Returns `u64::MAX` if there is no limit.
 fn limit_of(resource: Resource) -> u64 {
     getrlimit(resource).current.unwrap_or(u64::MAX)
 }
 
-/// Sets the gauges of the process to what they are now.
+/// Updates the process gauges.
 pub fn measure() {
     let (open, limit) = files();
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
@@ -64,7 +64,7 @@ impl Stat {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
         let page = rustix::param::page_size() as i64;
         let tick = rustix::param::clock_ticks_per_second() as f64;
-        // The name in parentheses may hold blanks; the fields after it are numbers.
+        // The command name in parentheses may contain spaces, so split only the text after it.
         let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
         let field = |number: usize| fields.get(number - 3)?.parse::<i64>().ok();
         Some(Stat {

@@ -14,26 +14,26 @@ use crate::util::telemetry::raw;
 use crate::util::text;
 
 /// The interval between two checks for a leader.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Without a leader for this long, it is more than an election.
-const LEADERLESS_PATIENCE: Duration = Duration::from_secs(3);
+/// Time without a leader before the first warning. A normal election is shorter.
+const FIRST_WARNING_DELAY: Duration = Duration::from_secs(3);
 
-/// How often it is said again.
-const REPEAT_EVERY: Duration = Duration::from_secs(10);
+/// The interval between warnings.
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Watches until `stop`.
+/// Checks for a leader until `stop`.
 pub async fn watch(member: Arc<Member>, stop: CancellationToken) {
-    let mut vacancy = Vacancy::default();
+    let mut leaderless = Leaderless::default();
     loop {
         let start = Instant::now();
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(CHECK_INTERVAL) => {}
         }
-        match vacancy.look(member.node.has_leader(), start.elapsed()) {
-            Some(News::None(since)) => Reached::of(&member).tell(since),
-            Some(News::Again(after)) => info!(
+        match leaderless.observe(member.node.has_leader(), start.elapsed()) {
+            Some(Report::Missing(since)) => Reachability::of(&member).log(since),
+            Some(Report::Restored(after)) => info!(
                 after = %text::format_duration(round(after)),
                 "the cluster has a leader again"
             ),
@@ -42,49 +42,49 @@ pub async fn watch(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// How long there has been no leader, and when that was last said.
+/// The time without a leader so far, and its value at the last warning.
 #[derive(Default)]
-struct Vacancy {
+struct Leaderless {
     since: Duration,
-    told: Option<Duration>,
+    warned_at: Option<Duration>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum News {
-    /// The time without a leader until now.
-    None(Duration),
-    /// There is one again: the whole time without. Comes only after a `None`.
-    Again(Duration),
+enum Report {
+    /// There has been no leader for this long.
+    Missing(Duration),
+    /// There is a leader again, after this long. Only reported after a `Missing`.
+    Restored(Duration),
 }
 
-impl Vacancy {
-    /// Takes over what was seen `passed` after the last look.
-    fn look(&mut self, has_leader: bool, passed: Duration) -> Option<News> {
+impl Leaderless {
+    /// Records a check made `passed` after the previous one. Returns what to log, if anything.
+    fn observe(&mut self, has_leader: bool, passed: Duration) -> Option<Report> {
         if has_leader {
             let before = std::mem::take(self);
-            return before.told.map(|_| News::Again(before.since));
+            return before.warned_at.map(|_| Report::Restored(before.since));
         }
         self.since += passed;
-        let due = match self.told {
-            Some(told) => told + REPEAT_EVERY,
-            None => LEADERLESS_PATIENCE,
+        let due = match self.warned_at {
+            Some(warned_at) => warned_at + WARN_INTERVAL,
+            None => FIRST_WARNING_DELAY,
         };
         (self.since >= due).then(|| {
-            self.told = Some(self.since);
-            News::None(self.since)
+            self.warned_at = Some(self.since);
+            Report::Missing(self.since)
         })
     }
 }
 
-/// Who takes part in an election, as this member sees it.
-struct Reached {
+/// The voting members, split by whether this member can reach them.
+struct Reachability {
     voters: usize,
     reached: Vec<String>,
     missing: Vec<String>,
 }
 
-impl Reached {
-    fn of(member: &Member) -> Reached {
+impl Reachability {
+    fn of(member: &Member) -> Reachability {
         let (node, own) = (&member.node, member.identity().member_id);
         let machine = node.machine();
         let voters = machine.cluster.voters().map(|voter| {
@@ -98,14 +98,14 @@ impl Reached {
         let (reached, missing): (Vec<_>, Vec<_>) = voters.partition(|(reached, _)| *reached);
         let names =
             |voters: Vec<(bool, String)>| voters.into_iter().map(|(_, name)| name).collect();
-        Reached {
+        Reachability {
             voters: reached.len() + missing.len(),
             reached: names(reached),
             missing: names(missing),
         }
     }
 
-    fn tell(self, since: Duration) {
+    fn log(self, since: Duration) {
         let needed = self.voters / 2 + 1;
         warn!(
             "without-leader-for" = %text::format_duration(round(since)),
@@ -131,16 +131,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_leader_is_told_again_and_again_until_there_is_one() {
-        let mut vacancy = Vacancy::default();
-        let mut look = |leader| vacancy.look(leader, LOOK_EVERY);
+    fn a_missing_leader_is_logged_repeatedly_until_one_is_elected() {
+        let mut leaderless = Leaderless::default();
+        let mut observe = |leader| leaderless.observe(leader, CHECK_INTERVAL);
         let seconds = Duration::from_secs;
-        let told: Vec<_> = (0..25).filter_map(|_| look(false)).collect();
-        assert_eq!(told, [3, 13, 23].map(|at| News::None(seconds(at))));
-        assert_eq!(look(true), Some(News::Again(seconds(25))));
-        assert_eq!(look(true), None);
+        let warned_at: Vec<_> = (0..25).filter_map(|_| observe(false)).collect();
         assert_eq!(
-            (look(false), look(true)),
+            warned_at,
+            [3, 13, 23].map(|at| Report::Missing(seconds(at)))
+        );
+        assert_eq!(observe(true), Some(Report::Restored(seconds(25))));
+        assert_eq!(observe(true), None);
+        assert_eq!(
+            (observe(false), observe(true)),
             (None, None),
             "an election is no news"
         );

@@ -1,6 +1,6 @@
 //! Restarts the process if the data of its member must not be used, because it is damaged or the cluster has replaced
 //! the member. The next process acts on a note in the data directory: see [`raft::repair`](crate::raft::repair).
-//! A member without others is never touched.
+//! The data of a single-member cluster is never replaced.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -34,7 +34,7 @@ use crate::storage::free_space::FreeSpace;
 /// Environment variable for a process that replaces one whose disk was full.
 const WAIT_FOR_SPACE: &str = "_KV_WAIT_FOR_SPACE";
 
-/// How often a start measures the free disk space while it waits for some.
+/// How often the free disk space is measured while startup waits for it.
 const SPACE_POLL: Duration = Duration::from_secs(5);
 
 /// The member of this process, except with `--force-new-cluster`: a repair would remove the members that joined since, at
@@ -43,13 +43,13 @@ static MEMBER: OnceLock<Member> = OnceLock::new();
 
 struct Member {
     files: Repair,
-    /// `--initial-cluster` lists others, which could replace its data.
+    /// True if `--initial-cluster` lists other members, which could replace this member's data.
     has_others: bool,
     directories: Directories,
 }
 
-/// Set by the first sign of damage.
-static BEGUN: AtomicBool = AtomicBool::new(false);
+/// Set by the first thread that reports damage.
+static DAMAGE_REPORTED: AtomicBool = AtomicBool::new(false);
 
 pub fn of(config: &Config) -> Repair {
     Repair::new(
@@ -59,7 +59,7 @@ pub fn of(config: &Config) -> Repair {
     )
 }
 
-/// Called once, before anything is read from the `directories`.
+/// Enables automatic repair. Call it once, before anything is read from the `directories`.
 pub fn prepare(config: &Config, directories: &Directories) {
     if !config.force_new_cluster {
         MEMBER.get_or_init(|| Member {
@@ -70,7 +70,7 @@ pub fn prepare(config: &Config, directories: &Directories) {
     }
 }
 
-/// Starts a member.
+/// Starts the Raft node. If other members could replace its data, the node stops when it finds damage.
 pub async fn start(options: raft::Options, environment: raft::Environment) -> Result<Node, Fault> {
     let node = raft::repair::start(options, environment).await?;
     if MEMBER.get().is_some_and(|member| member.has_others) {
@@ -79,7 +79,7 @@ pub async fn start(options: raft::Options, environment: raft::Environment) -> Re
     Ok(node)
 }
 
-/// Asks all other members who has this one's addresses, and returns the first answer.
+/// Asks all other members for the member that has this member's peer URLs. Returns the first successful answer.
 pub async fn find(config: &Config, dialer: &Dialer, others: &[Url]) -> Result<Known, String> {
     let asks = others.iter().map(|url| {
         let asked = join::find_by_address(config, dialer, slice::from_ref(url), resolve);
@@ -105,7 +105,8 @@ pub async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
     }
 }
 
-/// Starts the process again after damage, which it notes, or a full disk. Returns if that does not help.
+/// Restarts the process after a full disk, or after damaged or outdated data, which it first records in the data
+/// directory. Returns if a restart cannot help.
 pub fn start_over(fault: &Fault) {
     if fault.is_full() && MEMBER.get().is_some() {
         // No data is lost, but the log and the storage engine cannot continue after a write that failed.
@@ -118,11 +119,11 @@ pub fn start_over(fault: &Fault) {
         return;
     };
     if member.directories.are_covered() {
-        // The note would say that the other data is damaged.
+        // Write no note: it would mark the data on the newly mounted disk as damaged.
         return start_again();
     }
-    if BEGUN.swap(true, Ordering::SeqCst) {
-        // Another thread has met the same damage. That is one sign, not two.
+    if DAMAGE_REPORTED.swap(true, Ordering::SeqCst) {
+        // Another thread is already reporting the same damage. It must be recorded only once.
         loop {
             std::thread::park();
         }
@@ -134,10 +135,10 @@ pub fn start_over(fault: &Fault) {
     start_again();
 }
 
-/// Waits while a disk of this member is full: the start needs space for the log entries that it applies again.
+/// Waits while a disk of this member is full: startup needs space to apply log entries again.
 pub async fn wait_for_space(config: &Config) {
     if std::env::var_os(WAIT_FOR_SPACE).is_some() {
-        // The disk may have space, but no inodes, or a quota. Then the start fails again.
+        // The disk may have free space but no free inodes, or a quota. Startup then fails again, so limit the restart rate.
         tokio::time::sleep(SPACE_POLL).await;
     }
     let (member, wal, _) = raft::places(&config.data_dir, config.wal_dir.as_deref());

@@ -1,4 +1,4 @@
-//! A member with everything that runs for it, in the order in which it begins and ends.
+//! Starts a member's listeners and background tasks, and stops them in the right order.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -16,12 +16,9 @@ use tracing::info;
 use tracing::warn;
 
 use super::compactor;
-use super::compactor::Pace;
+use super::compactor::ReclaimLimits;
 use super::config::Config;
 use super::corruption;
-use super::front::Front;
-use super::front::greet;
-use super::front::settings;
 use super::grpc::Grpc;
 use super::grpc::Services;
 use super::http::Http;
@@ -34,6 +31,9 @@ use super::member::MOST_HASHES;
 use super::member::Member;
 use super::monitor;
 use super::quorum;
+use super::router::Router;
+use super::router::greet;
+use super::router::settings;
 use super::tasks::Tasks;
 use super::tls::Tls;
 use super::traces::Traces;
@@ -49,35 +49,35 @@ use crate::util::telemetry::raw;
 
 /// How long peer connections may take to end.
 const PEER_DRAIN: Duration = Duration::from_secs(1);
-/// How long the member's own tasks may take to end.
-const KEEPER_DRAIN: Duration = Duration::from_secs(2);
-/// How long a leader that stops waits for another one.
-const HAND_OVER: Duration = Duration::from_secs(1);
-/// How long clients are kept waiting for a member to have its vote.
-const VOTE_PATIENCE: Duration = Duration::from_secs(10);
+/// How long stream tasks, and then background tasks, may take to end.
+const TASK_DRAIN: Duration = Duration::from_secs(2);
+/// Timeout for the leadership transfer at shutdown.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a starting member waits for the right to vote before it serves clients anyway.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How it is known who is at the other end.
+/// The means to authenticate clients and peers.
 pub struct Security {
     pub tls: Tls,
     pub logins: Logins,
 }
 
-/// A member with everything that runs for it.
+/// A member with its listeners and background tasks.
 pub struct Running {
     pub member: Arc<Member>,
-    /// Serve clients; end first.
+    /// Client and metrics listeners. They stop first.
     clients: Tasks,
-    /// Work for the member; end when the clients are gone.
-    keepers: Tasks,
-    keepers_stop: CancellationToken,
-    /// Serve peers; end last.
+    /// These stop after the clients are disconnected.
+    background: Tasks,
+    background_stop: CancellationToken,
+    /// Peer listeners. They stop last.
     peers: Tasks,
     peers_stop: CancellationToken,
     peer_addresses: Vec<String>,
 }
 
 impl Running {
-    /// Starts what needs no quorum: the member's own tasks, the peer and the metrics listeners.
+    /// Starts everything that needs no quorum: the background tasks, and the peer and metrics listeners.
     pub fn new(
         config: Config,
         node: Node,
@@ -87,13 +87,13 @@ impl Running {
     ) -> Running {
         let (reclaimed, finished) = watch::channel(node.machine().store.compaction_finished());
         let (hub, hub_task) = Hub::new(&node, config.max_receive_bytes(), config.leader_in_headers);
-        let pace = Pace::of(&config);
-        let keepers_stop = CancellationToken::new();
-        let (mut keepers, mut traces) = (Tasks::default(), None);
+        let limits = ReclaimLimits::of(&config);
+        let background_stop = CancellationToken::new();
+        let (mut background, mut traces) = (Tasks::default(), None);
         if let Some(settings) = config.traces.clone() {
-            let (taken, export) = Traces::new(settings, keepers_stop.clone());
-            keepers.spawn("traces", endless(export));
-            traces = Some(taken);
+            let (tracer, export) = Traces::new(settings, background_stop.clone());
+            background.spawn("traces", infallible(export));
+            traces = Some(tracer);
         }
         let member = Arc::new(Member {
             traces,
@@ -106,7 +106,7 @@ impl Running {
             is_open: AtomicBool::new(false),
             stop: CancellationToken::new(),
             streams: TaskTracker::new(),
-            visits: TaskTracker::new(),
+            peer_connections: TaskTracker::new(),
             allocated: AtomicU64::new(0),
             allocated_by: AtomicU64::new(0),
             peer_hashes: Semaphore::new(MOST_HASHES),
@@ -115,25 +115,25 @@ impl Running {
         let mut running = Running {
             member,
             clients: Tasks::default(),
-            keepers,
-            keepers_stop,
+            background,
+            background_stop,
             peers: Tasks::default(),
             peers_stop: CancellationToken::new(),
             peer_addresses: peer.iter().map(|bound| bound.address.clone()).collect(),
         };
         monitor::describe(&running.member);
-        running.start_keepers(hub_task);
-        let stop = running.keepers_stop.clone();
-        let reclaim = compactor::reclaim(node, pace, reclaimed, stop);
-        running.keepers.spawn("reclaim", reclaim);
+        running.start_background_tasks(hub_task);
+        let stop = running.background_stop.clone();
+        let reclaim = compactor::reclaim(node, limits, reclaimed, stop);
+        running.background.spawn("reclaim", reclaim);
         running.serve_peers(peer);
         running.serve_metrics(metrics);
         running
     }
 
-    fn start_keepers(&mut self, hub: HubTask) {
-        let (member, stop) = (&self.member, &self.keepers_stop);
-        self.keepers.spawn("hub", hub.run(stop.clone()));
+    fn start_background_tasks(&mut self, hub: HubTask) {
+        let (member, stop) = (&self.member, &self.background_stop);
+        self.background.spawn("hub", hub.run(stop.clone()));
         let leases = leases::run(member.clone(), stop.clone());
         let compactor = compactor::run(member.clone(), stop.clone());
         let corruption = corruption::run(member.clone(), stop.clone());
@@ -142,14 +142,15 @@ impl Running {
         let quorum = quorum::watch(member.clone(), stop.clone());
         let versions = version::run(member.clone(), stop.clone());
         let version = version::follow(member.clone(), stop.clone());
-        self.keepers.spawn("leases", endless(leases));
-        self.keepers.spawn("certificates", endless(certificates));
-        self.keepers.spawn("versions", endless(versions));
-        self.keepers.spawn("version", endless(version));
-        self.keepers.spawn("compactor", endless(compactor));
-        self.keepers.spawn("corruption", endless(corruption));
-        self.keepers.spawn("files", endless(files));
-        self.keepers.spawn("quorum", endless(quorum));
+        self.background.spawn("leases", infallible(leases));
+        self.background
+            .spawn("certificates", infallible(certificates));
+        self.background.spawn("versions", infallible(versions));
+        self.background.spawn("version", infallible(version));
+        self.background.spawn("compactor", infallible(compactor));
+        self.background.spawn("corruption", infallible(corruption));
+        self.background.spawn("files", infallible(files));
+        self.background.spawn("quorum", infallible(quorum));
     }
 
     pub fn settings(&self, http1: bool, http2: bool) -> Settings {
@@ -193,19 +194,19 @@ impl Running {
         }
     }
 
-    /// Lets clients in once the cluster counts on this member. Returns when a task has failed.
+    /// Serves clients once the member is ready. Returns only when a task fails.
     pub async fn serve(&mut self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
-        let memory = monitor::watch_memory(self.member.node.clone(), self.keepers_stop.clone());
-        self.keepers.spawn("memory", endless(memory));
+        let memory = monitor::watch_memory(self.member.node.clone(), self.background_stop.clone());
+        self.background.spawn("memory", infallible(memory));
         if let Err(fault) = self.prepare().await {
             return fault;
         }
-        self.let_clients_in(client, client_http);
+        self.serve_clients(client, client_http);
         self.failed().await
     }
 
-    /// Waits until the cluster knows this member, and has given it its vote: whoever replaces the members one after the
-    /// other takes away the next one as soon as this one serves. Fails if a task does meanwhile.
+    /// Waits until this member is published and can vote. A rolling replacement stops the next member as soon as this one
+    /// serves clients, and must not lose the quorum. Fails if a task fails meanwhile.
     pub async fn prepare(&mut self) -> Result<(), Fault> {
         let member = self.member.clone();
         let ready = async {
@@ -213,7 +214,7 @@ impl Running {
             sound.map_err(Fault::Refused)?;
             monitor::defragment_at_start(&member).await;
             monitor::publish(&member).await;
-            let settled = tokio::time::timeout(VOTE_PATIENCE, member.node.settled());
+            let settled = tokio::time::timeout(VOTE_TIMEOUT, member.node.settled());
             if settled.await.is_err() {
                 warn!("this member cannot vote yet; accepting clients anyway");
             }
@@ -229,19 +230,19 @@ impl Running {
     pub async fn failed(&mut self) -> Fault {
         let (name, fault) = tokio::select! {
             failed = self.clients.failed() => failed,
-            failed = self.keepers.failed() => failed,
+            failed = self.background.failed() => failed,
             failed = self.peers.failed() => failed,
         };
         error!(task = name, error = %fault, "a server task failed; stopping this member");
         fault
     }
 
-    fn let_clients_in(&mut self, client: Vec<Bound>, client_http: Vec<Bound>) {
+    fn serve_clients(&mut self, client: Vec<Bound>, client_http: Vec<Bound>) {
         self.member.is_open.store(true, Ordering::Relaxed);
         let calls = Arc::new(Grpc::new(self.member.clone()));
         let pages = Arc::new(Http::for_clients(self.member.clone(), calls.clone()));
-        let front = |grpc: bool, http: bool| {
-            Arc::new(Front {
+        let router = |grpc: bool, http: bool| {
+            Arc::new(Router {
                 grpc: grpc.then(|| calls.clone()),
                 http: http.then(|| pages.clone()),
             })
@@ -250,10 +251,10 @@ impl Running {
         let pool = net::Pool::new(&threads.connections);
         let split = !client_http.is_empty();
         let listeners = [
-            (client, front(true, !split), "grpc+http", !split, true),
-            (client_http, front(false, true), "http", true, true),
+            (client, router(true, !split), "grpc+http", !split, true),
+            (client_http, router(false, true), "http", true, true),
         ];
-        for (bound, front, traffic, http1, http2) in listeners {
+        for (bound, router, traffic, http1, http2) in listeners {
             for bound in bound {
                 let traffic = if split && traffic == "grpc+http" {
                     "grpc"
@@ -277,7 +278,7 @@ impl Running {
                 }
                 let serve = pool.clone().serve(
                     bound,
-                    front.clone(),
+                    router.clone(),
                     Settings {
                         tls: self.member.tls.client.clone(),
                         ..self.settings(http1, http2)
@@ -292,7 +293,7 @@ impl Running {
         greet(&self.member.config);
     }
 
-    /// Lets clients go, then stops the member's tasks, then the member, then its peers.
+    /// Transfers leadership, then stops the client listeners, the background tasks, the Raft node and the peer listeners.
     pub async fn stop(self) {
         let (config, node) = (&self.member.config, &self.member.node);
         let about = || {
@@ -311,19 +312,19 @@ impl Running {
             "advertise-client-urls" = ?client_urls,
             "closing etcd server"
         );
-        self.hand_over().await;
+        self.transfer_leadership().await;
         self.member.stop.cancel();
         self.clients.finish(config.request_timeout()).await;
-        finish(&self.member.streams, KEEPER_DRAIN).await;
-        self.keepers_stop.cancel();
-        self.keepers.finish(KEEPER_DRAIN).await;
+        finish(&self.member.streams, TASK_DRAIN).await;
+        self.background_stop.cancel();
+        self.background.finish(TASK_DRAIN).await;
         node.shutdown().await;
         for address in &self.peer_addresses {
             info!(address, "stopping serving peer traffic");
         }
         self.peers_stop.cancel();
         self.peers.finish(PEER_DRAIN).await;
-        finish(&self.member.visits, PEER_DRAIN).await;
+        finish(&self.member.peer_connections, PEER_DRAIN).await;
         for address in &self.peer_addresses {
             info!(address, "stopped serving peer traffic");
         }
@@ -336,8 +337,8 @@ impl Running {
         );
     }
 
-    /// Leaves the lead to the member that is best prepared, so that nobody waits for an election.
-    async fn hand_over(&self) {
+    /// Transfers leadership to the best successor, so that clients need not wait for an election.
+    async fn transfer_leadership(&self) {
         let node = &self.member.node;
         let id = format!("{:x}", self.member.identity().member_id);
         if node.cluster().voters().count() < 2 {
@@ -348,18 +349,18 @@ impl Running {
             );
             return;
         }
-        // Whoever has just ended may still count as active, and would be waited for.
+        // A member that has just stopped may still count as active. A transfer to it would only time out.
         let Some(to) = node.successor().filter(|to| node.peers().is_connected(*to)) else {
             return;
         };
-        let moved = tokio::time::timeout(HAND_OVER, node.transfer_leader(to)).await;
+        let moved = tokio::time::timeout(TRANSFER_TIMEOUT, node.transfer_leader(to)).await;
         if !matches!(moved, Ok(Ok(()))) {
             warn!("local-member-id" = id, "leadership transfer failed");
         }
     }
 }
 
-/// Waits for the tasks of streams, at most `limit`.
+/// Waits up to `limit` for the tasks in `streams`.
 async fn finish(streams: &TaskTracker, limit: Duration) {
     streams.close();
     if tokio::time::timeout(limit, streams.wait()).await.is_err() {
@@ -371,8 +372,8 @@ async fn finish(streams: &TaskTracker, limit: Duration) {
     }
 }
 
-/// A task that cannot fail.
-async fn endless(task: impl Future<Output = ()>) -> Result<(), Fault> {
+/// Adapts a task that cannot fail to [`Tasks::spawn`].
+async fn infallible(task: impl Future<Output = ()>) -> Result<(), Fault> {
     task.await;
     Ok(())
 }

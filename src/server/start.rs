@@ -1,7 +1,7 @@
-//! From a configuration to a member that runs, and to its end.
+//! Starts a member from its configuration, runs it, and shuts it down.
 //!
-//! Addresses are bound first, so that a taken port is told before any file is touched; clients are let in last, once the
-//! cluster knows this member.
+//! Addresses are bound first, so that a port in use is reported before any file is changed. Clients are served last,
+//! after the member is published to the cluster.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,18 +17,18 @@ use super::config::Config;
 use super::dial::PeerDialer;
 use super::discovery;
 use super::discovery::Refusal;
-use super::front::settings;
 use super::join;
 use super::late_disk::Directories;
-use super::lobby::Lobby;
 use super::logins::Logins;
 use super::member::Member;
 use super::old_proxy;
 use super::process;
 use super::repair;
+use super::router::settings;
 use super::running::Running;
 use super::running::Security;
-use super::start_line;
+use super::startup_listener::StartupListener;
+use super::startup_log;
 use super::tls::Tls;
 use crate::error::Fault;
 use crate::machine;
@@ -56,19 +56,19 @@ use crate::util::telemetry::raw;
 use crate::util::threads::Threads;
 use crate::util::turns::blocking;
 
-/// How often a directory in use is tried again, and how often it is told that it is.
+/// While another process has locked the data directory: the retry interval, and the interval between warnings.
 const LOCK_RETRY: Duration = Duration::from_millis(100);
-const LOCK_TOLD_EVERY: Duration = Duration::from_secs(10);
-/// A file limit at or below this leaves nothing for connections.
-const FEWEST_FILES: u64 = 150;
+const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
+/// A file descriptor limit at or below this leaves none for connections.
+const RESERVED_FILES: u64 = 150;
 
 /// How long a stalled member may try to shut down cleanly.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
-/// How much longer any other member may. systemd waits for 90 s.
+/// How much longer a member that is not stalled may take. systemd kills the process after 90 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 
-/// Runs until something asks it to end.
+/// Runs the member until a signal arrives, the cluster removes it, or a task fails.
 pub async fn run(config: Config, threads: Threads) -> Result<Ending, Fault> {
     let mut signals = Signals::new().map_err(|error| Fault::Refused(error.to_string()))?;
     if old_proxy::is_wanted(&config).map_err(Fault::Refused)? {
@@ -77,40 +77,40 @@ pub async fn run(config: Config, threads: Threads) -> Result<Ending, Fault> {
     }
     let directories = Directories::of(&config);
     repair::prepare(&config, &directories);
-    // Whatever the start waits for, a signal ends it.
-    let begun = tokio::select! {
-        begun = begin(&config, threads) => begun,
+    // A signal interrupts every wait during startup.
+    let started = tokio::select! {
+        started = begin(&config, threads) => started,
         fault = directories.restart_if_covered() => return Err(fault),
         ending = signals.next() => {
             info!(signal = ending.name(), "received signal; shutting down");
             return Ok(ending);
         }
     };
-    let Begun {
+    let Started {
         node,
         security,
         sockets,
-    } = match begun {
-        Ok(begun) => begun,
-        Err(Unbegun::Full(members)) => {
+    } = match started {
+        Ok(started) => started,
+        Err(StartError::Full(members)) => {
             info!("discovery cluster full, falling back to proxy");
             let ended = old_proxy::run(&config, Some(members), &mut signals).await;
             return ended.map_err(Fault::Refused);
         }
-        Err(Unbegun::Fault(fault)) => return Err(fault),
+        Err(StartError::Fault(fault)) => return Err(fault),
     };
     exit_on_signal_if_stalled(&node)?;
     let (peer, metrics) = (sockets.peer, sockets.metrics);
     let mut running = Running::new(config, node, security, peer, metrics);
     let member = running.member.clone();
     let ended = tokio::select! {
-        ending = asked_to_end(&mut signals, &member) => Ok(ending),
+        ending = wait_for_signal_or_removal(&mut signals, &member) => Ok(ending),
         fault = running.serve(sockets.client, sockets.client_http) => Err(fault),
         fault = directories.restart_if_covered() => Err(fault),
     };
     tokio::select! {
         () = running.stop() => ended,
-        // A second signal does not wait for anybody.
+        // A second signal skips the graceful shutdown.
         again = signals.next() => Ok(again),
     }
 }
@@ -139,61 +139,60 @@ fn exit_on_signal_if_stalled(node: &Node) -> Result<(), Fault> {
     Ok(())
 }
 
-/// A member that takes part in consensus, and what else it needs to serve clients.
-struct Begun {
+/// A running Raft node, with everything else that is needed to serve clients.
+struct Started {
     node: Node,
     security: Security,
     sockets: Sockets,
 }
 
-/// Why there is no such member.
-enum Unbegun {
-    /// The cluster has no place for it, and it may stand before those who have one.
+enum StartError {
+    /// Discovery found the cluster full, and the fallback is to run as a proxy. Holds the cluster's member list.
     Full(String),
     Fault(Fault),
 }
 
-impl From<Fault> for Unbegun {
-    fn from(fault: Fault) -> Unbegun {
-        Unbegun::Fault(fault)
+impl From<Fault> for StartError {
+    fn from(fault: Fault) -> StartError {
+        StartError::Fault(fault)
     }
 }
 
-async fn begin(config: &Config, threads: Threads) -> Result<Begun, Unbegun> {
+async fn begin(config: &Config, threads: Threads) -> Result<Started, StartError> {
     let logins = Logins::open(config).map_err(Fault::Refused)?;
     let has_data = announce_data_dir(config);
     let tls = Tls::new(config).map_err(Fault::Refused)?;
     if config.reuse_port {
-        // The ports are shared with the predecessor, who is still well.
+        // The previous process may still serve on the same ports. Do not take its connections before it stops.
         wait_for_directory(config).await;
     }
     let sockets = Sockets::bind(config).map_err(Fault::Refused)?;
-    // Probes are answered from now on: whatever the start waits for is no reason to end this process.
+    // Serve probes from here on, so that a supervisor does not kill the process during a long startup.
     let settings = Settings {
         tls: tls.metrics.clone(),
         ..settings(config, true, true)
     };
-    let lobby = Lobby::for_probes(&sockets.metrics, &settings);
-    let lobby = lobby.map_err(|error| Fault::Refused(error.to_string()))?;
+    let listener = StartupListener::for_probes(&sockets.metrics, &settings);
+    let listener = listener.map_err(|error| Fault::Refused(error.to_string()))?;
     let initial = match initial(config, &tls, &sockets.peer).await {
         Ok(initial) => initial,
         Err(Refusal::Full(members)) if config.proxy.is_fallback => {
-            return Err(Unbegun::Full(members));
+            return Err(StartError::Full(members));
         }
         Err(refusal) => return Err(Fault::Refused(refusal.to_string()).into()),
     };
-    start_line::log(config, has_data);
+    startup_log::log(config, has_data);
     wait_for_directory(config).await;
     let node = start_member(config, &tls.dialer, initial, threads).await?;
-    lobby.close().await;
-    Ok(Begun {
+    listener.close().await;
+    Ok(Started {
         node,
         security: Security { tls, logins },
         sockets,
     })
 }
 
-/// Listening sockets, bound and silent.
+/// Sockets that are bound but not served yet.
 struct Sockets {
     peer: Vec<Bound>,
     client: Vec<Bound>,
@@ -204,7 +203,7 @@ struct Sockets {
 impl Sockets {
     fn bind(config: &Config) -> Result<Sockets, String> {
         let (_, files) = process::files();
-        if files <= FEWEST_FILES {
+        if files <= RESERVED_FILES {
             return Err(format!(
                 "file descriptor limit[{files}] of etcd process is too low"
             ));
@@ -225,15 +224,15 @@ impl Sockets {
     }
 }
 
-/// Waits while another process has the data directory, as etcd does, so that a successor may be started
-/// before its predecessor is gone, however long that takes.
+/// Waits without a timeout while another process has locked the data directory, as etcd does. A new process can thus be
+/// started before the old one has exited.
 async fn wait_for_directory(config: &Config) {
     let member = config.data_dir.join("member");
-    let mut told: Option<Instant> = None;
-    // Whatever else is wrong with it is told when it is opened.
+    let mut last_warning: Option<Instant> = None;
+    // Other errors are reported when the directory is opened.
     while let Err(Fault::InUse(_)) = disk::lock_dir(&member) {
-        if told.is_none_or(|told| told.elapsed() >= LOCK_TOLD_EVERY) {
-            told = Some(Instant::now());
+        if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= LOCK_WARN_INTERVAL) {
+            last_warning = Some(Instant::now());
             warn!(
                 path = %member.display(),
                 "the data directory is in use by another process; waiting until that process stops"
@@ -243,14 +242,14 @@ async fn wait_for_directory(config: &Config) {
     }
 }
 
-/// Tells where the data are. True if there are any.
+/// Logs the data directory if it is the default or empty. Returns true if it is initialized.
 fn announce_data_dir(config: &Config) -> bool {
     let dir = config.data_dir.display().to_string();
-    // A person is told where the data is in any case.
+    // At a terminal, the startup message already shows the data directory.
     if config.data_dir_defaulted && !telemetry::is_plain() {
         warn!("data-dir" = dir, "'data-dir' was empty; using default");
     }
-    // What else may be in the way is told when the directory is opened.
+    // Errors are reported when the directory is opened.
     let initialized = config.data_dir.join("member").is_dir();
     if !initialized {
         info!(
@@ -302,11 +301,11 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
         ..settings(config, true, false)
     };
     let receive: &Receive<'_> = &|newcomer, decision| {
-        let lobby = Lobby::for_peers(&newcomer, peer, &settings);
+        let listener = StartupListener::for_peers(&newcomer, peer, &settings);
         async move {
-            let lobby = lobby.map_err(|error| error.to_string())?;
+            let listener = listener.map_err(|error| error.to_string())?;
             let state = decision.await;
-            lobby.close().await;
+            listener.close().await;
             state
         }
         .boxed()
@@ -382,7 +381,7 @@ async fn start_member(
 }
 
 /// Waits for a signal, or until the cluster has removed this member.
-async fn asked_to_end(signals: &mut Signals, member: &Member) -> Ending {
+async fn wait_for_signal_or_removal(signals: &mut Signals, member: &Member) -> Ending {
     let node = &member.node;
     let removed = async {
         node.removed().await;
@@ -410,7 +409,7 @@ mod tests {
     use super::super::config::tests::config;
     use super::*;
 
-    /// They stand in the table of flags too, for whoever reads the help.
+    /// The flag table repeats these defaults for the help text, so the two copies must agree.
     #[test]
     fn a_member_without_flags_runs_with_the_defaults_of_raft() {
         let flags = raft_options(&config(""), raft::Initial::default()).expect("good flags");

@@ -1,4 +1,4 @@
-//! Every task of the server by name: started here, waited for here.
+//! Groups of named server tasks: spawns them, reports their failures, and waits for them at shutdown.
 
 use std::future::Future;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tracing::warn;
 use crate::error::Fault;
 use crate::util::task::boxed;
 
-/// Tasks that live and end together.
+/// Tasks that are shut down together.
 #[derive(Default)]
 pub struct Tasks {
     running: JoinSet<(&'static str, Result<(), Fault>)>,
@@ -26,7 +26,7 @@ impl Tasks {
         self.running.spawn(boxed(async move { (name, task.await) }));
     }
 
-    /// The same on another thread.
+    /// Like [`Tasks::spawn`], on the runtime of `thread`.
     pub fn spawn_on(
         &mut self,
         thread: &Handle,
@@ -37,7 +37,7 @@ impl Tasks {
         self.spawn(name, task);
     }
 
-    /// Returns once a task has failed, with its name and the reason. Never, if none does.
+    /// Waits until a task fails, and returns its name and the fault.
     pub async fn failed(&mut self) -> (&'static str, Fault) {
         loop {
             match self.running.join_next().await {
@@ -49,7 +49,7 @@ impl Tasks {
         }
     }
 
-    /// Waits for all tasks, at most `limit`; what has not ended by then is cut off.
+    /// Waits up to `limit` for all tasks, then cancels those that still run.
     pub async fn finish(mut self, limit: Duration) {
         let all = async {
             while let Some(ended) = self.running.join_next().await {

@@ -1,4 +1,4 @@
-//! The certificates of a member: made from its flags, watched until they end.
+//! A member's TLS setup: loads or generates its certificates, and warns before they expire.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,24 +22,24 @@ use crate::util::turns::blocking;
 
 const DAY: i64 = 24 * 3600;
 
-/// How often it is looked at how long certificates last.
-const LOOK_EVERY: Duration = Duration::from_secs(3600);
+/// The interval between checks for expiring certificates.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Days before its end at which a certificate is warned of.
+/// A warning is logged this many days before a certificate expires.
 const WARNINGS: [i64; 4] = [0, 1, 7, 30];
 
-/// What a member answers and begins handshakes with. Listeners without an acceptor take no TLS.
+/// The TLS configuration for incoming and outgoing connections. A listener without an acceptor does not accept TLS.
 #[derive(Clone, Default)]
 pub struct Tls {
     pub client: Option<Arc<Acceptor>>,
     pub metrics: Option<Arc<Acceptor>>,
     pub peer: Option<Arc<Acceptor>>,
-    /// Reaches the other members.
+    /// Connects to other members.
     pub dialer: Dialer,
 }
 
 impl Tls {
-    /// Reads all files once, so that a mistake ends the start and not the first connection.
+    /// Reads all files once, so that a bad file fails at startup instead of at the first connection.
     pub fn new(config: &Config) -> Result<Tls, String> {
         let peer = Side::of_peers(config)?;
         let client = Side::of_clients(config)?;
@@ -66,19 +66,20 @@ impl Tls {
         })
     }
 
-    /// When each certificate in use ends, by its file.
-    fn ends(&self) -> HashMap<String, SystemTime> {
+    /// Returns the expiry time of each certificate in use, by file path.
+    fn expiry_times(&self) -> HashMap<String, SystemTime> {
         let shown = [&self.client, &self.peer].into_iter().flatten();
         let shown = shown.map(|it| (it.options().cert.clone(), it.until()));
         let own = [self.dialer.certificate()].into_iter().flatten();
-        let ends = shown.chain(own.map(|(path, until)| (path, Some(until))));
-        ends.filter_map(|(path, until)| Some((path, until?)))
+        let expiry_times = shown.chain(own.map(|(path, until)| (path, Some(until))));
+        expiry_times
+            .filter_map(|(path, until)| Some((path, until?)))
             .collect()
     }
 
-    /// Sets the gauges that tell how long certificates last.
+    /// Updates the gauges for the days until each certificate expires.
     pub fn measure(&self) {
-        for (path, until) in self.ends() {
+        for (path, until) in self.expiry_times() {
             let days = seconds_until(until) as f64 / DAY as f64;
             metrics::CERTIFICATE_DAYS
                 .with_label_values(&[&path])
@@ -86,26 +87,26 @@ impl Tls {
         }
     }
 
-    /// Warns of certificates that end soon.
+    /// Warns about certificates that expire soon, until `stop`.
     pub async fn watch(self, stop: CancellationToken) {
-        let mut told = HashMap::new();
+        let mut warned = HashMap::new();
         while !stop.is_cancelled() {
             let tls = self.clone();
-            // Files may have changed since the last handshake, and take a while to read.
-            let ends = blocking(move || {
+            // Reload on a blocking thread: the files may have changed since the last handshake.
+            let expiry_times = blocking(move || {
                 let acceptors = [&tls.client, &tls.peer].into_iter().flatten();
                 acceptors.for_each(|acceptor| acceptor.refresh());
-                tls.ends()
+                tls.expiry_times()
             });
-            for (path, until) in ends.await {
+            for (path, until) in expiry_times.await {
                 let left = seconds_until(until);
                 let due = warning(left);
-                if told.insert(path.clone(), due) != Some(due) {
+                if warned.insert(path.clone(), due) != Some(due) {
                     warn_of(&path, left, due);
                 }
             }
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL) => {}
                 () = stop.cancelled() => {}
             }
         }
@@ -135,15 +136,15 @@ fn seconds_until(time: SystemTime) -> i64 {
     }
 }
 
-/// Which of the warnings holds for a certificate with `left` seconds to go.
+/// Returns the smallest of the `WARNINGS` that applies to a certificate that expires in `left` seconds.
 fn warning(left: i64) -> Option<i64> {
     WARNINGS.into_iter().find(|days| left <= days * DAY)
 }
 
-/// The flags for clients or for peers, with the certificate that was made if none was given.
+/// The TLS options for clients or for peers, including the generated certificate with auto TLS.
 struct Side {
     options: Options,
-    /// Whether an address asks for TLS.
+    /// True if a listen URL uses TLS.
     is_used: bool,
 }
 
@@ -200,12 +201,12 @@ impl Side {
         Ok(side)
     }
 
-    /// `makes` asks for a certificate on the fly.
+    /// With `auto_tls`, generates a self-signed certificate if none is given.
     fn new(
         name: &str,
         given: &Options,
         urls: &[Url],
-        makes: bool,
+        auto_tls: bool,
         config: &Config,
     ) -> Result<Side, String> {
         let (min, max) = &config.tls_versions;
@@ -213,13 +214,13 @@ impl Side {
         options.settings = Settings::new(min, max, &config.cipher_suites)?;
         let secure = urls.iter().filter(|url| url.is_secure());
         let hosts: Vec<String> = secure.map(|url| url.host().to_string()).collect();
-        if makes && !options.is_empty() {
+        if auto_tls && !options.is_empty() {
             warn!("ignoring {name} auto TLS since certs given");
-        } else if makes && !hosts.is_empty() {
+        } else if auto_tls && !hosts.is_empty() {
             let dir = config.data_dir.join("fixtures").join(name);
-            let made = make_certificate(&dir, &hosts, config.self_signed_years)?;
-            (options.cert, options.key) = made;
-            // Nobody vouches for what the others have made.
+            let generated = make_certificate(&dir, &hosts, config.self_signed_years)?;
+            (options.cert, options.key) = generated;
+            // The other members' certificates are self-signed too, so they cannot be verified.
             options.skip_verify = true;
         }
         if !options.is_empty() {
@@ -235,7 +236,7 @@ impl Side {
         })
     }
 
-    /// The address that cannot be served for want of a certificate.
+    /// Returns the first URL that uses TLS, if there is no certificate.
     fn lacks_certificate<'a>(&self, urls: &'a [Url]) -> Option<&'a Url> {
         let is_missing = self.options.is_empty();
         urls.iter().find(|url| is_missing && url.is_secure())
@@ -247,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warnings_come_at_a_month_a_week_and_a_day() {
+    fn expiry_warnings_are_due_a_month_a_week_and_a_day_before() {
         let cases = [
             (31.0, None),
             (30.0, Some(30)),

@@ -1,7 +1,7 @@
-//! Distributed tracing: a span for each call that is traced, handed to an OpenTelemetry collector.
+//! Distributed tracing: exports a span for each sampled call to an OpenTelemetry collector.
 //!
-//! A caller that traces decides for its calls; of the others a share is taken. Spans wait in a queue with a
-//! bound, and are dropped when it is full: a collector that is slow or gone costs nobody anything.
+//! A call with a `traceparent` header follows the sampling decision in it. Other calls are sampled at random. Spans wait
+//! in a bounded queue and are dropped when it is full, so a slow or unreachable collector never delays a call.
 
 use std::time::Duration;
 use std::time::SystemTime;
@@ -27,43 +27,42 @@ use crate::client::collector::SpanStatus;
 use crate::rpc::Method;
 use crate::util::release::VERSION;
 
-/// Spans that wait for the collector, and those that it gets at once.
-const MOST_WAITING: usize = 2048;
-const MOST_AT_ONCE: usize = 512;
-const _: () = assert!(MOST_AT_ONCE <= MOST_WAITING);
-/// The longest that a span waits for others.
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
-/// How long the collector may take.
-const COLLECTOR_PATIENCE: Duration = Duration::from_secs(10);
-/// How often it is said that it takes nothing.
-const REPEAT_EVERY: Duration = Duration::from_secs(60);
+/// Capacity of the span queue, and the number of spans in one export request.
+const MAX_QUEUED_SPANS: usize = 2048;
+const MAX_BATCH_SPANS: usize = 512;
+const _: () = assert!(MAX_BATCH_SPANS <= MAX_QUEUED_SPANS);
+/// How long a span waits for its batch to fill.
+const BATCH_DELAY: Duration = Duration::from_secs(5);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum interval between warnings about failed exports.
+const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What `--distributed-tracing-…` says.
+/// The values of the `--distributed-tracing-…` flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     pub address: String,
     pub service: String,
     /// May be empty.
     pub instance: String,
-    /// Calls in a million that are traced although their caller does not say.
+    /// Sampling rate per million, for calls without a `traceparent` header.
     pub rate: u32,
 }
 
-/// Takes spans of calls.
+/// Samples calls and queues their spans.
 #[derive(Clone, Debug)]
 pub struct Traces {
     spans: mpsc::Sender<Span>,
     rate: u32,
 }
 
-/// A span that has begun.
+/// A span that has started but not ended.
 #[derive(Debug)]
 pub struct Begun {
     span: Span,
     spans: mpsc::Sender<Span>,
 }
 
-/// Who traces, as the header `traceparent` says.
+/// The content of a `traceparent` header.
 #[derive(Debug, PartialEq, Eq)]
 struct Parent {
     trace: [u8; 16],
@@ -72,7 +71,7 @@ struct Parent {
 }
 
 impl Parent {
-    /// Reads `00-<trace>-<span>-<flags>`. What is malformed counts as none.
+    /// Parses `00-<trace>-<span>-<flags>`. A malformed header is treated as absent.
     fn read(headers: &HeaderMap) -> Option<Parent> {
         let text = headers.get("traceparent")?.to_str().ok()?;
         let mut parts = text.splitn(5, '-');
@@ -106,12 +105,12 @@ fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
 }
 
 impl Traces {
-    /// The queue, and the task that empties it until `stop`.
+    /// Also returns the task that exports the queued spans until `stop`.
     pub fn new(
         settings: Settings,
         stop: CancellationToken,
     ) -> (Traces, impl Future<Output = ()> + Send) {
-        let (spans, waiting) = mpsc::channel(MOST_WAITING);
+        let (spans, waiting) = mpsc::channel(MAX_QUEUED_SPANS);
         let traces = Traces {
             spans,
             rate: settings.rate,
@@ -119,7 +118,7 @@ impl Traces {
         (traces, export(settings, waiting, stop))
     }
 
-    /// Begins the span of a call, if it is one to be traced.
+    /// Starts the span of a call, or returns `None` if the call is not sampled.
     pub fn begin(&self, method: Method, headers: &HeaderMap) -> Option<Box<Begun>> {
         let parent = Parent::read(headers);
         let chosen = match &parent {
@@ -157,8 +156,8 @@ impl Begun {
         let code = code as i32;
         let attribute = Attribute::int("rpc.grpc.status_code", code.into());
         self.span.attributes.push(attribute);
-        // Of what may happen to a call, OpenTelemetry counts only what the server is to blame for.
-        let to_blame = [
+        // OpenTelemetry marks a server span as failed only for codes that indicate a server error.
+        let server_errors = [
             Code::Unknown,
             Code::DeadlineExceeded,
             Code::Unimplemented,
@@ -166,11 +165,11 @@ impl Begun {
             Code::Unavailable,
             Code::DataLoss,
         ];
-        self.span.status = to_blame.contains(&code.into()).then(|| SpanStatus {
+        self.span.status = server_errors.contains(&code.into()).then(|| SpanStatus {
             message: Code::from(code).description().to_string(),
             code: SpanStatus::ERROR,
         });
-        // Dropped if there is no room.
+        // The span is dropped if the queue is full.
         let _ = self.spans.try_send(self.span);
     }
 }
@@ -182,7 +181,7 @@ fn now() -> u64 {
 
 async fn export(settings: Settings, mut waiting: mpsc::Receiver<Span>, stop: CancellationToken) {
     let config = Config {
-        request_timeout: Some(COLLECTOR_PATIENCE),
+        request_timeout: Some(EXPORT_TIMEOUT),
         ..Config::new([settings.address.clone()])
     };
     let client = match Client::connect(config).await {
@@ -191,14 +190,14 @@ async fn export(settings: Settings, mut waiting: mpsc::Receiver<Span>, stop: Can
             return warn!(error = %error, "cannot connect to the trace collector; no traces are exported until the next start");
         }
     };
-    let mut told: Option<Instant> = None;
+    let mut last_warning: Option<Instant> = None;
     while let Some(spans) = batch(&mut waiting, &stop).await {
         let count = spans.len();
         let Err(error) = client.export(&settings.envelope(spans)).await else {
             continue;
         };
-        if told.is_none_or(|told| told.elapsed() > REPEAT_EVERY) {
-            told = Some(Instant::now());
+        if last_warning.is_none_or(|last_warning| last_warning.elapsed() > WARN_INTERVAL) {
+            last_warning = Some(Instant::now());
             warn!(
                 address = settings.address,
                 spans = count,
@@ -209,7 +208,7 @@ async fn export(settings: Settings, mut waiting: mpsc::Receiver<Span>, stop: Can
     }
 }
 
-/// Waits for a span, and a while for more. `None` when the server stops and nothing is left.
+/// Waits for a span, then up to `BATCH_DELAY` for more. Returns `None` if the server stops and the queue is empty.
 async fn batch(waiting: &mut mpsc::Receiver<Span>, stop: &CancellationToken) -> Option<Vec<Span>> {
     let first = tokio::select! {
         biased;
@@ -218,7 +217,7 @@ async fn batch(waiting: &mut mpsc::Receiver<Span>, stop: &CancellationToken) -> 
     };
     let mut spans = vec![first];
     let full = async {
-        while spans.len() < MOST_AT_ONCE {
+        while spans.len() < MAX_BATCH_SPANS {
             match waiting.recv().await {
                 Some(span) => spans.push(span),
                 None => return,
@@ -227,7 +226,7 @@ async fn batch(waiting: &mut mpsc::Receiver<Span>, stop: &CancellationToken) -> 
     };
     tokio::select! {
         () = full => {}
-        () = tokio::time::sleep(LONGEST_WAIT) => {}
+        () = tokio::time::sleep(BATCH_DELAY) => {}
         () = stop.cancelled() => {}
     }
     Some(spans)
@@ -273,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_parent_counts_as_none() {
+    fn a_malformed_traceparent_is_ignored() {
         let cases = [
             (TRACED.to_string(), Some(true)),
             (TRACED.replace("-01", "-00"), Some(false)),
@@ -292,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_caller_decides_and_chance_only_if_there_is_none() {
+    fn the_sampling_rate_applies_only_without_a_traceparent() {
         let begins = |rate, parent: Option<&str>| {
             let (spans, mut waiting) = mpsc::channel(1);
             let headers = parent.map(headers).unwrap_or_default();

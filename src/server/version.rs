@@ -1,5 +1,4 @@
-//! The version that the cluster speaks: the leader raises it to what the oldest member knows, and lowers it for a
-//! downgrade.
+//! Maintains the cluster version. The leader raises it to the version of the oldest member, and lowers it for a downgrade.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +17,12 @@ use crate::util::metrics;
 use crate::util::release::CLUSTER_VERSION;
 use crate::util::release::VERSION;
 
-/// How often the members are looked at, and how often while the cluster has no version yet.
-const LOOK_EVERY: Duration = Duration::from_secs(4);
-const LOOK_EVERY_AT_FIRST: Duration = Duration::from_millis(50);
+/// The interval between checks of the members' versions. It is shorter while the cluster has no version yet.
+const CHECK_INTERVAL: Duration = Duration::from_secs(4);
+const INITIAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a new cluster waits for members that have not been heard, before it begins with the oldest version.
-const UNHEARD_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a new cluster waits for the versions of all members. It then starts with the version `OLDEST`.
+const UNKNOWN_VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Major and minor.
 pub type Version = (u64, u64);
@@ -35,12 +34,13 @@ pub fn read(version: &str) -> Option<Version> {
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
-/// The version to change to, if any. `members` are what they run, as far as it is known.
+/// Returns the new cluster version, if it must change. `members` has the version of each member, if known. `target` is
+/// the target of a downgrade. With `may_wait`, a new cluster stays without a version until all versions are known.
 fn decide(
     current: Option<Version>,
     members: &[Option<Version>],
     target: Option<Version>,
-    patient: bool,
+    may_wait: bool,
 ) -> Option<Version> {
     if target.is_some() {
         return target.filter(|target| current != Some(*target));
@@ -48,31 +48,31 @@ fn decide(
     let all: Option<Vec<Version>> = members.iter().copied().collect();
     let common = all.and_then(|all| all.into_iter().min());
     match current {
-        None if common.is_none() && patient => None,
+        None if common.is_none() && may_wait => None,
         None => Some(common.unwrap_or(OLDEST)),
         Some(current) => common.filter(|common| *common > current),
     }
 }
 
-/// As the leader, keeps the cluster's version right until `stop`.
+/// On the leader, keeps the cluster version up to date, until `stop`.
 pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     let begin = member.node.clock().uptime();
     let mut leadership = member.node.leadership();
     loop {
         let known = member.cluster_version().is_some();
-        let patient = member.node.clock().uptime().saturating_sub(begin) < UNHEARD_PATIENCE;
+        let may_wait = member.node.clock().uptime().saturating_sub(begin) < UNKNOWN_VERSION_TIMEOUT;
         if member.node.is_leader()
-            && let Err(error) = settle(&member, patient).await
+            && let Err(error) = update_version(&member, may_wait).await
         {
             warn!(error = %error, "failed to set the cluster version");
         }
         let interval = match known {
             true if is_downgrading(&member) => {
                 let wanted = member.config.downgrade_check;
-                wanted.clamp(LOOK_EVERY_AT_FIRST, LOOK_EVERY)
+                wanted.clamp(INITIAL_CHECK_INTERVAL, CHECK_INTERVAL)
             }
-            true => LOOK_EVERY,
-            false => LOOK_EVERY_AT_FIRST,
+            true => CHECK_INTERVAL,
+            false => INITIAL_CHECK_INTERVAL,
         };
         tokio::select! {
             () = stop.cancelled() => return,
@@ -82,13 +82,13 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// True while the end of a downgrade is looked for.
+/// Returns true if a downgrade is in progress and the check for its completion is enabled.
 fn is_downgrading(member: &Member) -> bool {
-    let looks = !member.config.downgrade_check.is_zero();
-    looks && member.node.machine().cluster.downgrade().enabled
+    let is_checked = !member.config.downgrade_check.is_zero();
+    is_checked && member.node.machine().cluster.downgrade().enabled
 }
 
-async fn settle(member: &Member, patient: bool) -> Result<(), Error> {
+async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
     let own = member.identity().member_id;
     let (current, target, ids) = {
         let machine = member.node.machine();
@@ -111,7 +111,7 @@ async fn settle(member: &Member, patient: bool) -> Result<(), Error> {
         info!("the cluster has been downgraded");
         return Ok(());
     }
-    let Some((major, minor)) = decide(current, &versions, target, patient) else {
+    let Some((major, minor)) = decide(current, &versions, target, may_wait) else {
         return Ok(());
     };
     let version = format!("{major}.{minor}");
@@ -145,7 +145,7 @@ async fn settle(member: &Member, patient: bool) -> Result<(), Error> {
     Ok(())
 }
 
-/// Follows the version on every member, and says when it has changed.
+/// On every member, logs changes of the cluster version and updates its gauge.
 pub async fn follow(member: Arc<Member>, stop: CancellationToken) {
     let mut applied = member.node.applied();
     let mut last = String::new();
@@ -162,11 +162,11 @@ pub async fn follow(member: Arc<Member>, stop: CancellationToken) {
                 return;
             },
         }
-        // Versions change a few times in the life of a cluster, and entries come by the thousand.
+        // The version rarely changes, so do not check it after every applied entry.
         if !last.is_empty() {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(LOOK_EVERY / 4) => {}
+                () = tokio::time::sleep(CHECK_INTERVAL / 4) => {}
             }
         }
     }
@@ -203,7 +203,7 @@ fn announce(member: &Member, last: &str, version: &str) {
     }
 }
 
-/// Returns once the cluster has a version.
+/// Waits until the cluster has a version.
 pub async fn known(member: &Member) -> Result<(), Error> {
     let mut applied = member.node.applied();
     while member.cluster_version().is_none() {
@@ -217,10 +217,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_member_decides() {
+    fn the_oldest_member_determines_the_cluster_version() {
         let (new, old) = (Some((3, 7)), Some((3, 6)));
         let cases = [
-            // current, members, target, patient, decided
+            // current, members, target, may_wait, decided
             (None, vec![new], None, true, new),
             (None, vec![new, old], None, true, old),
             (None, vec![new, None], None, true, None),
@@ -232,11 +232,11 @@ mod tests {
             (old, vec![new, new], old, false, None),
             (old, vec![new, new], None, false, new),
         ];
-        for (current, members, target, patient, decided) in cases {
-            let found = decide(current, &members, target, patient);
+        for (current, members, target, may_wait, decided) in cases {
+            let found = decide(current, &members, target, may_wait);
             assert_eq!(
                 found, decided,
-                "{current:?} {members:?} {target:?} {patient}"
+                "{current:?} {members:?} {target:?} {may_wait}"
             );
         }
     }

@@ -99,7 +99,7 @@ impl Serve {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::inside;
+    use crate::server::embedded;
 
     #[test]
     fn the_service_is_a_member_with_flags_of_its_own() {
@@ -108,7 +108,7 @@ mod tests {
         let Command::Serve(serve) = discovery.command;
         let flags = serve.server_flags().map(|flag| flag.into_string());
         let flags: Result<Vec<String>, _> = flags.collect();
-        let config = inside::configure(&flags.expect("letters")).expect("good flags");
+        let config = embedded::configure(&flags.expect("letters")).expect("good flags");
         assert!(config.serves_discovery && config.max_txn_ops == 7);
         assert_eq!(config.data_dir, PathBuf::from("d"));
         let listens = config.listen_client_http[0].to_string();

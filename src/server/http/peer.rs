@@ -89,7 +89,7 @@ async fn route(member: &Member, request: Request<Incoming>, path: &str) -> Respo
         "/downgrade/enabled" => downgrade(member).await,
         "/raft/probing" => probe(),
         "/leases" => lease(member, request).await,
-        dial::PATH => visit(&member.node, &member.visits, request),
+        dial::PATH => visit(&member.node, &member.peer_connections, request),
         _ => {
             promote(
                 member,
@@ -186,7 +186,11 @@ pub fn read_id(request: &Request<Incoming>, name: HeaderName) -> Option<u64> {
 
 /// Lets a member in that means this one, or whoever is here. One that was removed is let in whomever it means, to hear
 /// that: those that it knows may all have been replaced by others at their addresses.
-fn visit(node: &Node, visits: &TaskTracker, request: Request<Incoming>) -> Response<Body> {
+fn visit(
+    node: &Node,
+    peer_connections: &TaskTracker,
+    request: Request<Incoming>,
+) -> Response<Body> {
     let own = node.identity();
     if read_id(&request, CLUSTER_ID) != Some(own.cluster_id)
         && let Some(from) = read_id(&request, FROM)
@@ -200,7 +204,7 @@ fn visit(node: &Node, visits: &TaskTracker, request: Request<Incoming>) -> Respo
         true => here.serve(from, wire).await,
         false => here.answer_all(from, wire).await,
     };
-    wire(own, request, visits, is_removed, serve)
+    wire(own, request, peer_connections, is_removed, serve)
 }
 
 /// Takes a member's connection out of HTTP, and has `serve` answer what comes over it. Whoever means another member is
@@ -208,7 +212,7 @@ fn visit(node: &Node, visits: &TaskTracker, request: Request<Incoming>) -> Respo
 pub fn wire<S>(
     own: Identity,
     mut request: Request<Incoming>,
-    visits: &TaskTracker,
+    peer_connections: &TaskTracker,
     is_removed: impl FnOnce(u64) -> bool,
     serve: impl FnOnce(u64, Box<dyn Wire>) -> S + Send + 'static,
 ) -> Response<Body>
@@ -239,7 +243,7 @@ where
         );
     }
     let upgrade = hyper::upgrade::on(&mut request);
-    visits.spawn(async move {
+    peer_connections.spawn(async move {
         let served = match upgrade.await {
             Ok(upgraded) => serve(from, Box::new(TokioIo::new(upgraded))).await,
             Err(error) => Err(io::Error::other(error)),
@@ -373,8 +377,14 @@ mod tests {
             member_id: 2,
         };
         let url = listen(move |request| {
-            let visits = TaskTracker::new();
-            wire(own, request, &visits, |_| false, |_, _| ready(Ok(())))
+            let peer_connections = TaskTracker::new();
+            wire(
+                own,
+                request,
+                &peer_connections,
+                |_| false,
+                |_, _| ready(Ok(())),
+            )
         })
         .await;
 

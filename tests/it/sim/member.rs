@@ -30,8 +30,8 @@ use kv::raft::Wire;
 use kv::raft::repair;
 use kv::raft::repair::Receive;
 use kv::raft::repair::Repair;
-use kv::server::inside;
-use kv::server::inside::Inside;
+use kv::server::embedded;
+use kv::server::embedded::Embedded;
 use kv::storage::buffer;
 use kv::storage::disk::Disk;
 use kv::storage::disk::sim::SimDisk;
@@ -276,7 +276,7 @@ impl Member {
             let started = repair::start(options, environment).await;
             let reason = match started {
                 Ok(node) => {
-                    let (inside, arrivals) = (Inside::start(config, node), arrivals.into_inner());
+                    let (inside, arrivals) = (Embedded::start(config, node), arrivals.into_inner());
                     server.run(inside, arrivals, &repair).await
                 }
                 Err(fault) => {
@@ -317,7 +317,7 @@ fn settings(host: Host, initial: &Initial) -> (kv::server::config::Config, raft:
         "error",
     ];
     let words: Vec<String> = words.iter().map(|word| word.to_string()).collect();
-    let config = inside::configure(&words).expect("a sound command line");
+    let config = embedded::configure(&words).expect("a sound command line");
     let options = raft::Options {
         data_dir: data_dir(host),
         initial: initial.clone(),
@@ -444,7 +444,7 @@ impl Server {
     /// Runs the server until it exits, and returns the reason.
     async fn run(
         &self,
-        mut inside: Inside,
+        mut inside: Embedded,
         arrivals: mpsc::UnboundedReceiver<Arrival>,
         repair: &Repair,
     ) -> String {

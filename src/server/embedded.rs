@@ -1,4 +1,4 @@
-//! A member without sockets: whoever runs it brings the disk, the clocks and the connections, as simulations do.
+//! A member without sockets, for simulations. The caller supplies the disk, the clocks and the connections.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use tokio::io::AsyncWrite;
 
 use super::config::Config;
 use super::flags;
-use super::front::Front;
 use super::grpc::Grpc;
 use super::logins::Logins;
+use super::router::Router;
 use super::running::Running;
 use super::running::Security;
 use super::tls::Tls;
@@ -18,13 +18,13 @@ use crate::error::Fault;
 use crate::net;
 use crate::raft::Node;
 
-/// A running member. Dropping it is no way to stop it.
-pub struct Inside {
+/// A running member. Call [`Embedded::stop`] to stop it: dropping it is not enough.
+pub struct Embedded {
     running: Running,
-    front: Arc<Front>,
+    router: Arc<Router>,
 }
 
-/// What a command line says, the program's name left out.
+/// Parses a command line that does not include the program name.
 pub fn configure(words: &[String]) -> Result<Config, String> {
     match flags::parse(words) {
         Ok(flags::Request::Run(typed)) => Ok(Config::check(&typed)?.config),
@@ -32,26 +32,26 @@ pub fn configure(words: &[String]) -> Result<Config, String> {
     }
 }
 
-impl Inside {
-    /// Starts everything that a member does beside serving clients.
-    pub fn start(config: Config, node: Node) -> Inside {
+impl Embedded {
+    /// Starts the member's background tasks.
+    pub fn start(config: Config, node: Node) -> Embedded {
         let security = Security {
             tls: Tls::default(),
             logins: Logins::open(&config).expect("what a simulation configures is sound"),
         };
         let running = Running::new(config, node, security, Vec::new(), Vec::new());
-        let front = Arc::new(Front {
+        let router = Arc::new(Router {
             grpc: Some(Arc::new(Grpc::new(running.member.clone()))),
             http: None,
         });
-        Inside { running, front }
+        Embedded { running, router }
     }
 
     pub fn node(&self) -> &Node {
         &self.running.member.node
     }
 
-    /// Waits until the cluster counts on this member. Fails if a task of it does before.
+    /// Waits until the member is ready for clients. Fails if one of its tasks fails first.
     pub async fn prepare(&mut self) -> Result<(), Fault> {
         self.running.prepare().await
     }
@@ -61,17 +61,17 @@ impl Inside {
         self.running.failed().await
     }
 
-    /// Serves a client on a connection until it ends.
+    /// Serves one client connection until it closes.
     pub fn serve<IO>(&self, io: IO) -> impl Future<Output = ()> + Send + use<IO>
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let settings = self.running.settings(false, true);
         let stop = self.running.member.stop.clone();
-        net::serve_stream(io, self.front.clone(), settings, stop)
+        net::serve_stream(io, self.router.clone(), settings, stop)
     }
 
-    /// Stops the member in order.
+    /// Shuts the member down gracefully.
     pub async fn stop(self) {
         self.running.stop().await;
     }

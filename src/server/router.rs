@@ -1,5 +1,4 @@
-//! The door for clients: hands each request on a client address to gRPC or to plain HTTP, and says at the start where
-//! that is.
+//! Routes each request on a client address to gRPC or to plain HTTP. Also prints the startup message for a terminal.
 
 use std::sync::Arc;
 
@@ -19,13 +18,13 @@ use crate::net::Settings;
 use crate::net::Url;
 use crate::util::telemetry;
 
-/// What answers on a client address.
-pub struct Front {
+/// The services of one client address.
+pub struct Router {
     pub grpc: Option<Arc<Grpc>>,
     pub http: Option<Arc<Http>>,
 }
 
-impl net::Service for Front {
+impl net::Service for Router {
     type Body = Body;
 
     fn is_probe(&self, request: &Request<Incoming>) -> bool {
@@ -35,12 +34,12 @@ impl net::Service for Front {
     async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
         headers::show(&request);
         remote.calls.inc();
-        // Behind TLS, HTTP/2 is for browsers too.
+        // Over TLS, browsers also use HTTP/2, so the content type decides.
         let grpc = request.version() == ::http::Version::HTTP_2
             && (!remote.is_secure || is_grpc(&request));
         match (&self.grpc, &self.http) {
             (Some(service), _) if grpc => service.call(request, remote).await,
-            // Boxed, so that a gRPC call does not carry the room for it.
+            // Boxed, so that this large future does not enlarge the future of every gRPC call.
             (_, Some(service)) => Box::pin(service.answer(request, remote)).await,
             _ => {
                 let mut response = Response::new(Body::empty());
@@ -56,7 +55,7 @@ fn is_grpc(request: &Request<Incoming>) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// How connections are kept.
+/// Returns the connection settings for a listener, without TLS.
 pub fn settings(config: &Config, http1: bool, http2: bool) -> Settings {
     Settings {
         max_concurrent_streams: config.max_concurrent_streams,
@@ -68,7 +67,7 @@ pub fn settings(config: &Config, http1: bool, http2: bool) -> Settings {
     }
 }
 
-/// Tells whoever started it at a terminal where it is, and how to go on.
+/// At a terminal, prints the listen addresses and a first command to try.
 pub fn greet(config: &Config) {
     let listens = match &config.listen_client_http[..] {
         [] => &config.listen_client,

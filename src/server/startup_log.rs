@@ -1,4 +1,4 @@
-//! The line that tells how the server starts; tools read its fields.
+//! Logs etcd's "starting an etcd server" line with the configuration. Tools parse its fields.
 
 use std::time::Duration;
 

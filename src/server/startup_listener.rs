@@ -1,4 +1,4 @@
-//! What answers on the peer and metrics addresses before the member has begun.
+//! Serves the peer and metrics addresses during startup, until the Raft node runs.
 
 use std::io;
 use std::sync::Arc;
@@ -22,36 +22,36 @@ use crate::net::Remote;
 use crate::net::Settings;
 use crate::raft::Newcomer;
 
-/// Serves addresses for a while. They stay bound when it is gone.
-pub struct Lobby {
+/// A temporary listener. Its sockets stay bound after it is closed.
+pub struct StartupListener {
     listeners: JoinSet<io::Result<()>>,
     stop: CancellationToken,
 }
 
-impl Lobby {
-    /// Lets the others talk to a newcomer.
+impl StartupListener {
+    /// Serves the connections of other members to a `newcomer`.
     pub fn for_peers(
         newcomer: &Arc<Newcomer>,
         sockets: &[Bound],
         settings: &Settings,
-    ) -> io::Result<Lobby> {
+    ) -> io::Result<StartupListener> {
         let service = Peers {
             newcomer: newcomer.clone(),
-            visits: TaskTracker::new(),
+            peer_connections: TaskTracker::new(),
         };
-        Lobby::open(service, sockets, settings)
+        StartupListener::open(service, sockets, settings)
     }
 
-    /// Answers probes: who hears nothing takes this process for one that hangs, and ends it.
-    pub fn for_probes(sockets: &[Bound], settings: &Settings) -> io::Result<Lobby> {
-        Lobby::open(Probes, sockets, settings)
+    /// Serves health probes. Without a response, a supervisor would consider the process hung and kill it.
+    pub fn for_probes(sockets: &[Bound], settings: &Settings) -> io::Result<StartupListener> {
+        StartupListener::open(Probes, sockets, settings)
     }
 
     fn open<S: net::Service>(
         service: S,
         sockets: &[Bound],
         settings: &Settings,
-    ) -> io::Result<Lobby> {
+    ) -> io::Result<StartupListener> {
         let stop = CancellationToken::new();
         let service = Arc::new(service);
         let mut listeners = JoinSet::new();
@@ -60,17 +60,17 @@ impl Lobby {
             let serve = net::serve(bound, service.clone(), settings.clone(), stop.clone());
             listeners.spawn(serve);
         }
-        Ok(Lobby { listeners, stop })
+        Ok(StartupListener { listeners, stop })
     }
 
-    /// Returns once nobody is let in any more. Who comes now waits for the member.
+    /// Stops accepting connections. New connections wait in the socket's backlog until the member accepts them.
     pub async fn close(mut self) {
         self.stop.cancel();
         self.listeners.shutdown().await;
     }
 }
 
-impl Drop for Lobby {
+impl Drop for StartupListener {
     fn drop(&mut self) {
         self.stop.cancel();
     }
@@ -78,7 +78,7 @@ impl Drop for Lobby {
 
 struct Peers {
     newcomer: Arc<Newcomer>,
-    visits: TaskTracker,
+    peer_connections: TaskTracker,
 }
 
 impl net::Service for Peers {
@@ -93,10 +93,10 @@ impl net::Service for Peers {
         let own = newcomer.identity();
         let has_id = peer::read_id(&request, dial::CLUSTER_ID) == Some(own.cluster_id);
         let serve = async move |from, wire| newcomer.serve(from, wire).await;
-        let mut response = peer::wire(own, request, &self.visits, |_| false, serve);
+        let mut response = peer::wire(own, request, &self.peer_connections, |_| false, serve);
         if response.status() == StatusCode::PRECONDITION_FAILED {
             self.newcomer.meet_running_cluster(has_id);
-            // What has not begun is no other cluster.
+            // This member has not joined a cluster yet, so the peer must not see a cluster ID mismatch.
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         }
         response
