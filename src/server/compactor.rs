@@ -491,8 +491,8 @@ mod tests {
             };
             let revision = compact().await;
             compact().await;
-            let told = node.machine().store.hash_kv(&**node.tables(), revision);
-            assert!(told.is_ok(), "{told:?}");
+            let result = node.machine().store.hash_kv(&**node.tables(), revision);
+            assert!(result.is_ok(), "{result:?}");
         })
         .await;
     }

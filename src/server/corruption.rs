@@ -199,8 +199,8 @@ async fn compare_now(member: &Member) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the first member whose history must be corrupt. `before` and `after` are the leader's hashes before and after
-/// it queried the peers. `current` is the leader's revision at the end.
+/// Returns the first member whose history must be corrupt. `before` and `after` are the leader's hashes before and
+/// after it queried the peers. `current` is the leader's revision at the end.
 fn offender(
     leader: u64,
     (before, after, current): (HashKv, HashKv, i64),
@@ -308,7 +308,7 @@ mod tests {
             ),
             ("ahead", steady, vec![reported(7, 3, 13)], Some(2)),
             (
-                "a compaction nobody asked for",
+                "a compaction ahead of the leader",
                 steady,
                 vec![reported(9, 4, 12)],
                 Some(2),

@@ -40,7 +40,7 @@ pub const TO: HeaderName = HeaderName::from_static("x-raft-to");
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
 /// A recipient ID that matches any member.
-pub const ANYBODY: u64 = 0;
+pub const ANY_MEMBER: u64 = 0;
 
 /// The error text for a peer from another cluster.
 pub const OTHER_CLUSTER: &str = "cluster ID mismatch";
@@ -83,7 +83,7 @@ impl Connect for PeerDialer {
         lane: Lane,
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
         let urls = self.known.lock().get(&to).cloned().unwrap_or_default();
-        let to = if lane == Lane::Hello { ANYBODY } else { to };
+        let to = if lane == Lane::Hello { ANY_MEMBER } else { to };
         let dialer = self.dialer.clone();
         Box::pin(async move {
             if urls.is_empty() {

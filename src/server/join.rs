@@ -186,8 +186,8 @@ async fn check_versions(dialer: &Dialer, others: &[&Url]) -> Result<(), String> 
     Ok(())
 }
 
-/// Matches each member of the cluster with an entry of `--initial-cluster` by its peer URLs. Returns the ID of the member
-/// called `name`.
+/// Matches each member of the cluster with an entry of `--initial-cluster` by its peer URLs. Returns the ID of the
+/// member called `name`.
 fn find(name: &str, members: &Members, rows: &[Row], resolve: Resolve) -> Result<u64, String> {
     if members.len() != rows.len() {
         return Err("error validating peerURLs: member count is unequal".into());

@@ -50,8 +50,8 @@ impl Directories {
         }
     }
 
-    /// Restarts the process when a disk with other data is mounted over one of the directories. Otherwise new files would
-    /// be mixed with that data. Returns only if the restart fails.
+    /// Restarts the process when a disk with other data is mounted over one of the directories. Otherwise new files
+    /// would be mixed with that data. Returns only if the restart fails.
     pub async fn restart_if_covered(&self) -> Fault {
         // The kernel reports a priority event on this file for each change.
         let mounts = File::open("/proc/self/mountinfo");
@@ -72,7 +72,7 @@ impl Directories {
                 warn!(
                     "a disk with data was mounted over the data directory; starting again with that data"
                 );
-                repair::start_again();
+                repair::restart();
                 return Fault::Refused("a disk was mounted over the data directory".into());
             }
         }

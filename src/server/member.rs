@@ -117,7 +117,8 @@ impl Member {
             .await
     }
 
-    /// Computes the hash at the newest revision, for comparison between members. It may differ from HashKV at revision 0.
+    /// Computes the hash at the newest revision, for comparison between members. It may differ from HashKV at revision
+    /// 0.
     pub async fn hash_newest(&self) -> Result<(HashKv, i64), Error> {
         self.hash_from(HashScan::newest).await
     }

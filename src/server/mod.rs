@@ -81,9 +81,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     engine::sled::hide_sync();
     telemetry::init();
     let voice = Voice::of(&args);
-    let for_people = voice == Voice::Own && std::io::stderr().is_terminal();
-    if for_people {
-        log_for_people();
+    let is_interactive = voice == Voice::Own && std::io::stderr().is_terminal();
+    if is_interactive {
+        log_for_terminal();
     }
     process::use_small_pages();
     net::raise_file_limit();
@@ -115,7 +115,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             return refuse(&message);
         }
     };
-    match configure(typed, for_people) {
+    match configure(typed, is_interactive) {
         Ok(config) => run(config),
         Err(Unfit::Flags(reason)) => refuse(&reason),
         Err(Unfit::Level(reason)) => {
@@ -142,7 +142,7 @@ fn usage(voice: Voice) -> String {
 }
 
 /// Logs only warnings and errors, as plain text. This is the default at a terminal.
-fn log_for_people() {
+fn log_for_terminal() {
     // Cannot fail: standard error is already open.
     let _ = telemetry::configure(telemetry::Options {
         level: telemetry::Level::Warn,
@@ -159,7 +159,7 @@ fn report_panics() {
     std::panic::set_hook(Box::new(move |panic| match engine::describe_panic(panic) {
         Some(fault) => {
             error!("{fault}");
-            repair::start_over(&fault);
+            repair::restart_after(&fault);
         }
         None => otherwise(panic),
     }));

@@ -1,4 +1,5 @@
-//! A member's housekeeping: publishing its attributes, monitoring file descriptors and memory, defragmenting at startup.
+//! A member's housekeeping: publishing its attributes, monitoring file descriptors and memory, defragmenting at
+//! startup.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -101,13 +101,13 @@ pub async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
             "the cluster has replaced this member, probably because it was started without its disk; it moves its old \
              files aside and joins again"
         );
-        start_again();
+        restart();
     }
 }
 
 /// Restarts the process after a full disk, or after damaged or outdated data, which it first records in the data
 /// directory. Returns if a restart cannot help.
-pub fn start_over(fault: &Fault) {
+pub fn restart_after(fault: &Fault) {
     if fault.is_full() && MEMBER.get().is_some() {
         // No data is lost, but the log and the storage engine cannot continue after a write that failed.
         warn!(error = %fault, "restarting this member because its disk is full; it then waits for free space");
@@ -120,7 +120,7 @@ pub fn start_over(fault: &Fault) {
     };
     if member.directories.are_covered() {
         // Write no note: it would mark the data on the newly mounted disk as damaged.
-        return start_again();
+        return restart();
     }
     if DAMAGE_REPORTED.swap(true, Ordering::SeqCst) {
         // Another thread is already reporting the same damage. It must be recorded only once.
@@ -132,13 +132,14 @@ pub fn start_over(fault: &Fault) {
         return warn!(error = %error, "cannot record the data corruption; this member will not be repaired automatically");
     }
     warn!(error = %fault, "restarting this member to have its data checked or replaced");
-    start_again();
+    restart();
 }
 
 /// Waits while a disk of this member is full: startup needs space to apply log entries again.
 pub async fn wait_for_space(config: &Config) {
     if std::env::var_os(WAIT_FOR_SPACE).is_some() {
-        // The disk may have free space but no free inodes, or a quota. Startup then fails again, so limit the restart rate.
+        // The disk may have free space but no free inodes, or a quota. Startup then fails again, so limit the restart
+        // rate.
         tokio::time::sleep(SPACE_POLL).await;
     }
     let (member, wal, _) = raft::places(&config.data_dir, config.wal_dir.as_deref());
@@ -166,7 +167,7 @@ pub async fn wait_for_space(config: &Config) {
 }
 
 /// Replaces this process by a new one with the same command line. Returns only if that fails.
-pub fn start_again() {
+pub fn restart() {
     replace_process(false);
 }
 

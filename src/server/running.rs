@@ -205,8 +205,8 @@ impl Running {
         self.failed().await
     }
 
-    /// Waits until this member is published and can vote. A rolling replacement stops the next member as soon as this one
-    /// serves clients, and must not lose the quorum. Fails if a task fails meanwhile.
+    /// Waits until this member is published and can vote. A rolling replacement stops the next member as soon as this
+    /// one serves clients, and must not lose the quorum. Fails if a task fails meanwhile.
     pub async fn prepare(&mut self) -> Result<(), Fault> {
         let member = self.member.clone();
         let ready = async {
@@ -293,7 +293,8 @@ impl Running {
         greet(&self.member.config);
     }
 
-    /// Transfers leadership, then stops the client listeners, the background tasks, the Raft node and the peer listeners.
+    /// Transfers leadership, then stops the client listeners, the background tasks, the Raft node and the peer
+    /// listeners.
     pub async fn stop(self) {
         let (config, node) = (&self.member.config, &self.member.node);
         let about = || {

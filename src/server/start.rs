@@ -371,13 +371,13 @@ async fn start_member(
     environment.threads = Some(threads);
     environment.fatal = Fatal::new(|fault| {
         error!(error = %fault, "stopping: this member cannot continue");
-        repair::start_over(fault);
+        repair::restart_after(fault);
         std::process::exit(1);
     });
     let options = raft_options(config, initial).map_err(Fault::Refused)?;
     repair::wait_for_space(config).await;
     let started = repair::start(options, environment).await;
-    started.inspect_err(repair::start_over)
+    started.inspect_err(repair::restart_after)
 }
 
 /// Waits for a signal, or until the cluster has removed this member.

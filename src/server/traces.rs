@@ -1,7 +1,7 @@
 //! Distributed tracing: exports a span for each sampled call to an OpenTelemetry collector.
 //!
-//! A call with a `traceparent` header follows the sampling decision in it. Other calls are sampled at random. Spans wait
-//! in a bounded queue and are dropped when it is full, so a slow or unreachable collector never delays a call.
+//! A call with a `traceparent` header follows the sampling decision in it. Other calls are sampled at random. Spans
+//! wait in a bounded queue and are dropped when it is full, so a slow or unreachable collector never delays a call.
 
 use std::time::Duration;
 use std::time::SystemTime;

@@ -1,4 +1,5 @@
-//! Maintains the cluster version. The leader raises it to the version of the oldest member, and lowers it for a downgrade.
+//! Maintains the cluster version. The leader raises it to the version of the oldest member, and lowers it for a
+//! downgrade.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -106,8 +106,8 @@ impl Counters {
 static COUNTERS: LazyLock<Vec<OnceLock<Counters>>> =
     LazyLock::new(|| Method::ALL.iter().map(|_| OnceLock::new()).collect());
 
-/// Creates the counters of every method, so that they show before the first call. Those of locks and elections show from
-/// their first call on, as in etcd.
+/// Creates the counters of every method, so that they are exported before the first call. As in etcd, the counters of
+/// locks and elections are created only at their first call.
 pub fn register() {
     let core =
         |method: &&Method| !matches!(method.service(), "v3lockpb.Lock" | "v3electionpb.Election");
@@ -116,7 +116,7 @@ pub fn register() {
     });
 }
 
-/// Follows the length prefixes through a stream of frames.
+/// Finds the length prefixes of messages in a stream of frames.
 #[derive(Default)]
 struct Prefixes {
     /// The prefix of the next message, as far as it has arrived.
@@ -168,7 +168,7 @@ const MAX_VERSIONS: usize = 100;
 /// The versions that were seen so far.
 static VERSIONS: RwLock<Vec<String>> = RwLock::new(Vec::new());
 
-/// Checks and counts the API version that clients name.
+/// Validates and counts the `client-api-version` header.
 pub fn note_version(headers: &HeaderMap, unary: bool) -> Result<(), ApiError> {
     let given = match headers.get("client-api-version") {
         Some(value) => {
@@ -375,7 +375,7 @@ impl http_body::Body for Received {
 
 /// The response side of a call.
 pub struct Watched {
-    /// `None` once the trailers are out.
+    /// `None` once the trailers are sent.
     inner: Option<Messages>,
     call: Call,
     prefixes: Prefixes,

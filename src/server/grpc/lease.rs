@@ -84,7 +84,7 @@ pub async fn time_to_live(
     }
     let response = node.time_to_live(request).await?;
     if !response.keys.is_empty() {
-        // The keys are the leader's, so the permissions must be as new as they are.
+        // The keys come from the leader, so the permission check needs data that is at least as new.
         node.read_index().await?;
     }
     Ok(node.query_local(|machine| machine.lease_told(&session.who, response))?)

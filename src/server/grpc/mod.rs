@@ -148,7 +148,7 @@ impl Grpc {
             let message = message::receive(&mut body, encoding, limit, remote).await?;
             // Further data is not buffered while the call waits.
             drop(body);
-            // These can wait for hours, and charge only the part of their request that they keep.
+            // Lock and Campaign calls can wait for hours, so they charge only the part of their request that they keep.
             let is_lock = matches!(method, Method::Lock | Method::Campaign);
             if !is_lock {
                 charge.resize(call_bytes(message.len()))?;
@@ -286,7 +286,8 @@ async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<En
     }
 }
 
-/// Applies the rule of a method. As in etcd, an invalid request is reported before a missing permission.
+/// Checks the permission that a method requires. As in etcd, an invalid request is reported before a missing
+/// permission.
 async fn authorize(session: &mut Session, method: Method, message: &[u8]) -> Result<()> {
     let Err(refusal) = session.authorize(method).await else {
         return Ok(());

@@ -41,17 +41,17 @@ use crate::rpc::Inbound;
 use crate::util::metrics;
 use crate::util::task::boxed;
 
-/// Bytes of responses that are sent in one piece.
+/// Responses that are ready are batched up to this many bytes.
 const TOGETHER_BYTES: usize = 32 << 10;
 
-/// About what a response takes beside its events.
+/// Approximate size of a response without its events.
 const RESPONSE_OVERHEAD: usize = 64;
 
-/// The most requests that are read while earlier ones wait, and the most bytes of their keys.
+/// Limits on the requests that are read ahead while earlier ones wait: their number, and the bytes of their keys.
 const REQUESTS_AHEAD: usize = 1024;
 const AHEAD_BYTES: usize = 64 << 10;
 
-/// What was read from a stream of requests, and what this member knew then.
+/// The result of reading a request, and this member's state at that time.
 type Arrived = (Result<Option<WatchRequest>, Status>, Arrival);
 
 pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messages, Status> {
@@ -71,7 +71,8 @@ pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messa
     Ok(Sent(responses, account).boxed_unsync())
 }
 
-/// The body of a response: what is ready goes out together. It ends with an error, which becomes the trailers.
+/// The response body of a watch stream. Batches responses that are ready. Ends with an error, which becomes the
+/// trailers.
 struct Sent(Responses, Arc<Account>);
 
 impl http_body::Body for Sent {
@@ -89,8 +90,8 @@ impl http_body::Body for Sent {
     }
 }
 
-/// Encodes responses, and records the time under what most of a stream's responses are at once: events, progress, or
-/// the answers to its requests.
+/// Encodes responses, and records the duration in the metric for their kind: events, progress notifications, or
+/// replies to requests.
 fn timed(responses: Vec<Frame>) -> Data {
     let events: usize = responses.iter().map(|it| it.events.as_slice().len()).sum();
     let control = responses.iter().any(|it| !it.control.is_empty());
@@ -108,7 +109,7 @@ fn timed(responses: Vec<Frame>) -> Data {
     data
 }
 
-/// Encodes responses as they follow each other in a stream.
+/// Encodes responses as consecutive gRPC messages.
 fn messages(responses: Vec<Frame>) -> Data {
     let mut out = Joined::default();
     out.small().reserve(responses.len() * RESPONSE_OVERHEAD);
@@ -128,7 +129,7 @@ struct Watching {
 }
 
 impl Watching {
-    /// Passes requests on until the stream ends.
+    /// Forwards requests to the hub until the stream ends.
     async fn follow(mut self, mut arrivals: Arrivals) {
         loop {
             let next = async {
@@ -177,7 +178,8 @@ impl Watching {
         }
     }
 
-    /// The user of a new watch. The hub checks the permission, but may only reject it after this member has caught up.
+    /// Identifies the user of a new watch. The hub checks the permission, but may reject the watch only after this
+    /// member has caught up.
     async fn identify(&self, request: &WatchCreateRequest) -> Result<Who, Error> {
         let member = &self.session.member;
         let who = member.identify(&self.session.credentials).await?;
@@ -188,19 +190,20 @@ impl Watching {
     }
 }
 
-/// The requests of a stream. They are read as soon as they are there, because a watch reports what is written after
-/// its request has arrived, however long the requests before it take.
+/// Reads the requests of a stream as soon as they arrive. A watch must report every write after the arrival of its
+/// request, however long the requests before it take.
 struct Arrivals {
     inbound: Inbound<Received>,
     node: Node,
     ahead: VecDeque<Arrived>,
-    /// Of all requests that were read since `ahead` was empty.
+    /// Size of all requests that were read since `ahead` was last empty.
     ahead_bytes: usize,
     has_ended: bool,
 }
 
 impl Arrivals {
-    /// `opened` is what the member knew when the stream was opened. Requests that are there already came with it.
+    /// `opened` is the member's state when the stream was opened. Requests that are already buffered arrived at that
+    /// time.
     fn new(inbound: Inbound<Received>, node: &Node, opened: Arrival) -> Arrivals {
         let mut arrivals = Arrivals {
             inbound,
@@ -233,13 +236,13 @@ impl Arrivals {
         self.ahead.push_back((message, arrival));
     }
 
-    /// The next request, or the end of the stream. Does not return after that.
+    /// Returns the next request, or the end of the stream. After the end, it never returns.
     async fn next(&mut self) -> Arrived {
         loop {
             if let Some(next) = self.ahead.pop_front() {
                 return next;
             }
-            // A stream that waits keeps no memory for requests.
+            // An idle stream keeps no memory for requests.
             (self.ahead, self.ahead_bytes) = (VecDeque::new(), 0);
             if self.has_ended {
                 return std::future::pending().await;
@@ -249,7 +252,7 @@ impl Arrivals {
         }
     }
 
-    /// Returns what `work` returns, and reads requests until then.
+    /// Awaits `work`, and reads requests ahead meanwhile.
     async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
@@ -264,7 +267,7 @@ impl Arrivals {
     }
 }
 
-/// Up to a tenth longer than asked, so that streams do not tick together.
+/// Returns a timer whose period is up to 10% longer than `period`, so that streams do not tick at the same time.
 fn jittered(period: Duration) -> Interval {
     let period = period.mul_f64(1.0 + fastrand::f64() / 10.0);
     let mut ticker = tokio::time::interval_at(tokio::time::Instant::now() + period, period);

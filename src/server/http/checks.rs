@@ -1,4 +1,4 @@
-//! Is this member well: `/health`, `/livez`, `/readyz` and their single checks.
+//! Health checks: `/health`, `/livez`, `/readyz`, and the paths of the individual checks.
 
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
@@ -28,7 +28,7 @@ const READY: &[&str] = &[
     "non_learner",
 ];
 
-/// A page of checks: all of a root, or one.
+/// The checks that a path selects: all of `/livez` or `/readyz`, or `only` one of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Root<'a> {
     kind: &'static str,
@@ -51,7 +51,7 @@ impl Root<'_> {
     }
 }
 
-/// Runs the checks of a page.
+/// Runs the selected checks. `member` is `None` during startup.
 pub async fn run(member: Option<&Member>, root: Root<'_>, query: &str) -> Response<Body> {
     let excluded: Vec<&str> = parameters(query, "exclude")
         .filter(|_| root.only.is_none())
@@ -75,7 +75,7 @@ pub async fn run(member: Option<&Member>, root: Root<'_>, query: &str) -> Respon
     for name in chosen.into_iter().filter(|name| !excluded.contains(name)) {
         let result = match member {
             Some(member) => check(member, root.kind, name).await,
-            None => check_unbegun(root.kind, name),
+            None => check_during_startup(root.kind, name),
         };
         note(root.kind, name, result.is_ok());
         match result {
@@ -113,8 +113,8 @@ fn note(kind: &str, name: &str, good: bool) {
         .inc();
 }
 
-/// A member that has not begun is alive, and nobody can read from it yet.
-fn check_unbegun(kind: &str, name: &str) -> Result<(), String> {
+/// During startup, a member is alive but cannot serve reads.
+fn check_during_startup(kind: &str, name: &str) -> Result<(), String> {
     match name {
         "linearizable_read" => Err(ApiError::NoLeader.to_string()),
         "serializable_read" if kind == "readyz" => Err(ApiError::NoLeader.to_string()),
@@ -123,9 +123,9 @@ fn check_unbegun(kind: &str, name: &str) -> Result<(), String> {
 }
 
 async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
-    let is_shut = kind == "readyz" && !member.is_open.load(Ordering::Relaxed);
+    let is_starting = kind == "readyz" && !member.is_open.load(Ordering::Relaxed);
     match name {
-        "serializable_read" | "linearizable_read" if is_shut => {
+        "serializable_read" | "linearizable_read" if is_starting => {
             Err("this member is starting and does not accept clients yet".to_string())
         }
         "data_corruption" => {
@@ -147,7 +147,7 @@ async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
     }
 }
 
-/// Serializable reads need neither the log nor new entries.
+/// Fails if the member is stalled. Serializable reads do not need the log, so only a blocked thread fails them.
 fn check_progress(member: &Member, is_serializable: bool) -> Result<(), Stall> {
     match member.node.stall() {
         Some(stall) if stall == Stall::Thread || !is_serializable => Err(stall),
@@ -155,9 +155,9 @@ fn check_progress(member: &Member, is_serializable: bool) -> Result<(), Stall> {
     }
 }
 
-/// The page that load balancers know.
+/// Serves `/health`.
 pub async fn health(member: Option<&Member>, query: &str) -> Response<Body> {
-    let reason = unwell(member, query).await;
+    let reason = unhealthy_reason(member, query).await;
     let Some(reason) = reason else {
         metrics::HEALTH_SUCCESS.inc();
         return answer(StatusCode::OK, TEXT, r#"{"health":"true","reason":""}"#);
@@ -167,7 +167,7 @@ pub async fn health(member: Option<&Member>, query: &str) -> Response<Body> {
     super::error(StatusCode::SERVICE_UNAVAILABLE, &text.to_string())
 }
 
-async fn unwell(member: Option<&Member>, query: &str) -> Option<String> {
+async fn unhealthy_reason(member: Option<&Member>, query: &str) -> Option<String> {
     let excluded: Vec<&str> = parameters(query, "exclude").collect();
     let alarms = member.map(|member| member.node.alarms());
     for alarm in alarms.unwrap_or_default() {

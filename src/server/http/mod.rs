@@ -1,10 +1,10 @@
-//! Plain HTTP: health, readiness, version, metrics on client and metrics addresses, and what members ask
-//! each other on peer addresses. Answers are those of Go's `net/http` to the byte.
+//! Plain HTTP: health, readiness, version and metrics on client and metrics addresses, and requests between members on
+//! peer addresses. Responses match those of Go's `net/http` byte for byte.
 
 mod checks;
-mod figures;
 mod gateway;
 mod keys;
+mod monitoring;
 mod origins;
 pub mod peer;
 mod v2;
@@ -37,7 +37,7 @@ use crate::net::Remote;
 use crate::net::Service;
 use crate::util::release::VERSION;
 
-/// Which paths a listener has.
+/// The kind of a listener, which determines the paths that it serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Surface {
     Client,
@@ -75,7 +75,7 @@ impl Http {
         }
     }
 
-    /// What is served to clients: beside the rest, the calls that `grpc` answers.
+    /// Creates the service for client addresses. Its JSON gateway passes calls to `grpc`.
     pub fn for_clients(member: Arc<Member>, grpc: Arc<Grpc>) -> Http {
         let gateway = Arc::new(Gateway::new(member.clone(), grpc));
         let gateway = Some(gateway).filter(|_| member.config.enable_gateway);
@@ -95,7 +95,8 @@ impl Http {
             return self.route(request, remote).await;
         }
         let origin = headers.get(header::ORIGIN).cloned();
-        // Nobody gets a certificate for a name that was bent to this address.
+        // With TLS, no host check is needed: a DNS rebinding attacker has no certificate for its host name on this
+        // server.
         let refusal = match remote.is_secure {
             true => self.name_refusal(request.uri().path(), &remote),
             false => self.host_refusal(&request),
@@ -113,8 +114,8 @@ impl Http {
         response
     }
 
-    /// Refuses a call through the gateway whose certificate names a user. That name does not count there, and whoever
-    /// sends it had better hear so than ask for nobody.
+    /// Rejects a gateway call whose client certificate names a user. The gateway ignores that name, so the call would
+    /// otherwise silently run without that user.
     fn name_refusal(&self, path: &str, remote: &Remote) -> Option<Response<Body>> {
         let is_named = remote
             .common_name
@@ -128,7 +129,7 @@ impl Http {
         Some(error(StatusCode::BAD_REQUEST, text))
     }
 
-    /// Refuses a host name that is not listed, against pages that rebind their names to this server.
+    /// Rejects a host name that is not in `--host-whitelist`, to prevent DNS rebinding attacks.
     fn host_refusal(&self, request: &Request<Incoming>) -> Option<Response<Body>> {
         let given = request
             .headers()
@@ -161,7 +162,7 @@ impl Http {
             Some(rest) => format!("/v3/{rest}"),
             None => request.uri().path().to_string(),
         };
-        // Keys are taken as they are.
+        // Before the path is cleaned, because a key may contain `//` or `..`.
         if let (Some(gateway), Some(key)) = (&self.gateway, path.strip_prefix("/v1/kv/")) {
             return keys::answer_for(gateway, key, request, &remote).await;
         }
@@ -215,15 +216,15 @@ pub fn is_probe(path: &str) -> bool {
     matches!(path, "/metrics" | "/health") || Root::of(path).is_some()
 }
 
-/// The pages of metrics addresses, which clients have too. They are there before the member has begun.
+/// Serves metrics and health checks, on metrics and client addresses. `member` is `None` during startup.
 pub async fn pages(
     member: Option<&Arc<Member>>,
     request: &Request<Incoming>,
     path: &str,
 ) -> Response<Body> {
-    // Go's metrics answer any method.
+    // In etcd, `/metrics` accepts any method.
     if path == "/metrics" {
-        return figures::metrics(member, request.headers()).await;
+        return monitoring::metrics(member, request.headers()).await;
     }
     let root = Root::of(path);
     if root.is_none() && path != "/health" {
@@ -262,7 +263,7 @@ fn answer(status: StatusCode, kind: HeaderValue, text: impl Into<bytes::Bytes>) 
     response
 }
 
-/// Go's `http.Error`: the text and a line end.
+/// Like Go's `http.Error`: the body is the text and a newline.
 pub fn error(status: StatusCode, text: &str) -> Response<Body> {
     let mut response = answer(status, TEXT, format!("{text}\n"));
     let nosniff = HeaderValue::from_static("nosniff");
@@ -281,7 +282,7 @@ fn method_not_allowed(allowed: &'static str) -> Response<Body> {
     response
 }
 
-/// Go's `http.Redirect`, which writes a page for `GET` alone.
+/// Like Go's `http.Redirect`, which sends a body only for `GET`.
 fn moved(method: &Method, path: &str, query: Option<&str>) -> Response<Body> {
     let location = match query {
         Some(query) => format!("{path}?{query}"),
@@ -318,7 +319,7 @@ fn missing_host() -> Response<Body> {
     response
 }
 
-/// The path without `//`, `.` and `..`, as Go's multiplexer wants it; owned if it differs.
+/// Removes `//`, `.` and `..` from a path, as Go's `ServeMux` does. The result is owned only if it differs.
 fn clean_path(path: &str) -> Cow<'_, str> {
     let mut parts = Vec::new();
     for part in path.split('/') {

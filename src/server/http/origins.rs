@@ -1,4 +1,5 @@
-//! Which host names and which pages may ask: without this, a browser would ask for whatever page it has open.
+//! Checks of the `Host` and `Origin` headers. Without them, any web page could send requests through a visitor's
+//! browser.
 
 use http::HeaderMap;
 use http::HeaderValue;
@@ -15,13 +16,13 @@ pub fn host_allowed(listed: &[String], host: &str) -> bool {
     listed.is_empty() || listed.iter().any(|name| name == "*" || name == host)
 }
 
-/// Returns true if pages of this origin may call.
+/// Returns true if `--cors` allows this origin.
 pub fn origin_allowed(listed: &[String], origin: Option<&HeaderValue>) -> bool {
     let any = listed.is_empty() || listed.iter().any(|item| item == "*");
     any || origin.is_some_and(|origin| listed.iter().any(|item| *origin == item.as_str()))
 }
 
-/// Adds the headers that let a browser's page read the answer, if its origin is listed.
+/// Adds the CORS headers to a response, if the origin is allowed.
 pub fn allow_origin(listed: &[String], origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
     if !origin_allowed(listed, origin) {
         return;

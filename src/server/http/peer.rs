@@ -1,4 +1,4 @@
-//! What members ask each other on the peer port: pages by plain HTTP, and the connections that carry the log.
+//! The peer port: plain HTTP requests from other members, and the upgrade to connections that carry Raft messages.
 
 use std::future::Future;
 use std::io;
@@ -41,7 +41,7 @@ use crate::raft::Wire;
 use crate::rpc::Method;
 use crate::server::body::Body;
 use crate::server::dial;
-use crate::server::dial::ANYBODY;
+use crate::server::dial::ANY_MEMBER;
 use crate::server::dial::CLUSTER_ID;
 use crate::server::dial::FROM;
 use crate::server::dial::OTHER_CLUSTER;
@@ -51,10 +51,10 @@ use crate::server::member::Member;
 use crate::server::session::Credentials;
 use crate::util::threads::run_on;
 
-/// Bytes that are read of a request. What is asked here is about one number, which takes far less.
+/// Limit on the size of a request body. These requests contain only one number, so they are far smaller.
 const MAX_BODY: usize = 64 << 10;
 
-/// Runs on the consensus thread, which only keeps the connections of other members. The main thread answers the rest.
+/// Runs on the consensus thread, which handles only connection upgrades. Other requests are passed to the main thread.
 pub async fn serve(
     member: Arc<Member>,
     request: Request<Incoming>,
@@ -89,7 +89,7 @@ async fn route(member: &Member, request: Request<Incoming>, path: &str) -> Respo
         "/downgrade/enabled" => downgrade(member).await,
         "/raft/probing" => probe(),
         "/leases" => lease(member, request).await,
-        dial::PATH => visit(&member.node, &member.peer_connections, request),
+        dial::PATH => accept_peer(&member.node, &member.peer_connections, request),
         _ => {
             promote(
                 member,
@@ -109,7 +109,7 @@ fn with_cluster(own: Identity, mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-/// Numbers for ids, and nothing for what is empty.
+/// Serves `/members`. IDs are JSON numbers, and empty fields are omitted.
 fn members(member: &Member) -> Response<Body> {
     let list = member.node.machine().member_list();
     let rows: Vec<String> = list
@@ -184,9 +184,10 @@ pub fn read_id(request: &Request<Incoming>, name: HeaderName) -> Option<u64> {
     u64::from_str_radix(value, 16).ok()
 }
 
-/// Lets a member in that means this one, or whoever is here. One that was removed is let in whomever it means, to hear
-/// that: those that it knows may all have been replaced by others at their addresses.
-fn visit(
+/// Accepts a peer connection that is addressed to this member or to any member. A removed member is accepted with any
+/// recipient ID, so that it learns of its removal: all members that it knows may have been replaced at the same
+/// addresses.
+fn accept_peer(
     node: &Node,
     peer_connections: &TaskTracker,
     request: Request<Incoming>,
@@ -197,18 +198,18 @@ fn visit(
     {
         node.note_foreign(from);
     }
-    let is_meant = read_id(&request, TO) == Some(own.member_id);
+    let is_recipient = read_id(&request, TO) == Some(own.member_id);
     let is_removed = |from| node.cluster().is_removed(from);
     let here = node.clone();
-    let serve = async move |from, wire| match is_meant {
+    let serve = async move |from, wire| match is_recipient {
         true => here.serve(from, wire).await,
         false => here.answer_all(from, wire).await,
     };
     wire(own, request, peer_connections, is_removed, serve)
 }
 
-/// Takes a member's connection out of HTTP, and has `serve` answer what comes over it. Whoever means another member is
-/// refused, unless it `is_removed`.
+/// Upgrades a peer's HTTP connection and runs `serve` on it. Rejects a request that is addressed to another member,
+/// unless the sender `is_removed`.
 pub fn wire<S>(
     own: Identity,
     mut request: Request<Incoming>,
@@ -224,12 +225,13 @@ where
         return with_cluster(own, refusal);
     }
     let (from, to) = (read_id(&request, FROM), read_id(&request, TO));
-    let is_meant = to.is_some_and(|to| to == own.member_id || to == ANYBODY);
-    if !is_meant && !from.is_some_and(is_removed) {
+    let is_recipient = to.is_some_and(|to| to == own.member_id || to == ANY_MEMBER);
+    if !is_recipient && !from.is_some_and(is_removed) {
         return error(StatusCode::PRECONDITION_FAILED, "to field mismatch");
     }
-    // Whoever asks who is at an address may find its own id there, and has to hear of it.
-    let is_other = |from: &u64| *from != own.member_id || to == Some(ANYBODY);
+    // A request to any member may reach a member with the sender's own ID. Accept it, so that the sender finds that
+    // out.
+    let is_other = |from: &u64| *from != own.member_id || to == Some(ANY_MEMBER);
     let Some(from) = from.filter(is_other) else {
         return error(
             StatusCode::BAD_REQUEST,
@@ -269,7 +271,7 @@ fn probe() -> Response<Body> {
     )
 }
 
-/// A renewal passed on by another member.
+/// Serves a lease renewal that another member forwarded.
 async fn lease(member: &Member, request: Request<Incoming>) -> Response<Body> {
     let Ok(body) = Limited::new(request.into_body(), MAX_BODY).collect().await else {
         return error(
@@ -294,8 +296,8 @@ async fn lease(member: &Member, request: Request<Incoming>) -> Response<Body> {
     }
 }
 
-/// Promotes a learner, for users with the root role. The name in a certificate does not count, because members use other
-/// requests between themselves.
+/// Promotes a learner. Requires the root role. The name in a certificate is ignored, because members do not use this
+/// request among themselves.
 async fn promote(member: &Member, headers: &HeaderMap, text: &str) -> Response<Body> {
     let Ok(id) = text.parse::<u64>() else {
         let text = format!("member {text} not found in cluster");
@@ -349,7 +351,7 @@ mod tests {
     use crate::server::alone::with_member;
     use crate::server::dial::PeerDialer;
 
-    /// Opens a port where requests get what `respond` makes of them, one after the other.
+    /// Opens a port that answers each request with `respond`, one at a time.
     async fn listen(
         respond: impl Fn(Request<Incoming>) -> Response<Body> + Clone + Send + 'static,
     ) -> String {
@@ -369,9 +371,9 @@ mod tests {
         format!("http://{address}")
     }
 
-    /// Two members may have been given each other's addresses.
+    /// This happens if the peer URLs of two members are swapped.
     #[tokio::test]
-    async fn nobody_is_taken_for_another_member() {
+    async fn a_connection_addressed_to_another_member_is_rejected() {
         let own = Identity {
             cluster_id: 7,
             member_id: 2,
@@ -401,7 +403,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_was_removed_is_let_in_whomever_it_means() {
+    async fn a_removed_member_is_accepted_with_any_recipient_id() {
         with_member("removed-visitor", async |node, _| {
             let change = async |change, new_id| {
                 let changed = node.change_members(MemberChange {
@@ -419,7 +421,8 @@ mod tests {
             change(Change::Remove(MemberRemoveRequest { id: 77 }), 0).await;
 
             let there = node.clone();
-            let url = listen(move |request| visit(&there, &TaskTracker::new(), request)).await;
+            let url =
+                listen(move |request| accept_peer(&there, &TaskTracker::new(), request)).await;
             let dialer = PeerDialer::default();
             dialer.learn(3, &[url]);
             for (id, is_reached) in [(77, true), (78, false)] {

@@ -1,8 +1,8 @@
 //! The bounded queue between the hub and one watch stream.
 //!
-//! The hub pushes while there is room. Once there is none, the stream's watchers fall behind, and the
-//! stream asks to be fed again when it has sent nearly everything it had. Queued events are charged to the client's
-//! connection. While the memory budget has no capacity for it, its streams get no history and take few requests.
+//! The hub pushes responses until the queue is full. The stream's watchers then fall behind, and the stream notifies
+//! the hub when the queue is almost empty ("light"). Queued events are charged to the client's connection. While that
+//! has no memory budget left, its streams get no history and accept few requests.
 
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
@@ -24,24 +24,24 @@ use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
 use crate::util::metrics;
 
-/// Responses that may wait, and the bytes they may have. One response is taken whatever its size.
+/// Limits on the queued responses and their bytes. A single response is accepted whatever its size.
 const MOST_FRAMES: usize = 1024;
 const MOST_BYTES: usize = 1 << 20;
-/// A queue this short is about to run dry: the stream may be given history.
+/// Below these limits the queue is almost empty, and the hub may add events from history.
 const LIGHT_FRAMES: usize = 16;
 const LIGHT_BYTES: usize = 64 << 10;
 const _: () = assert!(LIGHT_FRAMES < MOST_FRAMES && LIGHT_BYTES < MOST_BYTES);
-/// What a frame costs beside its bytes.
+/// Memory of a frame in addition to its bytes.
 const FRAME_OVERHEAD: usize = 128;
 /// Queues are charged in steps of this size, so that a single small event does not change the charge.
 const CHARGE_STEP_BYTES: usize = 4 << 10;
 /// How often streams that wait for the memory budget are checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Streams that have room again.
+/// Streams whose queues have drained.
 #[derive(Default)]
 pub struct Drained {
-    /// Their numbers: each outbox adds its own, the hub takes them all.
+    /// Each outbox adds its stream's ID, and the hub takes them all.
     streams: Mutex<Streams>,
     notify: Notify,
 }
@@ -63,7 +63,8 @@ impl Drained {
         std::mem::take(&mut streams.drained)
     }
 
-    /// Returns when there may be streams to take. Only the hub holds streams, so none is added during its wait.
+    /// Waits until there may be streams to take. Only the hub adds to `held`, so that set cannot change during this
+    /// wait.
     pub async fn wait(&self) {
         let retry = self.streams.lock().retry;
         match retry {
@@ -83,14 +84,14 @@ impl Drained {
 struct Queue {
     frames: VecDeque<Frame>,
     bytes: usize,
-    /// Bytes that were taken last. They count as being sent until the stream asks for more.
+    /// Bytes of the last batch that was taken. They count as unsent until the stream polls again.
     sending: usize,
-    /// Covers both.
+    /// Covers `bytes` and `sending`.
     charge: Charge,
     reader: Option<Waker>,
-    /// Woken when there is room for another answer, to read the client's next request.
+    /// Woken when the queue can take another response, so that the client's next request is read.
     asker: Option<Waker>,
-    /// The hub waits for the queue to be light.
+    /// True if the hub waits for the queue to become almost empty.
     starved: bool,
     /// How the stream ends once the queue is empty.
     end: End,
@@ -129,7 +130,7 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// `client` is the account of the connection that reads the stream, if it is not read inside the member.
+    /// `client` is the account of the connection that reads the stream, or `None` if the member itself reads it.
     pub fn new(stream: u64, drained: Arc<Drained>, client: Option<Arc<Account>>) -> Outbox {
         let events = client.unwrap_or_default();
         let queue = Queue {
@@ -163,13 +164,14 @@ impl Outbox {
         }
     }
 
-    /// Returns true if another response may be queued; if not, the stream reports when it is light.
+    /// Returns true if another response may be queued. If the queue is full, the hub is notified once it is almost
+    /// empty.
     pub fn has_room(&self) -> bool {
         !self.events.is_exhausted(Kind::Events) && self.check(Queue::has_room)
     }
 
-    /// Waits until another response may be queued. A client that does not read its answers can make no more requests,
-    /// and only few on each stream while too much is unread on all of them.
+    /// Waits until another response may be queued. This is back-pressure on the requests of a client that does not
+    /// read. While the client's budget for events is used up, each of its streams can queue only a few responses.
     pub fn poll_room(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut queue = self.queue.lock();
         if queue.is_light() || queue.has_room() && self.events.has_capacity(Kind::Events) {
@@ -179,7 +181,8 @@ impl Outbox {
         Poll::Pending
     }
 
-    /// Returns true if nearly everything has been sent, and the client reads; if not, the stream reports when it is so.
+    /// Returns true if the queue is almost empty and the client has budget for events. Otherwise the hub is notified
+    /// later.
     pub fn is_light(&self) -> bool {
         if !self.events.has_capacity(Kind::Events) {
             self.drained.hold(self.stream);
@@ -195,7 +198,7 @@ impl Outbox {
         good
     }
 
-    /// Lets the stream end with `status` after what is queued.
+    /// Ends the stream with `status` after the queued responses.
     pub fn end(&self, status: Status) {
         let mut queue = self.queue.lock();
         queue.end = End::With(status);
@@ -204,7 +207,7 @@ impl Outbox {
         }
     }
 
-    /// The next response to send, and those behind it as long as they have no more than `bytes` together.
+    /// Takes the next response, and further ones while their total size is at most `bytes`.
     pub fn poll(
         &self,
         cx: &mut Context<'_>,

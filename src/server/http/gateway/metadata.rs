@@ -1,4 +1,4 @@
-//! What the headers of a request say to a call: who asks, how long it may take, and what is passed on by name.
+//! Translates HTTP headers into gRPC metadata: the auth token, the timeout, and `grpc-metadata-*` headers.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::rpc::Method;
 use crate::rpc::head;
 use crate::server::session::HANDED_ON;
 
-/// Headers with this prefix are passed on without it.
+/// Headers with this prefix are forwarded without the prefix.
 const PREFIX: &str = "grpc-metadata-";
 
-/// What a request says to the call that it becomes, and how long that may take.
+/// Returns the head of the gRPC call for an HTTP request, and its timeout.
 pub fn translate(mut parts: Parts, method: Method) -> Result<(Parts, Option<Duration>), Status> {
     let timeout = timeout(&parts.headers)?;
     parts.headers = of(&parts.headers);
@@ -25,7 +25,6 @@ pub fn translate(mut parts: Parts, method: Method) -> Result<(Parts, Option<Dura
     Ok((parts, timeout))
 }
 
-/// The metadata of a call.
 fn of(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::with_capacity(2);
     metadata.insert(HANDED_ON, HeaderValue::from_static(""));
@@ -42,12 +41,12 @@ fn of(headers: &HeaderMap) -> HeaderMap {
     metadata
 }
 
-/// Names that gRPC needs for itself.
+/// Returns true for header names that gRPC reserves.
 fn is_reserved(name: &str) -> bool {
     name.starts_with("grpc-") || matches!(name, "content-type" | "te")
 }
 
-/// How long the call may take.
+/// Parses the `grpc-timeout` header.
 fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     let Some(value) = headers.get("grpc-timeout") else {
         return Ok(None);

@@ -1,8 +1,7 @@
-//! JSON over HTTP under `/v3/`, as etcd's gateway has it: a path for each method, and its message in the body.
+//! JSON over HTTP under `/v3/`, like etcd's gRPC gateway: each method has a path, and the body is its request.
 //!
-//! There is no client in between: a request is put into the form that gRPC has and goes the way of every call. So it
-//! may do what that call may do, and nobody is behind it but whom its token names: never a certificate, neither the
-//! server's own nor the client's.
+//! No gRPC client is involved: a request is converted to a gRPC frame and handled like any other call, with the same
+//! permission checks. Only its token identifies the user, never a certificate of the server or the client.
 
 mod metadata;
 
@@ -55,14 +54,14 @@ use crate::util::turns::blocking_if;
 pub use self::stream::Answers;
 pub use self::stream::Written;
 
-/// The body of a request, from wherever it comes.
+/// A request body, from HTTP or from a WebSocket.
 pub type Input = UnsyncBoxBody<Bytes, Failure>;
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Larger messages are read and written where that holds up nobody else.
+/// Messages of this size or larger are converted on a blocking thread.
 pub const LARGE_BYTES: usize = 128 << 10;
 
-/// Open WebSockets, at most.
+/// Limit on open WebSockets.
 const MOST_SOCKETS: usize = 4096;
 
 pub struct Gateway {
@@ -96,7 +95,7 @@ impl Gateway {
         }
     }
 
-    /// Answers the request for a path, which need not be the one that it names.
+    /// Calls the method at `path`. The request's own URI is ignored.
     async fn answer(
         &self,
         path: &str,
@@ -124,7 +123,7 @@ impl Gateway {
         let charge = remote.memory.charge(Kind::Requests);
         let values = Values::new(body, self.member.config.max_receive_bytes(), charge);
         if route.method.shape() != Shape::Unary {
-            // Boxed, so that a unary call does not carry the room for it.
+            // Boxed, so that the future of a unary call stays small.
             return Box::pin(stream::call(self, route, parts, values, timeout, remote)).await;
         }
         let frame = first(route, values).await?;
@@ -141,7 +140,7 @@ impl Gateway {
         Ok(reply(Bytes::new()).map(|_| Body::Text(Some(text))))
     }
 
-    /// Calls a method with a message that did not come as JSON. The charge covers the response.
+    /// Calls a unary method with a protobuf request instead of JSON. The returned charge covers the response.
     pub async fn ask<Q, A>(
         &self,
         method: Method,
@@ -164,7 +163,7 @@ impl Gateway {
         Ok((answer, charge))
     }
 
-    /// The same for a method that answers with a stream.
+    /// Like [`Gateway::ask`], for a method with a streaming response.
     pub async fn open<Q: prost::Message>(
         &self,
         method: Method,
@@ -180,20 +179,20 @@ impl Gateway {
         stream::answers(called.await)
     }
 
-    /// Bytes that a request may have.
+    /// Returns `--max-request-bytes`.
     pub fn longest_request(&self) -> usize {
         self.member.config.max_request_bytes
     }
 }
 
-/// Waits for what a client has to send, but not for long.
+/// Waits for data from the client, with the timeout for incomplete requests.
 pub async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     tokio::time::timeout(message::ARRIVAL_PATIENCE, sent)
         .await
         .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
 }
 
-/// Reads the first message of a body as a frame. The rest is left alone.
+/// Converts the first JSON value of a body to a gRPC frame. Ignores the rest.
 async fn first(route: &Route, mut values: Values) -> Result<Bytes, Status> {
     let text = values.first().await?.unwrap_or_default();
     let takes = route.takes;
@@ -201,7 +200,7 @@ async fn first(route: &Route, mut values: Values) -> Result<Bytes, Status> {
     blocking_if(is_large, move || read(takes, &text)).await
 }
 
-/// Reads a message as a frame.
+/// Converts a JSON message to a gRPC frame.
 fn read(of: &'static Type, text: &[u8]) -> Result<Bytes, Status> {
     let bytes = json::read(of, text, message::PREFIX).map_err(Status::invalid_argument)?;
     let encoded = Encoded {
@@ -222,14 +221,14 @@ async fn write(of: &'static Type, message: Bytes) -> Result<String, Status> {
     blocking_if(is_large, write).await
 }
 
-/// What a call that went well answers.
+/// Returns the response of a successful call.
 fn reply(text: Bytes) -> Response<Body> {
     let mut response = answer(StatusCode::OK, JSON, text);
     mark(&mut response);
     response
 }
 
-/// Says that this is the answer to a call: headers of gRPC come with a prefix.
+/// Adds the gRPC content type, with the prefix that the gateway gives to gRPC headers.
 fn mark(response: &mut Response<Body>) {
     let kind = HeaderValue::from_static("application/grpc");
     response
@@ -237,7 +236,7 @@ fn mark(response: &mut Response<Body>) {
         .insert("grpc-metadata-content-type", kind);
 }
 
-/// A refusal as the gateway tells it.
+/// Returns the gateway's HTTP response for a gRPC error.
 pub fn refuse(status: &Status) -> Response<Body> {
     let mut response = answer(
         status_code(status.code()),
@@ -254,7 +253,7 @@ pub fn refuse(status: &Status) -> Response<Body> {
     response
 }
 
-/// The number of a refusal, and its text if it has one.
+/// Formats an error as JSON: its code, and its message unless that is empty.
 fn shown(status: &Status, escape: Escape) -> String {
     let mut text = format!("{{\"code\":{}", status.code() as i32);
     if !status.message().is_empty() {
@@ -266,7 +265,7 @@ fn shown(status: &Status, escape: Escape) -> String {
     text
 }
 
-/// How a code of gRPC shows in HTTP.
+/// Maps a gRPC status code to an HTTP status code.
 fn status_code(code: Code) -> StatusCode {
     let number = match code {
         Code::Ok => 200,

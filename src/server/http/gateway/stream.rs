@@ -1,7 +1,7 @@
-//! Calls whose answers are a stream: each message is a line of JSON.
+//! Gateway calls with a streaming response: each message is one line of JSON.
 //!
-//! The status of the response waits for the first message, so that a call that is refused says so there. Later, a
-//! refusal is the last line.
+//! The HTTP status is sent only with the first message, so that it can show an early error. A later error is sent as
+//! the last line.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -52,7 +52,7 @@ use crate::util::task::boxed;
 use crate::util::turns::blocking;
 use crate::util::turns::blocking_if;
 
-/// Answers a call with its lines.
+/// Runs a streaming call and returns its HTTP response.
 pub async fn call(
     gateway: &Gateway,
     route: &'static Route,
@@ -98,7 +98,7 @@ pub async fn call(
     })
 }
 
-/// The messages of a response, unless it is a refusal.
+/// Returns the messages of a gRPC response, or the error in its headers.
 pub fn answers(response: Response<Body>) -> Result<Answers, Status> {
     if let Some(status) = Status::from_header_map(response.headers()) {
         return Err(status);
@@ -113,7 +113,7 @@ pub fn answers(response: Response<Body>) -> Result<Answers, Status> {
     })
 }
 
-/// Waits for the first line, which decides about the status.
+/// Waits for the first line, which determines the HTTP status.
 async fn respond(mut lines: Lines) -> Response<Body> {
     match poll_fn(|cx| lines.poll_next(cx)).await {
         None => Response::new(Body::empty()),
@@ -135,20 +135,20 @@ fn error(status: &Status) -> String {
     format!("{{\"error\":{}}}\n", shown(status, Escape::Html))
 }
 
-/// Values without a meaning that are passed over before others have their turn.
+/// Number of invalid values that are skipped before the task yields.
 const AT_ONCE: usize = 100;
 
-/// The values of a body as the messages of a call.
+/// Converts the JSON values of a body to the request messages of a call.
 struct Messages {
     values: Values,
     of: &'static Type,
     begun: bool,
-    /// A large value on its way to a message.
+    /// The running conversion of a large value.
     reading: Option<Boxed<Result<Bytes, Status>>>,
 }
 
 impl Messages {
-    /// The next value as a message. A large one is read where that holds up nobody else.
+    /// Converts the next value to a message, on a blocking thread if it is large.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         let reading = match &mut self.reading {
             Some(reading) => reading,
@@ -183,7 +183,7 @@ impl http_body::Body for Messages {
                 return Poll::Ready(None);
             };
             match message {
-                // What goes on already is not ended by a line that says nothing.
+                // An invalid value does not end a stream that has started.
                 Err(status) if self.begun && status.code() == Code::InvalidArgument => {
                     debug!(
                         error = status.message(),
@@ -201,16 +201,16 @@ impl http_body::Body for Messages {
     }
 }
 
-/// The messages of an answer, as they come.
+/// Splits a gRPC response body into messages.
 pub struct Answers {
     /// `None` after the last message.
     watched: Option<Box<Watched>>,
-    /// What has come and is not taken.
+    /// Bytes that were received but not taken yet.
     rest: BytesMut,
 }
 
 impl Answers {
-    /// Waits until there is another whole message. An error is how the call ended, if that was no good end.
+    /// Waits until a complete message is available. Returns the call's status as an error if the call failed.
     pub fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<(), Status>>> {
         while self.next_end().is_none() {
             let Some(watched) = &mut self.watched else {
@@ -235,7 +235,7 @@ impl Answers {
         Poll::Ready(Some(Ok(())))
     }
 
-    /// Takes the next message, if all of it is there.
+    /// Takes the next message, if it is complete.
     pub fn take(&mut self) -> Option<Bytes> {
         let end = self.next_end()?;
         let mut message = self.rest.split_to(end).freeze();
@@ -254,12 +254,12 @@ impl Answers {
     }
 }
 
-/// The messages of an answer, written for a client. Where they are long, that holds up nobody else.
+/// Formats response messages for a client, on a blocking thread if they are large.
 pub struct Written<T> {
     answers: Answers,
-    /// Counts messages as unread while they are written: many may wait for that.
+    /// Messages are charged to this client as unread while they are formatted, because many may wait for a thread.
     remote: Option<Arc<Remote>>,
-    /// Messages that have come, on their way to what is sent.
+    /// The running conversion of received messages.
     writing: Option<Boxed<Result<T, Status>>>,
 }
 
@@ -272,7 +272,7 @@ impl<T: Send + 'static> Written<T> {
         }
     }
 
-    /// Waits for more messages, and returns what `write` makes of them.
+    /// Waits for more messages, and returns the result of `write` for them.
     pub fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
@@ -302,7 +302,7 @@ impl<T: Send + 'static> Written<T> {
     }
 }
 
-/// The messages of an answer as lines of JSON.
+/// The messages of a response as lines of JSON.
 struct Lines {
     first: Option<String>,
     answers: Written<String>,
@@ -310,7 +310,7 @@ struct Lines {
 }
 
 impl Lines {
-    /// The next lines, or how it ended if that was no good end.
+    /// Returns the next lines, or the error that ended the call.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<String, Status>>> {
         let of = self.of;
         self.answers.poll_next(cx, move |messages| {
@@ -349,7 +349,7 @@ impl http_body::Body for Lines {
 mod tests {
     use super::*;
 
-    /// A message of `size` bytes that has come.
+    /// Returns a response with one received message of `size` bytes.
     fn come(size: usize) -> Answers {
         let mut rest = BytesMut::zeroed(PREFIX + size);
         rest[1..PREFIX].copy_from_slice(&(size as u32).to_be_bytes());

@@ -1,4 +1,4 @@
-//! The JSON values of a body, one after the other, as they come.
+//! Splits a request body into JSON values as it arrives.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -16,28 +16,28 @@ use super::within;
 use crate::net::memory::Charge;
 use crate::proto::json::Extent;
 
-/// Text for each byte of the longest message. Base64 takes a third more, and short fields some times as much.
+/// Bytes of JSON allowed per byte of the message size limit. Base64 adds a third, and short fields grow several times.
 const TEXT_PER_BYTE: usize = 4;
 
-/// How many times the longest value is read of one that is too long, so that its sender hears why. None of it is kept.
+/// An oversized value is read and discarded up to this multiple of the limit, so that the client can receive the error.
 const MOST_TIMES_LONGEST: usize = 16;
 
 pub struct Values {
     body: Input,
     ended: bool,
-    /// What has come of the next value, and perhaps more.
+    /// Received bytes, starting with the next value.
     text: BytesMut,
-    /// Bytes of `text` that the extent has seen.
+    /// Bytes of `text` that `extent` has scanned.
     seen: usize,
     extent: Extent,
-    /// Bytes of a value that is too long.
+    /// Bytes of an oversized value that were discarded.
     dropped: usize,
     longest: usize,
     charge: Charge,
 }
 
 impl Values {
-    /// `longest` is that of a message.
+    /// `longest` is the size limit for a protobuf message, in bytes.
     pub fn new(body: Input, longest: usize, charge: Charge) -> Values {
         Values {
             body,
@@ -51,13 +51,13 @@ impl Values {
         }
     }
 
-    /// Waits for the first value, but not for long.
+    /// Waits for the first value, with a timeout.
     pub async fn first(&mut self) -> Result<Option<Bytes>, Status> {
         let first = poll_fn(|cx| self.poll_next(cx));
         within(async { first.await.transpose() }).await
     }
 
-    /// The next value. The last one may be cut short.
+    /// Returns the next value. The last one may be truncated.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             if let Some(end) = self.extent.scan(&self.text[self.seen..]) {
@@ -86,7 +86,7 @@ impl Values {
         }
     }
 
-    /// Drops what has come, for it is blank or too much.
+    /// Discards the buffered text, which is whitespace or part of an oversized value.
     fn forget(&mut self) {
         if !self.extent.is_blank() {
             self.dropped += self.seen;
@@ -97,10 +97,10 @@ impl Values {
         self.seen = 0;
     }
 
-    /// Takes the value that ends `end` bytes behind what was seen.
+    /// Takes the value that ends `end` bytes after the scanned part.
     fn take(&mut self, end: usize) -> Result<Bytes, Status> {
         let value = self.text.split_to(self.seen + end).freeze();
-        // A short rest would keep the whole buffer.
+        // Copy a short remainder, which would otherwise keep the whole buffer allocated.
         if self.text.len() < value.len() {
             self.text = BytesMut::from(&self.text[..]);
         }
@@ -109,7 +109,7 @@ impl Values {
         self.extent = Extent::default();
         match std::mem::take(&mut self.dropped) {
             0 => Ok(value),
-            // About the message that it would have been.
+            // Report the approximate size of the decoded message.
             dropped => Err(Status::resource_exhausted(format!(
                 "grpc: received message larger than max ({} vs. {})",
                 (dropped + value.len()) * 3 / 4,
@@ -185,7 +185,7 @@ mod tests {
             "{found:?}"
         );
         assert_eq!(found[1], Ok(Bytes::from("{}")));
-        // One without an end is given up.
+        // Reading stops for a value that never ends.
         let endless = std::iter::repeat_n(piece("["), 1000);
         assert!(values(endless.collect(), 100)[0].is_err());
     }

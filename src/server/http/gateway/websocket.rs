@@ -1,5 +1,5 @@
-//! Calls over WebSockets: each message that a client sends is part of the body of a request, and each line of the answer
-//! is sent as a message. So a browser can use both directions of a stream.
+//! Gateway calls over WebSockets, which let a browser use bidirectional streams. Each message from the client is
+//! appended to the request body, and each line of the response is sent as a message.
 
 use std::sync::Arc;
 
@@ -48,10 +48,10 @@ use crate::util::task::boxed;
 /// RFC 6455 has the server append this to the client's key.
 const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// Messages that may wait for the call to read them.
+/// Capacity of the queue of messages that the call has not read yet.
 const QUEUED_MESSAGES: usize = 4;
 
-/// The longest message of a client.
+/// Size limit for a message from a client.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// Read buffer of each socket. The library's default of 128 KiB would cost 512 MiB for all sockets.
@@ -60,7 +60,7 @@ const READ_BUFFER_BYTES: usize = 4 << 10;
 /// Longer messages are sent in fragments, so that the stall check sees progress and the write buffer stays small.
 const FRAGMENT_BYTES: usize = 128 << 10;
 
-/// Returns true if the client wants to leave HTTP for a WebSocket.
+/// Returns true if the request asks for an upgrade to a WebSocket.
 pub fn is_wanted(headers: &HeaderMap) -> bool {
     lists(headers, header::CONNECTION, "upgrade") && lists(headers, header::UPGRADE, "websocket")
 }
@@ -73,7 +73,7 @@ fn lists(headers: &HeaderMap, name: header::HeaderName, word: &str) -> bool {
         .any(|item| item.trim().eq_ignore_ascii_case(word))
 }
 
-/// Accepts a WebSocket, and makes the request on it that its path names.
+/// Accepts a WebSocket and calls the method at `path` over it.
 pub fn accept(
     gateway: &Arc<Gateway>,
     path: String,
@@ -84,7 +84,7 @@ pub fn accept(
         Ok(key) => key,
         Err(text) => return error(StatusCode::BAD_REQUEST, text),
     };
-    // For a WebSocket, browsers leave this to the server.
+    // Browsers do not enforce CORS for WebSockets, so the server must check the origin.
     let origin = request.headers().get(header::ORIGIN);
     if origin.is_some() && !origin_allowed(&gateway.member.config.cors, origin) {
         return error(
@@ -124,7 +124,7 @@ pub fn accept(
     accepted(&key, with_token)
 }
 
-/// The key that the client wants to see again, if it asks as it has to.
+/// Validates the handshake and returns its `Sec-WebSocket-Key`.
 fn key<B>(request: &Request<B>) -> Result<Vec<u8>, &'static str> {
     let header = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
     if request.method() != http::Method::GET {
@@ -146,7 +146,7 @@ fn key<B>(request: &Request<B>) -> Result<Vec<u8>, &'static str> {
     }
 }
 
-/// Pages cannot set headers. They name the token among the protocols, behind `Bearer`.
+/// Reads the auth token that follows `Bearer` in the list of subprotocols. Browsers cannot set headers on a WebSocket.
 fn token(headers: &HeaderMap) -> Option<HeaderValue> {
     let protocols = headers.get("sec-websocket-protocol")?.to_str().ok()?;
     let token = protocols.strip_prefix("Bearer,")?.trim();
@@ -172,7 +172,7 @@ fn accepted(key: &[u8], with_token: bool) -> Response<Body> {
     response
 }
 
-/// Makes one call on a socket, until the call or the client has ended.
+/// Runs one call on a socket, until the call ends or the client disconnects.
 async fn serve(
     gateway: &Gateway,
     path: &str,
@@ -232,7 +232,7 @@ fn fragments(text: &str) -> impl Iterator<Item = Fragment> {
     })
 }
 
-/// Passes messages on to the call until the client ends. Returns the code to close with.
+/// Forwards messages to the call until the client disconnects. Returns the close code.
 async fn read(
     mut input: impl Stream<Item = Result<Message, Error>> + Unpin,
     texts: mpsc::Sender<Bytes>,

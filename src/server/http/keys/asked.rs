@@ -1,4 +1,4 @@
-//! What a request under `/v1/kv/` asks for: its key, parameters and conditions.
+//! Parses a request under `/v1/kv/`: its key, query parameters and conditions.
 
 use http::HeaderMap;
 use http::HeaderName;
@@ -12,26 +12,26 @@ use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::util::go;
 
-/// Keys on a page, if the request does not say, and at most.
+/// The default and the maximum number of keys on a page.
 const PAGE: i64 = 100;
 const LONGEST_PAGE: i64 = 1000;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Asked {
     pub key: Vec<u8>,
-    /// All keys that begin with it.
+    /// Selects all keys that start with `key`.
     pub prefix: bool,
     pub watch: bool,
     pub lease: i64,
     pub limit: i64,
-    /// The last key of the page before.
+    /// The last key of the previous page.
     pub after: Option<Vec<u8>>,
-    /// 0 for the present one.
+    /// 0 for the current revision.
     pub revision: i64,
     pub conditions: Vec<Condition>,
 }
 
-/// What has to hold for the revision of a key, which is 0 if there is none.
+/// A condition on the mod revision of a key. The revision of a missing key is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     Exists,
@@ -50,7 +50,7 @@ impl Condition {
         }
     }
 
-    /// Returns true for those of `If-None-Match`, by which a reader asks for what it does not have.
+    /// Returns true for the conditions of `If-None-Match`, with which a client reads a value only if it has changed.
     pub fn is_about_change(self) -> bool {
         matches!(self, Condition::Missing | Condition::NotAt(_))
     }
@@ -161,7 +161,7 @@ impl Asked {
         conditions.map(|it| it.compare(&self.key)).collect()
     }
 
-    /// The keys that it is about, as etcd's API names them.
+    /// Returns the selected keys as `key` and `range_end` of etcd's API.
     pub fn range(&self) -> (Vec<u8>, Vec<u8>) {
         match (self.prefix, self.key.is_empty()) {
             (false, _) => (self.key.clone(), Vec::new()),
@@ -171,7 +171,7 @@ impl Asked {
     }
 }
 
-/// Reads a text of a URL, in which `%` stands before two digits of a byte.
+/// Decodes percent-encoded text.
 fn decode(text: &str) -> Result<Vec<u8>, String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
@@ -190,7 +190,7 @@ fn decode(text: &str) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-/// Writes bytes so that they can stand in a URL.
+/// Percent-encodes bytes for a URL.
 pub fn encode(bytes: &[u8]) -> String {
     let plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(byte);
     let show = |byte: &u8| match plain(byte) {

@@ -42,10 +42,10 @@ use crate::server::data::Data;
 
 const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
 
-/// How long nothing is said at most. Proxies cut what is silent for a minute.
+/// The interval of keep-alive comments on an idle stream. Proxies close connections that are idle for a minute.
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
-/// Answers with the changes from now on, from `?revision` on, or after the last that the client has seen.
+/// Streams the changes from now on, from `?revision` on, or after the client's `Last-Event-ID`.
 pub async fn watch(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, Status> {
     let (key, range_end) = asked.range();
     let start_revision = start(client, asked)?;
@@ -94,7 +94,7 @@ fn ticks() -> Interval {
 }
 
 struct Events {
-    /// Each text with whether it is the last.
+    /// Yields each text, and whether it is the last one.
     answers: Written<(String, bool)>,
     /// True if the request named no revision. The start of the watch then has an ID.
     is_from_now: bool,
@@ -123,7 +123,7 @@ impl Events {
     }
 }
 
-/// Writes what has come. Says with it whether that is the last.
+/// Formats watch responses as events. Also returns true if the watch has ended.
 fn texts(messages: &[Bytes], is_from_now: bool) -> Result<(String, bool), Status> {
     let mut text = String::new();
     for message in messages {
@@ -135,7 +135,7 @@ fn texts(messages: &[Bytes], is_from_now: bool) -> Result<(String, bool), Status
     Ok((text, false))
 }
 
-/// Writes what a response says. Returns true if it is the last.
+/// Appends the events of a response to `text`. Returns true if the watch has ended.
 fn write(response: &WatchResponse, is_from_now: bool, text: &mut String) -> Result<bool, Status> {
     if response.created && response.canceled {
         return Err(refusal(&response.cancel_reason));
@@ -158,7 +158,7 @@ fn write(response: &WatchResponse, is_from_now: bool, text: &mut String) -> Resu
         let revision =
             |event: &crate::proto::mvccpb::Event| event.kv.as_ref().map(|kv| kv.mod_revision);
         let at = revision(event);
-        // The next one may belong to the same change.
+        // Only the last event of a revision gets an ID.
         if let Some(at) = at
             && events.peek().copied().and_then(revision) != Some(at)
         {
@@ -177,7 +177,7 @@ fn write(response: &WatchResponse, is_from_now: bool, text: &mut String) -> Resu
     Ok(response.canceled)
 }
 
-/// The refusal behind a reason, which may be the text of a status.
+/// Converts the cancel reason of a watch to a status. The reason may be the text of a known error.
 fn refusal(reason: &str) -> Status {
     match ApiError::from_reason(reason) {
         Some(error) => error.into(),
@@ -197,7 +197,7 @@ impl http_body::Body for Events {
             Some(first) => Some(Ok(first)),
             None => ready!(self.poll_next(cx)),
         };
-        // Once events have gone out, only the end can say that there are no more.
+        // The HTTP status is already sent, so an error can only end the stream.
         let text = text.and_then(Result::ok);
         Poll::Ready(text.map(|text| Ok(Frame::data(Bytes::from(text).into()))))
     }

@@ -1,8 +1,8 @@
-//! Keys as resources: `GET`, `PUT` and `DELETE` under `/v1/kv/`, with values as they are.
+//! A REST API for keys: `GET`, `PUT` and `DELETE` under `/v1/kv/`, with raw values as bodies.
 //!
-//! The revision of a value is its entity tag, so that `If-Match` and `If-None-Match` compare and swap. `?prefix` gives
-//! pages, `?watch` server-sent events. Each request becomes a call of etcd's API, with the same checks, limits and
-//! tokens. `docs/http.md` shows all of it.
+//! The mod revision of a key is its entity tag, so `If-Match` and `If-None-Match` give compare-and-swap. `?prefix`
+//! returns pages, `?watch` returns server-sent events. Each request becomes a call of etcd's API, with the same checks,
+//! limits and tokens. See `docs/http.md`.
 
 mod asked;
 mod events;
@@ -50,10 +50,10 @@ use crate::server::body::Body;
 use crate::server::data::Data;
 use crate::util::go;
 
-/// What a value is, as far as anybody knows here.
+/// The content type of values, which are opaque bytes.
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
-/// A request with the one who makes it.
+/// Makes gRPC calls with the headers and the connection of one HTTP request.
 struct Client<'a> {
     gateway: &'a Gateway,
     parts: Parts,
@@ -71,7 +71,7 @@ impl Client<'_> {
     }
 }
 
-/// Answers a request for what stands behind `/v1/kv/`.
+/// Serves a request for `key`, the part of the path after `/v1/kv/`.
 pub async fn answer_for(
     gateway: &Gateway,
     key: &str,
@@ -124,11 +124,11 @@ async fn get(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, Statu
     Ok(response)
 }
 
-/// Says in headers what is known beside the value.
+/// Adds the key's metadata as response headers.
 fn describe(response: &mut Response<Body>, pair: &KeyValue, header: Option<ResponseHeader>) {
     let headers = response.headers_mut();
     headers.insert(header::ETAG, tag(pair.mod_revision));
-    // Whoever may write a value does not get to run it in the pages of this host.
+    // A browser must not run a stored value as HTML or script in this host's origin.
     headers.insert(NOSNIFF, HeaderValue::from_static("nosniff"));
     if let Some(header) = header {
         headers.insert("x-etcd-revision", header.revision.into());
@@ -144,7 +144,7 @@ fn tag(revision: i64) -> HeaderValue {
     HeaderValue::from_str(&format!("\"{revision}\"")).expect("digits make a header value")
 }
 
-/// An answer without a body, about a key that was last changed at `revision`, or is not there.
+/// Returns a response without a body. `revision` is the key's mod revision, or 0 if the key does not exist.
 fn empty(status: StatusCode, revision: i64) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
@@ -172,9 +172,9 @@ async fn put(client: &Client<'_>, asked: &Asked, body: Incoming) -> Result<Respo
     Ok(empty(StatusCode::NO_CONTENT, revision))
 }
 
-/// Reads a value. One that is too long is taken for a while and dropped, so that its sender gets to hear why.
+/// Reads a value. An oversized one is read and discarded, so that the client can receive the error.
 async fn receive(mut body: Incoming, client: &Client<'_>) -> Result<Bytes, Status> {
-    /// How many times the longest value is read in all. Most who send more are done by then; others are cut off.
+    /// Reading stops at this multiple of the size limit. Most oversized requests are complete by then.
     const MOST_TIMES_LONGEST: usize = 16;
     let longest = client.gateway.longest_request();
     let mut charge = client.remote.memory.charge(Kind::Requests);
@@ -223,8 +223,8 @@ async fn delete(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, St
     }
 }
 
-/// Makes a change if the conditions hold. Returns its revision and how many keys it deleted, or what is answered if
-/// they do not hold.
+/// Runs `operation` if the conditions hold. Returns its revision and the number of deleted keys, or else the 412
+/// response.
 async fn change(
     client: &Client<'_>,
     asked: &Asked,

@@ -1,4 +1,4 @@
-//! Keys with a prefix, page by page, and how a key looks in JSON.
+//! Paginated reads of a prefix, and the JSON format of a key.
 
 use bytes::Bytes;
 use http::Response;
@@ -20,7 +20,7 @@ use crate::server::data::Data;
 use crate::util::go;
 use crate::util::turns::blocking;
 
-/// Answers with a page. All pages show the same revision, and each but the last names the next.
+/// Returns one page. All pages are read at the same revision, and each but the last has the URL of the next.
 pub async fn get(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, Status> {
     let (mut key, range_end) = asked.range();
     if let Some(after) = asked.after.as_ref().filter(|after| **after >= key) {
@@ -43,7 +43,7 @@ pub async fn get(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, S
         let (key, after, limit) = (encode(&asked.key), encode(&last.key), asked.limit);
         format!("/v1/kv/{key}?prefix&limit={limit}&revision={revision}&after={after}")
     });
-    // A page can be long, and writing it must not hold up others.
+    // On a blocking thread, because a page can be large.
     let text = blocking(move || write(&found.kvs, revision, next)).await;
     let text = Data::from(Bytes::from(text)).charged(charge);
     Ok(answer(StatusCode::OK, JSON, "").map(|_| Body::Text(Some(text))))
@@ -61,7 +61,7 @@ fn write(pairs: &[KeyValue], revision: i64, next: Option<String>) -> String {
     format!("{:#}\n", Json::Object(page))
 }
 
-/// A key with all that is known of it. Bytes that are text are shown as text.
+/// Formats a key with its value and metadata. Valid UTF-8 is shown as text, other bytes as base64.
 pub fn pair(pair: &KeyValue) -> Json {
     let mut fields = vec![bytes("key", &pair.key)];
     if pair.version > 0 {
@@ -86,7 +86,7 @@ fn bytes(name: &str, bytes: &[u8]) -> (String, Json) {
     }
 }
 
-/// Tells how many keys are gone.
+/// Returns the response to a delete, with the number of deleted keys.
 pub fn deleted(deleted: i64, revision: i64) -> Response<Body> {
     let fields = [
         ("deleted", Json::Int(deleted)),

@@ -1,4 +1,4 @@
-//! What tools of operators read: metrics for Prometheus, and the variables that a Go program shows.
+//! Serves `/metrics` for Prometheus, and Go's expvar variables.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,8 @@ use crate::util::turns::blocking;
 /// How long a scrape waits for the store. After that, the gauges of the store keep their last values.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Renders one page at a time, on a blocking thread: it takes milliseconds, and any client may ask for many.
+/// Renders the metrics, one scrape at a time and on a blocking thread: it takes milliseconds, and any client can send
+/// many requests.
 async fn scrape(member: Option<Arc<Member>>) -> String {
     static SCRAPES: Semaphore = Semaphore::const_new(1);
     let _permit = SCRAPES.acquire().await;
@@ -46,7 +47,7 @@ async fn scrape(member: Option<Arc<Member>>) -> String {
 pub async fn metrics(member: Option<&Arc<Member>>, headers: &HeaderMap) -> Response<Body> {
     let [good, ..] = ["200", "500", "503"].map(|code| metrics::SCRAPES.with_label_values(&[code]));
     let text = match member {
-        // Another thread could block while it has the permit.
+        // On the monitor thread, because any other thread could block while it holds the permit.
         Some(member) => run_on(&member.node.threads().monitor, scrape(Some(member.clone()))).await,
         None => scrape(None).await,
     };
@@ -80,8 +81,8 @@ impl Http {
                 true => "StateProbe",
                 false => "StateReplicate",
             };
-            let told = json!({"match": matching, "next": matching + 1, "state": state});
-            (format!("{id:x}"), told)
+            let entry = json!({"match": matching, "next": matching + 1, "state": state});
+            (format!("{id:x}"), entry)
         });
         let progress: serde_json::Map<_, _> = progress.collect();
         let raft = json!({
@@ -141,7 +142,7 @@ fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
     shown.collect()
 }
 
-/// Sets the gauges that are worth asking for only when somebody looks.
+/// Updates the gauges that are computed only for a scrape.
 fn measure(member: &Member) {
     process::measure();
     metrics::TASKS.set(member.node.threads().tasks() as i64);
