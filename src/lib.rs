@@ -1,6 +1,6 @@
-//! `kv`: etcd 3.7 in one binary. This page is the map.
+//! `kv`: a drop-in replacement for etcd 3.7 in one binary.
 //!
-//! The modules are rows; a module imports rows strictly below its own, never up, never sideways:
+//! The modules form layers. A module imports only from rows below its own:
 //!
 //! | row | modules | |
 //! |---|---|---|
@@ -8,16 +8,16 @@
 //! | 7 | [`server`] [`ctl`] [`utl`] [`proxy`] [`bench`] [`local`] | the programs |
 //! | 6 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
 //! | 5 | [`machine`] | one `Command`, one `apply`, queries, one snapshot |
-//! | 4 | [`mvcc`] [`lease`] [`auth`] [`cluster`] [`v2`] | pure cores |
-//! | | [`cli`] | what programs for people share |
-//! | 3 | [`storage`] [`client`] | bytes on disk; calls over the wire |
-//! | 2 | [`rpc`] | the table of methods, messages as frames |
-//! | 1 | [`proto`] [`net`] | the wire's vocabulary; streams, listening and dialling |
-//! | 0 | [`error`] [`util`] | the list of refusals; clocks and text |
+//! | 4 | [`mvcc`] [`lease`] [`auth`] [`cluster`] [`v2`] | deterministic state, without I/O or clocks |
+//! | | [`cli`] | code shared by the command-line programs |
+//! | 3 | [`storage`] [`client`] | the log and storage engines; the gRPC client |
+//! | 2 | [`rpc`] | the method table and message framing |
+//! | 1 | [`proto`] [`net`] | protobuf types; streams, listening and dialling |
+//! | 0 | [`error`] [`util`] | error types; clocks, text and other helpers |
 //!
-//! A put enters at `server/grpc/kv.rs`, is ordered by `raft::Node::propose`, becomes durable in
-//! `storage::wal`, is decided by `machine::Machine::apply`, is answered, and then announced to the
-//! watch hub. Durable before visible, visible before answered, answered before announced.
+//! A put enters at `server/grpc/kv.rs`, is ordered by `raft::Node::propose`, becomes durable in `storage::wal`, and is
+//! applied by `machine::Machine::apply`. Then the client gets its response, and the watch hub is notified. A write is
+//! durable before it is visible, visible before it is acknowledged, and acknowledged before watchers are notified.
 
 pub mod auth;
 pub mod bench;

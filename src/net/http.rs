@@ -1,4 +1,4 @@
-//! Serves HTTP on a connection, 1 or 2: the first bytes tell which.
+//! Serves HTTP/1 or HTTP/2 on a connection. Detects the protocol from the first bytes.
 
 use std::error::Error;
 use std::future::Future;
@@ -32,23 +32,23 @@ use super::tls;
 use super::tls::Acceptor;
 use crate::util::task::Executor;
 
-/// How long a connection may take to say what it speaks, and how long once it has begun to.
+/// How long a client may take to send its first byte, and then the rest of the bytes that identify the protocol.
 const GREETING_PATIENCE: Duration = Duration::from_secs(300);
 const PREFACE_PATIENCE: Duration = Duration::from_secs(1);
 const STREAM_WINDOW: u32 = 2 << 20;
-/// What a client may have kept here that it has sent. h2 kills connections that buffer many small unread frames; its
-/// budget is half of this, and each takes 256 bytes of it: a client may renew 30,000 leases at once.
+/// Limit on the received but unread bytes of a connection. h2 closes connections that buffer many small unread frames.
+/// Its budget is half of this window, at 256 bytes per frame, so a client can renew 30,000 leases at once.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_BYTES: u32 = 64 << 10;
 /// Clients that cancel many watches at once reset that many streams.
 const PENDING_RESETS: usize = 4096;
-/// Calls open on one connection at the same time where the flag sets no limit. Each takes some kilobytes.
+/// Limit on the concurrent streams of a connection, if the flag sets none. Each takes a few kilobytes.
 const STREAMS: u32 = 1 << 14;
 const _: () = assert!(CONNECTION_WINDOW / 2 >= STREAMS * 256);
-/// Bytes before the body of a request over HTTP/1. The second API has values in its URLs.
+/// Size limit for the request line and headers in HTTP/1. The v2 API has values in its URLs.
 const HEAD_BYTES: usize = 128 << 10;
 
-/// What answers requests.
+/// An HTTP request handler.
 pub trait Service: Send + Sync + 'static {
     type Body: Body<Data: Send, Error: Into<Failure>> + Send + 'static;
 
@@ -64,16 +64,16 @@ pub trait Service: Send + Sync + 'static {
     }
 }
 
-/// How connections are served, the same for all listeners of a kind.
+/// Connection settings, shared by all listeners of a kind.
 #[derive(Clone)]
 pub struct Settings {
     pub max_concurrent_streams: u32,
     pub keepalive_interval: Duration,
     pub keepalive_timeout: Duration,
-    /// What may be spoken.
+    /// The allowed protocols.
     pub http1: bool,
     pub http2: bool,
-    /// For listeners that take encrypted connections.
+    /// Set for listeners that accept TLS.
     pub tls: Option<Arc<Acceptor>>,
 }
 
@@ -111,7 +111,7 @@ impl Settings {
     }
 }
 
-/// Serves HTTP/2 on a stream that somebody else has accepted, until it ends.
+/// Serves HTTP/2 on an already established stream, until it closes.
 pub async fn serve_stream<S: Service>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     service: Arc<S>,
@@ -131,7 +131,7 @@ pub async fn serve_stream<S: Service>(
     }
 }
 
-/// A connection that was accepted, and all that it takes to serve it.
+/// An accepted connection's service and settings.
 pub struct Connection<S> {
     pub service: Arc<S>,
     pub settings: Settings,
@@ -147,7 +147,7 @@ impl<S: Service> Connection<S> {
     pub async fn run(self, mut stream: Stream) -> Result<(), Failure> {
         let deadline = Instant::now() + tls::PATIENCE;
         match self.greet(&mut stream).await? {
-            // Boxed, so that a plain connection does not carry the room for it.
+            // Boxed, so that the future of a connection without TLS stays small.
             Spoken::Tls if self.tls.is_some() => Box::pin(self.run_secure(stream, deadline)).await,
             Spoken::Http1 if !self.is_plain => {
                 if let Some(tls) = &self.tls {
@@ -164,7 +164,7 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// Shakes hands, and goes on with what is spoken inside.
+    /// Performs the TLS handshake, then serves HTTP on the encrypted stream.
     async fn run_secure(mut self, stream: Stream, deadline: Instant) -> Result<(), Failure> {
         let Some(tls) = self.tls.take() else {
             return Ok(());
@@ -206,7 +206,7 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// Waits for the first bytes. Nothing is spoken if the server stops or the client says nothing for too long.
+    /// Detects the protocol. Returns `Nothing` if the server stops or the client sends nothing before the timeout.
     async fn greet(&self, stream: &mut Stream) -> io::Result<Spoken> {
         let patience = match self.tls {
             Some(_) => tls::PATIENCE,
@@ -241,7 +241,7 @@ impl<S: Service> Connection<S> {
             }
             Ok(sender.run(connection.as_mut()).await??)
         } else {
-            // Members leave HTTP behind on their connections.
+            // Peer connections are upgraded from HTTP/1.
             let connection = self
                 .settings
                 .http1()
@@ -256,10 +256,10 @@ impl<S: Service> Connection<S> {
     }
 }
 
-/// The beginning of the HTTP/2 preface; no HTTP/1 method begins so.
+/// The start of the HTTP/2 preface. No HTTP/1 method starts with these bytes.
 pub const PREFACE: &[u8; FIRST_BYTES] = b"PRI";
 
-/// The kind of record that a TLS connection begins with.
+/// The type of the first record of a TLS connection.
 const HANDSHAKE: u8 = 22;
 
 /// Answers a client that uses TLS on a plain port, or no TLS on a secure one. A TLS client fails at once when it reads
@@ -268,7 +268,7 @@ async fn refuse(mut stream: Stream, reason: &str) -> io::Result<()> {
     let response = format!("HTTP/1.0 400 Bad Request\r\n\r\n{reason}\n");
     stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await?;
-    // Closing the socket before all is read would make the client lose the response.
+    // Closing the socket with unread data would reset the connection, and the client could lose the response.
     let mut request = [0; 4096];
     tokio::time::timeout(PREFACE_PATIENCE, async {
         while stream.read(&mut request).await? > 0 {}
@@ -278,17 +278,17 @@ async fn refuse(mut stream: Stream, reason: &str) -> io::Result<()> {
     .unwrap_or(Ok(()))
 }
 
-/// What the first bytes of a connection say.
+/// The protocol of a connection, detected from its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Spoken {
     Http1,
     Http2,
     Tls,
-    /// No HTTP at all; such a client is let go without a word.
+    /// Neither HTTP nor TLS. The connection is closed without a response.
     Nothing,
 }
 
-/// What is spoken, or `None` if more bytes are needed to tell.
+/// Returns the protocol that starts with these bytes, or `None` if more bytes are needed.
 fn tell(first: &[u8]) -> Option<Spoken> {
     let seen = first.len().min(PREFACE.len());
     match first.first() {
@@ -299,7 +299,7 @@ fn tell(first: &[u8]) -> Option<Spoken> {
     }
 }
 
-/// Finds out what a connection speaks.
+/// Peeks at the first bytes of a connection to detect its protocol.
 async fn listen_to(stream: &mut Stream) -> io::Result<Spoken> {
     let mut first = [0; FIRST_BYTES];
     let mut waited = Duration::ZERO;
@@ -315,7 +315,8 @@ async fn listen_to(stream: &mut Stream) -> io::Result<Spoken> {
         if waited >= PREFACE_PATIENCE {
             return Ok(Spoken::Nothing);
         }
-        // The rest of the preface is on its way; the socket counts as readable all the time.
+        // Poll for the rest of the preface: the peeked bytes keep the socket readable, so waiting for readiness would
+        // spin.
         tokio::time::sleep(pause).await;
         waited += pause;
         pause *= 2;

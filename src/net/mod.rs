@@ -1,7 +1,8 @@
-//! The network below the programs: addresses, streams, listening, dialling.
+//! Networking for all programs: addresses, streams, listeners and outgoing connections.
 //!
-//! A [`Url`] is where somebody listens, an [`Address`] what is dialled. A [`Stream`] is a connection of any kind. [`listen`]
-//! takes connections and tells by their first bytes what they speak; [`Dialer`] makes them, and asks for pages.
+//! A [`Url`] is a listen or advertise URL, an [`Address`] is what is dialled, and a [`Stream`] is a connection of any
+//! kind. [`listen`] accepts connections and detects their protocol. [`Dialer`] opens connections and sends HTTP
+//! requests.
 
 mod dial;
 pub mod dns;

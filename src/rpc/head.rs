@@ -1,5 +1,4 @@
-//! The heads of requests and responses: what makes a request a call, how long it may take, and how a refusal looks.
-//! All of it in grpc-go's words.
+//! The headers of gRPC requests and responses: validation, timeouts and error statuses. Error texts match grpc-go.
 
 use std::time::Duration;
 
@@ -14,12 +13,12 @@ use tonic::Status;
 use super::message::Encoding;
 use super::method::is_service;
 
-/// Fields in the head of a request. A short head can have hundreds, each of which takes far more room than it had.
-const MOST_FIELDS: usize = 128;
+/// Limit on the header fields of a request. A few compressed bytes can hold hundreds, and each takes far more memory.
+const MAX_HEADER_FIELDS: usize = 128;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// Checks what must hold for a request to be a call at all. Returns how long it may take, or the answer to what is none.
+/// Checks that a request is a valid gRPC call. Returns its timeout, or else the error response.
 pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> {
     let text = |name| {
         let value: Option<&HeaderValue> = request.headers().get(name);
@@ -36,7 +35,7 @@ pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> 
             &Status::invalid_argument(status),
         ));
     }
-    if request.headers().len() > MOST_FIELDS {
+    if request.headers().len() > MAX_HEADER_FIELDS {
         return Err(refuse_with(
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             &Status::resource_exhausted("too many header fields"),
@@ -61,11 +60,11 @@ pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> 
 
 /// Reads a `grpc-timeout` value such as `5S` or `100m`.
 pub fn timeout(value: &str) -> Result<Duration, String> {
-    let told = |what: &str| Err(format!("transport: timeout {what}: {value:?}"));
+    let invalid = |what: &str| Err(format!("transport: timeout {what}: {value:?}"));
     let (digits, unit) = match value.len() {
-        ..2 => return told("string is too short"),
+        ..2 => return invalid("string is too short"),
         2..=9 => value.split_at_checked(value.len() - 1).unwrap_or_default(),
-        _ => return told("string is too long"),
+        _ => return invalid("string is too long"),
     };
     let nanos: u64 = match unit {
         "H" => 3600 * 1_000_000_000,
@@ -74,7 +73,7 @@ pub fn timeout(value: &str) -> Result<Duration, String> {
         "m" => 1_000_000,
         "u" => 1_000,
         "n" => 1,
-        _ => return told("unit is not recognized"),
+        _ => return invalid("unit is not recognized"),
     };
     if !digits.bytes().all(|b| b.is_ascii_digit()) {
         return Err(format!(
@@ -85,7 +84,7 @@ pub fn timeout(value: &str) -> Result<Duration, String> {
     Ok(Duration::from_nanos(number.saturating_mul(nanos)))
 }
 
-/// The head of an answer whose messages follow.
+/// Returns the headers of a successful response.
 pub fn reply(encoding: Encoding) -> Response<()> {
     let mut response = Response::new(());
     let headers = response.headers_mut();
@@ -96,7 +95,7 @@ pub fn reply(encoding: Encoding) -> Response<()> {
     response
 }
 
-/// What a call gets that is refused before it has sent a message: all in the headers.
+/// Returns a trailers-only response, for a call that fails before it has sent a message.
 pub fn refuse(status: &Status) -> Response<()> {
     refuse_with(StatusCode::OK, status)
 }
@@ -109,7 +108,7 @@ fn refuse_with(code: StatusCode, status: &Status) -> Response<()> {
     response
 }
 
-/// Says how a call ended, among headers or trailers.
+/// Adds the status of a call to headers or trailers.
 pub fn put_status(headers: &mut HeaderMap, status: &Status) {
     headers.insert("grpc-status", HeaderValue::from(status.code() as i32));
     let text = HeaderValue::try_from(escape(status.message()));
@@ -119,7 +118,7 @@ pub fn put_status(headers: &mut HeaderMap, status: &Status) {
     );
 }
 
-/// Writes a status text as grpc-go does: what is not printable ASCII becomes `%XX`.
+/// Escapes a status text as grpc-go does: bytes that are not printable ASCII become `%XX`.
 fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -131,7 +130,7 @@ fn escape(text: &str) -> String {
     escaped
 }
 
-/// The refusal of a path that names no method.
+/// Returns the error for a path that matches no method.
 pub fn unknown(path: &str) -> Status {
     let parts = path.strip_prefix('/').and_then(|it| it.rsplit_once('/'));
     Status::unimplemented(match parts {

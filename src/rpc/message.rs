@@ -1,7 +1,7 @@
-//! Messages between bytes and values: framed, compressed and refused as grpc-go does.
+//! Encodes and decodes gRPC messages. Framing, compression and errors match grpc-go.
 //!
-//! A message that came in one frame is decoded where it lies, and an answer leaves as one frame. Nothing is
-//! reserved for a length that a client only claims.
+//! A message that arrives in one HTTP/2 frame is decoded from that buffer, and a response is sent as one buffer. Memory
+//! is allocated for the bytes received, never for the length that a client announces.
 
 use std::io;
 use std::io::Read;
@@ -40,25 +40,26 @@ use crate::util::task::spawn;
 use crate::util::turns::blocking;
 use crate::util::turns::blocking_if;
 
-/// A byte that tells whether the message is compressed, and its length.
+/// Size of a message's prefix: one byte for the compression flag, four for the length.
 pub const PREFIX: usize = 5;
 
-/// The longest message that is sent.
+/// Size limit for a message that is sent.
 pub const LONGEST_BYTES: usize = i32::MAX as usize;
 
-/// A message that takes a millisecond or more to be compressed.
+/// Messages of this size or larger are compressed on a blocking thread: it takes a millisecond or more.
 const LARGE_BYTES: usize = 64 << 10;
 
-/// A compressed message that takes time to be unpacked, even if nothing comes of it.
+/// Compressed messages of this size or larger are decompressed on a blocking thread: it is slow even if the output is
+/// small.
 const DENSE_BYTES: usize = 1 << 10;
 
 /// Messages up to this size are decompressed on the thread of their connection.
 const SHORT_BYTES: usize = 4 << 10;
 
-/// Turns to unpack long messages. More threads would take the processors from the one that does everything else.
+/// Permits to decompress large messages. More threads would take CPU time from the main thread.
 static UNPACKING: Semaphore = Semaphore::const_new(2);
 
-/// An encoded message, and unused bytes before it: there is room for the prefix that gRPC wants.
+/// An encoded message that begins at `start`. The unused bytes before it leave space for the gRPC prefix.
 pub struct Encoded {
     pub bytes: Vec<u8>,
     pub start: usize,
@@ -69,7 +70,7 @@ impl Encoded {
         &self.bytes[self.start..]
     }
 
-    /// The `length` bytes before the message, which are part of it from now on.
+    /// Extends the message by `length` bytes at the front, and returns them.
     pub fn before(&mut self, length: usize) -> &mut [u8] {
         let end = self.start;
         self.start -= length;
@@ -100,7 +101,7 @@ impl Encoding {
 /// How long a message may take to arrive.
 pub const ARRIVAL_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Reads the first message of a body and leaves the rest alone.
+/// Reads and decompresses the first message of a body. Does not read the rest.
 pub async fn receive<B>(
     body: &mut B,
     encoding: Encoding,
@@ -118,13 +119,14 @@ where
     }
 }
 
-/// Reads the first message of a body as it is, with its prefix.
+/// Reads the first message of a body with its prefix, without decompressing it.
 pub async fn receive_frame<B>(body: &mut B, limit: usize, remote: &Remote) -> Result<Bytes, Status>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    // A client may open thousands of calls and say nothing in any. Mostly the message is here already.
+    // Usually the message has already arrived. Otherwise `begin` limits the wait: a client may open thousands of idle
+    // calls.
     let first = match next_data(body).now_or_never() {
         Some(first) => first,
         None => Box::pin(begin(body, remote)).await,
@@ -133,7 +135,7 @@ where
     if let Some(end) = frame_end(&first, limit)? {
         return Ok(first.slice(..end));
     }
-    // Boxed, so that a short request does not carry the room for it.
+    // Boxed, so that the future of a short request stays small.
     let rest = Box::pin(tokio::time::timeout(
         ARRIVAL_PATIENCE,
         gather(body, &first, limit, remote.memory.charge(Kind::Requests)),
@@ -142,7 +144,7 @@ where
         .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
 }
 
-/// Waits for a message to begin.
+/// Waits for the first bytes of a message, with a timeout. Charges the open call to the connection meanwhile.
 async fn begin<B>(body: &mut B, remote: &Remote) -> Result<Option<Bytes>, Status>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -154,7 +156,7 @@ where
         .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
 }
 
-/// Puts a message together that comes in pieces.
+/// Assembles a message that arrives in several frames.
 async fn gather<B>(
     body: &mut B,
     first: &[u8],
@@ -176,7 +178,7 @@ where
     Err(cut_short(gathered.len()))
 }
 
-/// The refusal of a body that ends within a message, of which it had so many bytes.
+/// Returns the error for a body that ends after `length` bytes of a message.
 fn cut_short(length: usize) -> Status {
     Status::unknown(match length < PREFIX {
         true => "EOF",
@@ -184,24 +186,24 @@ fn cut_short(length: usize) -> Status {
     })
 }
 
-/// The messages of a stream, one by one. Nothing is kept of one that was read: a client may leave thousands of streams
-/// open after a long one on each, and tonic's reader would keep the room for it.
+/// Reads the messages of a stream. Frees the buffer after each message, unlike tonic's reader: a client may leave
+/// thousands of streams open after sending a large message on each.
 pub struct Inbound<B> {
     body: B,
     encoding: Encoding,
     limit: usize,
     pub remote: Arc<Remote>,
-    /// What has come of the next messages.
+    /// Received bytes that are not decoded yet.
     gathered: BytesMut,
-    /// While a message has come in part.
+    /// Set while a message is incomplete.
     partly: Option<Partly>,
-    /// A compressed message that has come.
+    /// The running decompression of a message.
     unpacking: Option<Boxed<Result<Bytes, Status>>>,
 }
 
 struct Partly {
     charge: Charge,
-    /// When the rest has to be there.
+    /// The deadline for the rest of the message.
     until: Pin<Box<Sleep>>,
 }
 
@@ -222,7 +224,7 @@ where
         }
     }
 
-    /// The next message; nothing after the last one. Who stops waiting for it may ask again.
+    /// Returns the next message, or `None` at the end of the stream. Cancel safe.
     pub async fn message<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         loop {
             if let Some(unpacking) = &mut self.unpacking {
@@ -231,7 +233,7 @@ where
                 return decode(&message?).map(Some);
             }
             if let Some(end) = frame_end(&self.gathered, self.limit)? {
-                // Thousands may have come at once, and others want their turns as well.
+                // Thousands of messages may have arrived at once, so yield to other tasks.
                 tokio::task::coop::consume_budget().await;
                 self.partly = None;
                 let frame = self.take(end);
@@ -250,7 +252,7 @@ where
         }
     }
 
-    /// What comes next. The rest of a message has to come in time.
+    /// Waits for more bytes. The rest of an incomplete message has a deadline.
     async fn more(&mut self) -> Result<Option<Bytes>, Status> {
         if self.gathered.is_empty() {
             return next_data(&mut self.body).await;
@@ -270,14 +272,14 @@ where
     fn take(&mut self, end: usize) -> Bytes {
         let frame = self.gathered.split_to(end).freeze();
         if self.gathered.len() < end {
-            // A short rest would keep the whole buffer.
+            // Copy a short remainder, which would otherwise keep the whole buffer allocated.
             self.gathered = BytesMut::from(&self.gathered[..]);
         }
         frame
     }
 }
 
-/// The next bytes of a body; nothing at its end.
+/// Returns the next bytes of a body, or `None` at its end.
 async fn next_data<B>(body: &mut B) -> Result<Option<Bytes>, Status>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -292,7 +294,7 @@ where
     Ok(None)
 }
 
-/// Where the first message ends, if all of it is there.
+/// Returns the end offset of the first message, if it is complete.
 pub(super) fn frame_end(data: &[u8], limit: usize) -> Result<Option<usize>, Status> {
     let Some(mut length) = data.get(1..PREFIX) else {
         return Ok(None);
@@ -307,7 +309,7 @@ pub(super) fn frame_end(data: &[u8], limit: usize) -> Result<Option<usize>, Stat
     Ok((data.len() >= end).then_some(end))
 }
 
-/// Takes a message out of its frame.
+/// Removes the prefix of a frame, and decompresses the message if needed.
 pub fn unpack(mut frame: Bytes, encoding: Encoding, limit: usize) -> Result<Bytes, Status> {
     let format = frame[0];
     frame.advance(PREFIX);
@@ -321,8 +323,8 @@ pub fn unpack(mut frame: Bytes, encoding: Encoding, limit: usize) -> Result<Byte
     }
 }
 
-/// The same for a call that compresses its messages. What becomes long, maybe a thousand times as long as it was, is
-/// unpacked where that holds nobody up.
+/// Like [`unpack`], for a call that uses gzip. A message can grow a thousandfold, so a large one is decompressed on a
+/// blocking thread.
 fn unpack_compressed(frame: Bytes, limit: usize, remote: &Remote) -> Boxed<Result<Bytes, Status>> {
     if frame[0] != 1 || frame.len() < DENSE_BYTES {
         let short = unpack(frame.clone(), Encoding::Gzip, limit.min(SHORT_BYTES));
@@ -331,12 +333,12 @@ fn unpack_compressed(frame: Bytes, limit: usize, remote: &Remote) -> Boxed<Resul
         }
     }
     let mut charge = remote.memory.charge(Kind::Requests);
-    // In a task of its own: a stream may turn to something else meanwhile, and would keep a turn that it does not use.
+    // In its own task: a stream may stop polling this future, and would then hold a permit without using it.
     let unpacked = AbortOnDropHandle::new(spawn(async move {
         charge.resize(frame.len())?;
         let turn = UNPACKING.acquire().await;
         let message = blocking(move || {
-            // If the call is given up, the thread goes on, and its turn lasts as long.
+            // The thread continues if the call is cancelled, so it holds the permit.
             let _turn = turn;
             unpack(frame, Encoding::Gzip, limit)
         });
@@ -369,12 +371,11 @@ fn inflate(data: &[u8], limit: usize) -> Result<Bytes, Status> {
     Ok(message.into())
 }
 
-/// Reads a value from its bytes.
 pub fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {
     M::decode(message).map_err(refusal)
 }
 
-/// What Go's protobuf says where prost says more.
+/// Converts prost's error to the less detailed one of Go's protobuf.
 fn refusal(error: DecodeError) -> Status {
     let error = error.to_string();
     if error.contains(txn::TOO_DEEP) {
@@ -387,12 +388,12 @@ fn refusal(error: DecodeError) -> Status {
     Status::internal(format!("grpc: error unmarshalling request: {reason}"))
 }
 
-/// Writes a value as one frame.
+/// Encodes a message as one frame.
 pub fn encode<M: Message>(message: &M, encoding: Encoding) -> Result<Bytes, Status> {
     seal(write(message)?, encoding)
 }
 
-/// Writes a value behind room for its prefix.
+/// Encodes a message, leaving space for its prefix.
 pub fn write<M: Message>(message: &M) -> Result<Encoded, Status> {
     let length = message.encoded_len();
     check_length(length)?;
@@ -405,13 +406,13 @@ pub fn write<M: Message>(message: &M) -> Result<Encoded, Status> {
     })
 }
 
-/// Makes a frame of an encoded message as [`seal`] does. A long one is compressed where that holds nobody up.
+/// Like [`seal`], but compresses a large message on a blocking thread.
 pub async fn pack(encoded: Encoded, encoding: Encoding) -> Result<Bytes, Status> {
     let is_long = encoding == Encoding::Gzip && encoded.message().len() >= LARGE_BYTES;
     blocking_if(is_long, move || seal(encoded, encoding)).await
 }
 
-/// Makes a frame of an encoded message.
+/// Turns an encoded message into a frame: compresses it if needed, and adds the prefix.
 pub fn seal(encoded: Encoded, encoding: Encoding) -> Result<Bytes, Status> {
     if encoding == Encoding::Gzip {
         return deflate(encoded.message());
@@ -426,7 +427,7 @@ pub fn seal(encoded: Encoded, encoding: Encoding) -> Result<Bytes, Status> {
     Ok(bytes)
 }
 
-/// Returns the length as it stands in a frame. It counts what is sent: compressed, more fits.
+/// Checks the size limit and returns the length field of a frame. The limit applies to the size after compression.
 pub fn check_length(length: usize) -> Result<[u8; 4], Status> {
     match length {
         ..=LONGEST_BYTES => Ok((length as u32).to_be_bytes()),
@@ -434,7 +435,7 @@ pub fn check_length(length: usize) -> Result<[u8; 4], Status> {
     }
 }
 
-/// The refusal of a message that has `length` bytes, or more.
+/// Returns the error for an oversized message of at least `length` bytes.
 pub fn too_long(length: usize) -> Status {
     Status::resource_exhausted(format!(
         "grpc: trying to send message larger than max ({length} vs. {LONGEST_BYTES})"
@@ -566,7 +567,7 @@ mod tests {
             frame.expect("a frame").to_vec()
         };
         let (gzip, plain) = (Encoding::Gzip, Encoding::Identity);
-        // A message of a compressed stream may be left as it is.
+        // A stream with gzip may also contain uncompressed messages.
         let sent = [frame(900, gzip), frame(3, plain), frame(0, gzip)].concat();
         for step in 1..=sent.len() {
             let chunks: Vec<&[u8]> = sent.chunks(step).collect();
@@ -597,7 +598,7 @@ mod tests {
             let message = inbound.message::<PutRequest>().now_or_never();
             assert!(message.is_none(), "unpacked at once");
         }
-        // Those before it have their turns first, and nobody waits for them.
+        // Earlier decompressions get their permits first, although their callers no longer wait.
         while let Some(mut inbound) = streams.pop() {
             for want in [Some(put(100_000)), None] {
                 let message = inbound.message::<PutRequest>().await;
@@ -650,7 +651,7 @@ mod tests {
             bytes: [&[0; PREFIX][..], &bytes[..length]].concat(),
             start: PREFIX,
         };
-        // So that nothing is done aside before the caller has waited.
+        // So that the blocking thread cannot finish before the caller has polled once.
         Turns::set(Some(Turns::new(|| Duration::ZERO)));
         for (length, encoding, at_once) in [
             (LARGE_BYTES, Encoding::Identity, true),

@@ -1,12 +1,12 @@
-//! Every method of the API: where it is found, what goes back and forth, and who may call it.
+//! The table of all API methods: path, streaming type, retry policy and required permission.
 //!
-//! What is done for a method is decided by a `match` over [`Method`], so that one that is forgotten somewhere does not
-//! compile. A new method is a row here and an arm there.
+//! Code that handles methods uses an exhaustive `match` on [`Method`], so a forgotten method is a compile error. To add
+//! a method, add a row here and follow the compiler.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-/// How many messages go each way.
+/// Which directions of a call are streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     Unary,
@@ -14,33 +14,33 @@ pub enum Shape {
     Bidirectional,
 }
 
-/// What harm it does to ask twice, if it is unknown what became of the first time, and who is asked best.
+/// Whether a call can be retried if its outcome is unknown, and which member should handle it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repeats {
-    /// None, and whoever is near answers as well as others.
+    /// Safe to retry. Any member can handle it, so a near one is best.
     Read,
-    /// None to speak of, and the leader has to do it.
+    /// A retry does no real harm. The leader handles it.
     Change,
-    /// It might be done twice. The leader has to do it.
+    /// Not safe to retry: it might be applied twice. The leader handles it.
     Once,
 }
 
-/// Whose calls are answered while authentication is on.
+/// The permission that a call requires while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Everybody's, known or not.
+    /// None, not even a login.
     Anyone,
-    /// Those of every user.
+    /// Any authenticated user.
     User,
-    /// Those of users with the role `root`. An entry of the log asks again.
+    /// The root role. It is checked again when the log entry is applied.
     Root,
-    /// The same, for what this member does without asking again: it has to know the newest users first.
+    /// The root role, for operations that are not checked again when applied. The check needs up-to-date auth data.
     RootNow,
-    /// What is asked for decides: its keys, its lease, its user. That is looked at where it is read or applied.
+    /// Depends on the keys, lease or user in the request. It is checked when the request is read or applied.
     Asked,
 }
 
-/// What is the same for every call of a method.
+/// The properties of a method.
 struct Row {
     service: &'static str,
     name: &'static str,
@@ -48,9 +48,9 @@ struct Row {
     shape: Shape,
     repeats: Repeats,
     access: Access,
-    /// A learner answers it too; a range only if that needs no leader.
+    /// True if a learner serves it. For Range, this applies only to serializable requests.
     learner: bool,
-    /// The type under which the duration of its calls is recorded, if it is.
+    /// The `type` label under which call durations are recorded, if they are.
     timed_as: Option<&'static str>,
 }
 
@@ -199,18 +199,18 @@ impl Method {
         self.row().access
     }
 
-    /// Returns true if a learner answers it; of ranges, those that need no leader.
+    /// Returns true if a learner serves this method. For Range, this applies only to serializable requests.
     pub fn is_for_learners(self) -> bool {
         self.row().learner
     }
 
-    /// The type under which the duration of its calls is recorded, if it is.
+    /// Returns the `type` label under which call durations are recorded, if they are.
     pub fn timed_as(self) -> Option<&'static str> {
         self.row().timed_as
     }
 }
 
-/// Returns true if there is such a service, whatever its methods.
+/// Returns true if a service with this name exists.
 pub(super) fn is_service(name: &str) -> bool {
     let mut services = Method::ALL.iter().map(|method| method.service());
     services.any(|service| service == name)
@@ -220,7 +220,7 @@ pub(super) fn is_service(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// What `proto/` declares is what is found, with the same shape.
+    /// The table must match the methods and streaming types in `proto/`.
     #[test]
     fn the_table_has_the_methods_of_the_declared_services() {
         use crate::proto::DESCRIPTORS;

@@ -1,6 +1,6 @@
-//! gRPC without sockets: the table of methods, the heads of calls, and messages as frames.
+//! gRPC without sockets: the method table, headers, and message framing.
 //!
-//! Server, proxy and client speak of the same calls, so what they must agree on stands here once.
+//! The server, the proxy and the client all use these definitions.
 
 pub mod head;
 pub mod message;

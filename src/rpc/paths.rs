@@ -1,4 +1,4 @@
-//! Which path calls which method in JSON.
+//! Maps the paths of the JSON gateway to methods.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use super::Method;
 use crate::proto::json::Type;
 
-/// A method with the messages that go in and out.
+/// A method with its request and response types.
 pub struct Route {
     pub method: Method,
     pub takes: &'static Type,
@@ -91,7 +91,7 @@ static ROUTES: LazyLock<HashMap<&'static str, Route>> = LazyLock::new(|| {
 mod tests {
     use super::*;
 
-    /// etcd has no path for streams of ranges and for the health service.
+    /// etcd's gateway has no path for RangeStream and for the health service.
     #[test]
     fn every_other_method_has_a_path() {
         assert_eq!(ROUTES.len(), PATHS.len());

@@ -1,4 +1,4 @@
-//! The numbers by which a client knows the watchers of one stream, and the memory that a watcher takes.
+//! Assigns the watch IDs of a stream, and charges the memory of a watcher.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 
-/// Memory of a watch beside its keys, and the number of copies of these keys.
+/// Memory of a watcher apart from its keys, and the number of copies that are kept of these keys.
 const WATCH_BYTES: usize = 1024;
 const KEY_COPIES: usize = 5;
 
@@ -19,15 +19,15 @@ pub fn charge_watch(account: &Arc<Account>, request: &WatchCreateRequest) -> Opt
     account.try_charge(Kind::Watches, bytes).ok()
 }
 
-/// Gives out the numbers of one stream, as etcd does.
+/// Assigns the watch IDs of one stream, as etcd does.
 #[derive(Default)]
 pub struct WatchIds {
     next: i64,
 }
 
 impl WatchIds {
-    /// The number that is wanted, if nobody has it, or for 0 the next one that is free. Unless it is wanted, none is
-    /// given out twice.
+    /// Returns the ID `wanted`, or `None` if it is in use. For 0, returns the next free ID. Automatic IDs are never
+    /// reused.
     pub fn choose(&mut self, wanted: i64, is_taken: impl Fn(i64) -> bool) -> Option<i64> {
         if wanted != 0 {
             return (!is_taken(wanted)).then_some(wanted);
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_free_or_the_next_one() {
+    fn a_watch_gets_the_requested_id_if_free_or_the_next_automatic_id() {
         let mut ids = WatchIds::default();
         let cases: &[(i64, &[i64], Option<i64>)] = &[
             // wanted, taken, chosen

@@ -1,6 +1,6 @@
-//! What a member is asked for: to have a command agreed on, and to say when a read may be served.
+//! The two basic operations of a node: proposing a command, and waiting until a linearizable read can be served.
 //!
-//! Whoever asks hears in time, and in etcd's words, if nothing comes of it.
+//! Both have a timeout and fail with etcd's errors.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -34,17 +34,17 @@ use crate::util::metrics;
 use crate::util::task::boxed;
 use crate::util::turns::Permit;
 
-/// Entries that may be committed and not yet applied before new proposals are refused, as many as in etcd.
+/// New proposals are rejected if more entries than this are committed but not applied. The limit is etcd's.
 const MAX_BACKLOG: u64 = 5000;
 
 impl Node {
-    /// Puts a command into the log and answers with what it came to on this member.
+    /// Proposes a command and returns its result once this member has applied it.
     pub async fn propose(&self, command: Command, caller: Caller) -> Result<Reply, Error> {
         let mut memory = self.0.limits.memory.charge(Kind::Responses);
         self.propose_for(command, caller, &mut memory).await
     }
 
-    /// The same for a client. `memory` then covers the reply.
+    /// Like [`Node::propose`], for a client. `memory` then covers the reply.
     pub async fn propose_for(
         &self,
         command: Command,
@@ -62,7 +62,7 @@ impl Node {
         };
         let Unfilled { mut reply, ranges } = submitted?;
         if !ranges.is_empty() {
-            // Boxed, so that other calls do not carry the room for it.
+            // Boxed, so that the futures of other calls stay small.
             let mut found = Box::pin(self.read_reply(ranges, memory)).await;
             if let (Err(Error::Status(status)), Reply::Txn(txn)) = (&mut found, &reply)
                 && let Some(header) = txn.header.filter(|_| txn.succeeded)
@@ -98,7 +98,7 @@ impl Node {
             return Err(ApiError::Stopped.into());
         }
         let applied = inner.state.index();
-        // Revoking leases makes room, so it is refused later.
+        // Revoking a lease frees resources, so it has a higher limit.
         let most = match command {
             Command::LeaseRevoke(_) => 2 * MAX_BACKLOG,
             _ => MAX_BACKLOG,
@@ -141,7 +141,7 @@ impl Node {
                 memory: memory.clone(),
             };
             inner.queues.proposals.send(pending).await.ok()?;
-            // Who is removed may never hear what became of it. An answer that has come by then still counts.
+            // A removed member may never learn the outcome. A result that has already arrived is still returned.
             inner.removed.run_until_cancelled(answer).await?.ok()
         });
         let result = match done.await {
@@ -153,8 +153,8 @@ impl Node {
         Err(result)
     }
 
-    /// Puts a command into the log that is right only while this member leads in `term`, and returns once it is
-    /// applied here. If another leader came first, it never is.
+    /// Proposes a command that is valid only while this member is the leader in `term`, and waits until it is applied
+    /// here. The command is rejected if the leader has changed.
     pub async fn propose_in(&self, term: u64, command: Command) -> Result<(), Error> {
         let batch = Batch::new(vec![self.0.requests.proposal(command, Caller::member())]);
         let (responder, result) = OneshotResponder::new_pair();
@@ -209,9 +209,10 @@ impl Node {
         }
     }
 
-    /// Returns true if a majority has followed this member a moment ago, by a clock that runs on while the process
-    /// sleeps. Its lead is beyond doubt then, unless it gives it away, as openraft does for one that was removed; or
-    /// the others take it for dead, and replace it at once. Then their connections have ended.
+    /// Returns true if this member is certainly still the leader: a quorum acknowledged it recently, by a clock that
+    /// also runs while the process is suspended. There are two exceptions. The leader may give up leadership, as
+    /// openraft does after its removal. Or the followers consider it dead and replace it at once, in which case their
+    /// connections are closed.
     pub(in crate::raft) fn is_followed(&self) -> bool {
         let own = self.0.identity.member_id;
         let voters: Vec<u64> = self.0.raft.voter_ids().collect();
@@ -222,8 +223,8 @@ impl Node {
             && voters.iter().filter(is_here).count() > voters.len() / 2
     }
 
-    /// Makes sure that this member leads, and returns the last entry that it has to apply for that. A majority is asked
-    /// unless it has followed a moment ago.
+    /// Confirms that this member is the leader, and returns the index that it must apply to be up to date. Contacts a
+    /// quorum unless one has acknowledged it recently.
     pub(super) async fn confirm_leadership(&self) -> Result<u64, Error> {
         if self.is_followed() {
             return Ok(self.0.log.committed());
@@ -236,12 +237,12 @@ impl Node {
         }
     }
 
-    /// True if this member leads and needs nobody else for a majority.
+    /// Returns true if this member is the leader and the only voter.
     fn leads_alone(&self) -> bool {
         self.0.role.is_established() && self.0.log.is_sole_voter()
     }
 
-    /// True if something is committed that is not applied here.
+    /// Returns true if a committed entry is not applied on this member yet.
     pub(super) fn is_behind(&self) -> bool {
         self.0.state.index() < self.0.log.committed()
     }
@@ -249,20 +250,19 @@ impl Node {
     /// Returns once everything up to `index` is applied.
     pub(super) async fn apply_until(&self, index: u64) {
         let mut applied = self.applied();
-        // An error means that the member stops, which whoever asks will notice.
+        // An error means that the member is stopping, which the caller detects by itself.
         let _ = applied.wait_for(|it| it.index >= index).await;
     }
 
-    /// The same, but waits no longer than a lease can do without an answer.
+    /// Like `apply_until`, but waits at most half an election timeout, so that a lease renewal is answered in time.
     pub(super) async fn apply_soon(&self, index: u64) {
         let limit = self.0.timing.election / 2;
         self.apply_within(limit, index, &self.0.missed_soon).await;
     }
 
-    /// The same, but waits at most for `limit`. After one wait in vain, which is noted in `missed`, nobody else waits,
-    /// because the requests of a stream would add up their waits.
+    /// Like `apply_until`, but waits at most for `limit`. `missed` is the highest index for which a wait timed out.
+    /// Until it is applied, other requests do not wait, because the waits of the requests on one stream would add up.
     pub(super) async fn apply_within(&self, limit: Duration, index: u64, missed: &AtomicU64) {
-        // True until everything is applied that a request has waited for in vain.
         if self.0.state.index() < missed.load(Ordering::Relaxed) {
             return;
         }

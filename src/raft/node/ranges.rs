@@ -46,10 +46,10 @@ use crate::util::turns::blocking_if;
 /// The response to a write waits for memory if it may have this many keys.
 const LONG_REPLY_KEYS: usize = 64;
 
-/// Bytes after which no other range is read for the response to a write.
+/// The response to a write fails if it exceeds this size and has another range to read.
 const MOST_REPLY_BYTES: usize = 256 << 20;
 
-/// Memory of a range that is not read yet, and of each key of a response beside its bytes.
+/// Memory of a range that is not read yet, and the overhead per key in a response.
 const SCAN_BYTES: usize = 1 << 10;
 const KEY_BYTES: usize = 128;
 
@@ -62,15 +62,15 @@ const DECODED_INLINE: usize = 4096;
 /// A stream reads ahead by at most this fraction of the memory for responses.
 const STREAM_FRACTION: usize = 16;
 
-/// Limits for requests that take much time.
+/// Concurrency and memory limits for expensive requests.
 pub struct Limits {
     /// Charged for proposals, which can outlive their connection, and for the member's own requests.
     pub memory: Arc<Account>,
     /// For [heavy](crate::mvcc::Store::is_heavy) transactions of clients, until they are applied or read.
     pub heavy_writes: Arc<Semaphore>,
     pub heavy_reads: Arc<Semaphore>,
-    /// For loads on blocking threads: half of the threads that tokio starts. So there is always one for the values that a
-    /// log entry needs.
+    /// For loads on blocking threads. The limit is half of tokio's blocking threads, so that a thread is always free to
+    /// load the values that a log entry needs.
     pub loads: Arc<Semaphore>,
 }
 
@@ -86,13 +86,14 @@ impl Default for Limits {
     }
 }
 
-/// Memory that it takes to build a response. Its bytes are copied once: when they are encoded, sorted or compressed.
+/// Returns the memory needed to build a response. Its bytes are copied once: when they are encoded, sorted or
+/// compressed.
 pub fn response_memory(keys: usize, bytes: usize) -> usize {
     let keys = keys.saturating_mul(KEY_BYTES);
     keys.saturating_add(bytes.saturating_mul(2))
 }
 
-/// The size of `all` items, if the first `done` ones have `bytes`.
+/// Estimates the size of `all` items from the `bytes` of the first `done` items.
 fn extrapolate(bytes: usize, done: usize, all: usize) -> usize {
     bytes.div_ceil(done.max(1)).saturating_mul(all)
 }
@@ -111,9 +112,9 @@ async fn restart(error: Error, memory: &mut Charge) -> Result<(), Error> {
 pub struct RangeStream {
     node: Node,
     chunks: Chunks,
-    /// Memory that it takes to build one chunk.
+    /// Memory needed to build one chunk.
     most: usize,
-    /// Between two chunks: the keys that were read ahead.
+    /// Between two chunks, covers the keys that were read ahead.
     memory: Charge,
 }
 
@@ -154,7 +155,7 @@ impl Node {
         Ok(self.query_local(query))
     }
 
-    /// The same on this member's data, which may be stale.
+    /// Like [`Node::query`], on this member's data, which may be stale.
     pub fn query_local<T>(&self, query: impl FnOnce(&Machine) -> T) -> T {
         query(&self.machine())
     }
@@ -208,7 +209,7 @@ impl Node {
             let values = self.load_values(values, &heavy).await;
             let begun = self.machine().store.read_txn(request, values);
             if heavy.is_some() {
-                // The runtime checks its timers before the next one begins.
+                // Yield, so that the runtime checks its timers before the next heavy transaction starts.
                 tokio::task::yield_now().await;
             }
             drop(heavy);
@@ -324,7 +325,7 @@ impl Node {
         found
     }
 
-    /// The same for several ranges, whose results go into one message. Fails before the next range if they have more than
+    /// Like `read_range`, for several ranges in one message. Fails before the next range if the results so far exceed
     /// `most` bytes.
     pub async fn read_ranges(
         &self,
@@ -359,7 +360,8 @@ impl Node {
         Ok(found)
     }
 
-    /// The same for the response to a write. It cannot restart, so a long one waits for its estimated size first.
+    /// Like `read_ranges`, for the response to a write. It cannot restart, so a large one first waits for its estimated
+    /// memory.
     pub(super) async fn read_reply(
         &self,
         scans: Vec<RangeScan>,
@@ -412,8 +414,7 @@ impl Node {
             .await
     }
 
-    /// Does `work`, which loads as many values as are `missing`: on a blocking thread if that takes long. It keeps `permit`
-    /// until its end.
+    /// Runs `work`, which loads `missing` values, on a blocking thread if it may be slow. Holds `permit` until it ends.
     pub async fn load<T: Send + 'static>(
         &self,
         missing: usize,
