@@ -1,4 +1,4 @@
-"""S14: three members as one server: what a put costs all of them, and how long nobody can write when one goes."""
+"""S14: a cluster of three members. Measures the total cost of a put, and how long writes stall when a member stops."""
 
 import contextlib
 import signal

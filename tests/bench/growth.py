@@ -1,5 +1,5 @@
 """How cost grows with keys, dead revisions, value size, watchers, leases, connections, requests in flight and
-history: one point after the other on each axis, each a figure named `axis.point.what`."""
+history. Measures several points on each axis, and names each result `axis.point.what`."""
 
 import time
 

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Guards that do not read the clock: counts and sizes of a running server, held against guards.json.
+"""Performance checks that do not depend on timing: compares counts and sizes of a running server with guards.json.
 
-    guards.py KV            checks; a tool that is missing skips its guard with a line that says so
+    guards.py KV            runs the checks; a check whose tool is missing is skipped with a message
     guards.py KV --update   writes the measured instructions and allocations into guards.json
 
-The page cost at 200k keys against 2k is a count of nodes in src/mvcc/index/tests.rs.
+The cost of a page at 200k keys versus 2k keys is checked in src/mvcc/index/tests.rs, by counting index nodes.
 """
 
 import json

@@ -1,6 +1,6 @@
 """Plots as SVG: lines over logarithmic axes, bars, and a heat map. Readable on light and dark pages.
 
-Colours come from the page's scheme by a media query inside the file; nothing is loaded from anywhere.
+A media query in the file selects the colours for the page's scheme. The file loads no external resources.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Servers and tools as processes: how they are started, what the kernel says they used, how they end."""
+"""Starts and stops servers and tools, and reads their resource usage from the kernel."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""From raw results to the table on the terminal and to docs/performance.md with its plots."""
+"""Turns raw results into a table for the terminal, and into docs/performance.md with its plots."""
 
 import math
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""The measures that are held against etcd: which figure of which scenario, and what the ratio has to be.
+"""The comparisons with etcd. Each row names a scenario, one of its results, and the required ratio.
 
-Rows have the numbers of the project's list of targets.
+Rows are numbered like the project's list of performance targets.
 """
 
 from dataclasses import dataclass

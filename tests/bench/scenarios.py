@@ -1,7 +1,7 @@
-"""The scenarios S1 to S12 for one member. Each fills a trial with named figures; what they mean is in rows.py.
+"""The scenarios S1 to S12 for one member. Each adds named results (figures) to a trial. rows.py explains them.
 
-A figure's name is `load.tool.what`: the load, which tool made it (bm: etcd's benchmark, oc: kv bench,
-h2: h2load), and what was measured. Everything the server does until it is idle again is on the load's bill.
+A figure's name is `load.tool.what`: the load, the tool that generated it (bm: etcd's benchmark, oc: kv bench,
+h2: h2load), and what was measured. All work of the server until it is idle again is charged to the load.
 """
 
 import contextlib

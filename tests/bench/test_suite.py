@@ -1,4 +1,4 @@
-"""What the suite computes, held against cases that can be checked by hand."""
+"""Tests the suite's calculations with cases that can be checked by hand."""
 
 import unittest
 

@@ -1,6 +1,6 @@
-"""Just enough gRPC over HTTP/2 to ask an etcd server: no dependency, one connection, requests in a pipeline.
+"""A minimal gRPC client for etcd: no dependencies, one HTTP/2 connection, pipelined requests.
 
-Headers of answers are not decoded; an answer without a message is a refusal.
+Response headers are not decoded. A response without a message counts as an error.
 """
 
 import socket
