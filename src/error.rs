@@ -146,9 +146,9 @@ refusals! {
     NoSuchPath NotFound "Not Found",
     MethodNotAllowed Unimplemented "Method Not Allowed",
     // Errors that etcd does not have.
-    AnswerTooLong ResourceExhausted "etcdserver: the request was applied, but its response is too large to return; do not retry it, read the keys in smaller parts",
+    ResponseTooLarge ResourceExhausted "etcdserver: the request was applied, but its response is too large to return; do not retry it, read the keys in smaller parts",
     DiskFull Unavailable "etcdserver: the disk of this member is full, and it misses recent changes; use another member",
-    DataExchanged Unavailable "etcdserver: a snapshot replaced the data during the read; try again",
+    DataReplaced Unavailable "etcdserver: a snapshot replaced the data during the read; try again",
     SnapshotNotTaken DeadlineExceeded "etcdserver: snapshot timed out: the client stopped reading it; start it again",
     UsersTooLarge ResourceExhausted "etcdserver: users and roles exceed their size limit; remove some roles or permissions first",
     WatcherUnknown Unavailable "etcdserver: watch stream closed: credentials are no longer valid; authenticate again",
@@ -292,7 +292,7 @@ impl Error {
     pub fn reply_lost(error: Error) -> Error {
         match error {
             Error::Status(status) if status.code() == Code::ResourceExhausted => {
-                Unlisted::AnswerTooLong.into()
+                Unlisted::ResponseTooLarge.into()
             }
             error => {
                 let text = "the request was applied, but its response cannot be loaded";

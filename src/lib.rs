@@ -5,7 +5,7 @@
 //! | row | modules | |
 //! |---|---|---|
 //! | 8 | `main` | picks a program by its name or first argument |
-//! | 7 | [`server`] [`ctl`] [`utl`] [`proxy`] [`bench`] [`local`] | the programs |
+//! | 7 | [`server`] [`etcdctl`] [`etcdutl`] [`proxy`] [`bench`] [`local`] | the programs |
 //! | 6 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
 //! | 5 | [`machine`] | one `Command`, one `apply`, queries, one snapshot |
 //! | 4 | [`mvcc`] [`lease`] [`auth`] [`cluster`] [`v2`] | deterministic state, without I/O or clocks |
@@ -24,8 +24,9 @@ pub mod bench;
 pub mod cli;
 pub mod client;
 pub mod cluster;
-pub mod ctl;
 pub mod error;
+pub mod etcdctl;
+pub mod etcdutl;
 pub mod lease;
 pub mod local;
 pub mod machine;
@@ -38,5 +39,4 @@ pub mod rpc;
 pub mod server;
 pub mod storage;
 pub mod util;
-pub mod utl;
 pub mod v2;

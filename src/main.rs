@@ -6,12 +6,12 @@ use std::process::ExitCode;
 
 use kv::bench;
 use kv::cli::complete::shells;
-use kv::ctl;
+use kv::etcdctl;
+use kv::etcdutl;
 use kv::local;
 use kv::proxy;
 use kv::server;
 use kv::server::discovery;
-use kv::utl;
 
 mod about;
 mod manual;
@@ -50,15 +50,15 @@ fn main() -> ExitCode {
         "server" if is_for_proxy(&args) => proxy::main_of_etcd(args),
         "server" => server::main(args),
         "proxy" => proxy::main(args),
-        "ctl" => ctl::main(args),
-        "utl" => utl::main(args),
+        "ctl" => etcdctl::main(args),
+        "utl" => etcdutl::main(args),
         "bench" => bench::main(args),
         "discovery" => discovery::serve::main(args),
         "local" => local::main(args.into_iter().skip(1)),
         // A client command or flag implies `ctl`: `kv get key` is `kv ctl get key`.
-        word if ctl::is_command(word) && !about::is_command(word) || is_client_flag(word) => {
+        word if etcdctl::is_command(word) && !about::is_command(word) || is_client_flag(word) => {
             args.insert(1, word.into());
-            ctl::main(args)
+            etcdctl::main(args)
         }
         "completion" => about::main("completions", &args[1..]),
         question => about::main(question, &args[1..]),

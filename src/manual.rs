@@ -11,14 +11,14 @@ use kv::cli::help;
 use kv::cli::parse::Kind;
 use kv::cli::voice::OWN;
 use kv::cli::voice::Voice;
-use kv::ctl;
-use kv::ctl::Ctl;
+use kv::etcdctl;
+use kv::etcdctl::Ctl;
+use kv::etcdutl::Utl;
 use kv::local;
 use kv::proxy;
 use kv::server::discovery::serve;
 use kv::server::flags;
 use kv::server::flags::Support;
-use kv::utl::Utl;
 
 use crate::programs;
 
@@ -393,7 +393,7 @@ impl Page {
             ),
         ];
         pages.iter().for_each(|(name, text)| self.entry(name, text));
-        let client = ctl::program(Voice::Own);
+        let client = etcdctl::program(Voice::Own);
         self.section("CLIENT COMMANDS THAT ETCDCTL DOES NOT HAVE");
         let own = client.get_subcommands();
         own.filter(|it| it.get_next_help_heading() == Some(OWN))

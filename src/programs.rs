@@ -16,8 +16,9 @@ use kv::cli::complete::Cursor;
 use kv::cli::complete::shells;
 use kv::cli::complete::shells::Typed;
 use kv::cli::voice::Voice;
-use kv::ctl;
-use kv::ctl::Ctl;
+use kv::etcdctl;
+use kv::etcdctl::Ctl;
+use kv::etcdutl::Utl;
 use kv::local;
 use kv::proxy;
 use kv::server::discovery::serve;
@@ -25,7 +26,6 @@ use kv::server::flags;
 use kv::server::flags::Flag;
 use kv::server::flags::Kind;
 use kv::server::flags::Support;
-use kv::utl::Utl;
 
 /// The names under which the executable can be invoked.
 pub const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
@@ -34,7 +34,7 @@ pub const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 pub fn family() -> [(&'static str, Command); 7] {
     [
         ("server", server()),
-        ("ctl", ctl::program(Voice::Own)),
+        ("ctl", etcdctl::program(Voice::Own)),
         ("utl", Utl::command().name("kv utl")),
         ("proxy", proxy::command()),
         ("bench", bench::command()),
@@ -91,7 +91,8 @@ fn definitions(name: &str) -> Command {
                     .about("Print a manual page")
                     .override_usage("man [kv|etcd|etcdctl|etcdutl|benchmark]"),
             ];
-            let client = ctl::program(Voice::Own).mut_subcommand("completion", |it| it.hide(true));
+            let client =
+                etcdctl::program(Voice::Own).mut_subcommand("completion", |it| it.hide(true));
             client.subcommands(programs).subcommands(questions)
         }
     }
@@ -148,7 +149,7 @@ fn ask(what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
         .iter()
         .any(|command| command.get_name() == "local");
     match (is_local, what) {
-        (false, _) => return ctl::complete::live(what, cursor),
+        (false, _) => return etcdctl::complete::live(what, cursor),
         (true, "NAME") => {}
         (true, _) => return Vec::new(),
     }

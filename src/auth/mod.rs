@@ -122,7 +122,7 @@ impl Auth {
 
     /// Returns true if `user` and `role` may grow by `bytes`. This is checked before a change is proposed, not when it
     /// is applied: the limit only protects memory.
-    pub fn has_room(&self, user: &str, role: &str, bytes: usize) -> bool {
+    pub fn has_capacity(&self, user: &str, role: &str, bytes: usize) -> bool {
         let user = self.users.get(user).map_or(0, |it| it.record.encoded_len());
         let role = self.roles.get(role).map_or(0, Role::encoded_len);
         self.bytes + bytes <= MAX_BYTES && user.max(role) + bytes <= MAX_RECORD_BYTES

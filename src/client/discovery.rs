@@ -13,7 +13,7 @@ pub async fn discover(
     let (mut found, mut failed) = (Vec::new(), Vec::new());
     for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
         let service = format!("_{service}{suffix}{name}._tcp.{domain}");
-        match net::places_of(&service).await {
+        match net::lookup_srv(&service).await {
             Ok(places) => found.extend(places.into_iter().map(|place| {
                 let host = place.target.trim_end_matches('.');
                 format!("{scheme}://{host}:{}", place.port)

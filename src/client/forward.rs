@@ -23,7 +23,7 @@ use tonic::Status;
 
 use crate::client::Client;
 use crate::client::Endpoint;
-use crate::rpc::Repeats;
+use crate::rpc::RetryPolicy;
 use crate::rpc::paths;
 
 impl Client {
@@ -37,7 +37,7 @@ impl Client {
     pub async fn forward(&self, request: Request<Incoming>) -> io::Result<Response<Forwarded>> {
         let (head, body) = request.into_parts();
         let route = paths::find(head.uri.path());
-        let is_read = route.is_none_or(|route| route.method.repeats() == Repeats::Read);
+        let is_read = route.is_none_or(|route| route.method.repeats() == RetryPolicy::Read);
         // A write without a body is never polled for one, so treat it as sent from the start.
         let is_short = !is_read && http_body::Body::is_end_stream(&body);
         let body = SharedBody {

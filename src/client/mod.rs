@@ -127,7 +127,7 @@ impl Config {
     /// Builds the endpoint for `text`. As in etcd, the first configured endpoint decides whether all use TLS.
     pub fn endpoint(&self, text: &str) -> Endpoint {
         let first = self.endpoints.first().map(|first| Address::read(first).0);
-        let said = first.flatten().and_then(Scheme::says_tls);
+        let said = first.flatten().and_then(Scheme::requires_tls);
         Endpoint::new(text, said.unwrap_or(self.tls), self.dialer.clone())
     }
 

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tonic::metadata::Ascii;
 use tonic::metadata::MetadataValue;
 
-use crate::rpc::Repeats;
+use crate::rpc::RetryPolicy;
 
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -33,10 +33,10 @@ pub(super) enum Preference {
 }
 
 impl Preference {
-    pub(super) fn of(repeats: Repeats) -> Preference {
+    pub(super) fn of(repeats: RetryPolicy) -> Preference {
         match repeats {
-            Repeats::Read => Preference::Nearest,
-            Repeats::Change | Repeats::Once => Preference::Leader,
+            RetryPolicy::Read => Preference::Nearest,
+            RetryPolicy::Change | RetryPolicy::Once => Preference::Leader,
         }
     }
 }

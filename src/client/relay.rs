@@ -24,7 +24,7 @@ use crate::client::ranking::Preference;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::rpc::Method;
-use crate::rpc::Repeats;
+use crate::rpc::RetryPolicy;
 
 /// A server's response, whose body may still be arriving.
 pub type Relayed = Response<ResponseBody>;
@@ -46,7 +46,7 @@ impl Client {
         if let Some(token) = headers.get("token") {
             self.channel.probe_token.remember(token);
         }
-        let is_read = method.repeats() == Repeats::Read;
+        let is_read = method.repeats() == RetryPolicy::Read;
         let preference = Preference::of(method.repeats());
         let mut attempt = 0;
         let until = Instant::now() + RELAY_TIMEOUT;

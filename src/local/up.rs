@@ -99,7 +99,7 @@ enum Phase {
     /// Until every running member has answered.
     Starting,
     Ready,
-    Ending,
+    ShutdownCause,
 }
 
 struct Cluster {
@@ -233,7 +233,7 @@ impl Cluster {
 
     /// Stops all members, the leader last to avoid an election.
     async fn end(&mut self, inbox: &mut mpsc::Receiver<Event>) {
-        self.phase = Phase::Ending;
+        self.phase = Phase::ShutdownCause;
         let in_order = async {
             for leads in [false, true] {
                 let group =
@@ -363,7 +363,7 @@ In another terminal:
         };
         let (running, all) = (self.running(), self.members.len());
         let needed = all / 2 + 1;
-        if all > 1 && running < needed && self.phase != Phase::Ending {
+        if all > 1 && running < needed && self.phase != Phase::ShutdownCause {
             text += &format!("; {running} of {all} members are running, a quorum needs {needed}");
         }
         self.print_for(at, &text);
@@ -404,7 +404,7 @@ In another terminal:
                 _ => Err(format!("{} is still stopping; try again", member.name)),
             };
         }
-        if self.phase == Phase::Ending {
+        if self.phase == Phase::ShutdownCause {
             return Err("the cluster is stopping".into());
         }
         let settings = process::settings(&self.home, &self.members, member);

@@ -24,7 +24,7 @@ use crate::storage;
 use crate::storage::View;
 
 /// Unused bytes before the first key: for the prefix of a gRPC message and the header of the response.
-const ROOM_BYTES: usize = 64;
+const HEADROOM_BYTES: usize = 64;
 
 /// Tags of `RangeResponse.header` and `RangeResponse.kvs`, both length-delimited.
 const HEADER: u8 = 1 << 3 | 2;
@@ -35,7 +35,7 @@ const RANGE_RESPONSE: u8 = 1 << 3 | 2;
 
 #[derive(Default)]
 pub(super) struct Page {
-    /// [`ROOM_BYTES`], then a `kvs` field for each key that has no gap.
+    /// [`HEADROOM_BYTES`], then a `kvs` field for each key that has no gap.
     bytes: Vec<u8>,
     /// Where each key ends.
     ends: Vec<usize>,
@@ -58,12 +58,12 @@ impl Page {
     pub fn push(&mut self, key: &[u8], version: Version, found: Option<(i64, &[u8])>) {
         if let Some((lease, value)) = found {
             let length = record::kv_len(key, version, value, lease);
-            self.make_room(length);
+            self.reserve_headroom(length);
             self.bytes.push(KVS);
             encode_varint(length as u64, &mut self.bytes);
             record::put_kv(&mut self.bytes, key, version, value, lease);
         } else {
-            self.make_room(0);
+            self.reserve_headroom(0);
             self.gaps.push(Gap {
                 item: self.len(),
                 at: version.modified,
@@ -74,13 +74,13 @@ impl Page {
         self.ends.push(self.bytes.len());
     }
 
-    /// Leaves [`ROOM_BYTES`] before the first key, which has `length` bytes.
-    fn make_room(&mut self, length: usize) {
+    /// Leaves [`HEADROOM_BYTES`] before the first key, which has `length` bytes.
+    fn reserve_headroom(&mut self, length: usize) {
         if self.bytes.is_empty() {
             // Most responses have one key, and fit into this.
             self.bytes
-                .reserve_exact(ROOM_BYTES + length + 6 + Tail::LONGEST);
-            self.bytes.resize(ROOM_BYTES, 0);
+                .reserve_exact(HEADROOM_BYTES + length + 6 + Tail::LONGEST);
+            self.bytes.resize(HEADROOM_BYTES, 0);
         }
     }
 
@@ -115,7 +115,7 @@ impl Page {
 
     fn start(&self, item: usize) -> usize {
         match item.checked_sub(1) {
-            None => ROOM_BYTES.min(self.bytes.len()),
+            None => HEADROOM_BYTES.min(self.bytes.len()),
             Some(before) => self.ends[before],
         }
     }
@@ -221,10 +221,10 @@ impl Page {
         self.start(items.end) - self.start(items.start) + loaded.sum::<usize>()
     }
 
-    /// Copies `items` with their gaps filled. Leaves [`ROOM_BYTES`] before them, and capacity for a [`Tail`].
+    /// Copies `items` with their gaps filled. Leaves [`HEADROOM_BYTES`] before them, and capacity for a [`Tail`].
     fn copy(&self, items: &Range<usize>) -> Vec<u8> {
-        let mut out = Vec::with_capacity(ROOM_BYTES + self.encoded_len(items) + Tail::LONGEST);
-        out.resize(ROOM_BYTES, 0);
+        let mut out = Vec::with_capacity(HEADROOM_BYTES + self.encoded_len(items) + Tail::LONGEST);
+        out.resize(HEADROOM_BYTES, 0);
         let mut from = self.start(items.start);
         for gap in &self.gaps[self.gaps_in(items)] {
             let to = self.start(gap.item);
@@ -258,12 +258,12 @@ impl Page {
         };
         Encoded {
             bytes,
-            start: ROOM_BYTES,
+            start: HEADROOM_BYTES,
         }
     }
 
     pub fn into_kvs(mut self) -> Vec<KeyValue> {
-        let fields = Bytes::from(self.take(0..self.len()).bytes).slice(ROOM_BYTES..);
+        let fields = Bytes::from(self.take(0..self.len()).bytes).slice(HEADROOM_BYTES..);
         let response = RangeResponse::decode(fields);
         response.expect("it was encoded here").kvs
     }

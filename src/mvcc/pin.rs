@@ -29,7 +29,7 @@ impl Pin {
     /// Fails if the pin is void. For readers that cannot continue in the new store.
     pub fn check(&self) -> Result<(), Error> {
         match self.is_void() {
-            true => Err(Unlisted::DataExchanged.into()),
+            true => Err(Unlisted::DataReplaced.into()),
             false => Ok(()),
         }
     }

@@ -319,7 +319,7 @@ impl Pages {
             pairs: self.limit,
             bytes: PAGE_BYTES,
         };
-        let pairs = view.scan_some(Table::Revisions, &from, Some(&self.to), budget)?;
+        let pairs = view.scan_page(Table::Revisions, &from, Some(&self.to), budget)?;
         self.next = budget.next_after(&pairs);
         self.limit = (self.limit * 2).min(PAGE_RECORDS);
         let records = pairs

@@ -24,7 +24,7 @@ use crate::storage::View;
 /// How many values one command may depend on, and how many bytes. A value that is compared twice counts twice. All
 /// members must refuse the same commands, so never change these numbers.
 const MAX_VALUES: usize = 10_000;
-pub const MOST_BYTES: usize = 64 << 20;
+pub const MAX_BYTES: usize = 64 << 20;
 
 /// The values for the commands of a log entry, or for one command.
 pub struct Values {
@@ -72,14 +72,14 @@ impl Values {
                     Some(kv) => bytes += kv.value.len(),
                     None => is_complete = false,
                 }
-                match versions.len() > MAX_VALUES || bytes > MOST_BYTES {
+                match versions.len() > MAX_VALUES || bytes > MAX_BYTES {
                     true => ControlFlow::Break(()),
                     false => ControlFlow::Continue(()),
                 }
             };
             store.index.walk(&range, store.revision(), &mut visit);
         }
-        if versions.len() > MAX_VALUES || bytes > MOST_BYTES {
+        if versions.len() > MAX_VALUES || bytes > MAX_BYTES {
             self.refused.insert(command, ApiError::TooManyOps.into());
         } else if !is_complete {
             self.incomplete.push((command, versions));
@@ -108,7 +108,7 @@ impl Values {
                 }
             };
             bytes += kv.value.len();
-            if bytes > MOST_BYTES {
+            if bytes > MAX_BYTES {
                 return Err(ApiError::TooManyOps.into());
             }
         }

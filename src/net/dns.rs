@@ -48,7 +48,7 @@ pub fn resolve(host: &str) -> Option<String> {
 }
 
 /// Reverse lookup: the names of `address`.
-pub async fn names_of(address: IpAddr) -> io::Result<Vec<String>> {
+pub async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
     let hosts = fs::read_to_string("/etc/hosts").unwrap_or_default();
     let known = in_hosts(&hosts, address);
     if !known.is_empty() {
@@ -63,7 +63,7 @@ pub async fn names_of(address: IpAddr) -> io::Result<Vec<String>> {
 }
 
 /// The SRV records of a service such as `_etcd-server._tcp.example.com`, in the order in which to try them.
-pub async fn places_of(service: &str) -> io::Result<Vec<Place>> {
+pub async fn lookup_srv(service: &str) -> io::Result<Vec<Place>> {
     let mut places = places_from(&servers(), service).await?;
     arrange(&mut places);
     Ok(places)

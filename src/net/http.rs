@@ -33,8 +33,8 @@ use super::tls::Acceptor;
 use crate::util::task::Executor;
 
 /// How long a client may take to send its first byte, and then the rest of the bytes that identify the protocol.
-const GREETING_PATIENCE: Duration = Duration::from_secs(300);
-const PREFACE_PATIENCE: Duration = Duration::from_secs(1);
+const GREETING_TIMEOUT: Duration = Duration::from_secs(300);
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(1);
 const STREAM_WINDOW: u32 = 2 << 20;
 /// Limit on the received but unread bytes of a connection. h2 closes connections that buffer many small unread frames.
 /// Its budget is half of this window, at 256 bytes per frame, so a client can renew 30,000 leases at once.
@@ -104,7 +104,7 @@ impl Settings {
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
-            .header_read_timeout(GREETING_PATIENCE)
+            .header_read_timeout(GREETING_TIMEOUT)
             .max_header_size(HEAD_BYTES)
             .title_case_headers(true);
         builder
@@ -145,18 +145,20 @@ pub type Failure = Box<dyn Error + Send + Sync>;
 
 impl<S: Service> Connection<S> {
     pub async fn run(self, mut stream: Stream) -> Result<(), Failure> {
-        let deadline = Instant::now() + tls::PATIENCE;
+        let deadline = Instant::now() + tls::TIMEOUT;
         match self.greet(&mut stream).await? {
             // Boxed, so that the future of a connection without TLS stays small.
-            Spoken::Tls if self.tls.is_some() => Box::pin(self.run_secure(stream, deadline)).await,
-            Spoken::Http1 if !self.is_plain => {
+            Protocol::Tls if self.tls.is_some() => {
+                Box::pin(self.run_secure(stream, deadline)).await
+            }
+            Protocol::Http1 if !self.is_plain => {
                 if let Some(tls) = &self.tls {
                     let reason = "tls: first record does not look like a TLS handshake";
                     tls.reject(&self.remote.address, "", reason);
                 }
                 Ok(refuse(stream, "Client sent an HTTP request to an HTTPS server.").await?)
             }
-            Spoken::Tls => {
+            Protocol::Tls => {
                 Ok(refuse(stream, "Client sent a TLS handshake to an HTTP server.").await?)
             }
             spoken if self.is_plain => self.speak_as(spoken, stream).await,
@@ -179,17 +181,17 @@ impl<S: Service> Connection<S> {
         let address = self.remote.address.clone();
         self.remote = Remote::secure(address, accepted.common_name);
         let spoken = match accepted.http2 {
-            Some(true) => Spoken::Http2,
-            Some(false) => Spoken::Http1,
+            Some(true) => Protocol::Http2,
+            Some(false) => Protocol::Http1,
             None => self.greet(&mut accepted.stream).await?,
         };
         self.speak_as(spoken, accepted.stream).await
     }
 
-    async fn speak_as(self, spoken: Spoken, stream: Stream) -> Result<(), Failure> {
+    async fn speak_as(self, spoken: Protocol, stream: Stream) -> Result<(), Failure> {
         let http2 = match spoken {
-            Spoken::Http1 if self.settings.http1 => false,
-            Spoken::Http2 if self.settings.http2 => true,
+            Protocol::Http1 if self.settings.http1 => false,
+            Protocol::Http2 if self.settings.http2 => true,
             _ => return Ok(()),
         };
         let remote = self.remote.clone();
@@ -207,14 +209,14 @@ impl<S: Service> Connection<S> {
     }
 
     /// Detects the protocol. Returns `Nothing` if the server stops or the client sends nothing before the timeout.
-    async fn greet(&self, stream: &mut Stream) -> io::Result<Spoken> {
+    async fn greet(&self, stream: &mut Stream) -> io::Result<Protocol> {
         let patience = match self.tls {
-            Some(_) => tls::PATIENCE,
-            None => GREETING_PATIENCE,
+            Some(_) => tls::TIMEOUT,
+            None => GREETING_TIMEOUT,
         };
         tokio::select! {
-            first = tokio::time::timeout(patience, listen_to(stream)) => first.unwrap_or(Ok(Spoken::Nothing)),
-            () = self.stop.cancelled() => Ok(Spoken::Nothing),
+            first = tokio::time::timeout(patience, detect_protocol(stream)) => first.unwrap_or(Ok(Protocol::Nothing)),
+            () = self.stop.cancelled() => Ok(Protocol::Nothing),
         }
     }
 
@@ -270,7 +272,7 @@ async fn refuse(mut stream: Stream, reason: &str) -> io::Result<()> {
     stream.shutdown().await?;
     // Closing the socket with unread data would reset the connection, and the client could lose the response.
     let mut request = [0; 4096];
-    tokio::time::timeout(PREFACE_PATIENCE, async {
+    tokio::time::timeout(PREFACE_TIMEOUT, async {
         while stream.read(&mut request).await? > 0 {}
         Ok(())
     })
@@ -280,7 +282,7 @@ async fn refuse(mut stream: Stream, reason: &str) -> io::Result<()> {
 
 /// The protocol of a connection, detected from its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Spoken {
+enum Protocol {
     Http1,
     Http2,
     Tls,
@@ -289,31 +291,31 @@ enum Spoken {
 }
 
 /// Returns the protocol that starts with these bytes, or `None` if more bytes are needed.
-fn tell(first: &[u8]) -> Option<Spoken> {
+fn tell(first: &[u8]) -> Option<Protocol> {
     let seen = first.len().min(PREFACE.len());
     match first.first() {
-        Some(&HANDSHAKE) => Some(Spoken::Tls),
-        Some(letter) if !letter.is_ascii_alphabetic() => Some(Spoken::Nothing),
-        _ if first[..seen] != PREFACE[..seen] => Some(Spoken::Http1),
-        _ => (seen == PREFACE.len()).then_some(Spoken::Http2),
+        Some(&HANDSHAKE) => Some(Protocol::Tls),
+        Some(letter) if !letter.is_ascii_alphabetic() => Some(Protocol::Nothing),
+        _ if first[..seen] != PREFACE[..seen] => Some(Protocol::Http1),
+        _ => (seen == PREFACE.len()).then_some(Protocol::Http2),
     }
 }
 
 /// Peeks at the first bytes of a connection to detect its protocol.
-async fn listen_to(stream: &mut Stream) -> io::Result<Spoken> {
+async fn detect_protocol(stream: &mut Stream) -> io::Result<Protocol> {
     let mut first = [0; FIRST_BYTES];
     let mut waited = Duration::ZERO;
     let mut pause = Duration::from_millis(1);
     loop {
         let seen = stream.look(&mut first).await?;
         if seen == 0 {
-            return Ok(Spoken::Nothing);
+            return Ok(Protocol::Nothing);
         }
         if let Some(spoken) = tell(&first[..seen]) {
             return Ok(spoken);
         }
-        if waited >= PREFACE_PATIENCE {
-            return Ok(Spoken::Nothing);
+        if waited >= PREFACE_TIMEOUT {
+            return Ok(Protocol::Nothing);
         }
         // Poll for the rest of the preface: the peeked bytes keep the socket readable, so waiting for readiness would
         // spin.
@@ -332,15 +334,15 @@ mod tests {
 
     #[test]
     fn the_first_bytes_tell_the_protocol() {
-        let cases: &[(&[u8], Option<Spoken>)] = &[
+        let cases: &[(&[u8], Option<Protocol>)] = &[
             (b"P", None),
             (b"PR", None),
-            (b"PRI * HTTP/2.0", Some(Spoken::Http2)),
-            (b"POST / HTTP/1.1", Some(Spoken::Http1)),
-            (b"PROPFIND", Some(Spoken::Http1)),
-            (b"G", Some(Spoken::Http1)),
-            (b"\x16", Some(Spoken::Tls)),
-            (b"\x00", Some(Spoken::Nothing)),
+            (b"PRI * HTTP/2.0", Some(Protocol::Http2)),
+            (b"POST / HTTP/1.1", Some(Protocol::Http1)),
+            (b"PROPFIND", Some(Protocol::Http1)),
+            (b"G", Some(Protocol::Http1)),
+            (b"\x16", Some(Protocol::Tls)),
+            (b"\x00", Some(Protocol::Nothing)),
         ];
         for (first, want) in cases {
             assert_eq!(tell(first), *want, "{first:?}");
@@ -355,7 +357,7 @@ mod tests {
         far.write_all(b"P").await.expect("room for a byte");
         let (near, _) = listener.accept().await.expect("a connection");
         let mut near = Stream::tcp(near).expect("a sound socket");
-        let spoken = listen_to(&mut near).await;
-        assert_eq!(spoken.expect("a sound socket"), Spoken::Nothing);
+        let spoken = detect_protocol(&mut near).await;
+        assert_eq!(spoken.expect("a sound socket"), Protocol::Nothing);
     }
 }

@@ -18,7 +18,7 @@ mod url;
 
 pub use dial::Dialer;
 pub use dial::Page;
-pub use dns::places_of;
+pub use dns::lookup_srv;
 pub use http::Service;
 pub use http::Settings;
 pub use http::serve_stream;

@@ -33,7 +33,7 @@ impl Scheme {
     }
 
     /// Whether this scheme requires TLS. `None` for `unix`, where the client's other settings decide.
-    pub fn says_tls(self) -> Option<bool> {
+    pub fn requires_tls(self) -> Option<bool> {
         match self {
             Scheme::Http => Some(false),
             Scheme::Https | Scheme::Unixs => Some(true),

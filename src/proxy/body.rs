@@ -229,7 +229,7 @@ fn reserve(method: Method, charge: &mut Charge, size: usize) -> Result<(), Statu
 /// The error for a response that the proxy has dropped. A write is applied by then, so the client must not repeat it.
 fn dropped(method: Method, reason: &str) -> Status {
     match method.writes_keys() {
-        true => Unlisted::AnswerTooLong.into(),
+        true => Unlisted::ResponseTooLarge.into(),
         false => Status::resource_exhausted(format!("the proxy dropped this response: {reason}")),
     }
 }

@@ -26,7 +26,7 @@ pub async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, String> {
             "" => format!("_{service}._tcp.{domain}"),
             suffix => format!("_{service}-{suffix}._tcp.{domain}"),
         };
-        match dns::places_of(&name).await {
+        match dns::lookup_srv(&name).await {
             Ok(records) if scheme == "http" && !insecure_discovery && !records.is_empty() => {
                 warn!(
                     service = name,

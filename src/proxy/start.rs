@@ -34,7 +34,7 @@ use crate::net::Settings;
 use crate::net::Url;
 use crate::net::dns::Place;
 use crate::net::tls;
-use crate::util::signals::Ending;
+use crate::util::signals::ShutdownCause;
 use crate::util::signals::Signals;
 use crate::util::systemd::notify_init;
 use crate::util::task;
@@ -140,7 +140,7 @@ async fn discover(
 }
 
 /// Runs the proxy until it receives a signal.
-async fn run(mut start: Start) -> Result<Ending, String> {
+async fn run(mut start: Start) -> Result<ShutdownCause, String> {
     discover(&start.discovery, &mut start.endpoints).await?;
     net::memory::set_limit(start.memory_limit);
     task::spawn(net::memory::enforce(|_| 0));

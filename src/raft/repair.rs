@@ -55,7 +55,7 @@ use crate::storage::disk::Disk;
 use crate::storage::successor;
 use crate::storage::wal;
 use crate::storage::wal::Wal;
-use crate::util::turns::blocking;
+use crate::util::blocking::blocking;
 
 /// File in the data directory with the [`Note`] for the next start.
 const NOTE: &str = "damaged";
@@ -483,7 +483,7 @@ async fn leads_here(node: &Node, known: &Known) -> bool {
             node.links().learn(id, urls);
         }
     }
-    let there = node.links().who_is_at(id, own).await;
+    let there = node.links().member_at_address(id, own).await;
     there.is_none_or(|there| there == own)
 }
 

@@ -312,14 +312,14 @@ impl View for HeldEngine {
         self.readable()?.get(table, key)
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         budget: Budget,
     ) -> storage::Result<Vec<Pair>> {
-        self.readable()?.scan_some(table, from, to, budget)
+        self.readable()?.scan_page(table, from, to, budget)
     }
 }
 
@@ -341,7 +341,7 @@ impl Engine for HeldEngine {
         self.0.flush()
     }
 
-    fn keeps_readers_out(&self) -> bool {
+    fn blocks_readers(&self) -> bool {
         self.1.reads.load(Ordering::SeqCst)
     }
 
@@ -371,7 +371,7 @@ async fn slow_engine_blocks_writes_but_not_other_tasks() {
     let value = "v".repeat(1 << 20);
     let puts = (0..80).map(|key| node.propose(put(&key.to_string(), &value), Caller::default()));
     let full = async {
-        until("it is full", || !node.tables().has_room()).await;
+        until("it is full", || !node.tables().has_capacity()).await;
         let start = Instant::now();
         tokio::time::sleep(Duration::from_millis(100)).await;
         held.store(false, Ordering::SeqCst);
@@ -409,7 +409,7 @@ async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&Node)) {
     let worked = async {
         // Until the engine is blocked, it keeps draining the write buffer.
         let is_stuck = || disk.is_stuck.load(Ordering::SeqCst);
-        until("it is full", || is_stuck() && !node.tables().has_room()).await;
+        until("it is full", || is_stuck() && !node.tables().has_capacity()).await;
         let behind = || node.status().committed > node.status().applied;
         until("more is committed than applied", behind).await;
         work(&node).await;

@@ -34,11 +34,11 @@ use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::txn;
+use crate::util::blocking::blocking;
+use crate::util::blocking::blocking_if;
 use crate::util::task::Boxed;
 use crate::util::task::boxed;
 use crate::util::task::spawn;
-use crate::util::turns::blocking;
-use crate::util::turns::blocking_if;
 
 /// Size of a message's prefix: one byte for the compression flag, four for the length.
 pub const PREFIX: usize = 5;
@@ -99,7 +99,7 @@ impl Encoding {
 }
 
 /// How long a message may take to arrive.
-pub const ARRIVAL_PATIENCE: Duration = Duration::from_secs(60);
+pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads and decompresses the first message of a body. Does not read the rest.
 pub async fn receive<B>(
@@ -137,7 +137,7 @@ where
     }
     // Boxed, so that the future of a short request stays small.
     let rest = Box::pin(tokio::time::timeout(
-        ARRIVAL_PATIENCE,
+        RECEIVE_TIMEOUT,
         gather(body, &first, limit, remote.memory.charge(Kind::Requests)),
     ));
     rest.await
@@ -151,7 +151,7 @@ where
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let _open = remote.memory.open_call(0)?;
-    tokio::time::timeout(ARRIVAL_PATIENCE, next_data(body))
+    tokio::time::timeout(RECEIVE_TIMEOUT, next_data(body))
         .await
         .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
 }
@@ -259,7 +259,7 @@ where
         }
         let partly = self.partly.get_or_insert_with(|| Partly {
             charge: self.remote.memory.charge(Kind::Requests),
-            until: Box::pin(tokio::time::sleep(ARRIVAL_PATIENCE)),
+            until: Box::pin(tokio::time::sleep(RECEIVE_TIMEOUT)),
         });
         partly.charge.resize(self.gathered.len())?;
         tokio::select! {
@@ -459,7 +459,7 @@ fn deflate(message: &[u8]) -> Result<Bytes, Status> {
 mod tests {
     use super::*;
     use crate::proto::etcdserverpb::PutRequest;
-    use crate::util::turns::Turns;
+    use crate::util::blocking::SimScheduler;
     use futures_util::StreamExt;
     use futures_util::stream;
     use http_body::Frame;
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_never_begins_a_message_is_let_go() {
+    async fn request_without_a_message_times_out() {
         let silence = stream::pending::<Result<Frame<Bytes>, io::Error>>();
         let mut body = StreamBody::new(silence);
         let remote = remote();
@@ -652,7 +652,7 @@ mod tests {
             start: PREFIX,
         };
         // So that the blocking thread cannot finish before the caller has polled once.
-        Turns::set(Some(Turns::new(|| Duration::ZERO)));
+        SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
         for (length, encoding, at_once) in [
             (LARGE_BYTES, Encoding::Identity, true),
             (LARGE_BYTES - 1, Encoding::Gzip, true),
@@ -667,7 +667,7 @@ mod tests {
         let mut received = Box::pin(receive(&mut body, Encoding::Gzip, 2 * LARGE_BYTES, &remote));
         assert!(received.as_mut().now_or_never().is_none());
         assert_eq!(received.await.expect("a message"), bytes);
-        Turns::set(None);
+        SimScheduler::set(None);
     }
 
     /// The frame itself may already be over the limit.

@@ -16,7 +16,7 @@ pub enum Shape {
 
 /// Whether a call can be retried if its outcome is unknown, and which member should handle it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repeats {
+pub enum RetryPolicy {
     /// Safe to retry. Any member can handle it, so a near one is best.
     Read,
     /// A retry does no real harm. The leader handles it.
@@ -35,7 +35,7 @@ pub enum Access {
     /// The root role. It is checked again when the log entry is applied.
     Root,
     /// The root role, for operations that are not checked again when applied. The check needs up-to-date auth data.
-    RootNow,
+    RootUpToDate,
     /// Depends on the keys, lease or user in the request. It is checked when the request is read or applied.
     Asked,
 }
@@ -46,7 +46,7 @@ struct Row {
     name: &'static str,
     path: &'static str,
     shape: Shape,
-    repeats: Repeats,
+    repeats: RetryPolicy,
     access: Access,
     /// True if a learner serves it. For Range, this applies only to serializable requests.
     learner: bool,
@@ -74,7 +74,7 @@ macro_rules! methods {
                         name: $name,
                         path: concat!("/", $service, "/", $name),
                         shape: Shape::$shape,
-                        repeats: Repeats::$repeats,
+                        repeats: RetryPolicy::$repeats,
                         access: Access::$access,
                         learner: $learner,
                         timed_as: $timed,
@@ -115,12 +115,12 @@ methods! {
     "etcdserverpb.Maintenance" {
         Alarm "Alarm" Unary Change Asked VOTER Some("Alarm"),
         Status "Status" Unary Read User LEARNER None,
-        Defragment "Defragment" Unary Once RootNow VOTER None,
-        Hash "Hash" Unary Read RootNow VOTER None,
-        HashKv "HashKV" Unary Read RootNow VOTER None,
-        Snapshot "Snapshot" ServerStream Read RootNow LEARNER None,
-        MoveLeader "MoveLeader" Unary Change RootNow VOTER None,
-        Downgrade "Downgrade" Unary Once RootNow VOTER None,
+        Defragment "Defragment" Unary Once RootUpToDate VOTER None,
+        Hash "Hash" Unary Read RootUpToDate VOTER None,
+        HashKv "HashKV" Unary Read RootUpToDate VOTER None,
+        Snapshot "Snapshot" ServerStream Read RootUpToDate LEARNER None,
+        MoveLeader "MoveLeader" Unary Change RootUpToDate VOTER None,
+        Downgrade "Downgrade" Unary Once RootUpToDate VOTER None,
     }
     "etcdserverpb.Auth" {
         AuthEnable "AuthEnable" Unary Once Root VOTER None,
@@ -186,7 +186,7 @@ impl Method {
         self.row().shape
     }
 
-    pub const fn repeats(self) -> Repeats {
+    pub const fn repeats(self) -> RetryPolicy {
         self.row().repeats
     }
 

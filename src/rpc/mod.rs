@@ -13,7 +13,7 @@ pub use message::Encoding;
 pub use message::Inbound;
 pub use method::Access;
 pub use method::Method;
-pub use method::Repeats;
+pub use method::RetryPolicy;
 pub use method::Shape;
 pub use watch_ids::WatchIds;
 pub use watch_ids::charge_watch;

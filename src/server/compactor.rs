@@ -26,10 +26,10 @@ use crate::machine::Command;
 use crate::mvcc::Progress;
 use crate::proto::etcdserverpb::CompactionRequest;
 use crate::raft::Node;
+use crate::util::blocking::blocking;
 use crate::util::clock::Uptime;
 use crate::util::metrics;
 use crate::util::text;
-use crate::util::turns::blocking;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// Interval of auto compaction in revision mode, as in etcd.
@@ -323,7 +323,7 @@ async fn wait_for_engine(node: &Node) {
     }
     // Checked last, so that the caller's write does not block on a full buffer.
     let start = Instant::now();
-    while !node.tables().has_room()
+    while !node.tables().has_capacity()
         || node.tables().is_behind() && start.elapsed() < CATCH_UP_TIMEOUT
     {
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -18,8 +18,8 @@ use crate::net::Page;
 use crate::net::Url;
 use crate::raft::Identity;
 use crate::raft::Known;
+use crate::util::blocking::blocking;
 use crate::util::release::CLUSTER_VERSION;
-use crate::util::turns::blocking;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -17,7 +17,7 @@ use super::repair;
 use crate::error::Fault;
 use crate::raft;
 use crate::storage::disk::RealDisk;
-use crate::util::turns::blocking;
+use crate::util::blocking::blocking;
 
 /// How often the directories are checked if the kernel does not report mounts.
 const INTERVAL: Duration = Duration::from_secs(1);

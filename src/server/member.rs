@@ -31,12 +31,12 @@ use crate::mvcc::Store;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Identity;
 use crate::raft::Node;
+use crate::util::blocking::blocking;
 use crate::util::metrics;
-use crate::util::turns::blocking;
 
 /// Limit on concurrent hash computations, applied separately to clients and to peers. More would starve other work of
 /// CPU time.
-pub const MOST_HASHES: usize = 2;
+pub const MAX_CONCURRENT_HASHES: usize = 2;
 
 pub struct Member {
     pub config: Config,
@@ -97,7 +97,7 @@ impl Member {
     }
 
     /// Returns the header for a response that has a header only since etcd 3.8.
-    pub fn late_header(&self) -> Option<ResponseHeader> {
+    pub fn optional_header(&self) -> Option<ResponseHeader> {
         self.config.leader_in_headers.then(|| self.header())
     }
 

@@ -19,10 +19,10 @@ use crate::net::memory;
 use crate::proto::kvpb::Attributes;
 use crate::proto::kvpb::ClusterMemberAttrSetRequest;
 use crate::raft::Node;
+use crate::util::blocking::blocking;
 use crate::util::metrics;
 use crate::util::release::VERSION;
 use crate::util::text;
-use crate::util::turns::blocking;
 
 /// How often open files are counted, as in etcd.
 const FILES_INTERVAL: Duration = Duration::from_secs(600);

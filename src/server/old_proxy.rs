@@ -40,7 +40,7 @@ use super::discovery;
 use super::http::EXPOSITION;
 use super::http::read_body;
 use super::router::settings;
-use super::session::HANDED_ON;
+use super::session::VIA_GATEWAY;
 use super::tls::Tls;
 use crate::net;
 use crate::net::Bound;
@@ -50,7 +50,7 @@ use crate::net::Settings;
 use crate::net::Target;
 use crate::net::Url;
 use crate::util::metrics;
-use crate::util::signals::Ending;
+use crate::util::signals::ShutdownCause;
 use crate::util::signals::Signals;
 use crate::util::systemd::notify_init;
 use crate::util::task;
@@ -107,7 +107,7 @@ pub async fn run(
     config: &Config,
     members: Option<String>,
     signals: &mut Signals,
-) -> Result<Ending, String> {
+) -> Result<ShutdownCause, String> {
     let tls = Tls::new(config)?;
     let file = config.data_dir.join("proxy").join("cluster");
     let mut peers = known_peers(&file)?;
@@ -320,7 +320,7 @@ impl Proxy {
         add_forwarded_for(&mut head.headers, &remote.address);
         // Mark the request as forwarded. Otherwise members would authenticate it by the proxy's certificate.
         let mark = HeaderValue::from_static("");
-        head.headers.insert(HANDED_ON, mark);
+        head.headers.insert(VIA_GATEWAY, mark);
         match self.send_to_any(&ready, &head, &body).await {
             Ok(response) => pass_back(response),
             Err(asked) => {

@@ -27,7 +27,7 @@ use super::hub::Hub;
 use super::hub::HubTask;
 use super::leases;
 use super::logins::Logins;
-use super::member::MOST_HASHES;
+use super::member::MAX_CONCURRENT_HASHES;
 use super::member::Member;
 use super::monitor;
 use super::quorum;
@@ -109,7 +109,7 @@ impl Running {
             peer_connections: TaskTracker::new(),
             allocated: AtomicU64::new(0),
             allocated_by: AtomicU64::new(0),
-            peer_hashes: Semaphore::new(MOST_HASHES),
+            peer_hashes: Semaphore::new(MAX_CONCURRENT_HASHES),
             reclaimed: finished,
         });
         let mut running = Running {

@@ -33,10 +33,10 @@ use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::rpc::Access;
 use crate::rpc::Method;
-use crate::util::turns::blocking;
+use crate::util::blocking::blocking;
 
 /// Marks a request that a gateway or proxy has forwarded. The certificate of its connection does not name the client.
-pub const HANDED_ON: HeaderName = HeaderName::from_static("grpcgateway-accept");
+pub const VIA_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 /// After this many election timeouts without a leader, a member checks permissions against its own data.
 const LEADERLESS_ELECTIONS: u32 = 3;
@@ -142,7 +142,7 @@ impl Credentials {
             .get("token")
             .or_else(|| headers.get("authorization"));
         let certified =
-            remote.filter(|it| it.common_name.is_some() && !headers.contains_key(HANDED_ON));
+            remote.filter(|it| it.common_name.is_some() && !headers.contains_key(VIA_GATEWAY));
         Credentials {
             token: token.cloned(),
             certified: certified.cloned(),
@@ -167,7 +167,7 @@ impl Member {
     pub async fn authorize(&self, method: Method, credentials: &Credentials) -> Result<Who, Error> {
         use Method::*;
         // The futures are boxed, so that those of anonymous calls stay small.
-        if method.access() == Access::RootNow {
+        if method.access() == Access::RootUpToDate {
             Box::pin(self.update_permissions(method)).await?;
         }
         // These also work with an invalid token.
@@ -184,7 +184,7 @@ impl Member {
             Access::Anyone | Access::Asked => {}
             Access::User => self.allow(|machine| machine.auth.check_user(&who)).await?,
             Access::Root => self.allow(is_root).await?,
-            Access::RootNow => self.node.query_local(is_root)?,
+            Access::RootUpToDate => self.node.query_local(is_root)?,
         }
         Ok(who)
     }

@@ -45,16 +45,16 @@ use crate::raft::repair::Receive;
 use crate::storage::buffer;
 use crate::storage::disk;
 use crate::storage::disk::RealDisk;
+use crate::util::blocking::blocking;
 use crate::util::clock::Clock;
 use crate::util::clock::RealClock;
 use crate::util::release::VERSION;
-use crate::util::signals::Ending;
+use crate::util::signals::ShutdownCause;
 use crate::util::signals::Signals;
 use crate::util::task;
 use crate::util::telemetry;
 use crate::util::telemetry::raw;
 use crate::util::threads::Threads;
-use crate::util::turns::blocking;
 
 /// While another process has locked the data directory: the retry interval, and the interval between warnings.
 const LOCK_RETRY: Duration = Duration::from_millis(100);
@@ -69,7 +69,7 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Runs the member until a signal arrives, the cluster removes it, or a task fails.
-pub async fn run(config: Config, threads: Threads) -> Result<Ending, Fault> {
+pub async fn run(config: Config, threads: Threads) -> Result<ShutdownCause, Fault> {
     let mut signals = Signals::new().map_err(|error| Fault::Refused(error.to_string()))?;
     if old_proxy::is_wanted(&config).map_err(Fault::Refused)? {
         let ended = old_proxy::run(&config, None, &mut signals).await;
@@ -381,7 +381,7 @@ async fn start_member(
 }
 
 /// Waits for a signal, or until the cluster has removed this member.
-async fn wait_for_signal_or_removal(signals: &mut Signals, member: &Member) -> Ending {
+async fn wait_for_signal_or_removal(signals: &mut Signals, member: &Member) -> ShutdownCause {
     let node = &member.node;
     let removed = async {
         node.removed().await;
@@ -399,7 +399,7 @@ async fn wait_for_signal_or_removal(signals: &mut Signals, member: &Member) -> E
                 "the member has been permanently removed from the cluster"
             );
             warn!("data-dir used by this member must be removed");
-            Ending::Removed
+            ShutdownCause::Removed
         }
     }
 }

@@ -17,8 +17,8 @@ use crate::net::tls::Endpoint;
 use crate::net::tls::Options;
 use crate::net::tls::Settings;
 use crate::net::tls::make_certificate;
+use crate::util::blocking::blocking;
 use crate::util::metrics;
-use crate::util::turns::blocking;
 
 const DAY: i64 = 24 * 3600;
 

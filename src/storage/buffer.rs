@@ -121,7 +121,7 @@ impl Tables {
     }
 
     /// From now on, nothing is written to the engine while its disk is full.
-    pub fn spare_full_disk(&self, space: Arc<FreeSpace>) {
+    pub fn pause_on_full_disk(&self, space: Arc<FreeSpace>) {
         self.shared.free_space.get_or_init(|| space);
     }
 
@@ -170,8 +170,8 @@ impl Tables {
     }
 
     /// False while [`Tables::write`] would block. Async tasks wait for this instead of blocking the runtime.
-    pub fn has_room(&self) -> bool {
-        self.shared.has_room() || self.shared.control.lock().check().is_err()
+    pub fn has_capacity(&self) -> bool {
+        self.shared.has_capacity() || self.shared.control.lock().check().is_err()
     }
 
     /// Returns true while the backlog is at least half of its limit. Writes that can be delayed should be, or all
@@ -181,8 +181,8 @@ impl Tables {
     }
 
     /// True while a read may block for a long time. Async tasks should then read on a blocking thread.
-    pub fn keeps_readers_out(&self) -> bool {
-        self.shared.engine.keeps_readers_out()
+    pub fn blocks_readers(&self) -> bool {
+        self.shared.engine.blocks_readers()
     }
 
     /// Log index up to which the engine holds everything durably. Nothing beyond it may be purged.
@@ -325,7 +325,7 @@ impl View for Tables {
         self.shared.check(found)
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],
@@ -356,7 +356,7 @@ struct Shared {
     stops_on_damage: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// The first damage that was found, if it did not stop the member.
     damage: OnceLock<String>,
-    /// See [`Tables::spare_full_disk`].
+    /// See [`Tables::pause_on_full_disk`].
     free_space: OnceLock<Arc<FreeSpace>>,
     /// Writes that are not yet in the engine. The apply loop adds them, and the engine thread takes them.
     buffer: RwLock<Buffer>,
@@ -459,16 +459,16 @@ impl Control {
 }
 
 impl Shared {
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.waiting_bytes.load(Ordering::Relaxed) < BACKLOG_BYTES
     }
 
     fn wait_for_capacity(self: &Arc<Self>) {
-        if self.has_room() {
+        if self.has_capacity() {
             return;
         }
         let mut control = self.control.lock();
-        while !self.has_room() && control.check().is_ok() {
+        while !self.has_capacity() && control.check().is_ok() {
             self.worker.wait(&mut control, &self.done, |control| {
                 control.flush_upto = control.flush_upto.max(control.persisted + 1);
                 self.wake_engine_thread(control);
@@ -523,7 +523,7 @@ impl Shared {
             pairs,
             bytes: budget.bytes.saturating_add(checksums),
         };
-        let sealed = self.engine.scan_some(table, from, end, wanted);
+        let sealed = self.engine.scan_page(table, from, end, wanted);
         let sealed = self.check(sealed)?;
         if let Some((last, _)) = sealed.last()
             && wanted.is_spent_by(&sealed)

@@ -115,7 +115,7 @@ pub trait View {
 
     /// Returns the first pairs of `[from, to)` in byte order; `to: None` is the end of the table. If they do not use up
     /// the budget, the range has no more pairs.
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],
@@ -135,7 +135,7 @@ pub trait View {
             pairs: limit,
             bytes: usize::MAX,
         };
-        self.scan_some(table, from, to, budget)
+        self.scan_page(table, from, to, budget)
     }
 }
 
@@ -147,7 +147,7 @@ pub fn pages(view: &dyn View, table: Table) -> impl Iterator<Item = Result<Vec<P
     };
     let mut from = Some(Vec::new());
     std::iter::from_fn(move || {
-        let page = view.scan_some(table, &from.take()?, None, PAGE);
+        let page = view.scan_page(table, &from.take()?, None, PAGE);
         from = page.as_ref().ok().and_then(|page| PAGE.next_after(page));
         Some(page)
     })
@@ -259,7 +259,7 @@ pub trait Engine: View + Send + Sync + 'static {
 
     /// Returns true while reads block for a long time. It turns true shortly before they do, so that a short read can
     /// finish if it started while this was false.
-    fn keeps_readers_out(&self) -> bool {
+    fn blocks_readers(&self) -> bool {
         false
     }
 
@@ -275,14 +275,14 @@ impl<V: View + ?Sized> View for Arc<V> {
         (**self).get(table, key)
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         budget: Budget,
     ) -> Result<Vec<Pair>> {
-        (**self).scan_some(table, from, to, budget)
+        (**self).scan_page(table, from, to, budget)
     }
 }
 
@@ -307,8 +307,8 @@ impl<E: Engine + ?Sized> Engine for Arc<E> {
         (**self).is_bloated()
     }
 
-    fn keeps_readers_out(&self) -> bool {
-        (**self).keeps_readers_out()
+    fn blocks_readers(&self) -> bool {
+        (**self).blocks_readers()
     }
 
     fn size(&self) -> Result<u64> {

@@ -235,7 +235,7 @@ mod tests {
     use crate::storage::disk::RealDisk;
     use crate::storage::disk::sim::SimDisk;
     use crate::storage::engine;
-    use crate::util::turns::Turns;
+    use crate::util::blocking::SimScheduler;
 
     struct Scratch(PathBuf);
 
@@ -404,7 +404,7 @@ mod tests {
         old.flush().expect("flushed");
         drop(old);
         // Run without background threads, so that every run performs the same disk operations.
-        Turns::set(Some(Turns::new(|| Duration::ZERO)));
+        SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
         let whole = begun.after_power_cut(0);
         assert!(replace_engine(&whole, dir));
         let (mut olds, mut news) = (0, 0);
@@ -427,7 +427,7 @@ mod tests {
             assert!(has("new") || !finished, "cut at {cut}, seed {seed}");
             if has("new") { news += 1 } else { olds += 1 }
         }
-        Turns::set(None);
+        SimScheduler::set(None);
         assert!(olds > 0 && news > 0);
     }
 }

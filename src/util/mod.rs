@@ -1,5 +1,6 @@
 //! Utilities that every layer may use.
 
+pub mod blocking;
 pub mod clock;
 pub mod go;
 pub mod ids;
@@ -14,5 +15,4 @@ pub mod task;
 pub mod telemetry;
 pub mod text;
 pub mod threads;
-pub mod turns;
 pub mod worker;

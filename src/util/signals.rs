@@ -9,28 +9,28 @@ use tokio::signal::unix::signal;
 
 /// The reason for a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum ShutdownCause {
     Interrupted,
     Terminated,
     /// No signal: the cluster has removed this member.
     Removed,
 }
 
-impl Ending {
+impl ShutdownCause {
     /// Returns Go's name for the signal.
     pub fn name(self) -> &'static str {
         match self {
-            Ending::Interrupted => "interrupt",
-            Ending::Terminated => "terminated",
-            Ending::Removed => "none",
+            ShutdownCause::Interrupted => "interrupt",
+            ShutdownCause::Terminated => "terminated",
+            ShutdownCause::Removed => "none",
         }
     }
 
     fn number(self) -> Option<i32> {
         match self {
-            Ending::Interrupted => Some(signal_hook::consts::SIGINT),
-            Ending::Terminated => Some(signal_hook::consts::SIGTERM),
-            Ending::Removed => None,
+            ShutdownCause::Interrupted => Some(signal_hook::consts::SIGINT),
+            ShutdownCause::Terminated => Some(signal_hook::consts::SIGTERM),
+            ShutdownCause::Removed => None,
         }
     }
 
@@ -59,10 +59,10 @@ impl Signals {
         })
     }
 
-    pub async fn next(&mut self) -> Ending {
+    pub async fn next(&mut self) -> ShutdownCause {
         tokio::select! {
-            _ = self.interrupt.recv() => Ending::Interrupted,
-            _ = self.terminate.recv() => Ending::Terminated,
+            _ = self.interrupt.recv() => ShutdownCause::Interrupted,
+            _ = self.terminate.recv() => ShutdownCause::Terminated,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A background thread for work that would block the runtime.
 //!
 //! A simulation runs whole clusters on one thread, and must be deterministic. There, a [`Worker`] has no thread: its
-//! work is scheduled through [`Turns`], and a caller that would wait for the work does it itself. Callers supply the
+//! work is scheduled through [`SimScheduler`], and a caller that would wait for the work does it itself. Callers supply the
 //! code for both modes, and need not know which one is active.
 
 use std::io;
@@ -12,21 +12,21 @@ use parking_lot::Condvar;
 use parking_lot::Mutex;
 use parking_lot::MutexGuard;
 
-use super::turns::Turns;
+use super::blocking::SimScheduler;
 
 pub struct Worker {
     /// Taken by the first caller of [`Worker::finish`].
     thread: Mutex<Option<JoinHandle<()>>>,
     /// Set in a simulation, which has no thread.
-    turns: Option<Turns>,
+    turns: Option<SimScheduler>,
 }
 
 impl Worker {
-    /// Creates a worker that is not started yet. It gets no thread if the calling thread has [`Turns`].
+    /// Creates a worker that is not started yet. It gets no thread if the calling thread has [`SimScheduler`].
     pub fn new() -> Worker {
         Worker {
             thread: Mutex::default(),
-            turns: Turns::current(),
+            turns: SimScheduler::current(),
         }
     }
 
@@ -40,17 +40,17 @@ impl Worker {
     }
 
     /// Returns the scheduler that replaces the thread in a simulation.
-    pub fn turns(&self) -> Option<&Turns> {
+    pub fn turns(&self) -> Option<&SimScheduler> {
         self.turns.as_ref()
     }
 
-    /// Returns true if the caller should do the work itself. Always true outside a simulation; see [`Turns::is_quick`].
+    /// Returns true if the caller should do the work itself. Always true outside a simulation; see [`SimScheduler::is_quick`].
     pub fn is_quick(&self) -> bool {
-        self.turns.as_ref().is_none_or(Turns::is_quick)
+        self.turns.as_ref().is_none_or(SimScheduler::is_quick)
     }
 
     /// Wakes the thread. In a simulation, calls `take` instead, which schedules the work.
-    pub fn call(&self, wake: &Condvar, take: impl FnOnce(&Turns)) {
+    pub fn call(&self, wake: &Condvar, take: impl FnOnce(&SimScheduler)) {
         match &self.turns {
             None => {
                 wake.notify_one();
@@ -142,8 +142,8 @@ mod tests {
 
     #[tokio::test]
     async fn awaited_work_completes_with_and_without_a_thread() {
-        for turns in [None, Some(Turns::new(|| Duration::ZERO))] {
-            Turns::set(turns);
+        for turns in [None, Some(SimScheduler::new(|| Duration::ZERO))] {
+            SimScheduler::set(turns);
             let counter = Arc::new(Counter::default());
             let theirs = counter.clone();
             let started = counter.worker.start("counter", move || theirs.run());
@@ -151,6 +151,6 @@ mod tests {
             assert_eq!([1, 2, 3].map(|_| counter.add()), [1, 2, 3]);
             counter.worker.finish(|| {}).expect("no panic");
         }
-        Turns::set(None);
+        SimScheduler::set(None);
     }
 }

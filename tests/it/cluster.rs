@@ -438,7 +438,7 @@ async fn lease_renewals_on_one_stream_are_pipelined() {
     let far = |number| {
         let mut server = Server::prepare_member(dir.path(), number, &[]);
         let gate = between(server.peer_port(), |_| std::thread::sleep(DELAY));
-        server.set_gate(gate);
+        server.set_advertised_peer_port(gate);
         server
     };
     let servers = Server::found((0..2).map(far).collect());

@@ -263,7 +263,7 @@ fn reports_a_slow_network_and_a_lagging_member() {
     let near = Server::prepare_member(dir.path(), 0, &["--unsafe-no-fsync"]);
     let near = Server::found(vec![near]).remove(0);
     let mut far = Server::prepare_member(dir.path(), 1, &["--initial-cluster-state=existing"]);
-    far.set_gate(between(far.peer_port(), |bytes| {
+    far.set_advertised_peer_port(between(far.peer_port(), |bytes| {
         std::thread::sleep(Duration::from_millis(100 + bytes.len() as u64 / 10));
     }));
     far.add_flag(initial_cluster([&near, &far]));

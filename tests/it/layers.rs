@@ -14,7 +14,7 @@ const LAYERS: &[&[&str]] = &[
     &["mvcc", "lease", "auth", "cluster", "v2", "cli"],
     &["machine"],
     &["raft"],
-    &["server", "ctl", "utl", "proxy", "bench", "local"],
+    &["server", "etcdctl", "etcdutl", "proxy", "bench", "local"],
     &["main"],
 ];
 
@@ -87,7 +87,7 @@ fn core_modules_use_no_io_tasks_clocks_or_randomness() {
         "SystemTime",
         "fastrand::u",
         "util::task",
-        "util::turns",
+        "util::blocking",
         "util::worker",
     ];
     let mut found = Vec::new();

@@ -1132,7 +1132,7 @@ fn long_lived_calls_through_a_proxy_do_not_block_other_clients() {
     const CALLS: u32 = 600;
     let dir = TempDir::new("hostile-waiting");
     let server = Server::start(dir.path(), &["--max-concurrent-streams=200"]);
-    let proxy = Proxy::before_all([&server], dir.path(), &[]);
+    let proxy = Proxy::in_front_of([&server], dir.path(), &[]);
     let (health, lock) = (HealthCheckRequest::default(), LockRequest::default());
     let renewals = message(&LeaseKeepAliveRequest { id: 7 }.encode_to_vec()).repeat(2);
     let watches = message(&create(watch("k", "")).encode_to_vec()).repeat(2);
@@ -1178,7 +1178,7 @@ fn unread_proxy_responses_do_not_block_other_clients() {
     let dir = TempDir::new("hostile-proxy");
     let server = Server::start(dir.path(), &[]);
     for words in [&[][..], &["--namespace=app/"]] {
-        let proxy = Proxy::before_all([&server], dir.path(), words);
+        let proxy = Proxy::in_front_of([&server], dir.path(), words);
         block_on(async {
             let client = proxy.client().await;
             let put = PutRequest {

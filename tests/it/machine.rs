@@ -1123,7 +1123,7 @@ impl View for WithoutTree<'_> {
         self.0.get(table, key)
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],
@@ -1131,7 +1131,7 @@ impl View for WithoutTree<'_> {
         budget: Budget,
     ) -> kv::storage::Result<Vec<Pair>> {
         assert_ne!(table, Table::V2, "this takes as long as there are keys");
-        self.0.scan_some(table, from, to, budget)
+        self.0.scan_page(table, from, to, budget)
     }
 }
 

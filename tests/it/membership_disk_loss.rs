@@ -105,7 +105,7 @@ async fn process_with_copied_flags_does_not_replace_a_running_member() {
     fs::create_dir(&other).expect("a directory");
     let flags = ["--name=m1", "--initial-cluster-state=existing"];
     let mut copy = Server::prepare(&other, &flags);
-    copy.set_gate(servers[1].peer_port());
+    copy.set_advertised_peer_port(servers[1].peer_port());
     copy.add_flag(initial_cluster(&servers));
     copy.spawn();
     let status = copy.wait_exit(Duration::from_secs(60));

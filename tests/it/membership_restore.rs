@@ -163,7 +163,7 @@ async fn running_cluster_rejects_restored_copies_of_its_members() {
 
     let copies = servers.iter().enumerate().map(|(number, server)| {
         let mut copy = Server::prepare_member(&dir.path().join("copies"), number, &[]);
-        copy.set_gate(server.peer_port());
+        copy.set_advertised_peer_port(server.peer_port());
         copy.add_flag(initial_cluster(&servers));
         fs::create_dir(copy.data_dir()).expect("a directory");
         copy

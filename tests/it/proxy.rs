@@ -46,7 +46,7 @@ use crate::support::binary;
 use crate::support::free_port;
 
 /// A timeout long enough for a slow machine. A passing test never waits this long.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Placeholder for the proxy's own address in its arguments.
 const OWN_ADDRESS: &str = "ITSELF";
@@ -82,7 +82,7 @@ impl Proxy {
             log,
             child,
         };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !proxy.log().contains(ready) {
             assert!(Instant::now() < deadline, "not ready:\n{}", proxy.log());
             std::thread::sleep(Duration::from_millis(5));
@@ -91,10 +91,10 @@ impl Proxy {
     }
 
     fn before(server: &Server, dir: &Path, words: &[&str]) -> Proxy {
-        Proxy::before_all([server], dir, words)
+        Proxy::in_front_of([server], dir, words)
     }
 
-    pub fn before_all<'a>(
+    pub fn in_front_of<'a>(
         servers: impl IntoIterator<Item = &'a Server>,
         dir: &Path,
         words: &[&str],
@@ -127,8 +127,8 @@ impl Drop for Proxy {
 
 pub async fn connect(address: &str) -> Client {
     let config = Config {
-        dial_timeout: PATIENCE,
-        request_timeout: Some(PATIENCE),
+        dial_timeout: TIMEOUT,
+        request_timeout: Some(TIMEOUT),
         ..Config::new([address])
     };
     Client::connect(config).await.expect("a client")
@@ -159,7 +159,7 @@ pub async fn watch(client: &Client, start_revision: i64) -> Watcher {
 pub async fn revisions(watcher: &mut Watcher, count: usize) -> Vec<i64> {
     let mut seen = Vec::new();
     while seen.len() < count {
-        let response = tokio::time::timeout(PATIENCE, watcher.next()).await;
+        let response = tokio::time::timeout(TIMEOUT, watcher.next()).await;
         let response = response.unwrap_or_else(|_| panic!("no more after {seen:?}"));
         let response = response.expect("an open watch").expect("no error");
         assert!(!response.canceled, "{response:?} after {seen:?}");
@@ -172,7 +172,7 @@ pub async fn revisions(watcher: &mut Watcher, count: usize) -> Vec<i64> {
 /// Returns the value of one of a member's metrics.
 pub async fn metric(server: &Server, name: &str) -> f64 {
     let endpoint = Config::new([server.client_url()]).endpoint(&server.client_url());
-    let text = endpoint.http_get("/metrics", PATIENCE).await;
+    let text = endpoint.http_get("/metrics", TIMEOUT).await;
     let text = text.expect("a page").text();
     let line = text
         .lines()
@@ -182,7 +182,7 @@ pub async fn metric(server: &Server, name: &str) -> f64 {
 }
 
 pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !holds().await {
         assert!(Instant::now() < deadline, "never: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -295,7 +295,7 @@ async fn shared_watch_answers_progress_requests() {
         tokio::select! {
             () = asking => {}
             () = receiving => {}
-            () = tokio::time::sleep(PATIENCE) => panic!("no progress notification"),
+            () = tokio::time::sleep(TIMEOUT) => panic!("no progress notification"),
         }
     }
 }
@@ -520,7 +520,7 @@ async fn serves_health_and_metrics_of_cluster_and_proxy() {
     );
     let page = async |address: &str, path: &str| {
         let endpoint: Endpoint = Config::new([address]).endpoint(address);
-        let page = endpoint.http_get(path, PATIENCE).await;
+        let page = endpoint.http_get(path, TIMEOUT).await;
         page.expect("a page").text()
     };
     for address in [&proxy.address, &address] {
@@ -564,7 +564,7 @@ pub async fn read_in_json(address: &str) -> http::Response<hyper::body::Incoming
     let request = http::Request::post("/v3/kv/range").body(question);
     let endpoint = Config::new([address]).endpoint(address);
     let answer = endpoint.forward(request.expect("a request"));
-    let answer = tokio::time::timeout(PATIENCE, answer).await;
+    let answer = tokio::time::timeout(TIMEOUT, answer).await;
     answer.expect("in time").expect("an answer")
 }
 
@@ -586,7 +586,7 @@ async fn proxy_health_check_works_with_and_without_tls() {
         };
         let endpoint = config.endpoint(&proxy.address);
         eventually(&format!("a healthy proxy with {words:?}"), async || {
-            let page = endpoint.http_get("/proxy/health", PATIENCE).await;
+            let page = endpoint.http_get("/proxy/health", TIMEOUT).await;
             page.expect("a page").text() == r#"{"health":"true","reason":""}"#
         })
         .await;
@@ -681,7 +681,7 @@ async fn revoked_permission_ends_reads_and_shared_watches() {
     }
     put(&root, "a").await;
     for watcher in &mut watchers {
-        let ended = tokio::time::timeout(PATIENCE, watcher.next()).await;
+        let ended = tokio::time::timeout(TIMEOUT, watcher.next()).await;
         let ended = ended.expect("in time").expect("an end").expect("no error");
         assert!(ended.canceled && ended.events.is_empty(), "{ended:?}");
         assert!(ended.cancel_reason.ends_with("permission denied"));
@@ -707,7 +707,7 @@ impl KeepAliveStream {
     async fn renew(&mut self, id: i64) -> kv::client::Result<i64> {
         let ask = LeaseKeepAliveRequest { id };
         self.asks.send(ask).await.expect("an open stream");
-        let answer = tokio::time::timeout(PATIENCE, self.answers.next()).await;
+        let answer = tokio::time::timeout(TIMEOUT, self.answers.next()).await;
         let answer = answer.expect("in time").expect("an answer");
         answer.map(|answer| answer.ttl)
     }
@@ -773,7 +773,7 @@ async fn slow_watcher_blocks_no_other_and_misses_no_event() {
     }
     let mut seen = Vec::new();
     while seen.len() < written.len() {
-        let response = tokio::time::timeout(PATIENCE, unread.recv()).await;
+        let response = tokio::time::timeout(TIMEOUT, unread.recv()).await;
         let response = response.expect("in time").expect("open").expect("no error");
         let events = response.events.into_iter().filter_map(|event| event.kv);
         seen.extend(events.map(|kv| kv.mod_revision));

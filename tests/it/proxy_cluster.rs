@@ -10,8 +10,8 @@ use kv::proto::etcdserverpb::PutRequest;
 use kv::proto::etcdserverpb::RangeRequest;
 use kv::proto::etcdserverpb::StatusRequest;
 
-use crate::proxy::PATIENCE;
 use crate::proxy::Proxy;
+use crate::proxy::TIMEOUT;
 use crate::proxy::connect;
 use crate::proxy::eventually;
 use crate::proxy::metric;
@@ -24,7 +24,7 @@ use crate::support::TempDir;
 
 /// Returns the index of the leader.
 pub async fn leader(servers: &[Server]) -> usize {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         for (at, server) in servers.iter().enumerate() {
             let client = connect(&server.client_url()).await;
@@ -50,7 +50,7 @@ async fn calls(server: &Server, method: &str) -> f64 {
 async fn writes_go_to_the_leader_and_reads_to_all_nearby_members() {
     let dir = TempDir::new("proxy-leader");
     let servers = Server::start_cluster(dir.path(), 3, &[]);
-    let proxy = Proxy::before_all(&servers, dir.path(), &[]);
+    let proxy = Proxy::in_front_of(&servers, dir.path(), &[]);
     let client = proxy.client().await;
     for round in 0..2 {
         // Retry, because the proxy may not know the leader yet.
@@ -124,7 +124,7 @@ enum Fault {
 async fn leader_failure_causes_only_a_short_delay() {
     let dir = TempDir::new("proxy-failover");
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
-    let proxy = Proxy::before_all(&servers, dir.path(), &[]);
+    let proxy = Proxy::in_front_of(&servers, dir.path(), &[]);
     let client = proxy.client().await;
     let first = put(&client, "a").await;
     let mut watchers = Vec::new();
@@ -169,7 +169,7 @@ async fn leader_failure_causes_only_a_short_delay() {
         for watcher in &mut watchers {
             while revisions(watcher, 1).await != [written] {}
         }
-        let renewed = tokio::time::timeout(PATIENCE, renewals.next()).await;
+        let renewed = tokio::time::timeout(TIMEOUT, renewals.next()).await;
         assert_eq!(renewed.expect("in time").expect("a lease").id, 7);
         assert!(!reader.is_finished(), "{:?} after {fault:?}", reader.await);
         reader.abort();
@@ -186,7 +186,7 @@ async fn serializable_ordering_also_applies_to_a_namespace() {
     let dir = TempDir::new("ordering");
     let mut servers = Server::start_cluster(dir.path(), 2, &[]);
     let flags = ["--namespace=/n/", "--experimental-serializable-ordering"];
-    let proxy = Proxy::before_all(&servers[..1], dir.path(), &flags);
+    let proxy = Proxy::in_front_of(&servers[..1], dir.path(), &flags);
     let client = proxy.client().await;
     put(&client, "a").await;
     servers[1].kill();

@@ -179,7 +179,7 @@ impl Server {
     }
 
     /// Advertises another peer port, such as that of a proxy. Call this before the first start.
-    pub fn set_gate(&mut self, port: u16) {
+    pub fn set_advertised_peer_port(&mut self, port: u16) {
         self.gate = port;
     }
 

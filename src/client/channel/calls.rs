@@ -31,7 +31,7 @@ use crate::net::Address;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::AuthenticateResponse;
 use crate::rpc;
-use crate::rpc::Repeats;
+use crate::rpc::RetryPolicy;
 use crate::util::release::CLUSTER_VERSION;
 
 /// Maximum number of attempts for one call. The last error is then returned.
@@ -46,7 +46,7 @@ const AUTHENTICATE: Method<AuthenticateRequest, AuthenticateResponse> =
 /// Describes one RPC: its path, its message types, whether it can be retried, and which member should handle it.
 pub(in crate::client) struct Method<Q, R> {
     path: &'static str,
-    repeats: Repeats,
+    repeats: RetryPolicy,
     messages: PhantomData<fn(Q) -> R>,
 }
 
@@ -63,7 +63,7 @@ impl<Q, R> Method<Q, R> {
     pub(in crate::client) const fn foreign(path: &'static str) -> Method<Q, R> {
         Method {
             path,
-            repeats: Repeats::Once,
+            repeats: RetryPolicy::Once,
             messages: PhantomData,
         }
     }
@@ -73,7 +73,7 @@ impl<Q, R> Method<Q, R> {
     }
 
     fn is_repeatable(&self) -> bool {
-        self.repeats != Repeats::Once
+        self.repeats != RetryPolicy::Once
     }
 }
 

@@ -162,7 +162,7 @@ impl Walk {
         if !tree.is_empty() {
             return Ok((Table::V2, tree));
         }
-        let pairs = view.scan_some(Table::Revisions, &self.from, Some(&self.to), STEP);
+        let pairs = view.scan_page(Table::Revisions, &self.from, Some(&self.to), STEP);
         pin.check()?;
         let pairs = pairs?;
         match STEP.next_after(&pairs) {

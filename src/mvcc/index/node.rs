@@ -35,7 +35,7 @@ pub(super) struct Inner<const N: usize> {
     live: [u32; N],
     newest: [i64; N],
     garbage: [i64; N],
-    kids: Vec<Node<N>>,
+    children: Vec<Node<N>>,
     log: Option<Log>,
 }
 
@@ -107,7 +107,7 @@ impl<const N: usize> Node<N> {
         loop {
             match node {
                 Node::Leaf(leaf) => return leaf.entry(key),
-                Node::Inner(inner) => node = &inner.kids[inner.separators.child(key)],
+                Node::Inner(inner) => node = &inner.children[inner.separators.child(key)],
             }
         }
     }
@@ -119,7 +119,7 @@ impl<const N: usize> Node<N> {
                 Node::Leaf(leaf) => return leaf.entry_mut(key),
                 Node::Inner(inner) => {
                     let child = inner.separators.child(key);
-                    node = &mut inner.kids[child];
+                    node = &mut inner.children[child];
                 }
             }
         }
@@ -136,7 +136,7 @@ impl<const N: usize> Node<N> {
     fn len(&self) -> usize {
         match self {
             Node::Leaf(leaf) => leaf.len(),
-            Node::Inner(inner) => inner.kids.len(),
+            Node::Inner(inner) => inner.children.len(),
         }
     }
 
@@ -150,7 +150,7 @@ impl<const N: usize> Node<N> {
     fn newest(&self) -> i64 {
         match self {
             Node::Leaf(leaf) => leaf.entries().iter().map(Entry::turned).max(),
-            Node::Inner(inner) => inner.newest[..inner.kids.len()].iter().copied().max(),
+            Node::Inner(inner) => inner.newest[..inner.children.len()].iter().copied().max(),
         }
         .unwrap_or(0)
     }
@@ -174,7 +174,7 @@ impl<const N: usize> Node<N> {
             }
             Node::Inner(inner) => match inner.logged(revision) {
                 Some(live) => live,
-                None => (0..inner.kids.len())
+                None => (0..inner.children.len())
                     .map(|index| inner.child_live_at(index, revision))
                     .sum(),
             },
@@ -219,9 +219,9 @@ impl<const N: usize> Node<N> {
             }
             Node::Inner(inner) => {
                 let (first, last) = inner.children(span);
-                for index in (first..=last).filter(|index| !inner.is_barren(*index, revision)) {
+                for index in (first..=last).filter(|index| !inner.is_empty_at(*index, revision)) {
                     let span = span.of(index, first, last);
-                    inner.kids[index].walk(span, revision, buffer, visit)?;
+                    inner.children[index].walk(span, revision, buffer, visit)?;
                 }
             }
         }
@@ -248,7 +248,7 @@ impl<const N: usize> Node<N> {
                 let (first, last) = inner.children(span);
                 for index in first..=last {
                     let span = span.of(index, first, last);
-                    inner.kids[index].export(span, revision, buffer, visit)?;
+                    inner.children[index].export(span, revision, buffer, visit)?;
                 }
             }
         }
@@ -264,7 +264,7 @@ impl<const N: usize> Node<N> {
             while let Some((separator, first)) = nodes.next() {
                 let mut inner = Inner::new(first);
                 for (separator, node) in nodes.by_ref().take(N - 1) {
-                    inner.insert_child(inner.kids.len(), &separator, node);
+                    inner.insert_child(inner.children.len(), &separator, node);
                 }
                 if !root {
                     inner.begin_log(now, compacted);
@@ -282,9 +282,9 @@ impl<const N: usize> Node<N> {
                 let live = leaf.entries().iter().filter_map(|e| e.at(revision));
                 live.for_each(|(version, _)| visit(version.modified));
             }
-            Node::Inner(inner) => (0..inner.kids.len())
-                .filter(|index| !inner.is_barren(*index, revision))
-                .for_each(|index| inner.kids[index].retained(revision, visit)),
+            Node::Inner(inner) => (0..inner.children.len())
+                .filter(|index| !inner.is_empty_at(*index, revision))
+                .for_each(|index| inner.children[index].retained(revision, visit)),
         }
     }
 
@@ -317,9 +317,9 @@ impl<const N: usize> Node<N> {
     /// Replaces a root that has one child with that child, and a root without children with an empty leaf.
     pub(super) fn shrink_root(&mut self) {
         while let Node::Inner(inner) = self
-            && inner.kids.len() <= 1
+            && inner.children.len() <= 1
         {
-            let only = inner.kids.pop().unwrap_or_else(Node::new);
+            let only = inner.children.pop().unwrap_or_else(Node::new);
             *self = only;
             if let Node::Inner(inner) = self {
                 inner.log = None;
@@ -379,7 +379,7 @@ impl<const N: usize> Inner<N> {
             live: [0; N],
             newest: [0; N],
             garbage: [0; N],
-            kids: vec![only],
+            children: vec![only],
             log: None,
         };
         inner.summarise(0);
@@ -387,13 +387,13 @@ impl<const N: usize> Inner<N> {
     }
 
     fn live(&self) -> u32 {
-        self.live[..self.kids.len()].iter().sum()
+        self.live[..self.children.len()].iter().sum()
     }
 
     fn garbage(&self) -> i64 {
         let log = self.log.as_ref().map_or(i64::MAX, Log::droppable);
-        let kids = self.garbage[..self.kids.len()].iter();
-        kids.fold(log, |lowest, kid| lowest.min(*kid))
+        let children = self.garbage[..self.children.len()].iter();
+        children.fold(log, |lowest, kid| lowest.min(*kid))
     }
 
     /// The number of live keys at `revision`, if the log reaches back that far.
@@ -404,16 +404,16 @@ impl<const N: usize> Inner<N> {
     fn child_live_at(&self, index: usize, revision: i64) -> u64 {
         match self.newest[index] <= revision {
             true => u64::from(self.live[index]),
-            false => self.kids[index].live_at(revision),
+            false => self.children[index].live_at(revision),
         }
     }
 
     /// True if no key below child `index` was live at `revision`. Returns false if finding out would be expensive.
-    fn is_barren(&self, index: usize, revision: i64) -> bool {
+    fn is_empty_at(&self, index: usize, revision: i64) -> bool {
         if self.newest[index] <= revision {
             return self.live[index] == 0;
         }
-        match &self.kids[index] {
+        match &self.children[index] {
             Node::Leaf(_) => false,
             Node::Inner(inner) => inner.logged(revision) == Some(0),
         }
@@ -423,7 +423,7 @@ impl<const N: usize> Inner<N> {
     fn children(&self, span: Span<'_>) -> (usize, usize) {
         let first = span.from.map_or(0, |from| self.separators.child(from));
         let last = span.to.map(|to| self.separators.child(to));
-        (first, last.unwrap_or(self.kids.len() - 1))
+        (first, last.unwrap_or(self.children.len() - 1))
     }
 
     fn count(&self, span: Span<'_>, revision: i64) -> u64 {
@@ -434,7 +434,7 @@ impl<const N: usize> Inner<N> {
                 true => self.child_live_at(index, revision),
                 false => {
                     let settled = self.newest[index] <= revision;
-                    self.kids[index].count(span, revision, settled)
+                    self.children[index].count(span, revision, settled)
                 }
             }
         };
@@ -443,7 +443,7 @@ impl<const N: usize> Inner<N> {
 
     fn write(&mut self, write: &Write<'_>) -> Option<Outcome<N>> {
         let index = self.separators.child(write.key);
-        let mut outcome = self.kids[index].write(write)?;
+        let mut outcome = self.children[index].write(write)?;
         // Compacted revisions are never read, so replayed changes before them all share one log step.
         let now = outcome.made.modified.main.max(write.compacted);
         self.garbage[index] = self.garbage[index].min(outcome.garbage);
@@ -468,7 +468,7 @@ impl<const N: usize> Inner<N> {
 
     /// Recomputes this node's summary of child `index`.
     fn summarise(&mut self, index: usize) {
-        let child = &self.kids[index];
+        let child = &self.children[index];
         self.live[index] = child.live();
         self.newest[index] = child.newest();
         self.garbage[index] = child.garbage();
@@ -482,7 +482,7 @@ impl<const N: usize> Inner<N> {
         now: i64,
         compacted: i64,
     ) -> Option<Split<N>> {
-        if self.kids.len() < N {
+        if self.children.len() < N {
             self.insert_child(index, &split.separator, split.right);
             return None;
         }
@@ -509,7 +509,7 @@ impl<const N: usize> Inner<N> {
     /// long for higher nodes, so their log starts at `now`, and earlier revisions are counted from their children.
     fn begin_log(&mut self, now: i64, compacted: i64) {
         let mut turns = Vec::new();
-        for child in &self.kids {
+        for child in &self.children {
             match child {
                 Node::Leaf(leaf) => leaf.entries().iter().for_each(|e| e.turns(&mut turns)),
                 Node::Inner(_) => {
@@ -522,12 +522,12 @@ impl<const N: usize> Inner<N> {
     }
 
     fn insert_child(&mut self, index: usize, separator: &[u8], child: Node<N>) {
-        let len = self.kids.len();
+        let len = self.children.len();
         self.separators.insert(index - 1, separator);
-        if len == self.kids.capacity() {
-            self.kids.reserve_exact(8.min(N - len));
+        if len == self.children.capacity() {
+            self.children.reserve_exact(8.min(N - len));
         }
-        self.kids.insert(index, child);
+        self.children.insert(index, child);
         self.live.copy_within(index..len, index + 1);
         self.newest.copy_within(index..len, index + 1);
         self.garbage.copy_within(index..len, index + 1);
@@ -535,41 +535,41 @@ impl<const N: usize> Inner<N> {
     }
 
     fn remove_child(&mut self, index: usize) -> Node<N> {
-        let len = self.kids.len();
+        let len = self.children.len();
         if len > 1 {
             self.separators.remove(index.saturating_sub(1));
         }
         self.live.copy_within(index + 1..len, index);
         self.newest.copy_within(index + 1..len, index);
         self.garbage.copy_within(index + 1..len, index);
-        self.kids.remove(index)
+        self.children.remove(index)
     }
 
     fn split_off(&mut self, cut: usize) -> (Vec<u8>, Inner<N>) {
         let (separator, separators) = self.separators.split_off(cut - 1);
-        let len = self.kids.len();
+        let len = self.children.len();
         let mut right = Inner {
             separators,
             live: [0; N],
             newest: [0; N],
             garbage: [0; N],
-            kids: self.kids.split_off(cut),
+            children: self.children.split_off(cut),
             log: None,
         };
         right.live[..len - cut].copy_from_slice(&self.live[cut..len]);
         right.newest[..len - cut].copy_from_slice(&self.newest[cut..len]);
         right.garbage[..len - cut].copy_from_slice(&self.garbage[cut..len]);
-        self.kids.shrink_to_fit();
+        self.children.shrink_to_fit();
         (separator, right)
     }
 
     fn absorb(&mut self, separator: &[u8], mut right: Inner<N>) {
-        let (len, more) = (self.kids.len(), right.kids.len());
+        let (len, more) = (self.children.len(), right.children.len());
         self.separators.append(separator, &right.separators);
         self.live[len..len + more].copy_from_slice(&right.live[..more]);
         self.newest[len..len + more].copy_from_slice(&right.newest[..more]);
         self.garbage[len..len + more].copy_from_slice(&right.garbage[..more]);
-        self.kids.append(&mut right.kids);
+        self.children.append(&mut right.children);
         self.log = match (&self.log, &right.log) {
             (Some(left), Some(right)) => Some(Log::sum(left, right)),
             _ => unreachable!("only the root has no log, and it has no neighbour"),
@@ -582,13 +582,13 @@ impl<const N: usize> Inner<N> {
             allowed.nodes -= blocks;
         }
         let mut index = 0;
-        while index < self.kids.len() && !allowed.is_spent() {
+        while index < self.children.len() && !allowed.is_spent() {
             if self.garbage[index] > revision {
                 index += 1;
                 continue;
             }
-            self.kids[index].compact(revision, allowed, freed);
-            self.garbage[index] = self.kids[index].garbage();
+            self.children[index].compact(revision, allowed, freed);
+            self.garbage[index] = self.children[index].garbage();
             index = self.tidy(index);
         }
     }
@@ -596,16 +596,17 @@ impl<const N: usize> Inner<N> {
     /// Removes child `index` if it is empty, or merges it with a sibling if both fit in three quarters of a node.
     /// Returns the index at which to continue. That is the same child, because it may have garbage left.
     fn tidy(&mut self, index: usize) -> usize {
-        if self.kids[index].len() == 0 {
+        if self.children[index].len() == 0 {
             self.remove_child(index);
             return index;
         }
-        let fits = |a: usize, b: usize| self.kids[a].len() + self.kids[b].len() <= N * 3 / 4;
+        let fits =
+            |a: usize, b: usize| self.children[a].len() + self.children[b].len() <= N * 3 / 4;
         if index > 0 && fits(index - 1, index) {
             self.join(index - 1);
             return index - 1;
         }
-        if index + 1 < self.kids.len() && fits(index, index + 1) {
+        if index + 1 < self.children.len() && fits(index, index + 1) {
             self.join(index);
         }
         index
@@ -616,7 +617,7 @@ impl<const N: usize> Inner<N> {
         let separator = self.separators.get(index).to_vec();
         let newest = self.newest[index].max(self.newest[index + 1]);
         let right = self.remove_child(index + 1);
-        self.kids[index].absorb(&separator, right);
+        self.children[index].absorb(&separator, right);
         self.summarise(index);
         self.newest[index] = newest;
     }
@@ -635,10 +636,10 @@ impl<const N: usize> Node<N> {
         match self {
             Node::Leaf(leaf) => leaf.bytes(),
             Node::Inner(inner) => {
-                let below: usize = inner.kids.iter().map(Node::bytes).sum();
-                let kids = inner.kids.capacity() * size_of::<Node<N>>();
+                let below: usize = inner.children.iter().map(Node::bytes).sum();
+                let children = inner.children.capacity() * size_of::<Node<N>>();
                 let log = inner.log.as_ref().map_or(0, Log::heap_bytes);
-                size_of::<Inner<N>>() + kids + inner.separators.heap_bytes() + log + below
+                size_of::<Inner<N>>() + children + inner.separators.heap_bytes() + log + below
             }
         }
     }
@@ -646,7 +647,7 @@ impl<const N: usize> Node<N> {
     pub(super) fn height(&self) -> usize {
         match self {
             Node::Leaf(_) => 1,
-            Node::Inner(inner) => 1 + inner.kids[0].height(),
+            Node::Inner(inner) => 1 + inner.children[0].height(),
         }
     }
 
@@ -664,7 +665,7 @@ impl<const N: usize> Node<N> {
     fn each_entry<'a>(&'a self, visit: &mut dyn FnMut(&'a Entry)) {
         match self {
             Node::Leaf(leaf) => leaf.entries().iter().for_each(visit),
-            Node::Inner(inner) => inner.kids.iter().for_each(|kid| kid.each_entry(visit)),
+            Node::Inner(inner) => inner.children.iter().for_each(|kid| kid.each_entry(visit)),
         }
     }
 }
@@ -672,15 +673,15 @@ impl<const N: usize> Node<N> {
 #[cfg(test)]
 impl<const N: usize> Inner<N> {
     fn check(&self, span: Span<'_>, since: i64, now: i64, root: bool) {
-        let len = self.kids.len();
+        let len = self.children.len();
         assert!(
             len >= if root { 2 } else { 1 } && len <= N,
             "{len} children"
         );
         assert_eq!(self.separators.len(), len - 1);
         assert_eq!(self.log.is_none(), root, "who has a log");
-        for (index, kid) in self.kids.iter().enumerate() {
-            assert_eq!(kid.height(), self.kids[0].height());
+        for (index, kid) in self.children.iter().enumerate() {
+            assert_eq!(kid.height(), self.children[0].height());
             assert_eq!(self.live[index], kid.live(), "live of a child");
             assert!(self.newest[index] >= kid.newest(), "newest of a child");
             assert!(self.garbage[index] <= kid.garbage(), "garbage of a child");
@@ -702,7 +703,7 @@ impl<const N: usize> Inner<N> {
         for step in 0..=4 {
             let revision = since + (now - since) * step / 4;
             let mut live = 0;
-            for kid in &self.kids {
+            for kid in &self.children {
                 kid.each_entry(&mut |entry| live += u32::from(entry.live_at(revision)));
             }
             if let Some(logged) = log.at(revision) {

@@ -352,7 +352,7 @@ impl View for Counted<'_> {
         self.tables.get(table, key)
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         _table: Table,
         _from: &[u8],

@@ -30,7 +30,7 @@ pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Resu
         let text = format!("x509: certificate is valid for {valid}, not {remote}");
         return Err(io::Error::other(text));
     }
-    let found = dns::names_of(remote).await;
+    let found = dns::reverse_lookup(remote).await;
     if found.iter().flatten().any(|name| names.match_host(name)) {
         return Ok(());
     }

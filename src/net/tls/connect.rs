@@ -14,8 +14,8 @@ use tokio_rustls::TlsStream;
 use super::HTTP_1;
 use super::HTTP_2;
 use super::Options;
-use super::PATIENCE;
 use super::Settings;
+use super::TIMEOUT;
 use super::errors;
 use super::files;
 use super::files::Pair;
@@ -101,7 +101,7 @@ impl Connector {
                 .connect(name, stream)
                 .await
         });
-        let handshake = threads::until(Instant::now() + PATIENCE, handshake);
+        let handshake = threads::until(Instant::now() + TIMEOUT, handshake);
         let stream = handshake.await.map_err(|error| {
             let text = format!("authentication handshake failed: {}", errors::of(&error));
             io::Error::new(error.kind(), text)

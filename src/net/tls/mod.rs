@@ -31,7 +31,7 @@ pub use self::summary::Summary;
 use self::verify::Rules;
 
 /// How long a handshake may take.
-pub const PATIENCE: Duration = Duration::from_secs(10);
+pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 const HTTP_1: &[u8] = b"http/1.1";
 const HTTP_2: &[u8] = b"h2";

@@ -183,7 +183,7 @@ impl Log {
 
     /// Purges the log up to `applied` if it ends before that, as after a crash during a snapshot installation. openraft
     /// does this at startup, but not if the remaining entries have a later term. Returns true if it purged.
-    pub fn go_on_after(&self, applied: LogId) -> bool {
+    pub fn advance_to(&self, applied: LogId) -> bool {
         let ends_before = index_of(&self.bounds().0) < applied.index();
         if ends_before {
             self.purge(applied);
@@ -191,10 +191,10 @@ impl Log {
         ends_before
     }
 
-    /// Calls [`Log::go_on_after`], and returns the ID that the next entry would have in the last term.
+    /// Calls [`Log::advance_to`], and returns the ID that the next entry would have in the last term.
     pub fn next_after(&self, applied: Option<LogId>) -> LogId {
         if let Some(applied) = applied {
-            self.go_on_after(applied);
+            self.advance_to(applied);
         }
         let (last, _) = self.bounds();
         let (term, index) = last.map_or((0, 0), |last| (entry::term(&last), last.index() + 1));

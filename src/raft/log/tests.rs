@@ -341,9 +341,9 @@ async fn log_continues_after_a_snapshot_that_ends_in_an_earlier_term() {
     let blank = |term, index| [Entry::new(log_id(term, index), Payload::blank())];
     let left = store.blocking_append(blank(3, 10)).await;
     left.expect("no disk error");
-    store.log.go_on_after(log_id(2, 9));
+    store.log.advance_to(log_id(2, 9));
     assert_eq!(store.log.bounds(), (Some(log_id(3, 10)), None));
-    store.log.go_on_after(log_id(2, 20));
+    store.log.advance_to(log_id(2, 20));
     let end = Some(log_id(2, 20));
     assert_eq!(store.log.bounds(), (end, end));
     let next = store.blocking_append(blank(4, 21)).await;

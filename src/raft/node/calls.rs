@@ -30,9 +30,9 @@ use crate::net::memory::SMALL_BYTES;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Batch;
 use crate::raft::propose::queue::Pending;
+use crate::util::blocking::Permit;
 use crate::util::metrics;
 use crate::util::task::boxed;
-use crate::util::turns::Permit;
 
 /// New proposals are rejected if more entries than this are committed but not applied. The limit is etcd's.
 const MAX_BACKLOG: u64 = 5000;
@@ -53,7 +53,7 @@ impl Node {
     ) -> Result<Reply, Error> {
         let permits = &self.0.limits.heavy_writes;
         let permit = match &command {
-            Command::Txn(txn) => self.turn_to_run(txn, permits).await?,
+            Command::Txn(txn) => self.acquire_heavy_permit(txn, permits).await?,
             _ => None,
         };
         let submitted = match permit {
@@ -120,7 +120,7 @@ impl Node {
         if length > inner.max_request_bytes {
             return Err(ApiError::RequestTooLarge.into());
         }
-        let written = length + kept.min(mvcc::values::MOST_BYTES);
+        let written = length + kept.min(mvcc::values::MAX_BYTES);
         let _in_flight = inner.log.sole_voter.in_flight();
         let (waiter, answer) = oneshot::channel();
         let start = inner.clock.uptime();
@@ -213,7 +213,7 @@ impl Node {
     /// also runs while the process is suspended. There are two exceptions. The leader may give up leadership, as
     /// openraft does after its removal. Or the followers consider it dead and replace it at once, in which case their
     /// connections are closed.
-    pub(in crate::raft) fn is_followed(&self) -> bool {
+    pub(in crate::raft) fn has_recent_quorum(&self) -> bool {
         let own = self.0.identity.member_id;
         let voters: Vec<u64> = self.0.raft.voter_ids().collect();
         let is_here = |id: &&u64| **id == own || self.0.peers.is_connected(**id);
@@ -226,7 +226,7 @@ impl Node {
     /// Confirms that this member is the leader, and returns the index that it must apply to be up to date. Contacts a
     /// quorum unless one has acknowledged it recently.
     pub(super) async fn confirm_leadership(&self) -> Result<u64, Error> {
-        if self.is_followed() {
+        if self.has_recent_quorum() {
             return Ok(self.0.log.committed());
         }
         let confirmed = reads::read_index(&self.0.raft, &self.0.links);

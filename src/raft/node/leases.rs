@@ -118,7 +118,7 @@ impl Node {
                 // Time and leadership can change while this thread waits for the lock, so both are read under it. An
                 // earlier time could renew a lease whose revocation is proposed.
                 let mut machine = self.machine_mut();
-                confirmed = confirmed || self.is_followed() && !self.is_behind();
+                confirmed = confirmed || self.has_recent_quorum() && !self.is_behind();
                 machine.lessor.renew(id, self.clock().uptime())
             };
             match outcome {

@@ -185,7 +185,7 @@ impl Node {
         let Some(Change::Replace(id)) = change.change else {
             return Ok(());
         };
-        let found = self.links().who_is_at(id, change.new_id).await;
+        let found = self.links().member_at_address(id, change.new_id).await;
         match found == Some(change.new_id) {
             true => Ok(()),
             false => Err(ApiError::Unhealthy.into()),

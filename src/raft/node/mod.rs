@@ -73,7 +73,7 @@ use super::start::initial::Plan;
 use super::start::open::Opened;
 use super::state::State;
 use super::state::adapter::Adapter;
-use super::state::checkpoint::CheckpointPlace;
+use super::state::checkpoint::CheckpointConfig;
 use super::state::checkpoint::Checkpointer;
 #[cfg(test)]
 use super::state::history::History;
@@ -84,10 +84,10 @@ use crate::error::Fault;
 use crate::proto::kvpb::Introduction;
 use crate::storage::disk::DirLock;
 use crate::storage::free_space::FreeSpace;
+use crate::util::blocking::blocking;
 use crate::util::clock::Clock;
 use crate::util::task::boxed;
 use crate::util::threads::Threads;
-use crate::util::turns::blocking;
 
 /// A running member. Cloning shares it.
 #[derive(Clone)]
@@ -105,7 +105,7 @@ struct Inner {
     state: Arc<State>,
     installer: Arc<Installer>,
     /// `None` for an engine that is not persistent.
-    checkpoint: Option<CheckpointPlace>,
+    checkpoint: Option<CheckpointConfig>,
     role: Arc<Role>,
     leaders: Arc<Leaders>,
     links: Arc<Links>,
@@ -370,7 +370,7 @@ impl Node {
         self.spawn_until_stopped(inner.state.clone().keep_measured(inner.fatal.clone()));
         if let Some(checkpointer) = self.checkpointer() {
             let node = self.clone();
-            let is_needed = move || !node.is_dispensable();
+            let is_needed = move || !node.has_quorum_without_self();
             inner
                 .tasks
                 .tracker

@@ -150,7 +150,7 @@ impl Node {
     }
 
     /// Records that a member belongs to another cluster.
-    pub fn note_foreign(&self, id: u64) {
+    pub fn record_foreign(&self, id: u64) {
         self.peers().foreign.note(id, self.clock().uptime());
     }
 
@@ -227,7 +227,7 @@ impl Node {
             Err(error) => error.foreign,
         };
         if is_foreign {
-            self.note_foreign(id);
+            self.record_foreign(id);
         }
         match answer {
             Ok(Answer::Pong(pong)) => {

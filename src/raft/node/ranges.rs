@@ -39,15 +39,15 @@ use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::TxnResponse;
 use crate::rpc::Encoded;
 use crate::rpc::message;
-use crate::util::turns::Permit;
-use crate::util::turns::blocking;
-use crate::util::turns::blocking_if;
+use crate::util::blocking::Permit;
+use crate::util::blocking::blocking;
+use crate::util::blocking::blocking_if;
 
 /// The response to a write waits for memory if it may have this many keys.
 const LONG_REPLY_KEYS: usize = 64;
 
 /// The response to a write fails if it exceeds this size and has another range to read.
-const MOST_REPLY_BYTES: usize = 256 << 20;
+const MAX_REPLY_BYTES: usize = 256 << 20;
 
 /// Memory of a range that is not read yet, and the overhead per key in a response.
 const SCAN_BYTES: usize = 1 << 10;
@@ -203,7 +203,7 @@ impl Node {
             self.read_index().await?;
         }
         loop {
-            let heavy = self.turn_to_run(request, &self.0.limits.heavy_reads);
+            let heavy = self.acquire_heavy_permit(request, &self.0.limits.heavy_reads);
             let heavy = heavy.await?;
             let values = self.machine().compared_values(who, request)?;
             let values = self.load_values(values, &heavy).await;
@@ -269,7 +269,7 @@ impl Node {
     }
 
     /// Waits until a transaction can run. Only heavy ones need one of `permits`.
-    pub async fn turn_to_run(
+    pub async fn acquire_heavy_permit(
         &self,
         request: &TxnRequest,
         permits: &Arc<Semaphore>,
@@ -381,11 +381,11 @@ impl Node {
                 let most = BUDGET.share(Kind::Responses) / 2;
                 memory.wait(response_memory(keys, bytes).min(most)).await?;
             }
-            self.read_ranges(scans, MOST_REPLY_BYTES, memory).await
+            self.read_ranges(scans, MAX_REPLY_BYTES, memory).await
         };
         read.await.map_err(|error| match error {
             // After `TooManyRequests`, a client would repeat the write.
-            Error::Api(ApiError::TooManyRequests) => Unlisted::AnswerTooLong.into(),
+            Error::Api(ApiError::TooManyRequests) => Unlisted::ResponseTooLarge.into(),
             error => Error::reply_lost(error),
         })
     }
@@ -421,7 +421,7 @@ impl Node {
         permit: &Permit,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let waits = missing > 0 && self.tables().keeps_readers_out();
+        let waits = missing > 0 && self.tables().blocks_readers();
         if missing < LOADED_INLINE && !waits {
             return work();
         }

@@ -52,9 +52,9 @@ use crate::raft::peers::wire::send;
 use crate::raft::peers::wire::write_frame;
 use crate::raft::propose::queue;
 use crate::raft::state::snapshot::Content;
+use crate::util::blocking::blocking;
 use crate::util::metrics;
 use crate::util::threads::run_on;
-use crate::util::turns::blocking;
 
 /// Requests in progress on one connection; further ones are not read. This exceeds the 128 appends that a leader
 /// pipelines, so that appends never wait.
@@ -255,7 +255,7 @@ impl Connection {
         let has_started = || node.state().cluster().has_started(from);
         match receiver.objection(incarnation, introduction, has_started)? {
             Objection::Foreign => {
-                node.note_foreign(from);
+                node.record_foreign(from);
                 Some(Refusal {
                     reason: "the two members belong to different clusters with the same ID".into(),
                     foreign: true,

@@ -175,7 +175,7 @@ impl Node {
         match self.stall()? {
             // A member that cannot write to disk cannot vote, so the others need a quorum without it.
             Stall::Log => self
-                .is_dispensable()
+                .has_quorum_without_self()
                 .then_some("disk writes of this leader hang"),
             Stall::Thread | Stall::Engine | Stall::Apply => Some("this leader is stalled"),
         }

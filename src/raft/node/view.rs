@@ -36,9 +36,9 @@ use crate::raft::state::adapter::Adapter;
 use crate::raft::state::install::Installer;
 use crate::raft::tail::Tail;
 use crate::storage::buffer::Tables;
+use crate::util::blocking::blocking;
 use crate::util::clock::Clock;
 use crate::util::threads::Threads;
-use crate::util::turns::blocking;
 
 /// The Raft status of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,12 +88,15 @@ impl Node {
     /// applies only while the other members have a quorum without this one. Otherwise only that read fails.
     pub fn stop_on_damage(&self) {
         let node = Arc::downgrade(&self.0);
-        let may = move || node.upgrade().is_some_and(|it| Node(it).is_dispensable());
+        let may = move || {
+            node.upgrade()
+                .is_some_and(|it| Node(it).has_quorum_without_self())
+        };
         self.0.state.tables.stop_on_damage(may);
     }
 
     /// Returns true if a majority of the voters is reachable without this member. The caller may hold the store's lock.
-    pub(in crate::raft) fn is_dispensable(&self) -> bool {
+    pub(in crate::raft) fn has_quorum_without_self(&self) -> bool {
         let (own, peers) = (self.0.identity.member_id, &self.0.peers);
         let is_here = |id: u64| id != own && peers.is_connected(id) && peers.is_active(id);
         let voters: Vec<u64> = self.0.raft.voter_ids().collect();

@@ -60,7 +60,7 @@ impl Node {
     /// Returns the revision after which a watch reports changes if its request names none. This member has applied it.
     pub async fn watch_start(&self, request: Arrival) -> i64 {
         let (limit, missed) = (self.timing().request(), &self.0.missed);
-        let newest = if self.is_leader() && self.is_followed() {
+        let newest = if self.is_leader() && self.has_recent_quorum() {
             // The leader knows what was committed when the request arrived. Followers may have applied it first.
             self.apply_within(limit, request.committed, missed).await;
             let history = &self.0.state.history;

@@ -185,7 +185,7 @@ impl Links {
     /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `asker`, an ID
     /// that no founder knows. With this member's ID, a waiting founder would count it as a co-founder and start a
     /// cluster.
-    pub async fn who_is_at(&self, id: u64, asker: u64) -> Option<u64> {
+    pub async fn member_at_address(&self, id: u64, asker: u64) -> Option<u64> {
         let asker = Identity {
             member_id: asker,
             ..self.own

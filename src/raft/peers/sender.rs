@@ -23,9 +23,9 @@ use crate::raft::log::entry::SnapshotMeta;
 use crate::raft::log::entry::Vote;
 use crate::raft::log::retention::Retention;
 use crate::raft::state::State;
+use crate::util::blocking::blocking;
 use crate::util::metrics;
 use crate::util::text;
-use crate::util::turns::blocking;
 
 /// The longest pause after a chunk. One delayed chunk does not mean that the next one will be slow.
 const MAX_PAUSE: Duration = Duration::from_millis(100);

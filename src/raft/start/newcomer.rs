@@ -406,7 +406,7 @@ impl Newcomer {
                 let members = members.map(|it| (it.id, it.peer_ur_ls));
                 let cluster = Newcomer::new(self.own, members, self.connect.clone());
                 let begin = Change::Begin(self.own.member_id);
-                match cluster.ask_for_place(self.own, begin).await {
+                match cluster.request_admission(self.own, begin).await {
                     Verdict::Open(why) => Verdict::Doubt(why),
                     verdict => verdict,
                 }
@@ -525,7 +525,9 @@ impl Newcomer {
     /// Asks to start as the member that has this one's address. Fails if that address leads to another process.
     async fn begin_as(&self, former: &Newcomer) -> Result<Verdict, String> {
         let id = former.own.member_id;
-        let verdict = former.ask_for_place(former.own, Change::Begin(id)).await;
+        let verdict = former
+            .request_admission(former.own, Change::Begin(id))
+            .await;
         let found = match verdict {
             // The member at that address may be the leader, which was not asked. Greet it under its own ID: a founder
             // that waits there would treat any other ID as a sign of a running cluster.
@@ -564,7 +566,7 @@ impl Newcomer {
     }
 
     /// Asks the leader to admit this member. Sends the request to all other members, because the leader is unknown.
-    pub async fn ask_for_place(&self, own: Identity, change: Change) -> Verdict {
+    pub async fn request_admission(&self, own: Identity, change: Change) -> Verdict {
         self.ask_leader(own, change, false).await
     }
 

@@ -24,7 +24,7 @@ use crate::raft::options::Environment;
 use crate::raft::options::Options;
 use crate::raft::peers::wire::Connect;
 use crate::raft::state::State;
-use crate::raft::state::checkpoint::CheckpointPlace;
+use crate::raft::state::checkpoint::CheckpointConfig;
 use crate::storage;
 use crate::storage::buffer::Tables;
 use crate::storage::disk::Disk;
@@ -45,7 +45,7 @@ pub struct Opened {
     pub log: Arc<Log>,
     pub state: Arc<State>,
     /// Absent if the engine does not outlive the process.
-    pub checkpoint: Option<CheckpointPlace>,
+    pub checkpoint: Option<CheckpointConfig>,
     /// If a snapshot replaced the engine and the log has not caught up, the engine's last applied index; otherwise 0.
     pub ahead_of_log: u64,
     pub free_space: Arc<FreeSpace>,
@@ -86,7 +86,7 @@ impl Opened {
         // Allocate the reserve before anything else takes disk space.
         free_space.measure(0);
         let tables = open_tables(options, environment, &dir, &log, &free_space)?;
-        let checkpoint = (options.engine != engine::Kind::Memory).then(|| CheckpointPlace {
+        let checkpoint = (options.engine != engine::Kind::Memory).then(|| CheckpointConfig {
             disk: disk.clone(),
             dir: dir.snap.clone(),
             cluster_id: identity.cluster_id,
@@ -107,7 +107,7 @@ impl Opened {
         let place = &options.data_dir;
         let term_at = |at| log.term_at(at);
         data_dir::check_order(place, applied, last, purged, was_replaced, term_at)?;
-        let ahead_of_log = applied.filter(|applied| log.go_on_after(*applied));
+        let ahead_of_log = applied.filter(|applied| log.advance_to(*applied));
         if was_replaced && ahead_of_log.is_none() {
             successor::forget(&**disk, &dir.snap)?;
         }
@@ -208,7 +208,7 @@ fn open_tables(
 ) -> Result<Arc<Tables>, Fault> {
     let disk = &environment.disk;
     // A checkpoint lists the pairs that must exist, so the engine can skip its own full check.
-    // `CheckpointPlace::restore` and the audit verify them.
+    // `CheckpointConfig::restore` and the audit verify them.
     let verify_engine = !storage::checkpoint::exists(&**disk, &dir.snap)?;
     let engine = disk.open_engine(options.engine, &dir.snap, verify_engine)?;
     let (log, fatal) = (log.clone(), environment.fatal.clone());
@@ -218,7 +218,7 @@ fn open_tables(
         Box::new(move || log.durable()),
         Box::new(move |fault| fatal.stop(&fault)),
     )?;
-    tables.spare_full_disk(free_space.clone());
+    tables.pause_on_full_disk(free_space.clone());
     Ok(Arc::new(tables))
 }
 

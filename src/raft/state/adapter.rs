@@ -31,7 +31,7 @@ use crate::raft::log::entry::SnapshotMeta;
 use crate::raft::log::entry::StoredMembership;
 use crate::raft::log::entry::Types;
 use crate::storage::buffer::Tables;
-use crate::util::turns::blocking;
+use crate::util::blocking::blocking;
 
 /// Proposals to apply under one acquisition of the store's lock: two full entries. Readers can run in between.
 const PROPOSALS_PER_LOCK: usize = 512;

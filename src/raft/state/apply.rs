@@ -206,7 +206,7 @@ impl Applier {
         values: Option<Values>,
         outcome: &mut Outcome,
     ) -> Result<Option<Pause>, Fault> {
-        if !self.state.tables.has_room() {
+        if !self.state.tables.has_capacity() {
             return Ok(Some(Pause::Full));
         }
         let context = Context {

@@ -34,8 +34,8 @@ use crate::storage::checkpoint::Owner;
 use crate::storage::checkpoint::Reader;
 use crate::storage::checkpoint::Writer;
 use crate::storage::disk::Disk;
+use crate::util::blocking::blocking;
 use crate::util::text;
-use crate::util::turns::blocking;
 
 // A checkpoint saves the next start from reading older records, but costs a scan of the whole index. It is due when a
 // third of all records is new, or after a time proportional to their number. That is 100 s for a million records, so
@@ -68,7 +68,7 @@ const URGENT_PAUSE_PER_SLICE: u32 = 1;
 
 /// Where a member keeps its checkpoint.
 #[derive(Clone)]
-pub struct CheckpointPlace {
+pub struct CheckpointConfig {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
     pub cluster_id: u64,
@@ -77,7 +77,7 @@ pub struct CheckpointPlace {
     pub fewest: u64,
 }
 
-impl CheckpointPlace {
+impl CheckpointConfig {
     fn owner(&self, tables: &Tables) -> Owner {
         Owner {
             cluster_id: self.cluster_id,
@@ -277,7 +277,7 @@ impl Retry {
 
 /// The background task that writes checkpoints and verifies records.
 pub struct Checkpointer {
-    pub place: CheckpointPlace,
+    pub place: CheckpointConfig,
     pub state: Arc<State>,
     pub installer: Arc<Installer>,
     pub fatal: Fatal,
@@ -358,7 +358,7 @@ impl Checkpointer {
     fn release(&self) {
         loop {
             let mut machine = self.machine().write();
-            if !self.state.tables.has_room() {
+            if !self.state.tables.has_capacity() {
                 return;
             }
             let batch = machine.store.release_held();
@@ -463,7 +463,7 @@ impl Checkpointer {
             (Checkpoint::start(&machine.store), applied, owner)
         };
         let revision = checkpoint.revision();
-        let CheckpointPlace { disk, dir, .. } = &self.place;
+        let CheckpointConfig { disk, dir, .. } = &self.place;
         let mut writer = Writer::create(disk.clone(), dir, owner, applied)?;
         let written = self.fill(&mut writer, &mut checkpoint, owner, pause, yields);
         let written = written.and_then(|is_whole| match is_whole {

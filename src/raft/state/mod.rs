@@ -35,10 +35,10 @@ use crate::cluster::Cluster;
 use crate::error::Fault;
 use crate::machine::Machine;
 use crate::storage::buffer::Tables;
+use crate::util::blocking::blocking;
 use crate::util::clock::Uptime;
 use crate::util::metrics;
 use crate::util::threads;
-use crate::util::turns::blocking;
 
 /// How often the size of the tables on disk is measured.
 const MEASURE_EVERY: Duration = Duration::from_millis(500);

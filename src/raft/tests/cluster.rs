@@ -32,7 +32,7 @@ async fn three_members_agree_and_one_may_fail() {
     }
     assert_eq!(nodes[0].machine().cluster.members().len(), 3);
     until("all members are connected", || {
-        nodes.iter().all(Node::is_dispensable)
+        nodes.iter().all(Node::has_quorum_without_self)
     })
     .await;
 
@@ -40,7 +40,7 @@ async fn three_members_agree_and_one_may_fail() {
     net.stop(failed).await;
     until("another leader", || nodes.iter().any(Node::is_leader)).await;
     until("the quorum needs every member", || {
-        !nodes.iter().any(Node::is_dispensable)
+        !nodes.iter().any(Node::has_quorum_without_self)
     })
     .await;
     for node in &nodes {

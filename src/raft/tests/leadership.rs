@@ -13,7 +13,7 @@ use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::peers::link::ask_once;
 use crate::storage::Batch;
-use crate::util::turns::Turns;
+use crate::util::blocking::SimScheduler;
 
 fn id(node: &Node) -> u64 {
     node.identity().member_id
@@ -128,15 +128,15 @@ async fn failed_leadership_transfer_falls_back_to_another_follower() {
 }
 
 /// A disk's delay per operation in milliseconds, and the scheduler of the work that waits for the disk.
-struct SlowDisk(Arc<AtomicU64>, Turns);
+struct SlowDisk(Arc<AtomicU64>, SimScheduler);
 
 impl SlowDisk {
     /// Creates the disk for all members that are started from now on. It has no delay at first.
     fn new() -> SlowDisk {
         let millis = Arc::new(AtomicU64::new(0));
         let delay = millis.clone();
-        let turns = Turns::new(move || Duration::from_millis(delay.load(Ordering::Relaxed)));
-        Turns::set(Some(turns.clone()));
+        let turns = SimScheduler::new(move || Duration::from_millis(delay.load(Ordering::Relaxed)));
+        SimScheduler::set(Some(turns.clone()));
         SlowDisk(millis, turns)
     }
 
@@ -283,13 +283,13 @@ async fn leader_without_peer_connections_does_not_assume_a_quorum() {
     let patient = |options: &mut Options| options.timing.election = Duration::from_secs(5);
     let mut nodes = net.found_with(&scratch, 3, patient).await;
     let leader = nodes.remove(leader(&nodes).await);
-    until("the leader has a quorum", || leader.is_followed()).await;
+    until("the leader has a quorum", || leader.has_recent_quorum()).await;
     for node in nodes {
         let other = id(&node);
         net.stop(node).await;
         until("it is gone", || !leader.peers().is_connected(other)).await;
     }
-    assert!(leader.is_leader() && !leader.is_followed());
+    assert!(leader.is_leader() && !leader.has_recent_quorum());
     net.stop(leader).await;
 }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::storage::disk::sim::SimDisk;
-use crate::util::turns::blocking;
+use crate::util::blocking::blocking;
 
 const DISK: u64 = 1 << 30;
 

@@ -8,7 +8,7 @@ use crate::net;
 use crate::net::dns::resolve;
 use crate::server::config::Config;
 use crate::server::config::source::Domain;
-use crate::util::turns::blocking;
+use crate::util::blocking::blocking;
 
 /// Builds `--initial-cluster` from the records. With `is_member`, this member must be among them.
 pub async fn find(config: &Config, domain: &Domain, is_member: bool) -> Result<String, String> {
@@ -23,7 +23,7 @@ pub async fn find(config: &Config, domain: &Domain, is_member: bool) -> Result<S
     let (mut members, mut failed) = (Vec::new(), String::new());
     for (scheme, service) in [("https", "etcd-server-ssl"), ("http", "etcd-server")] {
         let name = format!("_{service}{suffix}._tcp.{}", domain.name);
-        let records = match net::places_of(&name).await {
+        let records = match net::lookup_srv(&name).await {
             Ok(records) => records,
             Err(error) => {
                 failed = format!("lookup {name}: {error}");

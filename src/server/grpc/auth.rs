@@ -19,7 +19,7 @@ use crate::proto::kvpb;
 use crate::server::logins::Tokens;
 use crate::server::logins::letters;
 use crate::server::session::Session;
-use crate::util::turns::blocking;
+use crate::util::blocking::blocking;
 
 /// Bytes in the name of a user or a role.
 const MAX_NAME_BYTES: usize = 4096;
@@ -64,7 +64,7 @@ fn check_size(session: &Session, user: &str, role: &str, bytes: usize) -> Result
         return Err(Status::invalid_argument(text));
     }
     let node = &session.member.node;
-    match node.query_local(|machine| machine.auth.has_room(user, role, bytes)) {
+    match node.query_local(|machine| machine.auth.has_capacity(user, role, bytes)) {
         true => Ok(()),
         false => Err(Unlisted::UsersTooLarge.into()),
     }

@@ -26,8 +26,8 @@ use crate::rpc::Encoded;
 use crate::rpc::Method;
 use crate::rpc::message::decode;
 use crate::server::session::Session;
-use crate::util::turns::blocking;
-use crate::util::turns::blocking_if;
+use crate::util::blocking::blocking;
+use crate::util::blocking::blocking_if;
 
 /// Comparisons and operations of a transaction, including nested ones, unless `--max-txn-ops` allows more. Decoding them
 /// blocks the thread.

@@ -26,7 +26,7 @@ use crate::proto::etcdserverpb::*;
 use crate::rpc::Inbound;
 use crate::server::data::Data;
 use crate::server::session::Session;
-use crate::util::turns::blocking_if;
+use crate::util::blocking::blocking_if;
 
 /// Concurrent renewals of one stream. A follower forwards each one to the leader, which may be far away.
 const MAX_RENEWALS: usize = 64;

@@ -22,10 +22,10 @@ use crate::storage::Budget;
 use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::free_space;
+use crate::util::blocking::blocking;
 use crate::util::metrics;
 use crate::util::release::VERSION;
 use crate::util::text;
-use crate::util::turns::blocking;
 
 /// Records that are hashed in one step.
 const HASH_PAGE: Budget = Budget {
@@ -96,7 +96,7 @@ pub async fn defragment(session: &Session, _: DefragmentRequest) -> Result<Defra
         took = %text::format_duration(start.elapsed()),
         "finished defragmenting directory"
     );
-    let header = member.late_header();
+    let header = member.optional_header();
     Ok(DefragmentResponse { header })
 }
 
@@ -137,7 +137,7 @@ fn hash_page(
     from: &[u8],
     mut hash: u32,
 ) -> storage::Result<(u32, Option<Vec<u8>>)> {
-    let page = view.scan_some(table, from, None, HASH_PAGE)?;
+    let page = view.scan_page(table, from, None, HASH_PAGE)?;
     for (key, value) in &page {
         hash = crc32c::crc32c_append(hash, key);
         hash = crc32c::crc32c_append(hash, value);
@@ -175,7 +175,7 @@ pub async fn move_leader(
     if request.target_id != member.identity().member_id {
         member.node.transfer_leader(request.target_id).await?;
     }
-    let header = member.late_header();
+    let header = member.optional_header();
     Ok(MoveLeaderResponse { header })
 }
 

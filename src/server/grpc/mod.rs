@@ -38,7 +38,7 @@ use self::counted::Call;
 use super::body::Body;
 use super::body::Unary;
 use super::data::Data;
-use super::member::MOST_HASHES;
+use super::member::MAX_CONCURRENT_HASHES;
 use super::member::Member;
 use super::session::Session;
 use crate::error::ApiError;
@@ -55,8 +55,8 @@ use crate::rpc::Method;
 use crate::rpc::Shape;
 use crate::rpc::head;
 use crate::rpc::message;
+use crate::util::blocking::blocking_if;
 use crate::util::ids::Ids;
-use crate::util::turns::blocking_if;
 
 type Result<T, E = Status> = std::result::Result<T, E>;
 
@@ -89,7 +89,7 @@ impl Services {
         Services {
             lease_ids: Ids::new(node.identity().member_id, node.clock().wall_ms()),
             lease_lists: Arc::new(Semaphore::new(lease::MAX_LISTS)),
-            hashes: Semaphore::new(MOST_HASHES),
+            hashes: Semaphore::new(MAX_CONCURRENT_HASHES),
             lock_keys: Mutex::default(),
         }
     }
@@ -321,7 +321,7 @@ fn cover(charge: &mut Charge, method: Method, bytes: usize) -> Result<()> {
     charge
         .reserve(bytes, bytes)
         .map_err(|error| match method.writes_keys() {
-            true => Unlisted::AnswerTooLong.into(),
+            true => Unlisted::ResponseTooLarge.into(),
             false => error.into(),
         })
 }

@@ -23,10 +23,10 @@ use crate::rpc::Encoded;
 use crate::rpc::message;
 use crate::server::session::Session;
 use crate::storage::View;
+use crate::util::blocking::blocking;
 use crate::util::metrics;
 use crate::util::task::spawn;
 use crate::util::text;
-use crate::util::turns::blocking;
 
 /// Bytes of one message.
 const CHUNK_BYTES: usize = 32 << 10;
@@ -144,7 +144,7 @@ impl Sender {
             blob.freeze()
         };
         message::write(&SnapshotResponse {
-            header: self.session.member.late_header(),
+            header: self.session.member.optional_header(),
             remaining_bytes: self.remaining,
             blob: blob.into(),
             version: self.version.clone(),

@@ -133,7 +133,7 @@ impl Watching {
     async fn follow(mut self, mut arrivals: Arrivals) {
         loop {
             let next = async {
-                arrivals.during(self.requests.has_room()).await;
+                arrivals.during(self.requests.has_capacity()).await;
                 arrivals.next().await
             };
             let sent = tokio::select! {
@@ -212,7 +212,7 @@ impl Arrivals {
             ahead_bytes: 0,
             has_ended: false,
         };
-        while arrivals.has_room()
+        while arrivals.has_capacity()
             && let Some(message) = arrivals.inbound.message().now_or_never()
         {
             arrivals.keep(message, opened);
@@ -220,7 +220,7 @@ impl Arrivals {
         arrivals
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         !self.has_ended && self.ahead.len() < REQUESTS_AHEAD && self.ahead_bytes < AHEAD_BYTES
     }
 
@@ -259,7 +259,7 @@ impl Arrivals {
             tokio::select! {
                 biased;
                 done = &mut work => return done,
-                message = self.inbound.message(), if self.has_room() => {
+                message = self.inbound.message(), if self.has_capacity() => {
                     self.keep(message, self.node.arrival());
                 }
             }

@@ -19,9 +19,9 @@ use super::Http;
 use super::answer;
 use crate::machine::Machine;
 use crate::proto::etcdserverpb::AlarmType;
+use crate::util::blocking::blocking;
 use crate::util::metrics;
 use crate::util::threads::run_on;
-use crate::util::turns::blocking;
 
 /// How long a scrape waits for the store. After that, the gauges of the store keep their last values.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(20);

@@ -196,7 +196,7 @@ fn accept_peer(
     if read_id(&request, CLUSTER_ID) != Some(own.cluster_id)
         && let Some(from) = read_id(&request, FROM)
     {
-        node.note_foreign(from);
+        node.record_foreign(from);
     }
     let is_recipient = read_id(&request, TO) == Some(own.member_id);
     let is_removed = |from| node.cluster().is_removed(from);

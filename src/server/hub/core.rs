@@ -336,7 +336,7 @@ impl Core {
             return;
         }
         of.latest = of.latest.min(self.tip);
-        if of.outbox.has_room() {
+        if of.outbox.has_capacity() {
             of.outbox
                 .push(Frame::control(header, -1, &WatchResponse::default()));
         }
@@ -353,7 +353,8 @@ impl Core {
                 continue;
             };
             let busy = std::mem::take(&mut watcher.busy);
-            if watcher.progress && !busy && watcher.is_synced(self.tip) && of.outbox.has_room() {
+            if watcher.progress && !busy && watcher.is_synced(self.tip) && of.outbox.has_capacity()
+            {
                 let told =
                     Frame::control(header.clone(), watcher.watch_id, &WatchResponse::default());
                 of.outbox.push(told);
@@ -396,7 +397,7 @@ impl Core {
         let behind = &mut self.behind[self.turn];
         for (next, id) in behind.take(to, most) {
             let watcher = &self.watchers[id];
-            if watcher.prev_kv && watcher.outbox.has_room() {
+            if watcher.prev_kv && watcher.outbox.has_capacity() {
                 ranges.add(watcher.range.clone());
             }
             behind.insert(watcher.outbox.stream, next, id);
@@ -449,7 +450,7 @@ impl Core {
             if wanted.is_empty() {
                 continue;
             }
-            if watcher.outbox.has_room() {
+            if watcher.outbox.has_capacity() {
                 let events = encoded.take(&wanted, watcher.prev_kv);
                 watcher.deliver(&header, events, self.fragment_bytes);
                 watcher.next = self.tip + 1;
@@ -520,7 +521,7 @@ impl Core {
             };
             debug_assert!(watcher.is_behind_at(next), "watcher {id} is not at {next}");
             // The watchers of a stream share its queue, and those before this one may have filled it.
-            if !watcher.outbox.has_room() {
+            if !watcher.outbox.has_capacity() {
                 self.place(id);
                 continue;
             }

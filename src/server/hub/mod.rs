@@ -48,7 +48,7 @@ use crate::proto::mvccpb::KeyValue;
 use crate::raft::Node;
 use crate::raft::Slice;
 use crate::raft::Tail;
-use crate::util::turns::blocking;
+use crate::util::blocking::blocking;
 
 /// Requests of all streams that may wait for the hub. When the queue is full, streams wait before they send more.
 const QUEUED_COMMANDS: usize = 1024;
@@ -204,7 +204,7 @@ impl Requests {
     }
 
     /// Waits until the outbox has capacity for another response.
-    pub async fn has_room(&self) {
+    pub async fn has_capacity(&self) {
         std::future::poll_fn(|cx| self.outbox.poll_room(cx)).await;
     }
 
@@ -359,7 +359,7 @@ impl HubTask {
         };
         let events = changes.iter().flat_map(|change| &change.events);
         let wanted = match events.clone().count() {
-            ..LOADED_INLINE if !self.node.tables().keeps_readers_out() => Vec::new(),
+            ..LOADED_INLINE if !self.node.tables().blocks_readers() => Vec::new(),
             _ => self.core.with_previous(events),
         };
         let Some(loaded) = load_previous(&self.node, wanted).await? else {
@@ -405,7 +405,7 @@ impl HubTask {
             Slice::Replaced => return Ok(true),
         };
         let wanted = match events.len() {
-            ..LOADED_INLINE if !self.node.tables().keeps_readers_out() => Vec::new(),
+            ..LOADED_INLINE if !self.node.tables().blocks_readers() => Vec::new(),
             _ => self.core.with_previous_behind(&events, next),
         };
         let Some(loaded) = load_previous(&self.node, wanted).await? else {
@@ -430,7 +430,7 @@ fn address(event: &Event) -> usize {
 /// Loads previous values on a blocking thread, if they are many or the storage engine would block. Otherwise
 /// [`Previous`] loads them during dispatch. Returns `None` if a snapshot has replaced the store meanwhile.
 async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Loaded>, Fault> {
-    let waits = !events.is_empty() && node.tables().keeps_readers_out();
+    let waits = !events.is_empty() && node.tables().blocks_readers();
     if !waits && events.len() < LOADED_INLINE {
         return Ok(Some(Loaded::default()));
     }

@@ -25,12 +25,12 @@ use crate::net::memory::SMALL_BYTES;
 use crate::util::metrics;
 
 /// Limits on the queued responses and their bytes. A single response is accepted whatever its size.
-const MOST_FRAMES: usize = 1024;
-const MOST_BYTES: usize = 1 << 20;
+const MAX_FRAMES: usize = 1024;
+const MAX_BYTES: usize = 1 << 20;
 /// Below these limits the queue is almost empty, and the hub may add events from history.
 const LIGHT_FRAMES: usize = 16;
 const LIGHT_BYTES: usize = 64 << 10;
-const _: () = assert!(LIGHT_FRAMES < MOST_FRAMES && LIGHT_BYTES < MOST_BYTES);
+const _: () = assert!(LIGHT_FRAMES < MAX_FRAMES && LIGHT_BYTES < MAX_BYTES);
 /// Memory of a frame in addition to its bytes.
 const FRAME_OVERHEAD: usize = 128;
 /// Queues are charged in steps of this size, so that a single small event does not change the charge.
@@ -109,8 +109,8 @@ impl Queue {
         self.charge.set(bytes - bytes % CHARGE_STEP_BYTES);
     }
 
-    fn has_room(&self) -> bool {
-        self.frames.len() < MOST_FRAMES && self.bytes < MOST_BYTES
+    fn has_capacity(&self) -> bool {
+        self.frames.len() < MAX_FRAMES && self.bytes < MAX_BYTES
     }
 
     fn is_light(&self) -> bool {
@@ -166,15 +166,15 @@ impl Outbox {
 
     /// Returns true if another response may be queued. If the queue is full, the hub is notified once it is almost
     /// empty.
-    pub fn has_room(&self) -> bool {
-        !self.events.is_exhausted(Kind::Events) && self.check(Queue::has_room)
+    pub fn has_capacity(&self) -> bool {
+        !self.events.is_exhausted(Kind::Events) && self.check(Queue::has_capacity)
     }
 
     /// Waits until another response may be queued. This is back-pressure on the requests of a client that does not
     /// read. While the client's budget for events is used up, each of its streams can queue only a few responses.
     pub fn poll_room(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut queue = self.queue.lock();
-        if queue.is_light() || queue.has_room() && self.events.has_capacity(Kind::Events) {
+        if queue.is_light() || queue.has_capacity() && self.events.has_capacity(Kind::Events) {
             return Poll::Ready(());
         }
         queue.asker = Some(cx.waker().clone());
@@ -250,7 +250,7 @@ impl Outbox {
             "bytes without a frame"
         );
         metrics::PENDING_EVENTS.sub(events as i64);
-        if queue.has_room()
+        if queue.has_capacity()
             && let Some(asker) = queue.asker.take()
         {
             asker.wake();
@@ -303,7 +303,7 @@ mod tests {
         assert!(last.is_light());
         let others = unread(&drained, &client, 1000);
         assert!(!last.is_light());
-        assert!(last.has_room(), "it still gets new events");
+        assert!(last.has_capacity(), "it still gets new events");
         let mut context = Context::from_waker(Waker::noop());
         let mut read = || {
             for outbox in &others {
@@ -324,10 +324,10 @@ mod tests {
         let ([slow, other], drained) = (accounts(100 << 20), Arc::<Drained>::default());
         let outbox = |client: &Arc<Account>| Outbox::new(0, drained.clone(), Some(client.clone()));
         let queues = unread(&drained, &slow, 11);
-        assert!(!outbox(&slow).has_room());
-        assert!(outbox(&other).has_room() && !outbox(&other).is_light());
+        assert!(!outbox(&slow).has_capacity());
+        assert!(outbox(&other).has_capacity() && !outbox(&other).is_light());
         drop(queues);
-        assert!(outbox(&slow).has_room() && outbox(&other).is_light());
+        assert!(outbox(&slow).has_capacity() && outbox(&other).is_light());
     }
 
     #[test]

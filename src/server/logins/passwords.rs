@@ -27,7 +27,7 @@ use crate::auth::Secret;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Unlisted;
-use crate::util::turns::Turns;
+use crate::util::blocking::SimScheduler;
 
 /// Jobs that may wait for a thread. Most logins wait earlier, for a permit of their address group.
 const QUEUED_PASSWORDS: usize = 1024;
@@ -155,7 +155,7 @@ impl Passwords {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        if Turns::current().is_some() {
+        if SimScheduler::current().is_some() {
             return Ok(work());
         }
         let (done, answer) = oneshot::channel();

@@ -29,8 +29,8 @@ use crate::storage::Engine;
 use crate::storage::Result;
 use crate::storage::successor::Ready;
 use crate::storage::successor::Replaced;
+use crate::util::blocking::SimScheduler;
 use crate::util::metrics;
-use crate::util::turns::Turns;
 
 /// How often to check whether the log is durable up to the frozen generation.
 const LOG_POLL: Duration = Duration::from_millis(1);
@@ -162,7 +162,7 @@ impl Shared {
 
     /// Like [`Shared::wait_for_log`], in a simulation. Drives the log only if a caller is waiting; otherwise returns
     /// false, and a later step tries again.
-    fn wait_for_simulated_log(&self, index: u64, turns: &Turns) -> Result<bool> {
+    fn wait_for_simulated_log(&self, index: u64, turns: &SimScheduler) -> Result<bool> {
         while (self.durable)() < index {
             let mut control = self.control.lock();
             if !control.is_awaited() {
@@ -246,7 +246,7 @@ impl Shared {
             let _ = reply.send(self.replace(ready));
         }
         let buffered = self.buffer.read().bytes();
-        let is_urgent = step.is_awaited || !self.has_room();
+        let is_urgent = step.is_awaited || !self.has_capacity();
         if let Some(space) = self.free_space.get()
             && !space.can_write(buffered, is_urgent)
         {
@@ -287,7 +287,7 @@ impl Shared {
         }
         let mut control = self.control.lock();
         let logged = control.no_space_logged;
-        if !self.has_room() && logged.is_none_or(|at| at.elapsed() >= LOG_NO_SPACE_EVERY) {
+        if !self.has_capacity() && logged.is_none_or(|at| at.elapsed() >= LOG_NO_SPACE_EVERY) {
             control.no_space_logged = Some(Instant::now());
             warn!(
                 path = %self.engine.path().display(),
@@ -325,7 +325,7 @@ impl Shared {
 /// Simulation: the thread's work runs as scheduled steps.
 impl Shared {
     /// Schedules a step for the time when work is due, unless an earlier step is scheduled.
-    pub(super) fn schedule_step(self: &Arc<Self>, turns: &Turns, control: &mut Control) {
+    pub(super) fn schedule_step(self: &Arc<Self>, turns: &SimScheduler, control: &mut Control) {
         let Some(due) = control.due(self.options.interval) else {
             return;
         };

@@ -89,7 +89,7 @@ fn reads_see_active_frozen_and_engine_as_one() {
                 bytes: random.usize(..150),
             };
             let found = tables
-                .scan_some(Table::Revisions, &from, Some(&to), budget)
+                .scan_page(Table::Revisions, &from, Some(&to), budget)
                 .unwrap();
             let mut left = budget;
             let expected: Vec<Pair> = model
@@ -393,7 +393,7 @@ fn a_writer_waits_for_an_engine_that_is_behind() {
     let waiting = || tables.shared.waiting_bytes.load(Ordering::SeqCst);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| (0..3 * WRITES).for_each(|_| tables.write(batch(), 1)));
-        while tables.has_room() {
+        while tables.has_capacity() {
             std::thread::yield_now();
         }
         assert!(waiting() >= BACKLOG_BYTES && !writer.is_finished());

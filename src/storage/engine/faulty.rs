@@ -134,7 +134,7 @@ impl<E: Engine> View for Faulty<E> {
         }
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],

@@ -35,7 +35,7 @@ impl View for Memory {
         Ok(self.pairs.read().get(&full_key(table, key)[..]).cloned())
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],

@@ -240,7 +240,7 @@ impl<E: Engine> View for Packed<E> {
         }
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],
@@ -248,7 +248,7 @@ impl<E: Engine> View for Packed<E> {
         budget: Budget,
     ) -> Result<Vec<Pair>> {
         if table != Table::Revisions || budget.is_spent() {
-            return self.engine.scan_some(table, from, to, budget);
+            return self.engine.scan_page(table, from, to, budget);
         }
         let mut merge = Merge {
             from,
@@ -278,7 +278,7 @@ impl<E: Engine> View for Packed<E> {
             let wanted = merge.wanted();
             let page = self
                 .engine
-                .scan_some(table, &next, end.as_deref(), wanted)?;
+                .scan_page(table, &next, end.as_deref(), wanted)?;
             let last = !wanted.is_spent_by(&page);
             if let Some((key, _)) = page.last() {
                 next = [key, &[0][..]].concat();
@@ -459,8 +459,8 @@ impl<E: Engine> Engine for Packed<E> {
         self.engine.is_bloated()
     }
 
-    fn keeps_readers_out(&self) -> bool {
-        self.engine.keeps_readers_out()
+    fn blocks_readers(&self) -> bool {
+        self.engine.blocks_readers()
     }
 
     fn size(&self) -> Result<u64> {
@@ -524,7 +524,7 @@ mod tests {
                     bytes: random.usize(..100_000),
                 };
                 let scan = |view: &dyn View| {
-                    let found = view.scan_some(Table::Revisions, &from, to.as_deref(), budget);
+                    let found = view.scan_page(Table::Revisions, &from, to.as_deref(), budget);
                     found.expect("readable")
                 };
                 assert!(

@@ -153,14 +153,14 @@ impl View for Plain {
         self.pairs.get(table, key)
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         budget: Budget,
     ) -> Result<Vec<Pair>> {
-        self.pairs.scan_some(table, from, to, budget)
+        self.pairs.scan_page(table, from, to, budget)
     }
 }
 

@@ -175,7 +175,7 @@ impl View for Redb {
         read().map_err(|error| fault(&self.db, error))
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],

@@ -71,7 +71,7 @@ const REOPEN_PAUSE_FACTOR: u32 = 4;
 /// At this multiple of the byte limit, the handle is reopened without that wait.
 const REOPEN_MAX_FACTOR: usize = 8;
 
-/// How long before a reopen [`Engine::keeps_readers_out`] turns true.
+/// How long before a reopen [`Engine::blocks_readers`] turns true.
 const REOPEN_NOTICE: Duration = Duration::from_millis(5);
 
 /// How long a reopen waits for sled's threads to unlock the directory.
@@ -348,7 +348,7 @@ impl View for Sled {
             .transpose()
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],
@@ -457,7 +457,7 @@ impl Engine for Sled {
         self.is_due(self.read_bytes.load(Ordering::Relaxed), REOPEN_READ_BYTES)
     }
 
-    fn keeps_readers_out(&self) -> bool {
+    fn blocks_readers(&self) -> bool {
         self.reopens.load(Ordering::Acquire)
     }
 

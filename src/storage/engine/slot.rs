@@ -61,14 +61,14 @@ impl View for EngineSlot {
         self.with(|engine| engine.get(table, key))
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         budget: Budget,
     ) -> Result<Vec<Pair>> {
-        self.with(|engine| engine.scan_some(table, from, to, budget))
+        self.with(|engine| engine.scan_page(table, from, to, budget))
     }
 }
 
@@ -94,13 +94,13 @@ impl Engine for EngineSlot {
         current.as_ref().is_some_and(|engine| engine.is_bloated())
     }
 
-    fn keeps_readers_out(&self) -> bool {
+    fn blocks_readers(&self) -> bool {
         // The write lock is held while the engine is being replaced.
         let Some(current) = self.current.try_read() else {
             return true;
         };
         let engine = current.as_ref();
-        engine.is_some_and(|engine| engine.keeps_readers_out())
+        engine.is_some_and(|engine| engine.blocks_readers())
     }
 
     fn size(&self) -> Result<u64> {

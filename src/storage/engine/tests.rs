@@ -181,7 +181,7 @@ fn a_scan_ends_with_the_pair_that_spends_its_budget() {
         ];
         for (bytes, expected) in cases {
             let budget = Budget { pairs: 39, bytes };
-            let found = engine.scan_some(Table::Revisions, b"", None, budget);
+            let found = engine.scan_page(Table::Revisions, b"", None, budget);
             let found = found.unwrap();
             let keys = found.iter().map(|(key, _)| &key[..]);
             assert_eq!(keys.len(), expected, "{bytes} bytes");

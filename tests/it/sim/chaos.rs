@@ -120,7 +120,7 @@ impl World {
         server.add_flag("--wait-for-disk=0s".into());
         let runtime = self.runtime.handle();
         let gate = self.cuts.gate(runtime, number + 1, server.peer_port());
-        server.set_gate(gate);
+        server.set_advertised_peer_port(gate);
         server
     }
 

@@ -10,9 +10,9 @@ use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use kv::util::blocking::SimScheduler;
 use kv::util::clock::Clock;
 use kv::util::clock::Uptime;
-use kv::util::turns::Turns;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tracing::Span;
@@ -36,7 +36,7 @@ pub struct Computer {
     /// The speed of that clock, in thousandths of true time.
     pub rate: u32,
     wall: Arc<AtomicI64>,
-    turns: Turns,
+    turns: SimScheduler,
 }
 
 impl Computer {
@@ -48,7 +48,7 @@ impl Computer {
             now: START,
             rate: 1000,
             wall: Arc::default(),
-            turns: Turns::new(delay),
+            turns: SimScheduler::new(delay),
         }
     }
 
@@ -90,7 +90,7 @@ impl Computer {
             return;
         };
         let until = instant(self.now);
-        Turns::set(Some(self.turns.clone()));
+        SimScheduler::set(Some(self.turns.clone()));
         let _logs = self.span.enter();
         runtime.block_on(async {
             let behind = until - Instant::now();
@@ -101,7 +101,7 @@ impl Computer {
             tokio::task::yield_now().await;
             tokio::time::sleep_until(until).await;
         });
-        Turns::set(None);
+        SimScheduler::set(None);
     }
 
     /// Moves the wall clock forward or back.

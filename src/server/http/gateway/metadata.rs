@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::rpc::Method;
 use crate::rpc::head;
-use crate::server::session::HANDED_ON;
+use crate::server::session::VIA_GATEWAY;
 
 /// Headers with this prefix are forwarded without the prefix.
 const PREFIX: &str = "grpc-metadata-";
@@ -27,7 +27,7 @@ pub fn translate(mut parts: Parts, method: Method) -> Result<(Parts, Option<Dura
 
 fn of(headers: &HeaderMap) -> HeaderMap {
     let mut metadata = HeaderMap::with_capacity(2);
-    metadata.insert(HANDED_ON, HeaderValue::from_static(""));
+    metadata.insert(VIA_GATEWAY, HeaderValue::from_static(""));
     for (name, value) in headers {
         if name == header::AUTHORIZATION {
             metadata.append(name, value.clone());

@@ -49,7 +49,7 @@ use crate::server::body::Body;
 use crate::server::data::Data;
 use crate::server::grpc::Grpc;
 use crate::server::member::Member;
-use crate::util::turns::blocking_if;
+use crate::util::blocking::blocking_if;
 
 pub use self::stream::Answers;
 pub use self::stream::Written;
@@ -62,7 +62,7 @@ pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 pub const LARGE_BYTES: usize = 128 << 10;
 
 /// Limit on open WebSockets.
-const MOST_SOCKETS: usize = 4096;
+const MAX_SOCKETS: usize = 4096;
 
 pub struct Gateway {
     member: Arc<Member>,
@@ -90,7 +90,7 @@ impl Gateway {
             member,
             grpc,
             sockets: Arc::new(Semaphore::new(
-                MOST_SOCKETS.min(net::places() / net::UPGRADED_SHARE),
+                MAX_SOCKETS.min(net::places() / net::UPGRADED_SHARE),
             )),
         }
     }
@@ -187,7 +187,7 @@ impl Gateway {
 
 /// Waits for data from the client, with the timeout for incomplete requests.
 pub async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    tokio::time::timeout(message::ARRIVAL_PATIENCE, sent)
+    tokio::time::timeout(message::RECEIVE_TIMEOUT, sent)
         .await
         .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
 }

@@ -47,10 +47,10 @@ use crate::rpc::paths::Route;
 use crate::server::body::Body;
 use crate::server::data::Data;
 use crate::server::grpc::counted::Watched;
+use crate::util::blocking::blocking;
+use crate::util::blocking::blocking_if;
 use crate::util::task::Boxed;
 use crate::util::task::boxed;
-use crate::util::turns::blocking;
-use crate::util::turns::blocking_if;
 
 /// Runs a streaming call and returns its HTTP response.
 pub async fn call(
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn long_messages_are_written_aside() {
+    async fn long_messages_are_written_on_a_blocking_thread() {
         let here = std::thread::current().id();
         for (size, is_aside) in [(LARGE_BYTES - 1, false), (LARGE_BYTES, true)] {
             let mut written = Written::new(come(size), None);

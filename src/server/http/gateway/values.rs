@@ -20,7 +20,7 @@ use crate::proto::json::Extent;
 const TEXT_PER_BYTE: usize = 4;
 
 /// An oversized value is read and discarded up to this multiple of the limit, so that the client can receive the error.
-const MOST_TIMES_LONGEST: usize = 16;
+const MAX_TIMES_LONGEST: usize = 16;
 
 pub struct Values {
     body: Input,
@@ -71,7 +71,7 @@ impl Values {
             if self.ended && self.extent.is_blank() {
                 return Poll::Ready(None);
             }
-            if self.ended || self.dropped > self.longest * MOST_TIMES_LONGEST {
+            if self.ended || self.dropped > self.longest * MAX_TIMES_LONGEST {
                 return Poll::Ready(Some(self.take(0)));
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {

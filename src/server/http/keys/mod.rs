@@ -175,12 +175,12 @@ async fn put(client: &Client<'_>, asked: &Asked, body: Incoming) -> Result<Respo
 /// Reads a value. An oversized one is read and discarded, so that the client can receive the error.
 async fn receive(mut body: Incoming, client: &Client<'_>) -> Result<Bytes, Status> {
     /// Reading stops at this multiple of the size limit. Most oversized requests are complete by then.
-    const MOST_TIMES_LONGEST: usize = 16;
+    const MAX_TIMES_LONGEST: usize = 16;
     let longest = client.gateway.longest_request();
     let mut charge = client.remote.memory.charge(Kind::Requests);
     let gather = async {
         let (mut value, mut dropped) = (BytesMut::new(), 0);
-        while dropped <= longest * MOST_TIMES_LONGEST
+        while dropped <= longest * MAX_TIMES_LONGEST
             && let Some(frame) = body.frame().await
         {
             let frame = frame.map_err(|error| Status::from_error(error.into()))?;

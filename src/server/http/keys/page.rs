@@ -17,8 +17,8 @@ use crate::proto::mvccpb::KeyValue;
 use crate::rpc::Method;
 use crate::server::body::Body;
 use crate::server::data::Data;
+use crate::util::blocking::blocking;
 use crate::util::go;
-use crate::util::turns::blocking;
 
 /// Returns one page. All pages are read at the same revision, and each but the last has the URL of the next.
 pub async fn get(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, Status> {

@@ -6,8 +6,8 @@ use http::header;
 
 use super::BufferedRequest;
 use crate::server::http::gateway::LARGE_BYTES;
+use crate::util::blocking::blocking_if;
 use crate::util::go;
-use crate::util::turns::blocking_if;
 use crate::v2::Code;
 use crate::v2::Refusal;
 

@@ -32,7 +32,7 @@ use crate::server::http::TEXT;
 use crate::server::http::answer;
 use crate::server::http::gateway::LARGE_BYTES;
 use crate::server::member::Member;
-use crate::util::turns::blocking_if;
+use crate::util::blocking::blocking_if;
 
 type HttpError = (StatusCode, String);
 

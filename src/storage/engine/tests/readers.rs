@@ -32,14 +32,14 @@ impl View for Watched {
         self.engine.get(table, key)
     }
 
-    fn scan_some(
+    fn scan_page(
         &self,
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
         budget: Budget,
     ) -> Result<Vec<Pair>> {
-        self.engine.scan_some(table, from, to, budget)
+        self.engine.scan_page(table, from, to, budget)
     }
 }
 
@@ -134,10 +134,10 @@ fn reopen_is_announced_to_readers() {
                 tables.compact().unwrap();
             }
         });
-        until(|| tables.keeps_readers_out());
+        until(|| tables.blocks_readers());
         announced.store(true, Ordering::SeqCst);
     });
-    assert!(!tables.keeps_readers_out());
+    assert!(!tables.blocks_readers());
     tables.close().unwrap();
 }
 

@@ -128,7 +128,7 @@ mod tests {
         let mark = HeaderValue::from_static("");
         request
             .headers_mut()
-            .insert(crate::server::session::HANDED_ON, mark);
+            .insert(crate::server::session::VIA_GATEWAY, mark);
         assert!(matches!(Login::of(&request), Login::Anonymous));
     }
 }

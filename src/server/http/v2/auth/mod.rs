@@ -41,7 +41,7 @@ use crate::server::http::answer;
 use crate::server::http::gateway::LARGE_BYTES;
 use crate::server::http::not_found;
 use crate::server::member::Member;
-use crate::util::turns::blocking_if;
+use crate::util::blocking::blocking_if;
 
 const ROOT: &str = "root";
 const GUEST: &str = "guest";

@@ -1,0 +1,235 @@
+//! The context of a command: settings, client, input and output.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::io::BufRead;
+use std::time::Duration;
+
+use tracing::Level;
+
+use crate::cli;
+use crate::cli::failure::Exit;
+use crate::cli::failure::Failure;
+use crate::cli::log;
+use crate::cli::parse::Line;
+use crate::cli::render;
+use crate::cli::render::Format;
+use crate::cli::render::Render;
+use crate::cli::render::RenderOptions;
+use crate::cli::terminal::Terminal;
+use crate::cli::voice::Voice;
+use crate::client;
+use crate::client::Client;
+use crate::client::Config;
+use crate::etcdctl::flags::Globals;
+use crate::etcdctl::flags::Typed;
+use crate::etcdctl::input;
+
+/// How long refused connections are retried, because a server that was just started may not be listening yet.
+const SERVER_START_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The context of one run of one command.
+pub struct Context {
+    pub voice: Voice,
+    typed: Typed,
+    /// True for the `endpoint` commands, which also accept `ETCDCTL_CLUSTER`.
+    endpoint_group: bool,
+    /// The `logger` field of the client's log lines.
+    logger: &'static str,
+    env: BTreeMap<String, String>,
+    /// Number of positional arguments before `--`.
+    pub dash: Option<usize>,
+    settings: Option<Settings>,
+}
+
+/// The settings from flags and environment variables.
+#[derive(Clone)]
+pub struct Settings {
+    pub globals: Globals,
+    pub config: Config,
+    pub format: Format,
+}
+
+impl Context {
+    pub fn new(voice: Voice, line: &Line<'_>) -> Context {
+        let env = std::env::vars_os().map(|(name, value)| {
+            let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+            (text(name), text(value))
+        });
+        Context {
+            voice,
+            typed: line.flags.clone(),
+            endpoint_group: line
+                .path
+                .iter()
+                .any(|command| command.get_name() == "endpoint"),
+            logger: match line.command().get_name() {
+                "health" | "save" => "client",
+                _ => "etcd-client",
+            },
+            env: env.collect(),
+            dash: line.dash,
+            settings: None,
+        }
+    }
+
+    /// Returns the value of an environment variable, or an empty string if it is not set.
+    pub fn variable(&self, name: &str) -> &str {
+        self.env.get(name).map_or("", String::as_str)
+    }
+
+    /// Returns the settings. The first call reads flags and environment, and may prompt for a password.
+    pub fn settings(&mut self) -> Result<&Settings, Failure> {
+        if self.settings.is_none() {
+            self.settings = Some(self.read_settings()?);
+        }
+        Ok(self.settings.as_ref().expect("set above"))
+    }
+
+    /// Returns the settings if they have already been read.
+    pub fn known_settings(&self) -> Option<&Settings> {
+        self.settings.as_ref()
+    }
+
+    fn read_settings(&self) -> Result<Settings, Failure> {
+        let globals = Globals::read(&self.typed, &self.env, self.endpoint_group, self.voice)?;
+        let level = match self.voice {
+            _ if globals.debug => Level::DEBUG,
+            Voice::Etcd => Level::WARN,
+            // Do not log retries. If the call finally fails, its error gives the cause.
+            Voice::Own => Level::ERROR,
+        };
+        log::start(level, self.logger);
+        if globals.debug {
+            for line in globals.variables() {
+                cli::remark(line);
+            }
+        }
+        let format = Format::parse(&globals.write_out, self.voice)
+            .ok_or_else(|| Failure::feature("unsupported output format"))?;
+        let mut config = globals.config(&self.typed)?;
+        if self.voice == Voice::Own {
+            // An explicit `--command-timeout` also applies to refused connections.
+            let waits = self.is_set("command-timeout");
+            config.refused_limit = Some(if waits {
+                globals.command_timeout
+            } else {
+                SERVER_START_TIMEOUT
+            });
+        }
+        if globals.needs_password() {
+            config.password = Some(input::ask_password("Password: ")?);
+        }
+        Ok(Settings {
+            globals,
+            config,
+            format,
+        })
+    }
+
+    /// Returns a client that applies `--command-timeout` to each call.
+    pub async fn client(&mut self) -> Result<Client, Failure> {
+        let config = self.client_config().await?;
+        connect(config).await
+    }
+
+    /// Returns the client configuration. With `--discovery-srv`, the endpoints come from DNS.
+    async fn client_config(&mut self) -> Result<Config, Failure> {
+        let settings = self.settings()?.clone();
+        let (globals, mut config) = (settings.globals, settings.config);
+        if !globals.discovery_srv.is_empty() {
+            let (domain, name) = (&globals.discovery_srv, &globals.discovery_srv_name);
+            let found = client::discover(domain, name, globals.insecure_discovery).await;
+            let (found, left) = found.map_err(Failure::error)?;
+            for url in left {
+                cli::remark(format_args!(
+                    "ignoring discovered insecure endpoint {url:?}"
+                ));
+            }
+            if !found.is_empty() {
+                config.endpoints = found;
+            }
+        }
+        Ok(config)
+    }
+
+    /// Returns a client whose calls have no timeout.
+    pub async fn client_without_timeout(&mut self) -> Result<Client, Failure> {
+        let client = self.client().await?;
+        if let Some(limit) = self.settings()?.config.refused_limit {
+            client.wait_for_server(limit).await?;
+        }
+        Ok(client.with_timeout(None))
+    }
+
+    /// Returns a client for a single endpoint.
+    pub async fn client_of(&mut self, endpoint: &str) -> Result<Client, Failure> {
+        let config = self.settings()?.config.clone();
+        connect(Config {
+            endpoints: vec![endpoint.to_string()],
+            ..config
+        })
+        .await
+    }
+
+    pub fn command_timeout(&mut self) -> Result<Duration, Failure> {
+        Ok(self.settings()?.globals.command_timeout)
+    }
+
+    /// Returns true if the flag was given on the command line or through its variable.
+    pub fn is_set(&self, flag: &str) -> bool {
+        let variable = format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"));
+        self.typed.contains_key(flag) || !self.variable(&variable).is_empty()
+    }
+
+    pub fn format(&mut self) -> Result<Format, Failure> {
+        Ok(self.settings()?.format)
+    }
+
+    /// Returns the output options other than the format.
+    pub fn render_options(&mut self) -> Result<RenderOptions, Failure> {
+        let terminal = match self.voice {
+            Voice::Etcd => None,
+            Voice::Own => Terminal::output(),
+        };
+        let globals = &self.settings()?.globals;
+        Ok(RenderOptions {
+            hex: globals.hex,
+            decode: globals.decode == "auto",
+            terminal,
+        })
+    }
+
+    /// Prints a reply in the `--write-out` format.
+    pub fn print(&mut self, reply: &dyn Render) -> Result<(), Failure> {
+        let bytes = self.render(reply)?;
+        self.write(&bytes)
+    }
+
+    /// Renders a reply in the `--write-out` format.
+    pub fn render(&mut self, reply: &dyn Render) -> Result<Vec<u8>, Failure> {
+        let (format, render_options) = (self.format()?, self.render_options()?);
+        render::render(reply, format, render_options).ok_or_else(|| {
+            Failure::feature(format!("{} not supported as output format", format.name()))
+        })
+    }
+
+    pub fn line(&mut self, text: impl std::fmt::Display) -> Result<(), Failure> {
+        self.write(format!("{text}\n").as_bytes())
+    }
+
+    pub fn write(&self, bytes: &[u8]) -> Result<(), Failure> {
+        cli::write(bytes)
+    }
+
+    /// Returns buffered standard input.
+    pub fn input(&mut self) -> impl BufRead + use<> {
+        io::BufReader::new(io::stdin())
+    }
+}
+
+async fn connect(config: Config) -> Result<Client, Failure> {
+    Client::connect(config)
+        .await
+        .map_err(|error| Failure::new(Exit::BadConnection, error))
+}

@@ -1,0 +1,516 @@
+//! The state of a cluster at one moment, as a client sees it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+use std::time::Instant;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use jiff::Timestamp;
+
+use crate::client;
+use crate::client::Client;
+use crate::client::Config;
+use crate::client::Endpoint;
+use crate::client::Metrics;
+use crate::client::prefix_end;
+use crate::error::ApiError;
+use crate::etcdctl::complete;
+use crate::net::Url;
+use crate::net::tls::Summary;
+use crate::proto::etcdserverpb::AlarmMember;
+use crate::proto::etcdserverpb::AlarmRequest;
+use crate::proto::etcdserverpb::AuthStatusRequest;
+use crate::proto::etcdserverpb::HashKvRequest;
+use crate::proto::etcdserverpb::HashKvResponse;
+use crate::proto::etcdserverpb::Member;
+use crate::proto::etcdserverpb::MemberListRequest;
+use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::etcdserverpb::RangeResponse;
+use crate::proto::etcdserverpb::StatusRequest;
+use crate::proto::etcdserverpb::StatusResponse;
+use crate::storage::free_space;
+
+/// Timeout for one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Timeout for a hash request, for which the member reads all of its data.
+const HASH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The time between two samples of the metrics, which separate current problems from past ones.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The value of [`Node::problem`] if nothing listens at the endpoint.
+pub const REFUSED: &str = "connection refused";
+
+#[derive(Debug, Default)]
+pub struct Cluster {
+    /// The member list from the first server that answered.
+    pub members: Vec<Member>,
+    pub nodes: Vec<Node>,
+    pub alarms: Vec<AlarmMember>,
+    /// The latency of a linearizable read, or its error.
+    pub read: Option<Result<Duration, String>>,
+    /// Whether authentication is enabled, if known.
+    pub auth_enabled: Option<bool>,
+    /// The longest prefix that holds at least half of all keys, its key count, and the total key count.
+    pub heaviest: Option<(String, i64, i64)>,
+    /// The hash of each member's data at one revision, by member ID. Empty if there is nothing to compare.
+    pub hashes: Vec<(u64, Result<HashKvResponse, String>)>,
+    /// The peer certificates, by member ID. Empty if no member is cut off.
+    pub peer_certificates: Vec<(u64, Summary)>,
+    /// The client certificate of the user, if there is one.
+    pub own_certificate: Option<String>,
+}
+
+/// One endpoint and the state of its server.
+#[derive(Debug, Default)]
+pub struct Node {
+    pub endpoint: String,
+    /// True if a member advertises this endpoint. It need not be in `--endpoints`.
+    pub advertised: bool,
+    pub status: Option<StatusResponse>,
+    /// The error of the status request, if it failed.
+    pub problem: String,
+    pub metrics: Metrics,
+    /// The metrics from `SAMPLE_INTERVAL` earlier.
+    pub before: Metrics,
+    /// How far the server's clock is ahead of ours, in seconds.
+    pub clock: Option<i64>,
+}
+
+impl Node {
+    pub fn id(&self) -> Option<u64> {
+        let status = self.status.as_ref()?;
+        Some(status.header.unwrap_or_default().member_id)
+    }
+
+    /// Returns the increase of a counter per second.
+    pub fn rate(&self, name: &str) -> Option<f64> {
+        Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())
+    }
+
+    async fn ask(endpoint: String, advertised: bool, config: &Config) -> Node {
+        // Strip the endpoint from the message, because the report shows it separately.
+        let cause = |error: client::Error| match error {
+            client::Error::Refused(text) => match text.split_once(": ") {
+                Some((_, cause)) => cause.to_string(),
+                None => REFUSED.into(),
+            },
+            error => error.to_string(),
+        };
+        let status = async {
+            let client = client_of(&endpoint, config).await.map_err(cause)?;
+            let status = client.maintenance().status(StatusRequest {}).await;
+            status.map_err(|error| match error {
+                // The last connection error is more useful than the timeout.
+                client::Error::DeadlineExceeded => client
+                    .problem()
+                    .unwrap_or_else(|| "no answer in time".into()),
+                error => cause(error),
+            })
+        };
+        let (status, problem) = match status.await {
+            Ok(status) => (Some(status), String::new()),
+            Err(problem) => (None, problem),
+        };
+        Node {
+            status,
+            problem,
+            advertised,
+            endpoint,
+            ..Node::default()
+        }
+    }
+
+    async fn measure(&mut self, endpoint: Endpoint) {
+        if let Ok(page) = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await {
+            self.before = Metrics::parse(&page.text());
+            let date = page.headers.get("date").and_then(|date| date.to_str().ok());
+            self.clock = date.and_then(ahead);
+        }
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        if let Ok(page) = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await {
+            self.metrics = Metrics::parse(&page.text());
+        }
+    }
+}
+
+/// Returns how many seconds the HTTP `Date` header is ahead of the local clock.
+fn ahead(date: &str) -> Option<i64> {
+    let theirs = jiff::fmt::rfc2822::DateTimeParser::new()
+        .parse_timestamp(date)
+        .ok()?;
+    Some(theirs.as_second() - Timestamp::now().as_second())
+}
+
+/// Returns `config` with a short timeout, and without retries of refused connections.
+fn with_short_timeout(config: &Config) -> Config {
+    let limit = config
+        .request_timeout
+        .unwrap_or(REQUEST_TIMEOUT)
+        .min(REQUEST_TIMEOUT);
+    Config {
+        request_timeout: Some(limit),
+        refused_limit: Some(Duration::ZERO),
+        ..config.clone()
+    }
+}
+
+async fn connect(config: &Config) -> client::Result<Client> {
+    Client::connect(with_short_timeout(config)).await
+}
+
+async fn client_of(endpoint: &str, config: &Config) -> client::Result<Client> {
+    connect(&Config {
+        endpoints: vec![endpoint.to_string()],
+        ..config.clone()
+    })
+    .await
+}
+
+/// Returns true if a disk of the member is nearly full.
+pub fn has_full_disk(status: &StatusResponse) -> bool {
+    status.errors.iter().any(|it| it == free_space::WARNING)
+}
+
+impl Cluster {
+    /// Fetches the status of every member. Finds the members through the endpoints in `config`.
+    pub async fn fetch_status(config: &Config) -> Cluster {
+        Cluster::ask(config, false).await
+    }
+
+    /// Queries all members concurrently. If `measures` is true, also takes two samples of their metrics.
+    async fn ask(config: &Config, measures: bool) -> Cluster {
+        let ask = async |endpoint: String, advertised: bool| {
+            let mut node = Node::ask(endpoint, advertised, config).await;
+            if measures && node.status.is_some() {
+                let endpoint = config.endpoint(&node.endpoint);
+                node.measure(endpoint).await;
+            }
+            node
+        };
+        let given = config.endpoints.iter();
+        let given = given.map(|endpoint| ask(endpoint.clone(), false));
+        let others = async {
+            let members = members(config).await;
+            let given: BTreeSet<String> = config
+                .endpoints
+                .iter()
+                .map(|it| without_scheme(it))
+                .collect();
+            let urls = members.iter().flat_map(|member| &member.client_ur_ls);
+            let urls: BTreeSet<&String> = urls
+                .filter(|url| !given.contains(&without_scheme(url)))
+                .collect();
+            let others = urls.into_iter().map(|url| ask(url.clone(), true));
+            let others = join_all(others).await;
+            (members, others)
+        };
+        let (mut nodes, (members, others)) = tokio::join!(join_all(given), others);
+        nodes.extend(others);
+        let mut cluster = Cluster {
+            members,
+            nodes,
+            ..Cluster::default()
+        };
+        cluster.mark_advertised();
+        cluster
+    }
+
+    /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and times a linearizable read.
+    pub async fn inspect(config: &Config) -> Cluster {
+        let (mut cluster, read, alarms, auth_enabled, heaviest) = tokio::join!(
+            Cluster::ask(config, true),
+            read(config),
+            alarms(config),
+            auth_enabled(config),
+            heaviest(config),
+        );
+        (cluster.read, cluster.alarms) = (Some(read), alarms);
+        (cluster.auth_enabled, cluster.heaviest) =
+            (auth_enabled.ok(), heaviest.unwrap_or_default());
+        cluster
+    }
+
+    /// Fetches the members' data hashes and the certificates. This is slow, because each member reads all of its data.
+    pub async fn compare(&mut self, config: &Config) {
+        let hashes = async {
+            match self.comparable().count() {
+                0 | 1 => Vec::new(),
+                _ => self.hashes(config).await,
+            }
+        };
+        let (hashes, certificates) = tokio::join!(hashes, self.peer_certificates(config));
+        (self.hashes, self.peer_certificates) = (hashes, certificates);
+        self.own_certificate = own_certificate(config).map(|(path, it)| format!("{path}: {it}"));
+    }
+
+    /// Returns the members that can hash their data. A learner rejects the request.
+    fn comparable(&self) -> impl Iterator<Item = (&Node, &StatusResponse)> {
+        self.alive().filter(|(_, status)| !status.is_learner)
+    }
+
+    /// Hashes the data of each member at the newest revision that all of them have.
+    pub async fn hashes(&self, config: &Config) -> Vec<(u64, Result<HashKvResponse, String>)> {
+        let headers = self.comparable().filter_map(|(_, status)| status.header);
+        let revision = headers.map(|header| header.revision).min();
+        let request = HashKvRequest {
+            revision: revision.unwrap_or_default(),
+        };
+        let hash = async |endpoint: &str| {
+            let client = client_of(endpoint, config).await?;
+            let maintenance = client.with_timeout(Some(HASH_TIMEOUT)).maintenance();
+            maintenance.hash_kv(request).await
+        };
+        let asked = self.comparable().map(async |(node, _)| {
+            let hash = hash(&node.endpoint).await;
+            let hash = hash.map_err(|error| error.to_string());
+            (node.id().unwrap_or_default(), hash)
+        });
+        join_all(asked).await
+    }
+
+    /// Returns true if the member does not answer, or follows no leader.
+    fn is_cut_off(&self, member: &Member) -> bool {
+        let mut alive = self.alive();
+        !alive.any(|(node, status)| node.id() == Some(member.id) && status.leader != 0)
+    }
+
+    /// Fetches the members' peer certificates, but only if a member is cut off: a member logs the connection if it
+    /// rejects the user's certificate.
+    async fn peer_certificates(&self, config: &Config) -> Vec<(u64, Summary)> {
+        if !self.members.iter().any(|member| self.is_cut_off(member)) {
+            return Vec::new();
+        }
+        let inspected = self.members.iter().map(async |member| {
+            let url = Url::parse(member.peer_ur_ls.first()?).ok()?;
+            let target = Some(url.target()).filter(|target| target.is_secure)?;
+            let inspected = config.dialer.inspect(&target);
+            let inspected = tokio::time::timeout(SAMPLE_INTERVAL, inspected).await;
+            Some((member.id, inspected.ok()?.ok()?))
+        });
+        join_all(inspected).await.into_iter().flatten().collect()
+    }
+
+    /// Marks the endpoints from `--endpoints` that a member also advertises.
+    fn mark_advertised(&mut self) {
+        let advertised_urls = self.members.iter().flat_map(|member| &member.client_ur_ls);
+        let advertised_urls: BTreeSet<String> =
+            advertised_urls.map(|url| without_scheme(url)).collect();
+        for node in &mut self.nodes {
+            node.advertised |= advertised_urls.contains(&without_scheme(&node.endpoint));
+        }
+    }
+
+    /// Returns the servers that answered, once per member.
+    pub fn alive(&self) -> impl Iterator<Item = (&Node, &StatusResponse)> {
+        let mut seen = BTreeSet::new();
+        self.nodes.iter().filter_map(move |node| {
+            let status = node.status.as_ref()?;
+            seen.insert(node.id()).then_some((node, status))
+        })
+    }
+
+    pub fn answers(&self, member: &Member) -> bool {
+        self.alive().any(|(node, _)| node.id() == Some(member.id))
+    }
+
+    /// Returns the member that advertises the node's endpoint.
+    pub fn owner(&self, node: &Node) -> Option<&Member> {
+        let endpoint = without_scheme(&node.endpoint);
+        self.members.iter().find(|member| {
+            let mut urls = member.client_ur_ls.iter();
+            urls.any(|url| without_scheme(url) == endpoint)
+        })
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.is_learner)
+    }
+
+    /// Returns a one-line summary of the cluster.
+    pub fn summary(&self) -> String {
+        let answering = self.alive().count();
+        let all = self.members.len().max(answering);
+        let leader = match self.leader() {
+            Some(leader) => format!("{} leads", self.name(leader)),
+            None => "no leader".into(),
+        };
+        let endpoints = self.nodes.iter().map(|node| &node.endpoint[..]);
+        match answering {
+            0 => format!(
+                "No member can be queried at {}.",
+                Vec::from_iter(endpoints).join(", ")
+            ),
+            _ => format!(
+                "{answering} of {all} members answer, {leader}, revision {}.",
+                self.revision()
+            ),
+        }
+    }
+
+    /// Returns the highest revision that any server reports.
+    pub fn revision(&self) -> i64 {
+        let headers = self
+            .alive()
+            .map(|(_, status)| status.header.unwrap_or_default());
+        headers
+            .map(|header| header.revision)
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// Returns the leader according to the server with the highest term, or `None` if no server knows a leader.
+    pub fn leader(&self) -> Option<u64> {
+        let newest = self.alive().filter(|(_, status)| status.leader != 0);
+        newest
+            .max_by_key(|(_, status)| status.raft_term)
+            .map(|(_, status)| status.leader)
+    }
+
+    /// Returns a member's display name: its name, or else its peer URLs or its ID.
+    pub fn name(&self, id: u64) -> String {
+        let member = self.members.iter().find(|member| member.id == id);
+        match member {
+            Some(member) if !member.name.is_empty() => member.name.clone(),
+            Some(member) if !member.peer_ur_ls.is_empty() => member.peer_ur_ls.join(","),
+            _ => format!("{id:x}"),
+        }
+    }
+
+    pub fn name_of(&self, node: &Node) -> String {
+        node.id()
+            .map_or_else(|| node.endpoint.clone(), |id| self.name(id))
+    }
+}
+
+/// Strips the scheme and trailing slashes from an endpoint.
+pub fn without_scheme(endpoint: &str) -> String {
+    let rest = endpoint
+        .split_once("://")
+        .map_or(endpoint, |(_, rest)| rest);
+    rest.trim_end_matches('/').to_string()
+}
+
+/// Returns the member list from the server that answers first. This needs no quorum.
+async fn members(config: &Config) -> Vec<Member> {
+    let list = async |endpoint: &String| {
+        let request = MemberListRequest {
+            linearizable: false,
+        };
+        let client = client_of(endpoint, config).await?;
+        client.cluster().list(request).await
+    };
+    let mut answers: FuturesUnordered<_> = config.endpoints.iter().map(list).collect();
+    while let Some(answer) = answers.next().await {
+        if let Ok(answer) = answer {
+            return answer.members;
+        }
+    }
+    Vec::new()
+}
+
+/// Returns the path and a summary of the user's client certificate.
+pub fn own_certificate(config: &Config) -> Option<(String, Summary)> {
+    let (path, _) = config.dialer.certificate()?;
+    let summary = Summary::read(&path).ok()?;
+    Some((path, summary))
+}
+
+async fn read(config: &Config) -> Result<Duration, String> {
+    let request = RangeRequest {
+        key: b"health".to_vec(),
+        ..Default::default()
+    };
+    let is_answered = |read: client::Result<RangeResponse>| match read {
+        Err(error) if !error.is(ApiError::PermissionDenied) => Err(error.to_string()),
+        _ => Ok(()),
+    };
+    let client = connect(config).await.map_err(|error| error.to_string())?;
+    let local = RangeRequest {
+        serializable: true,
+        ..request.clone()
+    };
+    // The first call connects and logs in, so it is not timed.
+    is_answered(client.kv().range(local).await)?;
+    let start = Instant::now();
+    is_answered(client.kv().range(request).await)?;
+    Ok(start.elapsed())
+}
+
+async fn alarms(config: &Config) -> Vec<AlarmMember> {
+    let asked = async {
+        connect(config)
+            .await?
+            .maintenance()
+            .alarm(AlarmRequest::default())
+            .await
+    };
+    asked.await.map(|answer| answer.alarms).unwrap_or_default()
+}
+
+async fn auth_enabled(config: &Config) -> client::Result<bool> {
+    let auth = connect(config).await?.auth();
+    Ok(auth.status(AuthStatusRequest {}).await?.enabled)
+}
+
+/// With fewer keys, their distribution does not matter, and prefixes are not counted.
+const MIN_KEYS_TO_COUNT: i64 = 10_000;
+
+/// Maximum number of prefixes whose keys are counted per level.
+const MAX_PREFIXES_PER_LEVEL: usize = 30;
+
+/// Descends segment by segment to the longest prefix that holds at least half of all keys.
+async fn heaviest(config: &Config) -> client::Result<Option<(String, i64, i64)>> {
+    let client = connect(config).await?;
+    let count = async |prefix: &str| {
+        let (key, range_end) = match prefix.is_empty() {
+            true => (vec![0], vec![0]),
+            false => (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes())),
+        };
+        let request = RangeRequest {
+            key,
+            range_end,
+            count_only: true,
+            serializable: true,
+            ..Default::default()
+        };
+        client.kv().range(request).await.map(|answer| answer.count)
+    };
+    let all = count("").await?;
+    if all < MIN_KEYS_TO_COUNT {
+        return Ok(None);
+    }
+    let mut found = None;
+    loop {
+        let above = found
+            .as_ref()
+            .map_or("", |(prefix, ..): &(String, i64, i64)| &prefix[..]);
+        let mut below = Vec::new();
+        complete::keys(above, &client, &mut below).await?;
+        let prefixes = below.into_iter().map(|candidate| candidate.word);
+        let prefixes = prefixes
+            .filter(|word| word.ends_with('/'))
+            .take(MAX_PREFIXES_PER_LEVEL);
+        let mut next = None;
+        for prefix in prefixes {
+            let keys = count(&prefix).await?;
+            if keys >= all / 2 {
+                next = Some((prefix, keys, all));
+                break;
+            }
+        }
+        match next {
+            Some(next) => found = Some(next),
+            None => return Ok(found),
+        }
+    }
+}
+
+/// Returns the time elapsed since a Unix timestamp.
+pub fn age(unix_seconds: f64) -> Duration {
+    let now = Timestamp::now().as_second() as f64;
+    Duration::from_secs_f64((now - unix_seconds).max(0.0))
+}

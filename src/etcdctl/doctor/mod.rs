@@ -1,0 +1,136 @@
+//! `doctor`: finds problems of a cluster, with evidence and a fix for each.
+//!
+//! It uses only the client API and `/metrics`, so it works with a real etcd as well. [`cluster`] collects the state of the
+//! cluster, [`rules`] evaluate it.
+
+mod cluster;
+mod rules;
+
+use clap::Args;
+
+pub use cluster::Cluster;
+pub use cluster::Node;
+pub use cluster::has_full_disk;
+pub use cluster::own_certificate;
+
+use crate::cli::failure::Exit;
+use crate::cli::failure::Failure;
+use crate::cli::render::Format;
+use crate::cli::render::Page;
+use crate::cli::render::Render;
+use crate::cli::terminal;
+use crate::cli::terminal::Colour;
+use crate::cli::terminal::Terminal;
+use crate::cli::voice;
+use crate::client;
+use crate::etcdctl::context::Context;
+use crate::proto::json::Json;
+use rules::Finding;
+use rules::Level;
+
+/// Finds problems of the cluster, with evidence and a fix for each
+///
+/// Checks all members, which it finds through those in --endpoints, and changes nothing. Each member reads all of its
+/// data once, to compare it with the others. The exit code is 1 if something is broken, and 0 if there are only risks
+/// and notes.
+#[derive(Debug, Args)]
+#[command(override_usage = "doctor", next_help_heading = voice::OWN)]
+pub struct Doctor {}
+
+impl Doctor {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let config = context.settings()?.config.clone();
+        if config.endpoints.is_empty() {
+            let reason = "etcdclient: no available endpoints".into();
+            return Err(client::Error::Setup(reason).into());
+        }
+        let mut cluster = Cluster::inspect(&config).await;
+        cluster.compare(&config).await;
+        let report = Report {
+            findings: rules::examine(&cluster),
+            cluster,
+            terminal: Terminal::output(),
+        };
+        context.print(&report)?;
+        let is_broken = |(_, finding): &(_, Finding)| finding.level == Level::Broken;
+        match report.findings.iter().any(is_broken) {
+            true => Err(Failure::reported(Exit::Error)),
+            false => Ok(()),
+        }
+    }
+}
+
+struct Report {
+    cluster: Cluster,
+    findings: Vec<(&'static str, Finding)>,
+    terminal: Option<Terminal>,
+}
+
+impl Report {
+    /// Breaks lines that are too long for the terminal, and indents all but the first one. A command at the end of a long
+    /// line, behind two blanks, gets a line of its own.
+    fn fit(&self, text: &str, indent: usize) -> String {
+        let text = match self.terminal {
+            Some(terminal) => {
+                let width = terminal.width - indent;
+                let lines = text.lines().map(|line| match line.chars().count() > width {
+                    true => line.replacen(":  ", ":\n", 1),
+                    false => line.to_string(),
+                });
+                terminal::fit(&Vec::from_iter(lines).join("\n"), width)
+            }
+            None => text.to_string(),
+        };
+        let below = format!("\n{}", " ".repeat(indent));
+        text.trim_end().replace('\n', &below)
+    }
+
+    fn colour(level: Level) -> Colour {
+        match level {
+            Level::Broken => Colour::Error,
+            Level::Risk => Colour::Warning,
+            Level::Note => Colour::Faint,
+        }
+    }
+}
+
+impl Render for Report {
+    fn formats(&self) -> &'static [Format] {
+        &[Format::Simple, Format::Json]
+    }
+
+    fn simple(&self, page: &mut Page) {
+        page.line(self.fit(&self.cluster.summary(), 0));
+        if self.findings.is_empty() {
+            page.line("No problems found.");
+        }
+        for (_, finding) in &self.findings {
+            let name = finding.level.name();
+            let problem = self.fit(&finding.problem, name.len() + 2);
+            let name = Terminal::paint(self.terminal, Report::colour(finding.level), name);
+            page.line(format_args!("\n{name}: {problem}"));
+            for (label, text) in [("evidence:", &finding.evidence), ("fix:", &finding.fix)] {
+                page.line(format_args!("  {label:11}{}", self.fit(text, 13)));
+            }
+        }
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let finding = |(name, finding): &(&str, Finding)| {
+            Json::object([
+                ("condition", Json::text(*name)),
+                ("level", Json::text(finding.level.name())),
+                ("problem", Json::text(&finding.problem)),
+                ("evidence", Json::text(&finding.evidence)),
+                ("fix", Json::text(&finding.fix)),
+            ])
+        };
+        Json::object([
+            ("summary", Json::text(self.cluster.summary())),
+            (
+                "findings",
+                Json::List(self.findings.iter().map(finding).collect()),
+            ),
+        ])
+    }
+}

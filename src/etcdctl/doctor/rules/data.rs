@@ -1,0 +1,227 @@
+//! Rules about stored data: corruption, quota, compaction and disk space.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::Finding;
+use super::Level;
+use super::each;
+use super::finding;
+use super::list;
+use super::rounded_duration;
+use crate::etcdctl::doctor::cluster::Cluster;
+use crate::etcdctl::doctor::cluster::age;
+use crate::etcdctl::doctor::cluster::has_full_disk;
+use crate::proto::etcdserverpb::AlarmType;
+use crate::proto::etcdserverpb::HashKvResponse;
+use crate::util::text::human_size;
+
+/// Returns the names of the members that have raised the alarm `kind`.
+fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
+    let raised = cluster.alarms.iter().filter(|alarm| alarm.alarm() == kind);
+    raised.map(|alarm| cluster.name(alarm.member_id)).collect()
+}
+
+pub fn no_space(cluster: &Cluster) -> Vec<Finding> {
+    let mut names = alarm(cluster, AlarmType::Nospace);
+    // These alarms are caused by a full disk, not by the quota. `disk_full` reports them.
+    for (node, _) in cluster.alive().filter(|(_, status)| has_full_disk(status)) {
+        names.retain(|name| *name != cluster.name_of(node));
+    }
+    if names.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Broken,
+        "The database has reached its quota, and writes fail",
+        format!("alarm NOSPACE of {}", list(&names)),
+        format!(
+            "kv compaction {}\nkv defrag --cluster\nkv alarm disarm\n\
+             kv du shows which keys take the space. To raise the quota, start the members with --quota-backend-bytes.",
+            cluster.revision()
+        ),
+    )]
+}
+
+pub fn corrupt(cluster: &Cluster) -> Vec<Finding> {
+    let names = alarm(cluster, AlarmType::Corrupt);
+    if names.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Broken,
+        "Members have different data, and writes fail",
+        format!("alarm CORRUPT of {}", list(&names)),
+        "Replace that member (kv member remove, kv member add), then allow writes again:  kv alarm disarm",
+    )]
+}
+
+/// Finds members whose hashes differ at the same revision.
+pub fn data_differs(cluster: &Cluster) -> Vec<Finding> {
+    let hashes = cluster.hashes.iter();
+    let hashes: Vec<(u64, &HashKvResponse)> = hashes
+        .filter_map(|(id, hash)| Some((*id, hash.as_ref().ok()?)))
+        .collect();
+    // A compaction changes the hash, and does not reach all members at the same moment.
+    let compactions: BTreeSet<i64> = hashes.iter().map(|(_, it)| it.compact_revision).collect();
+    let clusters = cluster.alive().filter_map(|(_, status)| status.header);
+    let clusters: BTreeSet<u64> = clusters.map(|header| header.cluster_id).collect();
+    let agree = |hash: u32| hashes.iter().filter(|(_, it)| it.hash == hash).count();
+    let most = hashes.iter().map(|(_, it)| agree(it.hash)).max();
+    let most = most.unwrap_or_default();
+    if compactions.len() != 1 || clusters.len() != 1 || most == hashes.len() {
+        return Vec::new();
+    }
+    let lines = hashes.iter().map(|(id, it)| {
+        let name = cluster.name(*id);
+        format!(
+            "{name}: hash {:08x} at revision {}",
+            it.hash, it.hash_revision
+        )
+    });
+    let wrong = hashes.iter().filter(|(_, it)| agree(it.hash) < most);
+    let wrong: Vec<String> = wrong.map(|(id, _)| cluster.name(*id)).collect();
+    let (problem, fix) = match most > cluster.members.len() / 2 {
+        true => (
+            format!("{} has other data than the majority", list(&wrong)),
+            "Replace that member:  kv member remove, kv member add",
+        ),
+        false => (
+            "The members have different data".to_string(),
+            "Find out which member is right (kv get KEY --consistency=s --endpoints=URL), and replace the others:  \
+             kv member remove, kv member add",
+        ),
+    };
+    let evidence = Vec::from_iter(lines).join("\n");
+    vec![finding(Level::Broken, problem, evidence, fix)]
+}
+
+pub fn not_compared(cluster: &Cluster) -> Vec<Finding> {
+    let failed = cluster.hashes.iter();
+    let failed = failed.filter_map(|(id, hash)| Some((cluster.name(*id), hash.as_ref().err()?)));
+    let lines: Vec<String> = failed
+        .map(|(name, error)| format!("{name}: {error}"))
+        .collect();
+    if lines.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Note,
+        "It is unknown whether all members have the same data",
+        lines.join("\n"),
+        "To compare them with more time:  kv endpoint hashkv --cluster --command-timeout=1m",
+    )]
+}
+
+pub fn nearly_full(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |_, status, name| {
+        let (used, quota) = (status.db_size_in_use.max(0), status.db_size_quota);
+        let near = quota > 0 && used > quota / 5 * 4;
+        near.then(|| {
+            let (used, quota) = (human_size(used as u64), human_size(quota as u64));
+            finding(
+                Level::Risk,
+                format!("The database of {name} is nearly full; at its quota, writes fail"),
+                format!("{used} of {quota} are in use"),
+                format!(
+                    "kv compaction {}\nTo do this regularly, start the members with --auto-compaction-retention.",
+                    cluster.revision()
+                ),
+            )
+        })
+    })
+}
+
+pub fn unused_space(cluster: &Cluster) -> Vec<Finding> {
+    const UNUSED_BYTES: i64 = 100 << 20;
+    each(cluster, |node, status, name| {
+        let unused = status.db_size - status.db_size_in_use;
+        let much = unused > UNUSED_BYTES && unused > status.db_size / 2;
+        much.then(|| {
+            let (unused, all) = (unused as u64, status.db_size as u64);
+            finding(
+                Level::Note,
+                format!("The database of {name} has much unused space"),
+                format!("{} of {}", human_size(unused), human_size(all)),
+                format!("kv defrag --endpoints={}", node.endpoint),
+            )
+        })
+    })
+}
+
+pub fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
+    const REVISIONS_KEPT: i64 = 100_000;
+    const LONGEST_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+    each(cluster, |node, status, _| {
+        let revision = status.header.unwrap_or_default().revision;
+        let last = node.metrics.get("etcd_debugging_mvcc_db_compaction_last");
+        let compacted = node.metrics.get("etcd_debugging_mvcc_compact_revision")?;
+        let kept = revision - compacted.max(0.0) as i64;
+        let is_half_full = status.db_size_quota > 0 && status.db_size_in_use > status.db_size_quota / 2;
+        let is_much = kept > REVISIONS_KEPT || is_half_full;
+        let last = last.unwrap_or_default();
+        let is_first = last == 0.0 && compacted <= 0.0;
+        // Regular compactions run at least once a day. A restarted member no longer knows the last one.
+        let start = node.metrics.get("process_start_time_seconds").unwrap_or_default();
+        let since = age(last.max(start));
+        let is_late = kept > REVISIONS_KEPT && last.max(start) > 0.0 && since > LONGEST_INTERVAL;
+        let evidence = match is_first {
+            true => format!("{revision} revisions, and no compaction"),
+            false => format!("{kept} revisions, and no compaction for {}", rounded_duration(since)),
+        };
+        (is_much && is_first || is_late).then(|| {
+            finding(
+                Level::Risk,
+                "Old revisions are not removed, and will fill the database",
+                evidence,
+                format!(
+                    "kv compaction {revision}\nTo do this regularly, start the members with --auto-compaction-retention=8h."
+                ),
+            )
+        })
+    })
+    .into_iter()
+    .take(1)
+    .collect()
+}
+
+pub fn disk_full(cluster: &Cluster) -> Vec<Finding> {
+    const FREE_BYTES_LOW: f64 = (1u64 << 30) as f64;
+    let fails = !alarm(cluster, AlarmType::Nospace).is_empty();
+    each(cluster, |node, status, name| {
+        let free = node.metrics.get("kv_disk_free_bytes")?;
+        let is_full = has_full_disk(status);
+        let level = if is_full { Level::Broken } else { Level::Risk };
+        let consequence = match is_full && fails {
+            true => ", and writes fail",
+            false => "",
+        };
+        (is_full || free < FREE_BYTES_LOW).then(|| {
+            finding(
+                level,
+                format!("The disk of {name} is nearly full{consequence}"),
+                format!(
+                    "{} are free for its data or its log",
+                    human_size(free as u64)
+                ),
+                format!(
+                    "Delete or move other files, or enlarge the disk:  df -h\n\
+                     Or delete keys, and then:  kv compaction {}; kv defrag --cluster",
+                    cluster.revision()
+                ),
+            )
+        })
+    })
+}
+
+pub fn heavy_prefix(cluster: &Cluster) -> Vec<Finding> {
+    let report = |(prefix, keys, all): &(String, i64, i64)| {
+        finding(
+            Level::Note,
+            format!("Most keys begin with {prefix}"),
+            format!("{keys} of {all} keys"),
+            "If this is not intended, find out who writes them (kv top --keys) and how much space they take (kv du).",
+        )
+    };
+    cluster.heaviest.iter().map(report).collect()
+}

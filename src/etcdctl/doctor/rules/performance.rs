@@ -1,0 +1,175 @@
+//! Rules about performance: slow disks and networks, lagging members, and overload.
+
+use super::Finding;
+use super::Level;
+use super::each;
+use super::finding;
+use super::rounded_duration;
+use crate::etcdctl::doctor::cluster::Cluster;
+use crate::etcdctl::doctor::cluster::age;
+
+/// With fewer samples, one outlier, such as the first operation after startup, can dominate the 99th percentile.
+const MIN_SAMPLES_FOR_P99: f64 = 1000.0;
+
+/// With fewer samples, the median is unreliable too.
+const MIN_SAMPLES_FOR_MEDIAN: f64 = 20.0;
+
+/// Finds members where the histogram `figure` exceeds `limit` seconds. Uses the samples of the last second, or all
+/// samples since startup if the last second had too few.
+fn slow(cluster: &Cluster, metric: &str, limit: f64, what: &str, fix: &str) -> Vec<Finding> {
+    each(cluster, |node, _, name| {
+        let count = node.metrics.get(&format!("{metric}_count"));
+        let count = count.unwrap_or_default();
+        let recent = |share| node.metrics.quantile(metric, share, &node.before);
+        let ever = |share| node.metrics.quantile(metric, share, &Default::default());
+        // Very slow operations produce few samples. If there are too few for the 99th percentile, use the median.
+        let (value, share, is_now) = match (recent(0.99), recent(0.5)) {
+            (Some(value), _) => (value, "p99", true),
+            (None, Some(value)) => (value, "median", true),
+            _ if count >= MIN_SAMPLES_FOR_P99 => (ever(0.99)?, "p99", false),
+            _ if count >= MIN_SAMPLES_FOR_MEDIAN => (ever(0.5)?, "median", false),
+            _ => return None,
+        };
+        let when = match is_now {
+            true => "in the last second".to_string(),
+            false => {
+                let start = node.metrics.get("process_start_time_seconds")?;
+                format!("since its start {} ago", rounded_duration(age(start)))
+            }
+        };
+        (value > limit).then(|| {
+            finding(
+                Level::Risk,
+                format!("{name}: {what}"),
+                format!("{share} {} ms or more {when} ({metric})", value * 1000.0),
+                fix,
+            )
+        })
+    })
+}
+
+pub fn slow_log(cluster: &Cluster) -> Vec<Finding> {
+    slow(
+        cluster,
+        "etcd_disk_wal_fsync_duration_seconds",
+        0.064,
+        "the disk syncs writes slowly",
+        "Use a faster disk, or a separate one for the write-ahead log (--wal-dir).",
+    )
+}
+
+pub fn slow_storage(cluster: &Cluster) -> Vec<Finding> {
+    slow(
+        cluster,
+        "etcd_disk_backend_commit_duration_seconds",
+        0.256,
+        "the storage engine writes slowly",
+        "Find out what else uses the disk:  iostat -x 1",
+    )
+}
+
+pub fn slow_network(cluster: &Cluster) -> Vec<Finding> {
+    slow(
+        cluster,
+        "etcd_network_peer_round_trip_time_seconds",
+        0.1,
+        "the network to the other members is slow",
+        "If the members are far apart, raise --heartbeat-interval and --election-timeout on all of them.",
+    )
+}
+
+pub fn lagging(cluster: &Cluster) -> Vec<Finding> {
+    const ENTRIES_BEHIND: u64 = 1000;
+    let newest = cluster
+        .alive()
+        .map(|(_, status)| status.raft_index)
+        .max()
+        .unwrap_or_default();
+    each(cluster, |_, status, name| {
+        let behind = newest.saturating_sub(status.raft_index);
+        (behind > ENTRIES_BEHIND).then(|| {
+            finding(
+                Level::Risk,
+                format!("{name} is behind the other members"),
+                format!("{behind} log entries are missing"),
+                "It catches up by itself, unless its disk or network is too slow for the writes.",
+            )
+        })
+    })
+}
+
+pub fn slow_apply(cluster: &Cluster) -> Vec<Finding> {
+    const ENTRIES_UNAPPLIED: u64 = 5000;
+    each(cluster, |_, status, name| {
+        let waiting = status.raft_index.saturating_sub(status.raft_applied_index);
+        (waiting > ENTRIES_UNAPPLIED).then(|| {
+            finding(
+                Level::Broken,
+                format!("{name} is overloaded, and rejects requests with \"too many requests\""),
+                format!("{waiting} log entries are committed but not applied"),
+                "Write less, or use a faster machine. To find the busiest keys:  kv top --keys",
+            )
+        })
+    })
+}
+
+pub fn proposals_wait(cluster: &Cluster) -> Vec<Finding> {
+    const PROPOSALS_WAITING: f64 = 1000.0;
+    each(cluster, |node, _, name| {
+        let waiting = node.metrics.get("etcd_server_proposals_pending")?;
+        (waiting > PROPOSALS_WAITING).then(|| {
+            finding(
+                Level::Risk,
+                format!("Writes queue up at {name}"),
+                format!("{waiting} are pending"),
+                "Disks or network are too slow for the writes:  kv top",
+            )
+        })
+    })
+}
+
+pub fn watchers_behind(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, _, name| {
+        let slow = node.metrics.get("etcd_debugging_mvcc_slow_watcher_total")?;
+        let all = node.metrics.get("etcd_debugging_mvcc_watcher_total")?;
+        (slow > 0.0 && slow >= all / 10.0).then(|| {
+            finding(
+                Level::Note,
+                format!("Watchers at {name} are behind"),
+                format!("{slow} of {all} have not received the newest events"),
+                "Their clients read too slowly, or started at an old revision.",
+            )
+        })
+    })
+}
+
+pub fn lease_storm(cluster: &Cluster) -> Vec<Finding> {
+    const GRANTS_PER_SECOND: f64 = 500.0;
+    each(cluster, |node, status, name| {
+        let granted = node.rate("etcd_debugging_lease_granted_total")?;
+        let leads = node.id() == Some(status.leader);
+        (leads && granted > GRANTS_PER_SECOND).then(|| {
+            finding(
+                Level::Risk,
+                "Clients create very many leases",
+                format!("{granted} in the last second, counted by {name}"),
+                "A client should keep one lease alive and attach all of its keys to it.",
+            )
+        })
+    })
+}
+
+pub fn few_files(cluster: &Cluster) -> Vec<Finding> {
+    each(cluster, |node, _, name| {
+        let open = node.metrics.get("process_open_fds")?;
+        let most = node.metrics.get("process_max_fds")?;
+        (open > most * 0.8).then(|| {
+            finding(
+                Level::Risk,
+                format!("{name} is near its limit of open files, and will reject connections"),
+                format!("{open} of {most} are open"),
+                "Raise LimitNOFILE= in its systemd unit, or ulimit -n.",
+            )
+        })
+    })
+}

@@ -1,0 +1,114 @@
+//! TAB completion in the shell: commands, flags, keys and names.
+
+use std::time::Duration;
+
+use clap::Command;
+use rustyline::Context;
+use rustyline::Helper;
+use rustyline::completion::Pair;
+use rustyline::highlight::Highlighter;
+use rustyline::hint::Hinter;
+use rustyline::validate::Validator;
+use tokio::runtime::Runtime;
+
+use crate::cli::complete::Candidate;
+use crate::cli::complete::Cursor;
+use crate::cli::complete::shells::Typed;
+use crate::client::Config;
+use crate::etcdctl::complete;
+use crate::util::go;
+
+/// Timeout for fetching candidates from the cluster. It is short because the user is waiting.
+const TIMEOUT: Duration = Duration::from_millis(500);
+
+pub struct Completer<'a> {
+    pub root: &'a Command,
+    pub runtime: &'a Runtime,
+    pub config: Config,
+}
+
+impl Helper for Completer<'_> {}
+impl Highlighter for Completer<'_> {}
+impl Validator for Completer<'_> {}
+impl Hinter for Completer<'_> {
+    type Hint = String;
+}
+
+impl rustyline::completion::Completer for Completer<'_> {
+    type Candidate = Pair;
+
+    fn complete(
+        &self,
+        line: &str,
+        cursor: usize,
+        _: &Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<Pair>)> {
+        let before = &line[..cursor];
+        let Typed { words, width, .. } = Typed::read(before);
+        let word = before.chars().rev().take(width);
+        let start = cursor - word.map(char::len_utf8).sum::<usize>();
+        Ok((start, replacements(self.candidates(&words))))
+    }
+}
+
+impl Completer<'_> {
+    fn candidates(&self, words: &[String]) -> Vec<Candidate> {
+        let place = Cursor::find(self.root, words);
+        place.candidates(|what| {
+            let config = self.config.clone();
+            let asking = complete::ask(what, &place.typed, config, TIMEOUT);
+            self.runtime.block_on(asking)
+        })
+    }
+}
+
+/// Quotes the candidates so that each is parsed as one word. If one needs quotes, all are quoted, because the editor
+/// inserts their common prefix.
+fn replacements(candidates: Vec<Candidate>) -> Vec<Pair> {
+    let is_special = |letter: char| letter.is_whitespace() || matches!(letter, '"' | '\'' | '\\');
+    let needs_quotes = candidates
+        .iter()
+        .any(|candidate| candidate.word.contains(is_special));
+    let is_only = candidates.len() == 1;
+    let pair = |candidate: Candidate| {
+        let mut replacement = match needs_quotes {
+            true => go::quote(candidate.word.as_bytes()),
+            false => candidate.word.clone(),
+        };
+        if is_only && !candidate.is_partial() {
+            replacement.push(' ');
+        } else if needs_quotes {
+            // The word is incomplete, so omit the closing quote.
+            replacement.pop();
+        }
+        Pair {
+            display: candidate.word,
+            replacement,
+        }
+    };
+    candidates.into_iter().map(pair).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn candidates_are_quoted_together() {
+        let cases: &[(&[&str], &[&str])] = &[
+            (&["/a/b"], &["/a/b "]),
+            (&["/a/"], &["/a/"]),
+            (&["/a b/"], &["\"/a b/"]),
+            (&["/a b/c"], &["\"/a b/c\" "]),
+            (&["/a b/c", "/a"], &["\"/a b/c", "\"/a"]),
+            (&["/users' \"data"], &["\"/users' \\\"data\" "]),
+        ];
+        for (words, wanted) in cases {
+            let candidates = words.iter().map(|word| Candidate::new(*word, "")).collect();
+            let found = replacements(candidates)
+                .into_iter()
+                .map(|it| it.replacement);
+            assert_eq!(found.collect::<Vec<_>>(), *wanted);
+        }
+    }
+}

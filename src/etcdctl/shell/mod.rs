@@ -1,0 +1,180 @@
+//! `shell`: an interactive shell for client commands, with history and TAB completion.
+//!
+//! Each command runs as a child process, so Ctrl-C ends a command such as `watch`, but not the shell.
+
+mod complete;
+
+use std::ffi::OsString;
+use std::fs;
+use std::io;
+use std::io::IsTerminal;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use clap::Args;
+use rustyline::CompletionType;
+use rustyline::Editor;
+use rustyline::error::ReadlineError;
+use rustyline::history::FileHistory;
+use tokio::runtime::Runtime;
+
+use crate::cli;
+use crate::cli::failure::Exit;
+use crate::cli::failure::Failure;
+use crate::cli::parse::Line;
+use crate::cli::voice;
+use crate::etcdctl::context::Context;
+use crate::etcdctl::input;
+use complete::Completer;
+
+const PROMPT: &str = "kv> ";
+
+/// Maximum number of lines in the history file.
+const HISTORY_LINES: usize = 1000;
+
+/// Interactive shell with history and completion
+///
+/// Flags given here apply to every command. Without a terminal, it runs the lines of standard input.
+#[derive(Debug, Args)]
+#[command(override_usage = "shell", next_help_heading = voice::OWN)]
+pub struct Shell {}
+
+impl Shell {
+    pub fn run(
+        self,
+        context: &mut Context,
+        line: &Line<'_>,
+        runtime: &Runtime,
+    ) -> Result<(), Failure> {
+        let mut commands = Commands::new(line)?;
+        if !io::stdin().is_terminal() {
+            return commands.run_all();
+        }
+        let settings = context.settings()?.clone();
+        // Prompt for the password once, and pass it to every command.
+        let asked = settings.globals.needs_password();
+        commands.password = settings.config.password.clone().filter(|_| asked);
+        let completer = Completer {
+            root: line.path[0],
+            runtime,
+            config: settings.config,
+        };
+        let mut editor = editor(completer).map_err(Failure::error)?;
+        let file = history_file();
+        if let Some(file) = &file {
+            // The file may not exist yet.
+            let _ = editor.load_history(file);
+        }
+        cli::say(
+            "Type commands of `kv ctl`, such as get, put or watch. TAB completes commands and keys; `exit` or Ctrl-D quits.",
+        );
+        loop {
+            let line = match editor.readline(PROMPT) {
+                Ok(line) if matches!(line.trim(), "exit" | "quit") => break,
+                Ok(line) => line,
+                Err(ReadlineError::Interrupted) => continue,
+                Err(ReadlineError::Eof) => break,
+                Err(error) => return Err(Failure::error(error)),
+            };
+            if let Err(failure) = commands.run(&line) {
+                cli::remark(format_args!(
+                    "Error: {}",
+                    failure.message.unwrap_or_default()
+                ));
+            }
+        }
+        if let Some(file) = file {
+            // Ignore errors: only the history is lost.
+            let _ = fs::create_dir_all(file.parent().unwrap_or(&file));
+            let _ = editor.append_history(&file);
+        }
+        Ok(())
+    }
+}
+
+fn editor(completer: Completer<'_>) -> rustyline::Result<Editor<Completer<'_>, FileHistory>> {
+    let config = rustyline::Config::builder()
+        .completion_type(CompletionType::List)
+        .auto_add_history(true)
+        .max_history_size(HISTORY_LINES)?;
+    let mut editor = Editor::with_config(config.build())?;
+    editor.set_helper(Some(completer));
+    Ok(editor)
+}
+
+/// Returns the path of the history file. rustyline makes it readable only by its owner; values may be secret.
+fn history_file() -> Option<PathBuf> {
+    let set = |name| {
+        std::env::var_os(name)
+            .filter(|value| !value.is_empty())
+            .map(PathBuf::from)
+    };
+    let state = set("XDG_STATE_HOME").or_else(|| Some(set("HOME")?.join(".local/state")));
+    Some(state?.join("kv/history"))
+}
+
+/// Runs input lines as child processes.
+struct Commands {
+    program: PathBuf,
+    /// The flags that were given to the shell.
+    flags: Vec<OsString>,
+    /// The password from the prompt at startup.
+    password: Option<String>,
+}
+
+impl Commands {
+    fn new(line: &Line<'_>) -> Result<Commands, Failure> {
+        // With a handler, SIGINT does not end the shell. Child processes still get the default action.
+        signal_hook::flag::register(
+            signal_hook::consts::SIGINT,
+            Arc::new(AtomicBool::new(false)),
+        )
+        .map_err(Failure::error)?;
+        let flags = line.flags.iter().flat_map(|(name, values)| {
+            values.iter().map(move |value| {
+                let mut flag = OsString::from(format!("--{name}="));
+                flag.push(value);
+                flag
+            })
+        });
+        Ok(Commands {
+            program: std::env::current_exe().map_err(Failure::error)?,
+            flags: flags.collect(),
+            password: None,
+        })
+    }
+
+    /// Runs a line, and returns true if the command succeeded. The command prints its own errors.
+    fn run(&self, line: &str) -> Result<bool, Failure> {
+        let words = input::words(line.as_bytes())?;
+        let words: Vec<OsString> = words.into_iter().map(OsString::from_vec).collect();
+        if words.is_empty() {
+            return Ok(true);
+        }
+        let mut command = Command::new(&self.program);
+        if let Some(password) = &self.password {
+            command.env("ETCDCTL_PASSWORD", password);
+        }
+        let status = command.arg("ctl").args(&self.flags).args(words).status();
+        Ok(status.map_err(Failure::error)?.success())
+    }
+
+    /// Runs all lines of standard input. Continues after a failed command, but then fails at the end.
+    fn run_all(&self) -> Result<(), Failure> {
+        let mut succeeded = true;
+        for line in io::stdin().lines() {
+            let line = line.map_err(Failure::input)?;
+            if matches!(line.trim(), "exit" | "quit") {
+                break;
+            }
+            succeeded &= self.run(&line)?;
+        }
+        match succeeded {
+            true => Ok(()),
+            false => Err(Failure::reported(Exit::Error)),
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Tables of member and client statistics.
+
+use std::collections::HashMap;
+
+use crate::etcdctl::doctor::Cluster;
+use crate::etcdctl::doctor::Node;
+use crate::proto::etcdserverpb::StatusResponse;
+use crate::util::table::Grid;
+use crate::util::text::human_size;
+
+pub fn members(cluster: &Cluster) -> Grid {
+    let row = |node: &Node| match &node.status {
+        Some(status) => figures(cluster, node, status),
+        None => vec![node.endpoint.clone(), "no reply".into()],
+    };
+    let alive = cluster.alive().map(|(node, _)| node);
+    let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
+    Grid {
+        heading: &[
+            "MEMBER",
+            "ROLE",
+            "BEHIND",
+            "WRITES/S",
+            "WRITTEN/S",
+            "READS/S",
+            "P99 LATENCY",
+            "DB SIZE",
+            "CERT DAYS",
+            "LOG SYNC",
+            "CPU",
+            "MEMORY",
+            "WATCHERS",
+            "EVENTS/S",
+            "LEASES/S",
+            "VERSION",
+            "RAFT TERM",
+        ],
+        rows: alive.chain(silent).map(row).collect(),
+    }
+}
+
+fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<String> {
+    let rate = |name| {
+        node.rate(name)
+            .map_or(String::new(), |rate| format!("{rate:.0}"))
+    };
+    let now = |name| node.metrics.get(name);
+    let writes = node
+        .rate("etcd_mvcc_put_total")
+        .zip(node.rate("etcd_mvcc_delete_total"));
+    let role = match node.id() {
+        _ if status.leader == 0 => "no leader",
+        Some(id) if id == status.leader => "leader",
+        _ if status.is_learner => "learner",
+        _ => "follower",
+    };
+    let slowest = |name| {
+        let seconds = node.metrics.quantile(name, 0.99, &node.before);
+        seconds.map_or(String::new(), |seconds| {
+            format!("{:.0} ms", seconds * 1000.0)
+        })
+    };
+    let newest = cluster.alive().map(|(_, status)| status.raft_index).max();
+    let behind = newest
+        .unwrap_or_default()
+        .saturating_sub(status.raft_applied_index);
+    let days = node.metrics.least("kv_tls_certificate_days_left");
+    let memory = now("process_resident_memory_bytes");
+    vec![
+        cluster.name_of(node),
+        role.into(),
+        behind.to_string(),
+        writes.map_or(String::new(), |(puts, deletes)| {
+            format!("{:.0}", puts + deletes)
+        }),
+        node.rate("etcd_debugging_mvcc_total_put_size_in_bytes")
+            .map_or(String::new(), |bytes| human_size(bytes.max(0.0) as u64)),
+        rate("etcd_mvcc_range_total"),
+        slowest("etcd_server_request_duration_seconds"),
+        human_size(status.db_size.max(0) as u64),
+        days.map_or(String::new(), |days| format!("{days:.0}")),
+        slowest("etcd_disk_wal_fsync_duration_seconds"),
+        node.rate("process_cpu_seconds_total")
+            .map_or(String::new(), |cpu| format!("{:.0}%", cpu * 100.0)),
+        memory.map_or(String::new(), |bytes| human_size(bytes as u64)),
+        now("etcd_debugging_mvcc_watcher_total").map_or(String::new(), |all| all.to_string()),
+        rate("etcd_debugging_mvcc_events_total"),
+        rate("etcd_debugging_lease_granted_total"),
+        status.version.clone(),
+        status.raft_term.to_string(),
+    ]
+}
+
+/// Returns each client's calls per second, summed over all members. etcd servers do not export this metric.
+pub fn clients(cluster: &Cluster) -> Grid {
+    const CALLS: &str = "kv_client_calls_total";
+    let mut rates: HashMap<String, f64> = HashMap::new();
+    for (node, _) in cluster.alive() {
+        for (client, calls) in node.metrics.by_label(CALLS, "client") {
+            let before = node.before.by_label(CALLS, "client");
+            let before = before.into_iter().find(|(known, _)| *known == client);
+            *rates.entry(client).or_default() += calls - before.map_or(0.0, |(_, calls)| calls);
+        }
+    }
+    let mut rates: Vec<(String, f64)> = rates.into_iter().collect();
+    rates.sort_by(|a, b| b.1.total_cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
+    let row = |(client, rate): (String, f64)| vec![format!("{rate:.0}"), client];
+    Grid {
+        heading: &["CALLS/S", "CLIENT"],
+        rows: rates.into_iter().map(row).collect(),
+    }
+}

@@ -1,0 +1,184 @@
+//! `top`: live statistics of members, changed keys and clients, updated every second.
+//!
+//! The data comes from [`Cluster`], which `doctor` also uses.
+
+mod changes;
+mod grids;
+mod keys;
+mod view;
+
+use std::io;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use clap::Args;
+use tokio::sync::mpsc;
+
+use self::changes::Changes;
+use self::grids::clients;
+use self::grids::members;
+use self::keys::Key;
+use self::keys::RawMode;
+use self::view::List;
+use self::view::View;
+use crate::cli;
+use crate::cli::failure::Failure;
+use crate::cli::terminal::Terminal;
+use crate::cli::voice;
+use crate::client::Config;
+use crate::etcdctl::context::Context;
+use crate::etcdctl::doctor::Cluster;
+use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::util::table::Grid;
+
+/// Number of prefixes and clients shown in non-interactive mode, where the user cannot scroll.
+const BUSIEST_ROWS: usize = 10;
+
+/// Delay between polls while no member answers. Also the timeout for starting the watch.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Show live statistics of all members
+///
+/// It updates every second from the status API and /metrics, so it also works with etcd. Press `?` for help. Without a
+/// terminal, it prints the statistics once.
+#[derive(Debug, Args)]
+#[command(override_usage = "top [options]", next_help_heading = voice::OWN)]
+pub struct Top {
+    /// Also watch all keys, and show the prefixes with the most changes
+    #[arg(long)]
+    keys: bool,
+}
+
+impl Top {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let config = context.settings()?.config.clone();
+        let changes = Changes::default();
+        if self.keys {
+            watch(&changes, context).await?;
+        }
+        match Terminal::output() {
+            Some(terminal) if io::stdin().is_terminal() => {
+                self.follow(terminal, config, changes, context).await
+            }
+            _ => {
+                let cluster = Cluster::inspect(&config).await;
+                let width = Terminal::output().map(|terminal| terminal.width);
+                let mut text = members(&cluster).within(width) + "\n";
+                let mut others = vec![clients(&cluster)];
+                others.extend(self.keys.then(|| changes.take("")));
+                for mut grid in others.into_iter().filter(|grid| !grid.rows.is_empty()) {
+                    grid.rows.truncate(BUSIEST_ROWS);
+                    text.push_str(&format!("\n{}\n", grid.within(width)));
+                }
+                cli::write(text.as_bytes())
+            }
+        }
+    }
+
+    /// Runs the interactive view. Redraws it every second and after each key press.
+    async fn follow(
+        &self,
+        terminal: Terminal,
+        config: Config,
+        changes: Changes,
+        context: &mut Context,
+    ) -> Result<(), Failure> {
+        let mut view = View::default();
+        let mut watches = self.keys;
+        let (mut cluster, mut keys) = (Cluster::default(), Grid::default());
+        let _screen = Screen::open().map_err(Failure::error)?;
+        let mut typed = read_keys();
+        let mut poll = Box::pin(poll(&config));
+        loop {
+            if view.list == List::Keys && !watches {
+                // If no member answers, the next iteration tries again.
+                let begun = tokio::time::timeout(RETRY_INTERVAL, watch(&changes, context)).await;
+                watches = matches!(begun, Ok(Ok(())));
+            }
+            let grid = match view.list {
+                List::Members => members(&cluster),
+                List::Keys => keys.clone(),
+                List::Clients => clients(&cluster),
+            };
+            cli::write(overwrite(&view.draw(&cluster, grid, terminal)).as_bytes())?;
+            tokio::select! {
+                seen = &mut poll => {
+                    cluster = seen;
+                    keys = changes.take(&view.prefix);
+                    poll.set(self::poll(&config));
+                }
+                key = typed.recv() => {
+                    if !key.is_some_and(|key| view.press(key, &cluster, &keys)) {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Polls the cluster. This takes at least a second, so the caller needs no timer.
+async fn poll(config: &Config) -> Cluster {
+    let cluster = Cluster::inspect(config).await;
+    if cluster.alive().next().is_none() {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    cluster
+}
+
+/// Counts the changes of all keys from now on.
+async fn watch(changes: &Changes, context: &mut Context) -> Result<(), Failure> {
+    let watch = context.client_without_timeout().await?.watch();
+    let all = WatchCreateRequest {
+        key: vec![0],
+        range_end: vec![0],
+        ..Default::default()
+    };
+    // The task ends when the watch does.
+    tokio::spawn(changes.clone().count(watch.create(all).await?));
+    Ok(())
+}
+
+/// Switches the terminal to the alternate screen and raw mode until dropped.
+struct Screen {
+    _raw: RawMode,
+}
+
+impl Screen {
+    fn open() -> io::Result<Screen> {
+        let raw = RawMode::start()?;
+        // If this write fails, the next one reports the error.
+        let _ = cli::write(b"\x1b[?1049h\x1b[?25l");
+        Ok(Screen { _raw: raw })
+    }
+}
+
+impl Drop for Screen {
+    fn drop(&mut self) {
+        let _ = cli::write(b"\x1b[?25h\x1b[?1049l");
+    }
+}
+
+/// Reads key presses on a separate thread until the receiver is dropped.
+fn read_keys() -> mpsc::UnboundedReceiver<Key> {
+    // The channel can be unbounded, because typing speed limits it.
+    let (sender, receiver) = mpsc::unbounded_channel();
+    std::thread::spawn(move || {
+        let mut input = io::stdin();
+        while !sender.is_closed() {
+            match Key::read(&mut input) {
+                Ok(Some(key)) => drop(sender.send(key)),
+                // The read timed out.
+                Ok(None) => {}
+                Err(_) => return,
+            }
+        }
+    });
+    receiver
+}
+
+/// Adds escape codes that overwrite the screen in place. Clearing it first would flicker.
+fn overwrite(text: &str) -> String {
+    let lines: Vec<String> = text.lines().map(|line| format!("{line}\x1b[K")).collect();
+    format!("\x1b[H{}\x1b[J", lines.join("\r\n"))
+}

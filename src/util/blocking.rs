@@ -1,0 +1,190 @@
+//! Runs blocking work on other threads or, in a simulation, on the current one.
+//!
+//! Work that would block a runtime normally runs on separate threads. A simulation runs whole clusters on one thread,
+//! and must be deterministic. There, [`SimScheduler`] schedules the same work between the other tasks. The thread on which a
+//! member starts determines the mode: see [`SimScheduler::set`].
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::Either;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::JoinError;
+
+/// Below this delay, the caller does the work itself, because waking a thread would take a large part of that time.
+const SHORT_DELAY: Duration = Duration::from_millis(1);
+
+type Work = Box<dyn FnOnce() + Send>;
+
+thread_local! {
+    static TURNS: RefCell<Option<SimScheduler>> = const { RefCell::new(None) };
+}
+
+/// Schedules the background work of one simulated member. Clones share the queue.
+#[derive(Clone)]
+pub struct SimScheduler(Arc<Inner>);
+
+struct Inner {
+    /// The work that has not run yet. The lock is released before any work runs.
+    waiting: Mutex<Waiting>,
+    delay: Box<dyn Fn() -> Duration + Send + Sync>,
+}
+
+#[derive(Default)]
+struct Waiting {
+    last: u64,
+    work: VecDeque<(u64, Work)>,
+}
+
+impl SimScheduler {
+    /// `delay` returns the simulated delay before each piece of work.
+    pub fn new(delay: impl Fn() -> Duration + Send + Sync + 'static) -> SimScheduler {
+        SimScheduler(Arc::new(Inner {
+            waiting: Mutex::default(),
+            delay: Box::new(delay),
+        }))
+    }
+
+    /// Sets the scheduler for everything that this thread starts from now on. With `None`, real threads are used.
+    pub fn set(turns: Option<SimScheduler>) {
+        TURNS.set(turns);
+    }
+
+    pub fn current() -> Option<SimScheduler> {
+        TURNS.with_borrow(Clone::clone)
+    }
+
+    /// Schedules `work` to run after `after` plus the simulated delay.
+    pub fn take(&self, after: Duration, work: impl FnOnce() + Send + 'static) {
+        let Ok(runtime) = Handle::try_current() else {
+            // The runtime of the member has shut down.
+            return;
+        };
+        let number = {
+            let mut waiting = self.0.waiting.lock();
+            waiting.last += 1;
+            let number = waiting.last;
+            waiting.work.push_back((number, Box::new(work)));
+            number
+        };
+        let turns = self.clone();
+        runtime.spawn(async move {
+            tokio::time::sleep(after + (turns.0.delay)()).await;
+            turns.run(|waiting| *waiting == number);
+        });
+    }
+
+    /// Returns true if the simulated delay is so short that the caller should do the work itself.
+    pub fn is_quick(&self) -> bool {
+        (self.0.delay)() < SHORT_DELAY
+    }
+
+    /// Runs the oldest piece of work now, for a caller that would otherwise wait for a thread. Returns false if there
+    /// is none.
+    pub fn give(&self) -> bool {
+        self.run(|_| true)
+    }
+
+    fn run(&self, is_next: impl Fn(&u64) -> bool) -> bool {
+        let next = {
+            let mut waiting = self.0.waiting.lock();
+            let at = waiting.work.iter().position(|(number, _)| is_next(number));
+            at.and_then(|at| waiting.work.remove(at))
+        };
+        let found = next.is_some();
+        if let Some((_, work)) = next {
+            work();
+        }
+        found
+    }
+
+    /// Drops all queued work, when the member has stopped.
+    pub fn clear(&self) {
+        let dropped = std::mem::take(&mut self.0.waiting.lock().work);
+        drop(dropped);
+    }
+}
+
+fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, JoinError>> + Send {
+    match SimScheduler::current() {
+        None => Either::Left(tokio::task::spawn_blocking(work)),
+        Some(_) => Either::Right(async {
+            tokio::task::yield_now().await;
+            Ok(work())
+        }),
+    }
+}
+
+/// A permit that the work holds until it ends, even if the client cancels the call.
+pub type Permit = Option<Arc<OwnedSemaphorePermit>>;
+
+/// Runs `work` on a blocking thread, like `tokio::task::spawn_blocking`. A panic is resumed in the caller. If the
+/// runtime shuts down before the work runs, the future never completes.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match spawn_blocking(work).await {
+        Ok(done) => done,
+        Err(lost) => match lost.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            Err(_) => std::future::pending().await,
+        },
+    }
+}
+
+/// Like [`blocking`], but runs short work inline, because switching threads would take longer than the work.
+pub async fn blocking_if<T: Send + 'static>(
+    is_long: bool,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    match is_long {
+        false => work(),
+        true => blocking(work).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn noted(list: &Arc<Mutex<Vec<u32>>>, number: u32) -> impl FnOnce() + Send + use<> {
+        let list = list.clone();
+        move || list.lock().push(number)
+    }
+
+    #[tokio::test]
+    async fn work_runs_after_its_delay_or_on_demand() {
+        let turns = SimScheduler::new(|| Duration::ZERO);
+        let done = Arc::new(Mutex::new(Vec::new()));
+        turns.take(Duration::from_secs(3600), noted(&done, 1));
+        turns.take(Duration::from_millis(1), noted(&done, 2));
+        while done.lock().is_empty() {
+            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        assert_eq!(*done.lock(), [2]);
+        assert!(turns.give());
+        assert_eq!(*done.lock(), [2, 1]);
+        assert!(!turns.give());
+    }
+
+    #[tokio::test]
+    async fn blocking_work_stays_on_the_thread_of_a_simulation() {
+        let here = std::thread::current().id();
+        let ran = spawn_blocking(|| std::thread::current().id())
+            .await
+            .expect("done");
+        assert_ne!(ran, here);
+        SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
+        let ran = spawn_blocking(|| std::thread::current().id())
+            .await
+            .expect("done");
+        SimScheduler::set(None);
+        assert_eq!(ran, here);
+    }
+}
