@@ -318,9 +318,8 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
     Ok(initial)
 }
 
-fn raft_options(config: &Config, initial: raft::Initial) -> Result<raft::Options, String> {
-    let engine = config.storage_engine.parse();
-    Ok(raft::Options {
+fn raft_options(config: &Config, initial: raft::Initial) -> raft::Options {
+    raft::Options {
         data_dir: config.data_dir.clone(),
         wal_dir: config.wal_dir.clone(),
         warn_apply: config.warn_apply,
@@ -331,12 +330,7 @@ fn raft_options(config: &Config, initial: raft::Initial) -> Result<raft::Options
             max_learners: config.max_learners,
         },
         version: VERSION.to_string(),
-        engine: engine.map_err(|_| {
-            format!(
-                "unknown --storage-engine {:?}: use sled, redb or memory",
-                config.storage_engine
-            )
-        })?,
+        engine: config.storage_engine,
         timing: raft::Timing {
             heartbeat: config.heartbeat,
             election: config.election,
@@ -357,7 +351,7 @@ fn raft_options(config: &Config, initial: raft::Initial) -> Result<raft::Options
         no_sync: config.unsafe_no_fsync,
         checkpoint_records: config.checkpoint_records,
         ..raft::Options::default()
-    })
+    }
 }
 
 /// Starts the member whose data is in the data directory, or that `initial` describes.
@@ -374,7 +368,7 @@ async fn start_member(
         repair::restart_after(fault);
         std::process::exit(1);
     });
-    let options = raft_options(config, initial).map_err(Fault::Refused)?;
+    let options = raft_options(config, initial);
     repair::wait_for_space(config).await;
     let started = repair::start(options, environment).await;
     started.inspect_err(repair::restart_after)
@@ -412,7 +406,7 @@ mod tests {
     /// The flag table repeats these defaults for the help text, so the two copies must agree.
     #[test]
     fn a_member_without_flags_runs_with_the_defaults_of_raft() {
-        let flags = raft_options(&config(""), raft::Initial::default()).expect("good flags");
+        let flags = raft_options(&config(""), raft::Initial::default());
         let own = raft::Options::default();
         assert_eq!(flags.snapshot_count, own.snapshot_count);
         assert_eq!(flags.snapshot_catchup_entries, own.snapshot_catchup_entries);

@@ -43,7 +43,7 @@ fn identity_fields(config: &Config, initialized: bool) -> Fields {
         ("go-version", "none".into()),
         ("go-os", "linux".into()),
         ("go-arch", "amd64".into()),
-        ("max-cpu-set", 1.into()),
+        ("max-cpu-set", config.threads.into()),
         ("max-cpu-available", cpus.into()),
         ("member-initialized", initialized.into()),
         ("name", config.name.clone().into()),
@@ -175,7 +175,7 @@ fn limit_fields(config: &Config) -> Fields {
         ),
         ("max-learners", config.max_learners.into()),
         ("v2-deprecation", "write-only".into()),
-        ("storage-engine", config.storage_engine.clone().into()),
+        ("storage-engine", config.storage_engine.name().into()),
         ("value-cache-bytes", config.cache_bytes.into()),
     ]);
     fields

@@ -149,7 +149,7 @@ pub fn convert(typed: &Typed) -> Result<Config, String> {
             cost if BCRYPT_COSTS.contains(&cost) => cost as u32,
             _ => DEFAULT_BCRYPT_COST,
         },
-        storage_engine: typed.text("storage-engine").to_string(),
+        storage_engine: typed.text("storage-engine").parse()?,
         memory_limit: typed.uint("memory-limit"),
         cache_bytes: size("value-cache-bytes"),
         threads: match size("threads") {

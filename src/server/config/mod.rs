@@ -41,6 +41,7 @@ use super::traces;
 use crate::machine::command;
 use crate::net::Url;
 use crate::net::tls;
+use crate::storage::engine;
 
 /// How much a gRPC message may exceed `--max-request-bytes`.
 const GRPC_OVERHEAD: usize = 512 << 10;
@@ -128,7 +129,7 @@ pub struct Config {
     pub auth_token: String,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
-    pub storage_engine: String,
+    pub storage_engine: engine::Kind,
     /// In bytes; 0 stands for the default.
     pub memory_limit: u64,
     pub cache_bytes: usize,
