@@ -133,6 +133,11 @@ impl SoleVoter {
         InFlight(self)
     }
 
+    /// Returns true if the cluster has had no other member since this one started.
+    pub fn has_fast_path(&self) -> bool {
+        self.has_fast_path.load(Ordering::Acquire)
+    }
+
     /// Turns the fast path off until the next start.
     pub fn end_fast_path(&self) {
         self.has_fast_path.store(false, Ordering::Release);
@@ -140,9 +145,7 @@ impl SoleVoter {
 
     /// Returns true if the core task may write and sync a lone entry itself, and apply it at once.
     pub fn commits_by_writing(&self) -> bool {
-        self.has_fast_path.load(Ordering::Acquire)
-            && self.in_flight.load(Ordering::Relaxed) <= 1
-            && self.votes_alone()
+        self.has_fast_path() && self.in_flight.load(Ordering::Relaxed) <= 1 && self.votes_alone()
     }
 
     /// Records that the entry at `index` was applied on the fast path.

@@ -239,7 +239,12 @@ impl Node {
 
     /// Returns true if this member is the leader and the only voter.
     fn leads_alone(&self) -> bool {
-        self.0.role.is_established() && self.0.log.is_sole_voter()
+        // The role is stale while the main thread is blocked. Only a member that has had other voters can have lost its
+        // leadership meanwhile.
+        let (role, sole_voter) = (&self.0.role, &self.0.log.sole_voter);
+        role.is_established()
+            && sole_voter.votes_alone()
+            && (sole_voter.has_fast_path() || self.leading_term() == Some(role.term()))
     }
 
     /// Returns true if a committed entry is not applied on this member yet.

@@ -20,6 +20,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
+use openraft::vote::RaftLeaderId;
 use tracing::info;
 use tracing::warn;
 
@@ -85,9 +86,7 @@ impl Node {
         if self.leading_term().is_none() {
             return Err(ApiError::NotLeader.into());
         }
-        let votes = || inner.raft.voter_ids().any(|id| id == to);
-        // `to` may be removed during the ping, and openraft would then wait for it forever.
-        if !votes() || !self.is_prepared(to).await || !votes() {
+        if !self.has_vote(to) || !self.is_prepared(to).await {
             return Err(ApiError::BadLeaderTransferee.into());
         }
         info!(
@@ -138,6 +137,12 @@ impl Node {
 
     /// Begins a leadership transfer, without waiting for it.
     pub(in crate::raft) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
+        // `to` must not be removed meanwhile: openraft would wait for it forever, and accept no writes. A stalled member
+        // may never release the lock, but it begins no change either.
+        let no_change = tokio::time::timeout(self.timing().election, self.changing().lock()).await;
+        if no_change.is_err() && self.stall().is_none() || !self.has_vote(to) {
+            return Err(ApiError::BadLeaderTransferee);
+        }
         let term = self.leading_term().ok_or(ApiError::NotLeader)?;
         if self.record_transfer(term) {
             self.0
@@ -240,7 +245,9 @@ impl Node {
             return;
         };
         tokio::time::sleep(DELAY_PER_RANK * before).await;
-        if self.leader() != gone {
+        // The vote comes from openraft, because the main thread may not have noticed a new leader yet.
+        let vote = self.vote();
+        if !vote.is_committed() || *vote.leader_id().node_id() != gone || self.is_slow() {
             return;
         }
         info!(
@@ -248,12 +255,11 @@ impl Node {
             leader = format!("{gone:x}"),
             "the leader process has stopped; starting an election"
         );
-        // Normally only the leader sends this request. It makes voters grant their votes despite recent contact with
-        // the leader. That is safe because nothing relies on a leader lease. Each read asks a quorum
-        // (`ReadPolicy::ReadIndex`). A new leader extends every lease by an election timeout, which covers renewals by
-        // the old leader. Lease-based reads would not be safe with this.
+        // Normally only the leader sends this request. Voters then vote despite recent contact with the leader. This is
+        // safe because reads ask a quorum (`ReadPolicy::ReadIndex`) and do not rely on the leader's time. A new leader also
+        // extends the leases of clients by one election timeout, which covers renewals by the old leader.
         let own = self.identity().member_id;
-        let request = TransferLeaderRequest::new(self.vote(), own, None);
+        let request = TransferLeaderRequest::new(vote, own, None);
         // Rejected if the vote has changed meanwhile, which means that another election has begun.
         let _ = self.raft().handle_transfer_leader(request).await;
     }
