@@ -72,7 +72,7 @@ impl Node {
                 let answer = match to {
                     Route::Here { .. } => here().await,
                     Route::To { leader, .. } => {
-                        let link = self.links().to(leader, Lane::Control);
+                        let link = self.links().to(leader, Lane::Clients);
                         let answer = link.ask_within(ask.clone(), timeout).await;
                         answer.map_err(|_| ApiError::NoLeader.into())
                     }

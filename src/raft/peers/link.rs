@@ -156,7 +156,9 @@ impl Links {
             .entry((id, lane))
             .or_insert_with(|| match lane {
                 Lane::Snapshot => self.create(id, lane, SNAPSHOT_TIMEOUT),
-                Lane::Control | Lane::Append | Lane::Hello => self.create(id, lane, self.timeout),
+                Lane::Control | Lane::Clients | Lane::Append | Lane::Hello => {
+                    self.create(id, lane, self.timeout)
+                }
             })
             .clone()
     }

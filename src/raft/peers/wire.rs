@@ -26,6 +26,8 @@ use crate::raft::identity::Identity;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     Control,
+    /// For requests on behalf of clients, such as lease renewals. However many there are, they delay no ping or vote.
+    Clients,
     Append,
     Snapshot,
     /// For a single request to the process at the member's address, whatever its ID is.
