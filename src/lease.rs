@@ -120,8 +120,8 @@ pub struct Lessor {
     /// The same keys, ordered by key. A hash map would stop all requests each time it grows.
     holders: BTreeMap<Key, LeaseId>,
     primary: bool,
-    /// The time of the last [`Lessor::scan`], and the longest gap after it that is no pause.
-    scanned: Option<(Uptime, Duration)>,
+    /// The time of the last [`Lessor::scan`].
+    scanned: Option<Uptime>,
     deadlines: BTreeSet<(Uptime, LeaseId)>,
     checkpoints: BTreeSet<(Uptime, LeaseId)>,
 }
@@ -129,6 +129,9 @@ pub struct Lessor {
 impl Lessor {
     /// Largest TTL a client may ask for.
     pub const MAX_TTL: i64 = 9_000_000_000;
+
+    /// How often the leader checks for expired leases. TTLs are whole seconds, so this delay is acceptable.
+    pub const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 
     /// Reads the leases from their table. The caller then attaches the keys.
     pub fn restore(view: &dyn View) -> storage::Result<Lessor> {
@@ -439,28 +442,27 @@ impl Lessor {
 
     /// Returns the time of the last scan, if the next one is overdue: the member was busy or paused since then.
     fn paused_since(&self, now: Uptime) -> Option<Uptime> {
-        let (scanned, max_gap) = self.scanned?;
-        (now.saturating_sub(scanned) > max_gap).then_some(scanned)
+        self.scanned
+            .filter(|at| now.saturating_sub(*at) > 2 * Lessor::SCAN_INTERVAL)
     }
 
-    /// Records that the leader checks for expired leases at `now`. If more than `gap` has passed since the last check, the
-    /// renewals that waited meanwhile get that much time to arrive. Leases that had expired at the last check stay expired,
-    /// because their revocation may be in the log.
-    pub fn scan(&mut self, now: Uptime, gap: Duration) {
+    /// Records that the leader checks for expired leases at `now`. After a pause, the renewals that waited meanwhile get
+    /// `grace` to arrive. Leases that had expired at the last check stay expired, because their revocation may be in the log.
+    pub fn scan(&mut self, now: Uptime, grace: Duration) {
         let paused_since = self.paused_since(now);
-        self.scanned = Some((now, gap));
+        self.scanned = Some(now);
         let Some(scanned) = paused_since else {
             return;
         };
         let later = self.deadlines.iter().skip_while(|(at, _)| *at <= scanned);
         let due: Vec<_> = later
-            .take_while(|(at, _)| *at < now + gap)
+            .take_while(|(at, _)| *at < now + grace)
             .copied()
             .collect();
         for (_, id) in due {
             let lease = self.leases.get_mut(id).expect("it has a deadline");
             if !std::mem::replace(&mut lease.is_postponed, true) {
-                self.schedule(id, now, gap);
+                self.schedule(id, now, grace);
             }
         }
     }

@@ -37,10 +37,10 @@ fn granted(leases: &[(i64, i64)]) -> Lessor {
 
 #[test]
 fn pause_of_the_leader_postpones_expiry_once() {
-    let gap = Duration::from_secs(1);
+    let grace = Duration::from_secs(1);
     let mut lessor = granted(&[(1, 2), (2, 6), (3, 6), (4, 60)]);
     lessor.promote(at(0), Duration::ZERO);
-    lessor.scan(at(3), gap);
+    lessor.scan(at(3), grace);
 
     // The revocation of the first lease may be proposed already.
     assert!(matches!(
@@ -51,11 +51,11 @@ fn pause_of_the_leader_postpones_expiry_once() {
         lessor.renew(LeaseId(2), at(6)),
         Renewal::Renewed { .. }
     ));
-    lessor.scan(at(6), gap);
+    lessor.scan(at(6), grace);
     assert_eq!(lessor.expired(at(6), 9), [LeaseId(1)]);
 
     // The second pause postpones only the lease that was renewed.
-    lessor.scan(at(20), gap);
+    lessor.scan(at(20), grace);
     assert_eq!(lessor.expired(at(20), 9), [1, 3].map(LeaseId));
     assert_eq!(lessor.expired(at(59), 9), [1, 3, 2].map(LeaseId));
 }

@@ -12,6 +12,7 @@ use tracing::warn;
 use super::member::Member;
 use crate::error::Error;
 use crate::lease::LeaseId;
+use crate::lease::Lessor;
 use crate::machine::Command;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::LeaseCheckpointRequest;
@@ -21,8 +22,6 @@ use crate::raft::Node;
 use crate::util::clock::Uptime;
 use crate::util::metrics;
 
-/// How often the leader checks for expired leases. TTLs are whole seconds, so this delay is acceptable.
-const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 /// Leases that one entry revokes, which locks the store for a few milliseconds. Fewer if they have many keys.
 const LEASES_PER_ENTRY: usize = 250;
 /// The pause between two entries while many leases expire. It leaves about half of the time to other requests.
@@ -45,7 +44,7 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
         let pause = if has_backlog {
             BACKLOG_PAUSE
         } else {
-            SCAN_INTERVAL
+            Lessor::SCAN_INTERVAL
         };
         tokio::select! {
             () = stop.cancelled() => return,
@@ -80,8 +79,7 @@ async fn revoke(member: &Member, term: u64) -> bool {
     let now = {
         let mut machine = member.node.machine_mut();
         let now = member.node.clock().uptime();
-        let max_gap = SCAN_INTERVAL + member.config.election;
-        machine.lessor.scan(now, max_gap);
+        machine.lessor.scan(now, member.config.election);
         now
     };
     let ended = expired(&member.node, now);
