@@ -234,7 +234,7 @@ impl<C: Calls> Turn<C> {
         }
     }
 
-    /// Waits until no older key is left.
+    /// Waits until all keys of this lock or election with a lower create revision are deleted.
     async fn wait_for_older_keys(&self) -> std::result::Result<(), C::Error> {
         // No key can be older, and `max_create_revision: 0` would disable the filter.
         if self.revision <= 1 {

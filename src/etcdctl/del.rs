@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::fmt;
 use std::io;
 use std::io::IsTerminal;
-use std::mem;
 use std::time::Duration;
 
 use clap::Args;

@@ -122,7 +122,7 @@ impl Cache {
         }
     }
 
-    /// A reader for values that are not in the ring.
+    /// Returns a reader for values that are not in the cache of recent writes.
     pub fn reader(&self) -> Reader {
         Reader::new(&self.reread)
     }

@@ -65,7 +65,7 @@ pub(super) struct Pins {
 }
 
 impl Pins {
-    /// Holds back reclaiming below `revision` until the pin is dropped.
+    /// Until the pin is dropped, compaction deletes no record that a read at `revision` needs.
     pub(super) fn pin(self: &Arc<Pins>, revision: i64) -> Pin {
         *self.held.lock().entry(revision).or_default() += 1;
         Pin {

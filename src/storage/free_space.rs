@@ -114,7 +114,7 @@ impl FreeSpace {
                 self.restore(size);
             }
         }
-        // After the reserve may have been freed, because the log may be on the same disk.
+        // The log's disk is measured last: freeing the reserve file above may have added space to it.
         let log = self.free_in(&self.log);
         if let Some((least, _)) = data.into_iter().chain(log).min() {
             metrics::DISK_FREE.set(i64::try_from(least).unwrap_or(i64::MAX));

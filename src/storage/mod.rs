@@ -87,7 +87,7 @@ impl Budget {
         self.pairs == 0 || self.bytes == 0
     }
 
-    /// Charges one pair to the budget.
+    /// Subtracts one key-value pair and its bytes from what the scan may still read.
     pub fn spend(&mut self, key: &[u8], value: &[u8]) {
         self.pairs = self.pairs.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(key.len() + value.len());

@@ -288,7 +288,7 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// Frees the garbage of a compaction at `revision`, from left to right, until the budget is used up.
+    /// Removes the versions that a compaction at `revision` has made obsolete, in key order, until `allowed` is used up.
     pub(super) fn compact(
         &mut self,
         revision: i64,

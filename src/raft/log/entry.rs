@@ -115,7 +115,7 @@ impl Batch {
         self.0.encoded.get_or_init(encode)
     }
 
-    /// Caches the encoding. Only the proposals before index `first` are encoded; `rest` is the encoding of the others.
+    /// Caches the encoding of the batch: encodes the proposals before `first`, and appends `rest`, which is encoded already.
     pub fn keep_encoded_from(&self, first: usize, rest: &[u8]) {
         let mut data = encode_proposals(&self.proposals()[..first]);
         data.extend_from_slice(rest);

@@ -1,5 +1,5 @@
 //! Pings the other members, whether or not the log has entries for them. The responses show which members are
-//! reachable, and whether this one was removed. Runs on the consensus thread, because votes depend on what it learns.
+//! reachable, and whether this one was removed. Runs on the consensus thread, because this member needs the results to vote.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -32,7 +32,7 @@ pub struct Installer {
     pub lock: Weak<DirLock>,
     pub machine: machine::Options,
     pub incoming: Incoming,
-    /// The last index of an installed snapshot, until the log has durably reached it; else 0.
+    /// The last index of an installed snapshot, while the synced log ends before it; otherwise 0.
     pub ahead_of_log: AtomicU64,
 }
 

@@ -130,7 +130,7 @@ pub struct Config {
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
     pub storage_engine: engine::Kind,
-    /// In bytes; 0 stands for the default.
+    /// `--memory-limit` in bytes. 0 means three quarters of the available memory.
     pub memory_limit: u64,
     pub cache_bytes: usize,
     pub checkpoint_records: u64,

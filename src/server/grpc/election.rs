@@ -35,7 +35,7 @@ pub async fn campaign(session: &Session, request: CampaignRequest) -> Result<Cam
     })
 }
 
-/// Changes the value of a client that is still the leader.
+/// Updates the value of the election's leader key, if the caller still holds that key.
 pub async fn proclaim(session: &Session, request: ProclaimRequest) -> Result<ProclaimResponse> {
     let client = LocalClient::new(session);
     let leader = request.leader.ok_or(Unlisted::ElectionLeaderMissing)?;

@@ -408,7 +408,7 @@ fn tail(segment: &Segment, window: &mut Window<'_>, mut end: End) -> Result<End>
     Ok(end)
 }
 
-/// Returns a fault that names the first bad sector of a group that must be complete.
+/// Returns a fault that names the first damaged sector in a group of log records that must be complete.
 fn first_bad(segment: &Segment, window: &mut Window<'_>, end: &End) -> Result<Fault> {
     let number = end.group + 1;
     let mut at = end.offset;

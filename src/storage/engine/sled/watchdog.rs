@@ -30,7 +30,7 @@ thread_local! {
 pub(super) struct Watchdog {
     count: AtomicU64,
     in_progress: [AtomicU64; READERS],
-    /// The ID of the thread that uses each handle.
+    /// For each read handle of sled, the ID of the thread that uses it.
     threads: [AtomicI32; READERS],
 }
 
