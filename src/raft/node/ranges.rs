@@ -66,7 +66,8 @@ const STREAM_FRACTION: usize = 16;
 pub struct Limits {
     /// Charged for proposals, which can outlive their connection, and for the member's own requests.
     pub memory: Arc<Account>,
-    /// For [heavy](crate::mvcc::Store::is_heavy) transactions of clients, until they are applied or read.
+    /// For [heavy](crate::mvcc::Store::is_heavy) transactions of clients, until they are applied or read. Only one
+    /// may write at a time, because every other write waits for those before it in the log.
     pub heavy_writes: Arc<Semaphore>,
     pub heavy_reads: Arc<Semaphore>,
     /// For loads on blocking threads. The limit is half of tokio's blocking threads, so that a thread is always free to
@@ -79,7 +80,7 @@ impl Default for Limits {
         let permits = |most| Arc::new(Semaphore::new(most));
         Limits {
             memory: Arc::default(),
-            heavy_writes: permits(4),
+            heavy_writes: permits(1),
             heavy_reads: permits(4),
             loads: permits(256),
         }
