@@ -10,7 +10,7 @@ JOBS    ?= 4
 # The names under which the program is installed.
 NAMES   := kv etcd etcdctl etcdutl benchmark
 
-.PHONY: build test run bench bench-growth bench-stalls bench-engines bench-report guards crash growth flips sim chaos soak hostile memory mistakes lint deny golden conformance conformance-proxy golden-proxy bench-proxy install image clients clients-proxy chart monitoring kubernetes completions man
+.PHONY: build test run bench bench-growth bench-stalls bench-engines bench-report guards crash growth flips sim chaos soak hostile memory mistakes threads lint deny golden conformance conformance-proxy golden-proxy bench-proxy install image clients clients-proxy chart monitoring kubernetes completions man
 
 build:
 	$(CARGO) build --release
@@ -96,6 +96,10 @@ mistakes:
 	KV_MISTAKES_DIR=$(CURDIR)/target/mistakes $(CARGO) test --test it -- sim::injected_bugs::inject_into_a_copy --exact --ignored
 	cd target/mistakes && KV_SIM_SEEDS=$${SEEDS:-200} \
 		$(CARGO) test --profile sim --test it -- sim::injected_bugs::simulation_detects_injected_bugs --exact --ignored --nocapture
+
+# Runs the campaigns with real processes again with 2 and with 8 threads for client connections.
+threads:
+	for threads in 2 8; do ETCD_THREADS=$$threads $(MAKE) conformance chaos crash || exit; done
 
 lint:
 	$(CARGO) fmt --check
