@@ -142,6 +142,8 @@ class Channel:
         self.send_window = 65535
         self.received = 0
         self.answers = {}
+        # Streams that ended while a request waited for the flow-control window.
+        self.ended = []
         self.token = ""
         settings = struct.pack(">HI", 4, MAX_WINDOW)
         self.socket.sendall(
@@ -159,7 +161,7 @@ class Channel:
     def _send(self, path, message, last=True):
         body = framed(message)
         while self.send_window < len(body):
-            self._receive()
+            self.ended.append(self._receive())
         stream, self.next_stream = self.next_stream, self.next_stream + 2
         self.send_window -= len(body)
         token = b"\x00" + _literal("token") + _literal(self.token) if self.token else b""
@@ -217,7 +219,7 @@ class Channel:
         under_way, latencies = {}, []
 
         def take():
-            stream = self._receive()
+            stream = self.ended.pop() if self.ended else self._receive()
             if stream in under_way:
                 latencies.append(time.perf_counter() - under_way.pop(stream))
                 self._answer(stream)
