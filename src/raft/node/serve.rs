@@ -263,6 +263,8 @@ impl Connection {
                     ..Refusal::default()
                 })
             }
+            // A removed member may run with old data itself, and must not end this one.
+            Objection::Outdated if self.is_removed() => None,
             Objection::Outdated => {
                 let reason = match receiver.is_alone {
                     true => format!(
