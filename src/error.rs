@@ -204,10 +204,15 @@ pub enum Fault {
     /// Another process holds the resource, and may release it soon.
     #[error("{0}")]
     InUse(String),
-    /// A retry cannot succeed: the files belong to another program or a newer version, flags contradict each other, or
-    /// the responsible task has stopped.
+    /// The flags are invalid, or do not match the files, the machine or the cluster. The operator must change them.
     #[error("{0}")]
-    Refused(String),
+    Misconfigured(String),
+    /// The data has a format that this version of kv cannot read.
+    #[error("{0}")]
+    Unsupported(String),
+    /// The log, the storage engine or a task has stopped, usually after another fault.
+    #[error("{0}")]
+    Stopped(String),
 }
 
 /// Returns the text of an OS error as Go prints it: lower-case first letter, no error number.
@@ -249,7 +254,7 @@ impl Fault {
     }
 
     /// Copies the fault for another caller. `Fault` is not `Clone` because `io::Error` is not.
-    pub fn again(&self) -> Fault {
+    pub fn duplicate(&self) -> Fault {
         match self {
             Fault::Io {
                 action,
@@ -263,7 +268,9 @@ impl Fault {
             Fault::Damaged { place, reason } => Fault::damaged(place, reason),
             Fault::Outdated(reason) => Fault::Outdated(reason.clone()),
             Fault::InUse(reason) => Fault::InUse(reason.clone()),
-            Fault::Refused(reason) => Fault::Refused(reason.clone()),
+            Fault::Misconfigured(reason) => Fault::Misconfigured(reason.clone()),
+            Fault::Unsupported(reason) => Fault::Unsupported(reason.clone()),
+            Fault::Stopped(reason) => Fault::Stopped(reason.clone()),
         }
     }
 }

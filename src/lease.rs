@@ -16,14 +16,14 @@ use prost::Message;
 
 use crate::error::ApiError;
 use crate::error::Fault;
+use crate::metrics;
 use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::proto::kvpb::LeaseRecord;
+use crate::runtime::clock::Uptime;
 use crate::storage;
 use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
-use crate::util::clock::Uptime;
-use crate::util::metrics;
 
 pub use table::Leases;
 

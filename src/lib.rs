@@ -13,7 +13,8 @@
 //! | 3 | [`storage`] [`client`] | the log and storage engines; the gRPC client |
 //! | 2 | [`rpc`] | the method table and message framing |
 //! | 1 | [`proto`] [`net`] | protobuf types; streams, listening and dialling |
-//! | 0 | [`error`] [`util`] | error types; clocks, text and other helpers |
+//! | 0 | [`error`] [`text`] [`release`] | error types; Go's text formats and tables; the etcd version |
+//! | | [`runtime`] [`telemetry`] [`metrics`] | threads, tasks and the clock; the server's log; its metrics |
 //!
 //! A put enters at `server/grpc/kv.rs`, is ordered by `raft::Node::propose`, becomes durable in `storage::wal`, and is
 //! applied by `machine::Machine::apply`. Then the client gets its response, and the watch hub is notified. A write is
@@ -30,13 +31,17 @@ pub mod etcdutl;
 pub mod lease;
 pub mod local;
 pub mod machine;
+pub mod metrics;
 pub mod mvcc;
 pub mod net;
 pub mod proto;
 pub mod proxy;
 pub mod raft;
+pub mod release;
 pub mod rpc;
+pub mod runtime;
 pub mod server;
 pub mod storage;
-pub mod util;
+pub mod telemetry;
+pub mod text;
 pub mod v2;

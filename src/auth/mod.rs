@@ -22,16 +22,16 @@ use prost::Message;
 
 use crate::error::ApiError;
 use crate::error::Fault;
+use crate::metrics;
 use crate::proto::authpb::Role;
 use crate::proto::kvpb::AuthRecord;
 use crate::proto::kvpb::AuthenticateRequest;
 use crate::proto::kvpb::UserRecord;
+use crate::runtime::clock::Uptime;
 use crate::storage;
 use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
-use crate::util::clock::Uptime;
-use crate::util::metrics;
 
 pub use rights::Access;
 pub use users::Secret;

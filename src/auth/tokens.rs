@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::util::clock::Uptime;
+use crate::runtime::clock::Uptime;
 
 /// Letters in a token, before the index.
 pub const LETTERS: usize = 16;

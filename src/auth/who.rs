@@ -54,7 +54,7 @@ impl Who {
 
     /// The identity for a long-lived stream. A new password invalidates it, but other changes of users and roles do
     /// not.
-    pub fn lasting(mut self) -> Who {
+    pub fn without_expiry(mut self) -> Who {
         if let Who::User(user) = &mut self {
             user.signed = false;
         }

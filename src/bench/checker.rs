@@ -117,7 +117,7 @@ impl Checker {
     }
 
     /// Checks the response to a write.
-    pub fn wrote(&mut self, ticket: Ticket, write: u64, revision: i64) {
+    pub fn check_write(&mut self, ticket: Ticket, write: u64, revision: i64) {
         self.open.remove(&ticket.number);
         self.checked += 1;
         if revision <= ticket.seen {
@@ -361,7 +361,7 @@ mod tests {
         let mut checker = Checker::new(2, 1);
         for count in 1..=writes {
             let ticket = checker.begin_write(count as u64, 0);
-            checker.wrote(ticket, count as u64, 1 + count);
+            checker.check_write(ticket, count as u64, 1 + count);
             checker.check_events(1 + count, [(0, version(count))]);
         }
         checker
@@ -379,13 +379,13 @@ mod tests {
         // The event arrives before the response.
         let ticket = checker.begin_write(4, 0);
         checker.check_events(5, [(0, version(4))]);
-        checker.wrote(ticket, 4, 5);
+        checker.check_write(ticket, 4, 5);
         // A read returns a concurrent write before the watch delivers it.
         let reading = checker.begin();
         let writing = checker.begin_write(5, 0);
         checker.read(reading, 6, read(&[(0, version(5))]));
         checker.check_events(6, [(0, version(5))]);
-        checker.wrote(writing, 5, 6);
+        checker.check_write(writing, 5, 6);
         // A write without a response may or may not have been applied.
         for write in [6, 7] {
             let ticket = checker.begin_write(write, 0);
@@ -423,7 +423,7 @@ mod tests {
     fn skipped_or_repeated_events_are_violations() {
         let write = |checker: &mut Checker, number: u64| {
             let ticket = checker.begin_write(number, 0);
-            checker.wrote(ticket, number, 1 + number as i64);
+            checker.check_write(ticket, number, 1 + number as i64);
         };
         let mut left_out = after(1);
         write(&mut left_out, 2);
@@ -452,7 +452,7 @@ mod tests {
     fn write_with_an_old_revision_is_a_violation() {
         let mut checker = after(3);
         let ticket = checker.begin_write(4, 0);
-        checker.wrote(ticket, 4, 3);
+        checker.check_write(ticket, 4, 3);
         assert!(faults(checker).starts_with(
             "write 4 returned revision 3, but an earlier request had returned revision 4"
         ));
@@ -465,7 +465,7 @@ mod tests {
         let ticket = checker.begin();
         for count in 101..=150 {
             let writing = checker.begin_write(count as u64, 0);
-            checker.wrote(writing, count as u64, 1 + count);
+            checker.check_write(writing, count as u64, 1 + count);
             checker.check_events(1 + count, [(0, version(count))]);
         }
         // A read that started before these writes may still return the old state.

@@ -12,7 +12,7 @@ use super::report::Outcome;
 use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::voice;
-use crate::util::table::Grid;
+use crate::text::table::Grid;
 
 /// The metric names that conditions can use.
 const METRICS: [&str; 13] = [

@@ -16,8 +16,8 @@ use crate::client::Client;
 use crate::client::Config;
 use crate::net::Dialer;
 use crate::net::tls;
-use crate::util::go;
-use crate::util::task;
+use crate::runtime::task;
+use crate::text::go;
 
 /// How long to wait for a server that has just been started to listen.
 const START_TIMEOUT: Duration = Duration::from_secs(2);

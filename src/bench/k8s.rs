@@ -240,7 +240,7 @@ impl K8s {
             lost = plane.events.keep_bound(&clients[0]) => lost?,
             () = working => {}
         }
-        Ok(made.then(listed).then(run.end().await).ours())
+        Ok(made.then(listed).then(run.end().await).own_load())
     }
 
     /// Returns the rate of each operation and the total rate, per second.

@@ -20,7 +20,7 @@ use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
 use crate::client::Client;
 use crate::client::Error;
-use crate::util::task;
+use crate::runtime::task;
 
 /// Maximum number of requests in flight in an open loop. Later ones wait, and the wait counts as latency.
 const MAX_IN_FLIGHT: usize = 1024;

@@ -176,7 +176,7 @@ impl Mixed {
             requests,
             workload.listen(&control_client, &mut watcher, &recorders[4])
         );
-        let mut outcome = run.end().await.ours();
+        let mut outcome = run.end().await.own_load();
         let all = DeleteRangeRequest {
             key: everything.key,
             range_end: everything.range_end,
@@ -297,7 +297,7 @@ impl Workload {
             for ((key, write), ticket) in writes.iter().zip(tickets) {
                 self.newest.borrow_mut()[*key as usize] = (*write, revision);
                 self.record_outcome(ticket, |checker, ticket| {
-                    checker.wrote(ticket, *write, revision)
+                    checker.check_write(ticket, *write, revision)
                 });
             }
         }
@@ -332,7 +332,7 @@ impl Workload {
             *newest = (write, revision);
         }
         self.record_outcome(ticket, |checker, ticket| {
-            checker.wrote(ticket, write, revision)
+            checker.check_write(ticket, write, revision)
         });
         Ok(())
     }

@@ -52,7 +52,7 @@ use crate::cli::help;
 use crate::cli::parse;
 use crate::cli::parse::Line;
 use crate::cli::voice::Voice;
-use crate::util::task;
+use crate::runtime::task;
 
 /// A low-level benchmark tool for etcd3
 #[derive(Parser)]
@@ -130,14 +130,14 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let root = program(voice);
     let line = match parse::parse(&root, &args) {
         Ok(line) => line,
-        Err(failure) => return misused(voice, &failure),
+        Err(failure) => return usage_error(voice, &failure),
     };
     end(voice, run(voice, &root, &line))
 }
 
 /// Reports a usage error. etcd's tool prints it twice and exits with 255.
-fn misused(voice: Voice, failure: &Failure) -> ExitCode {
-    cli::complain(voice, failure);
+fn usage_error(voice: Voice, failure: &Failure) -> ExitCode {
+    cli::print_error(voice, failure);
     if voice == Voice::Own {
         return ExitCode::from(failure.exit.code());
     }
@@ -170,7 +170,7 @@ fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failur
     {
         // The argument is probably an endpoint. Ignoring it would send the load to the wrong server.
         let word = word.to_string_lossy();
-        return Err(parse::misused(
+        return Err(parse::usage_error(
             line,
             format!("unexpected argument {word:?}"),
         ));
@@ -203,7 +203,7 @@ fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failur
             advice: format!("{}<nil>", help::usage(&line.path)),
             ..failure
         },
-        Exit::BadArgs => parse::misused(line, failure.message.unwrap_or_default()),
+        Exit::BadArgs => parse::usage_error(line, failure.message.unwrap_or_default()),
         _ => failure,
     });
     outcome?.print(&global)

@@ -17,9 +17,9 @@ use crate::proto::etcdserverpb::HashKvRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::StatusRequest;
-use crate::util::go;
-use crate::util::text::format_duration;
-use crate::util::text::human_size;
+use crate::text::format_duration;
+use crate::text::go;
+use crate::text::human_size;
 
 /// Benchmark put
 #[derive(clap::Args)]

@@ -14,8 +14,8 @@ use super::txn::txn;
 use crate::cli::failure::Failure;
 use crate::client;
 use crate::client::Client;
+use crate::client::QueueEntry;
 use crate::client::Session;
-use crate::client::Turn;
 use crate::client::concurrency::compare;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::compare::TargetUnion;
@@ -206,8 +206,8 @@ impl Lock {
         match self {
             Lock::Nothing => work().await,
             Lock::Client(session) => {
-                let mut turn = Turn::queue(session, LOCK, b"").await?;
-                turn.come().await?;
+                let mut turn = QueueEntry::queue(session, LOCK, b"").await?;
+                turn.wait_until_first().await?;
                 let done = work().await;
                 turn.leave().await?;
                 done

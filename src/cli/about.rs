@@ -9,10 +9,10 @@ use super::failure::Failure;
 use super::help;
 use super::parse;
 use super::parse::Line;
-use crate::util::go;
+use crate::text::go;
 
-pub use crate::util::release::CLUSTER_VERSION as API_VERSION;
-pub use crate::util::release::VERSION;
+pub use crate::release::CLUSTER_VERSION as API_VERSION;
+pub use crate::release::VERSION;
 
 /// Returns the help of the command in `words`. For an unknown command, prints the usage on standard error and returns
 /// an empty string.
@@ -45,7 +45,7 @@ pub fn check_completion(line: &Line<'_>) -> Result<(), Failure> {
         }
         words => format!("accepts 1 arg(s), received {}", words.len()),
     };
-    Err(parse::misused(line, message))
+    Err(parse::usage_error(line, message))
 }
 
 /// Returns the completion script of `program` for the shell in `words`, or an empty string for an unknown shell.

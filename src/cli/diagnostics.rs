@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
 
-use crate::util::text::human_size;
+use crate::text::human_size;
 
 /// Diagnostics about the cause of a failure.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -50,12 +50,12 @@ pub fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     let Err(failure) = outcome else {
         return ExitCode::SUCCESS;
     };
-    complain(voice, &failure);
+    print_error(voice, &failure);
     ExitCode::from(failure.exit.code())
 }
 
 /// Prints the error on standard error. When running as `kv`, adds diagnostics and advice.
-pub fn complain(voice: Voice, failure: &Failure) {
+pub fn print_error(voice: Voice, failure: &Failure) {
     let Some(message) = &failure.message else {
         return;
     };

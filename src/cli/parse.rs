@@ -19,7 +19,7 @@ use clap::Command;
 use crate::cli::failure::Failure;
 use crate::cli::help;
 use crate::cli::voice::Voice;
-use crate::util::go;
+use crate::text::go;
 
 /// A parsed command line.
 #[derive(Debug)]
@@ -156,7 +156,7 @@ pub fn parse<'a>(root: &'a Command, args: &[OsString]) -> Result<Line<'a>, Failu
     if let (true, Some(at)) = (strict, first_word(&rest, &flags(&line.path))) {
         return Err(unknown_command(&line.path, &rest[at]));
     }
-    read_flags(&mut line, rest).map_err(|message| misused(&line, message))?;
+    read_flags(&mut line, rest).map_err(|message| usage_error(&line, message))?;
     Ok(line)
 }
 
@@ -248,14 +248,14 @@ pub fn check_required(line: &Line<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     missing.sort();
-    Err(misused(
+    Err(usage_error(
         line,
         format_args!("required flag(s) {} not set", missing.join(", ")),
     ))
 }
 
 /// Builds a usage error. Under etcd's names it includes the usage; as `kv` it points to `--help`.
-pub fn misused(line: &Line<'_>, message: impl std::fmt::Display) -> Failure {
+pub fn usage_error(line: &Line<'_>, message: impl std::fmt::Display) -> Failure {
     if Voice::of_program(line.path[0]) == Voice::Etcd {
         return Failure::error(message).with_advice(format!("{}\n", help::usage(&line.path)));
     }

@@ -9,9 +9,9 @@ use crate::cli::voice::Voice;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::json::Json;
 use crate::proto::mvccpb::KeyValue;
-use crate::util::go;
-use crate::util::table::Grid;
-use crate::util::text::human_size;
+use crate::text::go;
+use crate::text::human_size;
+use crate::text::table::Grid;
 
 /// A format of `--write-out`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

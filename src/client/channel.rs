@@ -31,7 +31,7 @@ use crate::client::ranking::ProbeToken;
 use crate::client::ranking::Ranking;
 use crate::error::Unlisted;
 use crate::proto::etcdserverpb::AuthenticateRequest;
-use crate::util::task;
+use crate::runtime::task;
 
 pub(super) use self::calls::CallOptions;
 pub(super) use self::calls::Method;

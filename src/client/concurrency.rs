@@ -135,7 +135,7 @@ impl Events for Watcher {
 }
 
 /// One waiter's key in the queue of a lock or election.
-pub struct Turn<C = Client> {
+pub struct QueueEntry<C = Client> {
     calls: C,
     prefix: Vec<u8>,
     key: Vec<u8>,
@@ -152,22 +152,22 @@ pub struct QueueState {
     pub first: Option<KeyValue>,
 }
 
-impl Turn {
+impl QueueEntry {
     /// Joins the queue `name`. Other clients can read `value`.
-    pub async fn queue(session: &Session, name: &[u8], value: &[u8]) -> Result<Turn> {
-        let taken = Turn::take(session.client.clone(), session.lease, name, value);
+    pub async fn queue(session: &Session, name: &[u8], value: &[u8]) -> Result<QueueEntry> {
+        let taken = QueueEntry::take(session.client.clone(), session.lease, name, value);
         taken.await.map(|(turn, _)| turn)
     }
 }
 
-impl<C: Calls> Turn<C> {
+impl<C: Calls> QueueEntry<C> {
     /// Creates the key of `lease` in the queue `name`, or reuses the key if it already exists.
     pub async fn take(
         calls: C,
         lease: i64,
         name: &[u8],
         value: &[u8],
-    ) -> std::result::Result<(Turn<C>, QueueState), C::Error> {
+    ) -> std::result::Result<(QueueEntry<C>, QueueState), C::Error> {
         let prefix = prefix(name);
         let key = key(name, lease);
         let put = PutRequest {
@@ -197,7 +197,7 @@ impl<C: Calls> Turn<C> {
             first: found.next().flatten(),
         };
         let now = state.header.unwrap_or_default().revision;
-        let turn = Turn {
+        let turn = QueueEntry {
             calls,
             prefix,
             key,
@@ -216,7 +216,7 @@ impl<C: Calls> Turn<C> {
     }
 
     /// Waits until all older keys are deleted. Returns the waiter's own key, or an empty range if that was deleted too.
-    pub async fn come(&mut self) -> std::result::Result<RangeResponse, C::Error> {
+    pub async fn wait_until_first(&mut self) -> std::result::Result<RangeResponse, C::Error> {
         loop {
             self.wait_for_older_keys().await?;
             let own = RangeRequest {

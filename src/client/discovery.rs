@@ -14,7 +14,7 @@ pub async fn discover(
     for (scheme, service) in [("https", "etcd-client-ssl"), ("http", "etcd-client")] {
         let service = format!("_{service}{suffix}{name}._tcp.{domain}");
         match net::lookup_srv(&service).await {
-            Ok(places) => found.extend(places.into_iter().map(|place| {
+            Ok(records) => found.extend(records.into_iter().map(|place| {
                 let host = place.target.trim_end_matches('.');
                 format!("{scheme}://{host}:{}", place.port)
             })),

@@ -29,7 +29,7 @@ use crate::proto::etcdserverpb::LeaseRevokeResponse;
 use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
 use crate::rpc;
-use crate::util::task;
+use crate::runtime::task;
 
 const GRANT: Method<LeaseGrantRequest, LeaseGrantResponse> = Method::of(rpc::Method::LeaseGrant);
 const REVOKE: Method<LeaseRevokeRequest, LeaseRevokeResponse> =

@@ -15,7 +15,7 @@ use crate::client::endpoint::Connection;
 use crate::client::endpoint::Endpoint;
 use crate::client::endpoint::Keepalive;
 use crate::client::ranking::Ranking;
-use crate::util::task;
+use crate::runtime::task;
 
 /// Timeout for one dial.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(20);

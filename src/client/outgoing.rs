@@ -15,7 +15,7 @@ use tokio::io::AsyncWrite;
 use tokio::io::ReadBuf;
 use tokio::sync::oneshot;
 
-use crate::util::packet::Packet;
+use crate::net::packet::Packet;
 
 /// Wraps the socket of an HTTP/2 connection. It relies on the connection reading before it writes in every poll.
 pub struct Outgoing<IO> {
@@ -103,7 +103,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Outgoing<IO> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::util::packet::FULL_BYTES;
+    use crate::net::packet::FULL_BYTES;
     use std::future::poll_fn;
     use tokio::io::AsyncReadExt;
     use tokio::io::AsyncWriteExt;

@@ -20,7 +20,7 @@ use crate::client::Error;
 use crate::client::Result;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
-use crate::util::task;
+use crate::runtime::task;
 
 /// Maximum number and total size of a watcher's unread responses. At either limit, the shared stream waits for it.
 pub const MAX_UNREAD_RESPONSES: usize = 1024;

@@ -24,7 +24,7 @@ use crate::proto::etcdserverpb::DefragmentRequest;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
-use crate::util::go;
+use crate::text::go;
 
 /// How long the performance check writes.
 const PERF_TIME: Duration = Duration::from_secs(60);

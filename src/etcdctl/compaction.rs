@@ -7,7 +7,7 @@ use clap::Args;
 use crate::cli::failure::Failure;
 use crate::etcdctl::context::Context;
 use crate::proto::etcdserverpb::CompactionRequest;
-use crate::util::go;
+use crate::text::go;
 
 /// Compacts the event history in etcd
 #[derive(Debug, Args)]

@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::Member;
 use crate::proto::etcdserverpb::MemberListRequest;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::StatusRequest;
-use crate::util::go;
+use crate::text::go;
 
 /// How long a TAB press waits for the cluster. The candidates received until then are shown.
 const TIMEOUT: Duration = Duration::from_millis(80);

@@ -21,8 +21,8 @@ use crate::cli::voice::Voice;
 use crate::client;
 use crate::client::Client;
 use crate::client::Config;
+use crate::etcdctl::flags::GivenFlags;
 use crate::etcdctl::flags::Globals;
-use crate::etcdctl::flags::Typed;
 use crate::etcdctl::input;
 
 /// How long refused connections are retried, because a server that was just started may not be listening yet.
@@ -31,7 +31,7 @@ const SERVER_START_TIMEOUT: Duration = Duration::from_secs(1);
 /// The context of one run of one command.
 pub struct Context {
     pub voice: Voice,
-    typed: Typed,
+    typed: GivenFlags,
     /// True for the `endpoint` commands, which also accept `ETCDCTL_CLUSTER`.
     endpoint_group: bool,
     /// The `logger` field of the client's log lines.

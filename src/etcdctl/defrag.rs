@@ -11,7 +11,7 @@ use crate::cli::progress;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::endpoint::endpoints;
 use crate::proto::etcdserverpb::DefragmentRequest;
-use crate::util::text::format_duration;
+use crate::text::format_duration;
 
 /// Defragments the storage of the etcd members with given endpoints
 #[derive(Debug, Args)]

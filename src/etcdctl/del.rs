@@ -23,7 +23,7 @@ use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::DeleteRangeResponse;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::json::Json;
-use crate::util::go;
+use crate::text::go;
 
 /// Delay before a range is deleted without `--range`, so that the user can interrupt the command.
 const RANGE_DELETE_DELAY: Duration = Duration::from_secs(2);

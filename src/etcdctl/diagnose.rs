@@ -19,7 +19,7 @@ use crate::proto::etcdserverpb::AuthRoleGetRequest;
 use crate::proto::etcdserverpb::AuthUserGetRequest;
 use crate::proto::etcdserverpb::AuthUserListRequest;
 use crate::proto::etcdserverpb::StatusResponse;
-use crate::util::text::human_size;
+use crate::text::human_size;
 
 /// Timeout for each diagnostic request. It is short because it delays the error message.
 const TIMEOUT: Duration = Duration::from_secs(1);

@@ -18,8 +18,8 @@ use crate::etcdctl::context::Context;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::json::Json;
 use crate::proto::mvccpb::KeyValue;
-use crate::util::table::Grid;
-use crate::util::text::human_size;
+use crate::text::human_size;
+use crate::text::table::Grid;
 
 /// Keys per range request.
 const PAGE: i64 = 500;

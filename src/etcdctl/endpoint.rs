@@ -26,10 +26,10 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::StatusResponse;
 use crate::proto::json::Json;
-use crate::util::go;
-use crate::util::table::Grid;
-use crate::util::text::format_duration;
-use crate::util::text::human_size;
+use crate::text::format_duration;
+use crate::text::go;
+use crate::text::human_size;
+use crate::text::table::Grid;
 
 /// Endpoint related commands
 #[derive(Debug, Args)]

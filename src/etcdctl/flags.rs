@@ -18,8 +18,8 @@ use crate::client;
 use crate::net::Dialer;
 use crate::net::tls;
 use crate::proto::json::Json;
-use crate::util::go;
-use crate::util::text::format_duration;
+use crate::text::format_duration;
+use crate::text::go;
 
 /// Valid variables that have no corresponding flag.
 const OTHER_VARIABLES: &[&str] = &[
@@ -133,14 +133,14 @@ pub struct Globals {
 }
 
 /// The flags from the command line, by long name, with values normalised for clap.
-pub type Typed = BTreeMap<String, Vec<OsString>>;
+pub type GivenFlags = BTreeMap<String, Vec<OsString>>;
 
 impl Globals {
     /// Merges the command line flags with the environment variables. Called once, before a client is created.
     ///
     /// For the `endpoint` commands, `--cluster` also has a variable.
     pub fn read(
-        typed: &Typed,
+        typed: &GivenFlags,
         env: &BTreeMap<String, String>,
         endpoint_group: bool,
         voice: Voice,
@@ -180,7 +180,7 @@ impl Globals {
     }
 
     /// Builds the client configuration.
-    pub fn config(&self, typed: &Typed) -> Result<client::Config, Failure> {
+    pub fn config(&self, typed: &GivenFlags) -> Result<client::Config, Failure> {
         let (dialer, tls) = self.tls(typed)?;
         let bytes = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0);
         let (user, password) = self.login();
@@ -229,7 +229,7 @@ impl Globals {
             && !self.user.contains(':')
     }
 
-    fn tls(&self, typed: &Typed) -> Result<(Dialer, bool), Failure> {
+    fn tls(&self, typed: &GivenFlags) -> Result<(Dialer, bool), Failure> {
         for (name, path) in [
             ("cert", &self.cert),
             ("key", &self.key),
@@ -294,11 +294,11 @@ impl Globals {
 /// Adds the values of environment variables to the typed flags. Setting both a flag and its variable is an error.
 fn merge(
     known: &BTreeMap<String, Kind>,
-    typed: &Typed,
+    typed: &GivenFlags,
     env: &BTreeMap<String, String>,
     voice: Voice,
-) -> Result<Typed, Failure> {
-    let mut merged: Typed = typed.clone();
+) -> Result<GivenFlags, Failure> {
+    let mut merged: GivenFlags = typed.clone();
     merged.retain(|name, _| known.contains_key(name));
     let mut variables = BTreeMap::new();
     for (name, kind) in known {

@@ -17,7 +17,7 @@ use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::range_request::SortOrder;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 use crate::proto::json::Json;
-use crate::util::go;
+use crate::text::go;
 
 /// Gets the key or a range of keys
 #[derive(Debug, Args)]

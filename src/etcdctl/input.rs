@@ -4,7 +4,7 @@ use std::io::BufRead;
 
 use crate::cli::failure::Failure;
 pub use crate::cli::password::ask as ask_password;
-use crate::util::go;
+use crate::text::go;
 
 /// Splits a line at ASCII whitespace. `"…"` is unquoted as in Go, and `'…'` is taken literally.
 pub fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {

@@ -23,7 +23,7 @@ use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::json::Json;
-use crate::util::go;
+use crate::text::go;
 
 /// Lease related commands
 #[derive(Debug, Args)]

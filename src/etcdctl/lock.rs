@@ -13,8 +13,8 @@ use tokio::signal::unix::signal;
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 use crate::client::Error;
+use crate::client::QueueEntry;
 use crate::client::Session;
-use crate::client::Turn;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::watch::exit_text;
 use crate::etcdctl::watch::not_started;
@@ -67,7 +67,7 @@ impl Lock {
 }
 
 /// Runs the user's command while the lock is held. `taken` is the revision at which the lock was acquired.
-async fn run(command: &[OsString], turn: &Turn, taken: i64) -> Result<(), Failure> {
+async fn run(command: &[OsString], turn: &QueueEntry, taken: i64) -> Result<(), Failure> {
     let key = OsString::from_vec(turn.key().to_vec());
     let mut child = tokio::process::Command::new(&command[0]);
     // An existing variable of the same name takes precedence.
@@ -133,9 +133,9 @@ impl StopSignals {
         session: Session,
         name: &[u8],
         value: &[u8],
-    ) -> Result<(Session, Turn, RangeResponse), Error> {
-        let mut turn = Turn::queue(&session, name, value).await?;
-        match self.unless(turn.come()).await {
+    ) -> Result<(Session, QueueEntry, RangeResponse), Error> {
+        let mut turn = QueueEntry::queue(&session, name, value).await?;
+        match self.unless(turn.wait_until_first()).await {
             Ok(own) => Ok((session, turn, own)),
             Err(error) => {
                 let _ = turn.leave().await;

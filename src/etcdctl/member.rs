@@ -24,8 +24,8 @@ use crate::proto::etcdserverpb::MemberRemoveRequest;
 use crate::proto::etcdserverpb::MemberUpdateRequest;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::json::Json;
-use crate::util::go;
-use crate::util::table::Grid;
+use crate::text::go;
+use crate::text::table::Grid;
 
 /// Membership related commands
 #[derive(Debug, Args)]

@@ -55,7 +55,7 @@ use crate::cli::help;
 use crate::cli::help::Group;
 use crate::cli::parse;
 use crate::cli::voice::Voice;
-use crate::util::task;
+use crate::runtime::task;
 
 /// The command line.
 #[derive(Debug, Parser)]

@@ -16,8 +16,8 @@ use crate::etcdctl::context::Context;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::PutResponse;
 use crate::proto::json::Json;
-use crate::util::go;
-use crate::util::text::human_size;
+use crate::text::go;
+use crate::text::human_size;
 
 /// Puts the given key into the store
 ///

@@ -24,7 +24,7 @@ use crate::proto::etcdserverpb::AuthRoleListRequest;
 use crate::proto::etcdserverpb::AuthRoleListResponse;
 use crate::proto::etcdserverpb::AuthRoleRevokePermissionRequest;
 use crate::proto::json::Json;
-use crate::util::go;
+use crate::text::go;
 
 /// Role related commands
 #[derive(Debug, Args)]

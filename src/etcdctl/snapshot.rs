@@ -31,8 +31,8 @@ use crate::machine::snapshot::DIGEST_BYTES;
 use crate::machine::snapshot::has_digest;
 use crate::proto::etcdserverpb::SnapshotResponse;
 use crate::proto::json::Json;
-use crate::util::text::format_duration;
-use crate::util::text::human_size;
+use crate::text::format_duration;
+use crate::text::human_size;
 
 /// Manages etcd node snapshots
 #[derive(Debug, Args)]

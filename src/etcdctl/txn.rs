@@ -36,7 +36,7 @@ use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::json::Json;
-use crate::util::go;
+use crate::text::go;
 
 /// Txn processes all the requests in one transaction
 ///

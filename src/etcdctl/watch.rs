@@ -32,7 +32,7 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::json::Json;
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
-use crate::util::go;
+use crate::text::go;
 
 /// Watches events stream on keys or prefixes
 #[derive(Clone, Debug, Args)]

@@ -167,7 +167,7 @@ impl Member {
         let lock = lock(snap.parent().unwrap_or(snap), timeout)?;
         let open = || {
             // Finish any pending replacement of the engine first.
-            successor::settle(&RealDisk, snap)?;
+            successor::recover(&RealDisk, snap)?;
             let kind = engine::find(snap)?.unwrap_or_default();
             Tables::open(
                 engine::open(kind, snap)?,

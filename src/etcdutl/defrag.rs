@@ -11,8 +11,8 @@ use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::progress;
 use crate::error::Fault;
-use crate::util::text::format_duration;
-use crate::util::text::human_size;
+use crate::text::format_duration;
+use crate::text::human_size;
 
 /// Defragment the data directory of a stopped member
 #[derive(Debug, Args)]

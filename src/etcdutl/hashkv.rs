@@ -17,7 +17,7 @@ use crate::cli::render::Page;
 use crate::cli::render::Render;
 use crate::mvcc::HashKv;
 use crate::proto::json::Json;
-use crate::util::table::Grid;
+use crate::text::table::Grid;
 
 /// Print the hash of all keys and revisions in a database file
 #[derive(Debug, Args)]
@@ -37,7 +37,7 @@ pub fn check(line: &Line<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     let message = format!("accepts 1 arg(s), received {}", line.words.len());
-    Err(parse::misused(line, message))
+    Err(parse::usage_error(line, message))
 }
 
 impl Hashkv {

@@ -34,7 +34,7 @@ use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
 use crate::cli::write;
 use crate::storage::engine;
-use crate::util::go;
+use crate::text::go;
 
 /// The command line.
 #[derive(Debug, Parser)]

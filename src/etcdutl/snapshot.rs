@@ -22,8 +22,8 @@ use crate::proto::json::Json;
 use crate::raft;
 use crate::raft::Initial;
 use crate::storage::engine::Kind;
-use crate::util::table::Grid;
-use crate::util::text::human_size;
+use crate::text::human_size;
+use crate::text::table::Grid;
 
 /// Verify snapshots, and restore members from them
 #[derive(Debug, Args)]

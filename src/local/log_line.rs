@@ -3,8 +3,8 @@
 use serde_json::Map;
 use serde_json::Value;
 
-use crate::util::telemetry;
-use crate::util::telemetry::Level;
+use crate::telemetry;
+use crate::telemetry::Level;
 
 /// One line of a member's log.
 #[derive(Debug, PartialEq, Eq)]

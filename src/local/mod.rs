@@ -89,7 +89,10 @@ pub fn default_dir() -> &'static Path {
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args = args.into_iter().peekable();
     if args.next_if(|word| word == "leash").is_some() {
-        cli::remark(format_args!("cannot start: {}", process::leash(args)));
+        cli::remark(format_args!(
+            "cannot start: {}",
+            process::exec_with_parent(args)
+        ));
         return ExitCode::FAILURE;
     }
     let named = std::iter::once(OsString::from("local")).chain(args);

@@ -21,7 +21,7 @@ use crate::local::home::Member;
 use crate::local::log_line::LogLine;
 
 /// Sets the parent-death signal and executes the server. The first word is the PID of `up`. Returns only on failure.
-pub fn leash(mut words: impl Iterator<Item = OsString>) -> io::Error {
+pub fn exec_with_parent(mut words: impl Iterator<Item = OsString>) -> io::Error {
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return error.into();
     }

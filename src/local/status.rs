@@ -22,8 +22,8 @@ use crate::local::control::State;
 use crate::local::home::Member;
 use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::StatusResponse;
-use crate::util::table::Grid;
-use crate::util::text::human_size;
+use crate::text::human_size;
+use crate::text::table::Grid;
 
 /// Timeout for a status or metrics request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);

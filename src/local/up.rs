@@ -40,7 +40,7 @@ use crate::local::log_line::LogLine;
 use crate::local::process;
 use crate::local::screen::Screen;
 use crate::local::status;
-use crate::util::telemetry::Level;
+use crate::telemetry::Level;
 
 /// Capacity of the event queue.
 const QUEUED_EVENTS: usize = 256;
@@ -99,7 +99,7 @@ enum Phase {
     /// Until every running member has answered.
     Starting,
     Ready,
-    ShutdownCause,
+    Stopping,
 }
 
 struct Cluster {
@@ -233,7 +233,7 @@ impl Cluster {
 
     /// Stops all members, the leader last to avoid an election.
     async fn end(&mut self, inbox: &mut mpsc::Receiver<Event>) {
-        self.phase = Phase::ShutdownCause;
+        self.phase = Phase::Stopping;
         let in_order = async {
             for leads in [false, true] {
                 let group =
@@ -363,7 +363,7 @@ In another terminal:
         };
         let (running, all) = (self.running(), self.members.len());
         let needed = all / 2 + 1;
-        if all > 1 && running < needed && self.phase != Phase::ShutdownCause {
+        if all > 1 && running < needed && self.phase != Phase::Stopping {
             text += &format!("; {running} of {all} members are running, a quorum needs {needed}");
         }
         self.print_for(at, &text);
@@ -404,7 +404,7 @@ In another terminal:
                 _ => Err(format!("{} is still stopping; try again", member.name)),
             };
         }
-        if self.phase == Phase::ShutdownCause {
+        if self.phase == Phase::Stopping {
             return Err("the cluster is stopping".into());
         }
         let settings = process::settings(&self.home, &self.members, member);

@@ -173,7 +173,7 @@ pub fn changes_data(command: &Command) -> bool {
 }
 
 /// Fills in what depends on the proposing member. `min_ttl` is in seconds, see [`min_lease_ttl`].
-pub fn settle(command: &mut Command, min_ttl: i64) {
+pub fn fill_defaults(command: &mut Command, min_ttl: i64) {
     if let Command::LeaseGrant(request) = command {
         request.ttl = request.ttl.max(min_ttl);
     }
@@ -236,7 +236,7 @@ mod tests {
         }
         for (asked, granted) in [(-1, 2), (0, 2), (2, 2), (3, 3), (i64::MAX, i64::MAX)] {
             let mut command = Command::LeaseGrant(LeaseGrantRequest { ttl: asked, id: 1 });
-            settle(&mut command, 2);
+            fill_defaults(&mut command, 2);
             let settled = Command::LeaseGrant(LeaseGrantRequest {
                 ttl: granted,
                 id: 1,

@@ -54,7 +54,7 @@ pub fn found(
         let sum = sum
             .filter(|sum| *sum <= HIGHEST_FIRST_REVISION)
             .ok_or_else(|| {
-                Fault::Refused(format!("cannot increase revision {revision} by {skipped}: the result is too large; use a smaller --bump-revision"))
+                Fault::Misconfigured(format!("cannot increase revision {revision} by {skipped}: the result is too large; use a smaller --bump-revision"))
             })?;
         compact::begin_at(&mut batch, sum);
     }

@@ -48,11 +48,11 @@ use crate::proto::kvpb::MembershipRecord;
 use crate::proto::kvpb::Origin;
 use crate::proto::kvpb::Proposal;
 use crate::proto::mvccpb::KeyValue;
+use crate::runtime::clock::Uptime;
 use crate::storage;
 use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
-use crate::util::clock::Uptime;
 use crate::v2;
 
 pub use command::Command;
@@ -220,7 +220,7 @@ impl Machine {
             if let Error::Fault(fault) = error
                 && !(self.is_alone && fault.is_damage())
             {
-                return Err(fault.again());
+                return Err(fault.duplicate());
             }
         }
         let mut batch = Batch::default();
@@ -315,7 +315,7 @@ impl Machine {
     ) -> Result<Outcome, Fault> {
         let Some(command) = command::of(proposal) else {
             let reason = "contains an unknown command; use a newer version of kv";
-            return Err(Fault::Refused(format!(
+            return Err(Fault::Unsupported(format!(
                 "log entry {} {reason}",
                 context.index
             )));

@@ -7,7 +7,7 @@ use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
 use crate::proto::etcdserverpb::Member;
 use crate::proto::etcdserverpb::StatusResponse;
-use crate::util::clock::Uptime;
+use crate::runtime::clock::Uptime;
 
 use super::Machine;
 use super::command;

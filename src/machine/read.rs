@@ -70,7 +70,7 @@ impl Machine {
     }
 
     /// Returns the leader's response about a lease, if the user may read all keys in it.
-    pub fn lease_told(
+    pub fn check_lease_keys(
         &self,
         who: &Who,
         told: LeaseTimeToLiveResponse,

@@ -28,7 +28,7 @@ pub struct Audit {
 
 /// The result of [`Audit::start`].
 pub enum Next {
-    Begun(Audit),
+    OpenSpan(Audit),
     /// A compaction is being reclaimed; try again later.
     Later,
     /// All records were audited.
@@ -59,7 +59,7 @@ impl Audit {
         let (from, _) = Sizes::revisions(first);
         let (_, to) = Sizes::revisions(end);
         let to = to.min(store.revision);
-        Next::Begun(Audit {
+        Next::OpenSpan(Audit {
             from,
             to,
             expected,

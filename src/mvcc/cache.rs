@@ -174,10 +174,10 @@ impl Cache {
 pub struct Reread {
     budget: usize,
     /// Shared by all reads, and locked for one record at a time.
-    kept: Mutex<Kept>,
+    kept: Mutex<CacheEntry>,
 }
 
-struct Kept {
+struct CacheEntry {
     /// Encoded `KeyValue`s. The store assigns the revisions, so clients cannot choose them to collide.
     kvs: HashMap<Revision, Bytes, FixedState>,
     revisions: Vec<Revision>,
@@ -185,7 +185,7 @@ struct Kept {
     random: fastrand::Rng,
 }
 
-impl Kept {
+impl CacheEntry {
     /// Evicts random records until the others have at most `bytes`.
     fn shrink(&mut self, bytes: usize) {
         while self.bytes > bytes {
@@ -204,7 +204,7 @@ impl Reread {
     pub fn new(budget: usize) -> Reread {
         Reread {
             budget,
-            kept: Mutex::new(Kept {
+            kept: Mutex::new(CacheEntry {
                 kvs: HashMap::default(),
                 revisions: Vec::new(),
                 bytes: 0,

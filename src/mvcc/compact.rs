@@ -17,10 +17,10 @@ use bytes::Bytes;
 
 use super::Revision;
 use super::Store;
-use super::doomed::Doomed;
 use super::hash::HashKv;
 use super::hash::HashScan;
 use super::index::Freed;
+use super::pending_deletes::PendingDeletes;
 use super::pin::Pin;
 use super::pin::Pins;
 use super::record;
@@ -82,7 +82,7 @@ pub(super) struct Compactor {
     /// The index has been compacted up to this revision.
     reclaimed: i64,
     /// Records that were removed from the index, but not yet from the tables. They take less memory here.
-    doomed: Doomed,
+    pending_deletes: PendingDeletes,
     /// Records written since the last slice.
     pub(super) written: usize,
     jobs: VecDeque<Job>,
@@ -117,7 +117,7 @@ impl Compactor {
             compacted,
             finished,
             reclaimed: finished,
-            doomed: Doomed::default(),
+            pending_deletes: PendingDeletes::default(),
             written: 0,
             jobs: unfinished.into_iter().collect(),
             hashes: VecDeque::new(),
@@ -149,7 +149,7 @@ impl Compactor {
         self.held
             .iter()
             .copied()
-            .chain(self.doomed.iter())
+            .chain(self.pending_deletes.iter())
             .collect()
     }
 
@@ -292,16 +292,16 @@ impl Store {
         if !held.is_empty() {
             return (held, Progress::More);
         }
-        if !self.compactor.doomed.is_sealed() {
+        if !self.compactor.pending_deletes.is_sealed() {
             self.free(target, share * SLICE_LEAVES);
         }
         for _ in 0..records.min(share * SLICE_RECORDS) {
-            let Some(at) = self.compactor.doomed.pop() else {
+            let Some(at) = self.compactor.pending_deletes.pop() else {
                 break;
             };
             self.drop_record(&mut batch, at);
         }
-        let settled = self.compactor.doomed.is_empty();
+        let settled = self.compactor.pending_deletes.is_empty();
         if settled && self.compactor.reclaimed >= job.revision {
             self.compactor.finish(job);
             self.write_finished(&mut batch);
@@ -327,12 +327,12 @@ impl Store {
         for Freed { at, tombstone } in freed {
             match tombstone && !compactor.is_released(at) {
                 true => drop(compactor.held.insert(at)),
-                false => compactor.doomed.add(at),
+                false => compactor.pending_deletes.add(at),
             }
         }
         if done {
             compactor.reclaimed = compactor.reclaimed.max(target);
-            compactor.doomed.seal();
+            compactor.pending_deletes.seal();
         }
     }
 }
@@ -368,7 +368,7 @@ impl Store {
         if self.compactor.is_pinned() {
             return batch;
         }
-        while self.compactor.doomed.is_empty()
+        while self.compactor.pending_deletes.is_empty()
             && batch.writes.len() < most
             && let Some(&at) = self.compactor.held.first()
             && self.compactor.is_released(at)

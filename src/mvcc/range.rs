@@ -22,6 +22,7 @@ use super::sorted::Sort;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Unlisted;
+use crate::metrics;
 use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::RangeResponse;
@@ -31,7 +32,6 @@ use crate::proto::etcdserverpb::range_request::SortTarget;
 use crate::rpc::Encoded;
 use crate::rpc::message;
 use crate::storage::View;
-use crate::util::metrics;
 
 /// A step ends after this many keys or bytes, whichever comes first.
 pub(super) const STEP_KEYS: usize = 512;
@@ -139,7 +139,7 @@ pub struct RangeScan {
     fetch: usize,
     bounds: Option<Bounds>,
     sort: Option<Sort>,
-    wanted: Wanted,
+    wanted: CopyValues,
     /// Where the next step begins; `None` once everything is found.
     next: Option<Vec<u8>>,
     /// The found keys, if they need no sorting.
@@ -154,7 +154,7 @@ pub struct RangeScan {
 
 /// When values are copied.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wanted {
+enum CopyValues {
     /// Never. Only the lease is copied.
     Lease,
     AsFound,
@@ -202,12 +202,12 @@ impl RangeScan {
             bounds,
             sort,
             wanted: match sort {
-                _ if request.keys_only && !by_value => Wanted::Lease,
+                _ if request.keys_only && !by_value => CopyValues::Lease,
                 _ if request.range_end.is_empty() && store.copied >= MAX_COPIED_BYTES => {
-                    Wanted::Last
+                    CopyValues::Last
                 }
-                Some(_) if !by_value && limit < usize::MAX => Wanted::Last,
-                _ => Wanted::AsFound,
+                Some(_) if !by_value && limit < usize::MAX => CopyValues::Last,
+                _ => CopyValues::AsFound,
             },
             next: None,
             page: Page::default(),
@@ -222,7 +222,7 @@ impl RangeScan {
             // Later changes of the same transaction must not be counted.
             let count = || store.index.count(&scan.range, revision);
             scan.count = (revision == current).then(count);
-            scan.next = (scan.most_keys() != Some(0)).then(|| scan.range.start.clone());
+            scan.next = (scan.max_keys() != Some(0)).then(|| scan.range.start.clone());
         }
         scan.hold(store);
         Ok(scan)
@@ -293,9 +293,9 @@ impl RangeScan {
             return;
         }
         let found = match self.wanted {
-            Wanted::Lease => cache.lease(handle).map(|lease| (lease, &[][..])),
-            Wanted::AsFound => cache.get(handle),
-            Wanted::Last => None,
+            CopyValues::Lease => cache.lease(handle).map(|lease| (lease, &[][..])),
+            CopyValues::AsFound => cache.get(handle),
+            CopyValues::Last => None,
         };
         match self.sort {
             None => self.page.push(key, version, found),
@@ -309,7 +309,7 @@ impl RangeScan {
     }
 
     /// How many keys may be found; `None` if that is not known yet.
-    pub fn most_keys(&self) -> Option<usize> {
+    pub fn max_keys(&self) -> Option<usize> {
         let count = usize::try_from(self.count?).unwrap_or(usize::MAX);
         Some(count.min(self.fetch))
     }
@@ -322,7 +322,7 @@ impl RangeScan {
     /// Pins the revision if anything remains to be read after the lock is released.
     fn hold(&mut self, store: &Store) {
         let missing = self.page.missing() + self.rows.missing() > 0;
-        let unread = self.next.is_some() || missing || self.wanted == Wanted::Last;
+        let unread = self.next.is_some() || missing || self.wanted == CopyValues::Last;
         if unread && self.pin.is_none() {
             self.pin = Some(store.pin(self.pinned()));
         }

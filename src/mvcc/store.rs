@@ -25,6 +25,7 @@ use super::record::Pages;
 use super::values::Values;
 use crate::error::ApiError;
 use crate::error::Error;
+use crate::metrics;
 use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::DeleteRangeResponse;
@@ -37,7 +38,6 @@ use crate::storage;
 use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
-use crate::util::metrics;
 
 /// Keys of a range that are found and then deleted together, while their index leaves are in the CPU cache.
 const DELETE_STEP_KEYS: usize = 512;

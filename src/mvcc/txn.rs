@@ -34,6 +34,7 @@ use super::store::check_put;
 use super::values::Values;
 use crate::error::ApiError;
 use crate::error::Error;
+use crate::metrics;
 use crate::proto::KeyRange;
 use crate::proto::KeyRanges;
 use crate::proto::etcdserverpb::Compare;
@@ -57,7 +58,6 @@ use crate::proto::mvccpb::KeyValue;
 use crate::proto::ranges::first_within;
 use crate::proto::txn::MAX_DEPTH;
 use crate::storage::Batch;
-use crate::util::metrics;
 
 /// How many keys one transaction may compare: 3 ms with the state machine locked. All members must refuse the same
 /// transactions, so never change this number.

@@ -26,7 +26,7 @@ use super::tls::Options;
 use super::tls::Summary;
 use super::url::Address;
 use super::url::Target;
-use crate::util::task;
+use crate::runtime::task;
 
 /// The size limit for a response body. It is enough for everything that members and tools exchange this way.
 const MAX_PAGE_BYTES: usize = 4 << 20;

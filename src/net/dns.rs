@@ -32,7 +32,7 @@ const MAX_NAME_BYTES: usize = 255;
 
 /// The contents of an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct SrvRecord {
     pub priority: u16,
     pub weight: u16,
     pub port: u16,
@@ -63,36 +63,38 @@ pub async fn reverse_lookup(address: IpAddr) -> io::Result<Vec<String>> {
 }
 
 /// The SRV records of a service such as `_etcd-server._tcp.example.com`, in the order in which to try them.
-pub async fn lookup_srv(service: &str) -> io::Result<Vec<Place>> {
-    let mut places = places_from(&servers(), service).await?;
-    arrange(&mut places);
-    Ok(places)
+pub async fn lookup_srv(service: &str) -> io::Result<Vec<SrvRecord>> {
+    let mut records = srv_records_from(&servers(), service).await?;
+    arrange(&mut records);
+    Ok(records)
 }
 
 /// Sorts SRV records into the order in which to try them. The order is partly random.
-pub fn arrange(places: &mut [Place]) {
-    in_order(places, &mut |limit| fastrand::u32(..=limit));
+pub fn arrange(records: &mut [SrvRecord]) {
+    in_order(records, &mut |limit| fastrand::u32(..=limit));
 }
 
-async fn places_from(servers: &[SocketAddr], service: &str) -> io::Result<Vec<Place>> {
+async fn srv_records_from(servers: &[SocketAddr], service: &str) -> io::Result<Vec<SrvRecord>> {
     let answer = query_servers(servers, service, SRV).await?;
     let records = read(&answer).into_iter().flatten();
     let records = records.filter(|record| record.kind == SRV);
-    let places: Vec<Place> = records
+    let records: Vec<SrvRecord> = records
         .filter_map(|record| place(&answer, record.at))
         .collect();
-    match places.is_empty() {
+    match records.is_empty() {
         true => Err(io::Error::new(io::ErrorKind::NotFound, "no such host")),
-        false => Ok(places),
+        false => Ok(records),
     }
 }
 
 /// Sorts by ascending priority, and randomly by weight within a priority (RFC 2782).
-fn in_order(places: &mut [Place], chance: &mut dyn FnMut(u32) -> u32) {
-    places.sort();
-    for at in 0..places.len() {
-        let priority = places[at].priority;
-        let equals = places[at..].iter().take_while(|it| it.priority == priority);
+fn in_order(records: &mut [SrvRecord], chance: &mut dyn FnMut(u32) -> u32) {
+    records.sort();
+    for at in 0..records.len() {
+        let priority = records[at].priority;
+        let equals = records[at..]
+            .iter()
+            .take_while(|it| it.priority == priority);
         let sum: u32 = equals.clone().map(|it| u32::from(it.weight)).sum();
         let mut left = chance(sum);
         let chosen = equals.clone().position(|it| {
@@ -101,7 +103,7 @@ fn in_order(places: &mut [Place], chance: &mut dyn FnMut(u32) -> u32) {
             left = left.saturating_sub(weight);
             found
         });
-        places[at..=at + chosen.unwrap_or(0)].rotate_right(1);
+        records[at..=at + chosen.unwrap_or(0)].rotate_right(1);
     }
 }
 
@@ -231,8 +233,8 @@ fn read(bytes: &[u8]) -> Option<Vec<Record>> {
     Some(records)
 }
 
-fn place(bytes: &[u8], at: usize) -> Option<Place> {
-    Some(Place {
+fn place(bytes: &[u8], at: usize) -> Option<SrvRecord> {
+    Some(SrvRecord {
         priority: number(bytes, at)?,
         weight: number(bytes, at + 2)?,
         port: number(bytes, at + 4)?,
@@ -309,16 +311,16 @@ mod tests {
         let serve = async {
             let mut asked = [0; 512];
             let (length, from) = server.recv_from(&mut asked).await.expect("a question");
-            let places: [&[u8]; 2] = [
+            let records: [&[u8]; 2] = [
                 b"\0\x0a\0\x05\x09\x4b\x02m1\xc0\x0c",
                 b"\0\x14\0\x05\x09\x4c\x02m2\xc0\x0c",
             ];
-            let answer = answer(&asked[..length], SRV, &places);
+            let answer = answer(&asked[..length], SRV, &records);
             server.send_to(&answer, from).await.expect("sent");
         };
-        let (places, ()) = tokio::join!(places_from(&addresses, "_e._tcp.x"), serve);
-        let places = places.expect("an answer");
-        let shown: Vec<String> = places
+        let (records, ()) = tokio::join!(srv_records_from(&addresses, "_e._tcp.x"), serve);
+        let records = records.expect("an answer");
+        let shown: Vec<String> = records
             .iter()
             .map(|it| format!("{} {} {}:{}", it.priority, it.weight, it.target, it.port))
             .collect();
@@ -330,7 +332,7 @@ mod tests {
 
     #[test]
     fn weights_order_records_of_equal_priority() {
-        let place = |priority, weight, port| Place {
+        let place = |priority, weight, port| SrvRecord {
             priority,
             weight,
             port,
@@ -345,9 +347,9 @@ mod tests {
         let cases: [(u32, [u16; 4]); 3] =
             [(0, [4, 2, 3, 1]), (10, [2, 3, 4, 1]), (100, [3, 2, 4, 1])];
         for (drawn, ports) in cases {
-            let mut places = all.clone();
-            in_order(&mut places, &mut |limit| drawn.min(limit));
-            assert_eq!(places.map(|it| it.port), ports, "{drawn}");
+            let mut records = all.clone();
+            in_order(&mut records, &mut |limit| drawn.min(limit));
+            assert_eq!(records.map(|it| it.port), ports, "{drawn}");
         }
     }
 

@@ -30,7 +30,7 @@ use super::stream::FIRST_BYTES;
 use super::stream::Stream;
 use super::tls;
 use super::tls::Acceptor;
-use crate::util::task::Executor;
+use crate::runtime::task::Executor;
 
 /// How long a client may take to send its first byte, and then the rest of the bytes that identify the protocol.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(300);
@@ -291,7 +291,7 @@ enum Protocol {
 }
 
 /// Returns the protocol that starts with these bytes, or `None` if more bytes are needed.
-fn tell(first: &[u8]) -> Option<Protocol> {
+fn protocol_of(first: &[u8]) -> Option<Protocol> {
     let seen = first.len().min(PREFACE.len());
     match first.first() {
         Some(&HANDSHAKE) => Some(Protocol::Tls),
@@ -307,11 +307,11 @@ async fn detect_protocol(stream: &mut Stream) -> io::Result<Protocol> {
     let mut waited = Duration::ZERO;
     let mut pause = Duration::from_millis(1);
     loop {
-        let seen = stream.look(&mut first).await?;
+        let seen = stream.peek(&mut first).await?;
         if seen == 0 {
             return Ok(Protocol::Nothing);
         }
-        if let Some(spoken) = tell(&first[..seen]) {
+        if let Some(spoken) = protocol_of(&first[..seen]) {
             return Ok(spoken);
         }
         if waited >= PREFACE_TIMEOUT {
@@ -345,7 +345,7 @@ mod tests {
             (b"\x00", Some(Protocol::Nothing)),
         ];
         for (first, want) in cases {
-            assert_eq!(tell(first), *want, "{first:?}");
+            assert_eq!(protocol_of(first), *want, "{first:?}");
         }
     }
 

@@ -46,7 +46,7 @@ use super::stream::FIRST_BYTES;
 use super::stream::Stream;
 use super::url::Url;
 use crate::error::os_text;
-use crate::util::task::boxed;
+use crate::runtime::task::boxed;
 
 /// The listen backlog, at Linux's default maximum, because all clients may reconnect at once.
 const BACKLOG: i32 = 4096;
@@ -261,7 +261,7 @@ async fn accept(
     start: impl Fn(Accepted, Arc<Remote>, OwnedSemaphorePermit),
 ) -> io::Result<()> {
     // Reserve some of the shared permits for this listener, so that a flood on another listener cannot block it.
-    let count = places() / OWN_SHARE;
+    let count = connection_limit() / OWN_SHARE;
     let taken = SHARED.clone().try_acquire_many_owned(count as u32);
     let own = Arc::new(Semaphore::new(taken.as_ref().map_or(1, |_| count.max(1))));
     let acceptor = Acceptor::new(listener)?;
@@ -303,8 +303,11 @@ pub fn raise_file_limit() {
 }
 
 /// Connection permits that all listeners share, so that a flood of connections cannot use the files that the log needs.
-static SHARED: LazyLock<Arc<Semaphore>> =
-    LazyLock::new(|| Arc::new(Semaphore::new(places() - places() / UPGRADED_SHARE)));
+static SHARED: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
+    Arc::new(Semaphore::new(
+        connection_limit() - connection_limit() / UPGRADED_SHARE,
+    ))
+});
 
 /// Each listener reserves 1/32 of the permits. Even with many listeners, most permits stay shared.
 const OWN_SHARE: usize = 32;
@@ -316,10 +319,10 @@ pub const UPGRADED_SHARE: usize = 32;
 const MAX_CONNECTIONS: usize = 1 << 24;
 
 /// Returns the connection limit: the limit of open files, minus the reserved ones.
-pub fn places() -> usize {
+pub fn connection_limit() -> usize {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let places = limit.saturating_sub(RESERVED_FILES).max(16);
-    usize::try_from(places).map_or(MAX_CONNECTIONS, |places| places.min(MAX_CONNECTIONS))
+    let limit = limit.saturating_sub(RESERVED_FILES).max(16);
+    usize::try_from(limit).map_or(MAX_CONNECTIONS, |limit| limit.min(MAX_CONNECTIONS))
 }
 
 /// Returns true for errors of a single connection, or a temporary lack of file descriptors. The listener still works.

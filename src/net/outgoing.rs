@@ -28,7 +28,7 @@ use tokio::io::ReadBuf;
 use tokio::time::Instant;
 use tokio::time::Sleep;
 
-use crate::util::packet::Packet;
+use crate::net::packet::Packet;
 
 /// The longest delay of a PING acknowledgement.
 const PONG_DELAY: Duration = Duration::from_millis(10);
@@ -46,12 +46,12 @@ thread_local! {
 }
 
 /// A stream that buffers all writes. Its [`Sender`] sends them.
-pub struct Outgoing<IO>(Arc<Mutex<Gathered<IO>>>);
+pub struct Outgoing<IO>(Arc<Mutex<Buffered<IO>>>);
 
 /// Polls the connection that writes to an [`Outgoing`], and sends what it wrote.
-pub struct Sender<IO>(Arc<Mutex<Gathered<IO>>>);
+pub struct Sender<IO>(Arc<Mutex<Buffered<IO>>>);
 
-struct Gathered<IO> {
+struct Buffered<IO> {
     io: IO,
     packet: Packet,
     /// Runs while a PING acknowledgement is delayed.
@@ -62,7 +62,7 @@ struct Gathered<IO> {
 }
 
 pub fn gather<IO>(io: IO) -> (Outgoing<IO>, Sender<IO>) {
-    let gathered = Arc::new(Mutex::new(Gathered {
+    let gathered = Arc::new(Mutex::new(Buffered {
         io,
         packet: Packet::new(),
         pong_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
@@ -94,7 +94,7 @@ impl<IO: AsyncWrite + Unpin> Sender<IO> {
     }
 }
 
-impl<IO: AsyncWrite + Unpin> Gathered<IO> {
+impl<IO: AsyncWrite + Unpin> Buffered<IO> {
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let sent = self.packet.sent();
         if self.packet.poll_send(&mut self.io, cx)?.is_pending() {
@@ -175,7 +175,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Outgoing<IO> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::util::packet::FULL_BYTES;
+    use crate::net::packet::FULL_BYTES;
     use std::pin::pin;
     use tokio::io::AsyncReadExt;
     use tokio::io::AsyncWriteExt;

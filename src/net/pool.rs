@@ -32,9 +32,9 @@ use super::http::Connection;
 use super::http::Failure;
 use super::listen;
 use super::listen::Accepted;
-use crate::util::task;
-use crate::util::task::boxed;
-use crate::util::threads::run_on;
+use crate::runtime::task;
+use crate::runtime::task::boxed;
+use crate::runtime::threads::run_on;
 
 /// How long a connection waits for its thread. Kubernetes gives a probe one second by default.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -194,7 +194,7 @@ mod tests {
 
     use super::*;
     use crate::net::Url;
-    use crate::util::threads::Threads;
+    use crate::runtime::threads::Threads;
 
     /// Responds with the name of the thread that polls the body.
     struct ThreadName;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prometheus::IntCounter;
 
 use super::memory::Account;
-use crate::util::metrics;
+use crate::metrics;
 
 pub struct Remote {
     pub address: String,

@@ -66,10 +66,10 @@ impl Stream {
 
     /// Waits for bytes, and copies them to `first` without consuming them. Returns their number, or 0 at the end of the
     /// stream.
-    pub async fn look(&mut self, first: &mut [u8; FIRST_BYTES]) -> io::Result<usize> {
+    pub async fn peek(&mut self, first: &mut [u8; FIRST_BYTES]) -> io::Result<usize> {
         match self {
             Stream::Tcp(stream) => stream.peek(first).await,
-            Stream::Unix(stream) => stream.look(first).await,
+            Stream::Unix(stream) => stream.peek(first).await,
             Stream::Tls(stream) => {
                 let bytes = stream.fill_buf().await?;
                 let seen = bytes.len().min(FIRST_BYTES);
@@ -198,7 +198,7 @@ impl Rewound {
         }
     }
 
-    async fn look(&mut self, first: &mut [u8; FIRST_BYTES]) -> io::Result<usize> {
+    async fn peek(&mut self, first: &mut [u8; FIRST_BYTES]) -> io::Result<usize> {
         if self.seen < FIRST_BYTES {
             let read = self.stream.read(&mut self.first[self.seen..]).await?;
             if read == 0 {
@@ -265,10 +265,10 @@ mod tests {
         let mut stream = Stream::unix(near);
         let mut first = [0; FIRST_BYTES];
         far.write_all(b"PR").await.expect("buffer space");
-        assert_eq!(stream.look(&mut first).await.expect("bytes"), 2);
+        assert_eq!(stream.peek(&mut first).await.expect("bytes"), 2);
         far.write_all(b"I * HTTP").await.expect("buffer space");
         drop(far);
-        assert_eq!(stream.look(&mut first).await.expect("bytes"), 3);
+        assert_eq!(stream.peek(&mut first).await.expect("bytes"), 3);
         assert_eq!(&first, b"PRI");
         let mut all = String::new();
         stream.read_to_string(&mut all).await.expect("the rest");

@@ -36,7 +36,7 @@ use crate::rpc::Encoding;
 use crate::rpc::Method;
 use crate::rpc::head;
 use crate::rpc::message::PREFIX;
-use crate::util::task;
+use crate::runtime::task;
 
 /// HTTP/2 stream window towards the cluster: the bytes of one response that can arrive before the client reads them.
 pub const STREAM_WINDOW_BYTES: u32 = 256 << 10;

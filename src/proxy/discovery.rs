@@ -5,13 +5,13 @@ use tracing::warn;
 use super::command::Discovery;
 use crate::error::os_text;
 use crate::net::dns;
-use crate::net::dns::Place;
+use crate::net::dns::SrvRecord;
 
 /// SRV service names and their URL schemes. TLS comes first.
 const SERVICES: [(&str, &str); 2] = [("etcd-client-ssl", "https"), ("etcd-client", "http")];
 
 /// An endpoint URL and its SRV record.
-pub type Found = (String, Place);
+pub type Found = (String, SrvRecord);
 
 /// Looks up the endpoints of a domain, ordered by TLS, priority and weight.
 pub async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, String> {
@@ -43,14 +43,14 @@ pub async fn endpoints(discovery: &Discovery) -> Result<Vec<Found>, String> {
     }
 }
 
-fn in_order(mut records: Vec<Place>, scheme: &str) -> Vec<Found> {
+fn in_order(mut records: Vec<SrvRecord>, scheme: &str) -> Vec<Found> {
     records.sort_by_key(|record| (record.priority, u16::MAX - record.weight));
-    let named = |record: Place| (format!("{scheme}://{}", address(&record)), record);
+    let named = |record: SrvRecord| (format!("{scheme}://{}", address(&record)), record);
     records.into_iter().map(named).collect()
 }
 
 /// `host:port` of a record.
-pub fn address(record: &Place) -> String {
+pub fn address(record: &SrvRecord) -> String {
     format!("{}:{}", record.target.trim_end_matches('.'), record.port)
 }
 
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn srv_records_are_ordered_by_priority_and_weight() {
-        let record = |priority, weight, host: &str| Place {
+        let record = |priority, weight, host: &str| SrvRecord {
             priority,
             weight,
             port: 2379,

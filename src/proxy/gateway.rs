@@ -23,10 +23,10 @@ use super::command::Gateway;
 use super::discovery;
 use crate::error::os_text;
 use crate::net::dns;
-use crate::net::dns::Place;
-use crate::util::systemd::notify_init;
-use crate::util::task;
-use crate::util::telemetry::raw;
+use crate::net::dns::SrvRecord;
+use crate::runtime::systemd::notify_init;
+use crate::runtime::task;
+use crate::telemetry::raw;
 
 /// The retry delay if `--retry-delay` is zero.
 const DEFAULT_RETRY: Duration = Duration::from_secs(300);
@@ -45,13 +45,13 @@ struct Endpoint {
 struct Endpoints {
     all: Vec<Endpoint>,
     /// The SRV records of the endpoints. Empty without DNS discovery.
-    records: Vec<Place>,
+    records: Vec<SrvRecord>,
     next: AtomicUsize,
     retry: Duration,
 }
 
 /// Runs until the process ends. Returns only if the gateway cannot start.
-pub async fn run(gateway: Gateway, records: Vec<Place>) -> Result<(), String> {
+pub async fn run(gateway: Gateway, records: Vec<SrvRecord>) -> Result<(), String> {
     let endpoints = check(&gateway)?;
     let listen = &gateway.listen_addr;
     let listener = TcpListener::bind(listen).await;
@@ -113,7 +113,7 @@ fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 impl Endpoints {
-    fn new(addresses: Vec<String>, records: Vec<Place>, retry: Duration) -> Endpoints {
+    fn new(addresses: Vec<String>, records: Vec<SrvRecord>, retry: Duration) -> Endpoints {
         let endpoint = |address| Endpoint {
             address,
             is_active: AtomicBool::new(true),

@@ -39,7 +39,7 @@ use self::command::Program;
 use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::voice::Voice;
-use crate::util::telemetry;
+use crate::telemetry;
 
 /// The command definition of `kv proxy`, for help, completions and the manual page.
 pub fn command() -> clap::Command {

@@ -19,9 +19,9 @@ use crate::client;
 use crate::client::Client;
 use crate::client::Config;
 use crate::error::ApiError;
+use crate::metrics;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::util::metrics;
 
 /// Timeout for the read in a health check.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);

@@ -37,7 +37,7 @@ use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
 use crate::rpc::Encoding;
 use crate::rpc::message;
-use crate::util::task;
+use crate::runtime::task;
 
 /// Maximum number of renewals in flight per stream to the cluster, and per client.
 const MAX_IN_FLIGHT: usize = 1024;

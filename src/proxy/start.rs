@@ -32,14 +32,14 @@ use crate::net::Bound;
 use crate::net::Dialer;
 use crate::net::Settings;
 use crate::net::Url;
-use crate::net::dns::Place;
+use crate::net::dns::SrvRecord;
 use crate::net::tls;
-use crate::util::signals::ShutdownCause;
-use crate::util::signals::Signals;
-use crate::util::systemd::notify_init;
-use crate::util::task;
-use crate::util::telemetry;
-use crate::util::telemetry::raw;
+use crate::runtime::signals::ShutdownCause;
+use crate::runtime::signals::Signals;
+use crate::runtime::systemd::notify_init;
+use crate::runtime::task;
+use crate::telemetry;
+use crate::telemetry::raw;
 
 /// Timeout for fetching the member list during an endpoint sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,8 +55,8 @@ pub fn gateway(gateway: Gateway) -> ExitCode {
     net::raise_file_limit();
     let run = async {
         let mut gateway = gateway;
-        let places = discover(&gateway.discovery, &mut gateway.endpoints).await?;
-        gateway::run(gateway, places).await
+        let records = discover(&gateway.discovery, &mut gateway.endpoints).await?;
+        gateway::run(gateway, records).await
     };
     let ended = runtime().and_then(|runtime| task::run(&runtime, run));
     match ended {
@@ -128,15 +128,15 @@ fn check(start: &Start) -> Result<(), String> {
 async fn discover(
     discovery: &Discovery,
     endpoints: &mut Vec<String>,
-) -> Result<Vec<Place>, String> {
+) -> Result<Vec<SrvRecord>, String> {
     if discovery.discovery_srv.is_empty() {
         return Ok(Vec::new());
     }
     let found = discovery::endpoints(discovery).await?;
-    let (urls, places) = found.into_iter().unzip();
+    let (urls, records) = found.into_iter().unzip();
     *endpoints = urls;
     info!(endpoints = ?raw(endpoints.clone()), "found the members of the cluster in DNS SRV records");
-    Ok(places)
+    Ok(records)
 }
 
 /// Runs the proxy until it receives a signal.
@@ -248,7 +248,7 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
         )),
         pages: Pages {
             client: keys.clone(),
-            permits: Arc::new(Semaphore::new(net::places() / FORWARDED_SHARE)),
+            permits: Arc::new(Semaphore::new(net::connection_limit() / FORWARDED_SHARE)),
             has_gateway: namespaced_client.is_none(),
             itself,
         },

@@ -73,7 +73,7 @@ pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
         ..Config::default()
     };
     let refuse = |error: openraft::ConfigError| {
-        Fault::Refused(format!(
+        Fault::Misconfigured(format!(
             "invalid --heartbeat-interval={heartbeat} with --election-timeout={election}: {error}; use an election \
              timeout of at least five times the heartbeat interval"
         ))

@@ -54,8 +54,8 @@ mod tests {
             let reported = reported.clone();
             Fatal::new(move |fault| reported.lock().push(fault.to_string()))
         };
-        fatal.stop(&Fault::Refused("disk".into()));
-        fatal.clone().stop(&Fault::Refused("panic".into()));
+        fatal.stop(&Fault::Stopped("disk".into()));
+        fatal.clone().stop(&Fault::Stopped("panic".into()));
         assert_eq!(*reported.lock(), ["disk"]);
     }
 }

@@ -51,14 +51,14 @@ pub use peers::wire::Connect;
 pub use peers::wire::Lane;
 pub use peers::wire::Wire;
 pub use start::data_dir::is_blank;
-pub use start::data_dir::places;
+pub use start::data_dir::member_dirs;
 pub use start::data_dir::remove_unfinished;
 pub use start::initial::Initial;
 pub use start::initial::InitialState;
-pub use start::newcomer::Known;
+pub use start::newcomer::KnownMember;
 pub use start::newcomer::Newcomer;
 pub use start::restore::Restore;
-pub use state::hashes::offenders;
+pub use state::hashes::diverged_members;
 pub use tail::Slice;
 pub use tail::Tail;
 #[cfg(test)]

@@ -9,14 +9,14 @@ use super::fatal::Fatal;
 use super::peers::wire::Connect;
 use super::start::initial::Initial;
 use crate::machine;
+use crate::runtime::clock::Clock;
+use crate::runtime::clock::RealClock;
+use crate::runtime::threads::Threads;
 use crate::storage::buffer;
 use crate::storage::disk::Disk;
 use crate::storage::disk::RealDisk;
 use crate::storage::engine;
 use crate::storage::wal;
-use crate::util::clock::Clock;
-use crate::util::clock::RealClock;
-use crate::util::threads::Threads;
 
 #[derive(Clone, Debug)]
 pub struct Options {

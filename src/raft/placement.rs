@@ -17,11 +17,11 @@ use std::task::Poll;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use crate::util::task;
-use crate::util::task::Boxed;
-use crate::util::task::boxed;
-use crate::util::threads::Threads;
-use crate::util::threads::run_on;
+use crate::runtime::task;
+use crate::runtime::task::Boxed;
+use crate::runtime::task::boxed;
+use crate::runtime::threads::Threads;
+use crate::runtime::threads::run_on;
 
 tokio::task_local! {
     /// Set while code of openraft runs on the main thread. Its `spawn` has no argument that names the member.
@@ -109,7 +109,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::util::threads::is_consensus_thread;
+    use crate::runtime::threads::is_consensus_thread;
 
     type Queries = mpsc::UnboundedSender<oneshot::Sender<[bool; 2]>>;
 

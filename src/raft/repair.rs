@@ -45,9 +45,10 @@ use super::start::initial::Initial;
 use super::start::initial::InitialState;
 use super::start::newcomer;
 use super::start::newcomer::Find;
-use super::start::newcomer::Known;
+use super::start::newcomer::KnownMember;
 use super::start::newcomer::Newcomer;
 use crate::error::Fault;
+use crate::runtime::blocking::blocking;
 use crate::storage;
 use crate::storage::checkpoint;
 use crate::storage::disk;
@@ -55,7 +56,6 @@ use crate::storage::disk::Disk;
 use crate::storage::successor;
 use crate::storage::wal;
 use crate::storage::wal::Wal;
-use crate::util::blocking::blocking;
 
 /// File in the data directory with the [`Note`] for the next start.
 const NOTE: &str = "damaged";
@@ -137,7 +137,7 @@ pub struct Repair {
 
 /// Starts a member whose [`InitialState`] is what [`Repair::identify`] returned.
 ///
-/// If its data turns out to be damaged, now or later, call [`Repair::suspect`] and start the process again.
+/// If its data turns out to be damaged, now or later, call [`Repair::report_damage`] and start the process again.
 pub async fn start(options: Options, environment: Environment) -> Result<Node, Fault> {
     let disk = environment.disk.clone();
     let repair = Repair::new(disk, &options.data_dir, options.wal_dir.as_deref());
@@ -162,7 +162,7 @@ pub async fn start(options: Options, environment: Environment) -> Result<Node, F
             Node::start(options, environment).await
         }
         // No other members are known. Otherwise, `Repair::identify` would have asked them.
-        (Some(Note::Outdated(reason)), _) => Err(Fault::Refused(format!(
+        (Some(Note::Outdated(reason)), _) => Err(Fault::Misconfigured(format!(
             "{reason}. Start this member with an --initial-cluster that lists the other members, to get their data"
         ))),
         _ => Node::start(options, environment).await,
@@ -171,7 +171,7 @@ pub async fn start(options: Options, environment: Environment) -> Result<Node, F
 
 impl Repair {
     pub fn new(disk: Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> Repair {
-        let (member, wal, snap) = data_dir::places(data_dir, wal_dir);
+        let (member, wal, snap) = data_dir::member_dirs(data_dir, wal_dir);
         Repair {
             disk,
             data_dir: data_dir.into(),
@@ -195,7 +195,7 @@ impl Repair {
         wait: Duration,
         receive: &Receive<'a>,
     ) -> Result<InitialState, Fault> {
-        let join = |known: Known| {
+        let join = |known: KnownMember| {
             let joiner = Arc::new(Newcomer::joiner(&known, connect.clone()));
             let newcomer = joiner.clone();
             let joined = async move { newcomer.join(known, find, wait).await };
@@ -231,7 +231,7 @@ impl Repair {
             }
             Some(Note::Removed) => match find_with_retries(find).await {
                 Ok(known) => join(known).await,
-                Err(reason) => Err(format!("{}: {reason}", newcomer::gone())),
+                Err(reason) => Err(format!("{}: {reason}", newcomer::removed_message())),
             },
             _ if data_dir::is_blank(&*self.disk, &self.data_dir, Some(&self.wal))? => {
                 if initial.state == InitialState::New {
@@ -242,7 +242,7 @@ impl Repair {
                     let newcomer = founder.clone();
                     let founded = async move { newcomer.found(find).await };
                     let founded = receive(founder, founded.boxed()).await;
-                    match founded.map_err(Fault::Refused)? {
+                    match founded.map_err(Fault::Misconfigured)? {
                         InitialState::Existing(None) => {
                             info!("the cluster runs already, so this member joins it again");
                         }
@@ -271,12 +271,12 @@ impl Repair {
                         join(known).await
                     }
                     Ok(_) => return Ok(InitialState::Existing(Some(own))),
-                    Err(_) if is_gone => Err(newcomer::gone()),
+                    Err(_) if is_gone => Err(newcomer::removed_message()),
                     Err(_) => return Ok(initial.state),
                 }
             }
         };
-        joined.map_err(Fault::Refused)
+        joined.map_err(Fault::Misconfigured)
     }
 
     /// Returns the identity of a member that was admitted but has not received any data yet. It would never notice a
@@ -321,7 +321,7 @@ impl Repair {
 
     /// Records a sign of damage. If a second one comes before all data was verified, the next start asks for a new
     /// identity. For outdated data one sign is enough, because reading it again would show nothing.
-    pub fn suspect(&self, fault: &Fault) -> storage::Result<()> {
+    pub fn report_damage(&self, fault: &Fault) -> storage::Result<()> {
         let reason = fault.to_string();
         let note = match self.note()? {
             Some(Note::Damaged(_) | Note::Outdated(_) | Note::Removed) => return Ok(()),
@@ -476,7 +476,7 @@ impl Repair {
 }
 
 /// Returns false if the address of the `known` member leads to another process.
-async fn leads_here(node: &Node, known: &Known) -> bool {
+async fn leads_here(node: &Node, known: &KnownMember) -> bool {
     let (own, id) = (node.identity().member_id, known.own.member_id);
     for (member, urls) in &known.members {
         if *member == id {
@@ -491,7 +491,7 @@ async fn leads_here(node: &Node, known: &Known) -> bool {
 /// member that responded may not know `own` yet.
 async fn is_gone(
     own: Identity,
-    known: &Result<Known, String>,
+    known: &Result<KnownMember, String>,
     initial: &Initial,
     connect: &Arc<dyn Connect>,
 ) -> bool {
@@ -511,7 +511,7 @@ async fn is_gone(
         }
     };
     match others {
-        Ok(others) => others.disown(own).await,
+        Ok(others) => others.is_rejected(own).await,
         Err(_) => false,
     }
 }
@@ -528,7 +528,7 @@ fn is_old_dir(name: &OsStr) -> bool {
 }
 
 /// Waits until another member answers.
-async fn find_with_retries(find: &Find<'_>) -> Result<Known, String> {
+async fn find_with_retries(find: &Find<'_>) -> Result<KnownMember, String> {
     let until = Instant::now() + FIND_TIMEOUT;
     let mut reason = "the other members do not answer".to_string();
     loop {

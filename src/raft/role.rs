@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::util::clock::Uptime;
+use crate::runtime::clock::Uptime;
 
 /// Whether this member leads, and in which term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

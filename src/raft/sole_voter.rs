@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 
 use super::log::entry::Entry;
 use super::log::entry::Membership;
-use crate::util::metrics;
+use crate::metrics;
 
 /// Tracks whether this member is the only voter, and which entries took the fast path.
 pub struct SoleVoter {
@@ -38,7 +38,7 @@ pub struct SoleVoter {
     is_alone: AtomicBool,
     has_fast_path: AtomicBool,
     /// The memberships in the log, each with the index at which it takes effect.
-    memberships: Mutex<Vec<(u64, Standing)>>,
+    memberships: Mutex<Vec<(u64, VoterStatus)>>,
     /// Proposals that wait for a response on this member.
     in_flight: AtomicUsize,
     /// One more than the index of the last entry that took the fast path.
@@ -47,7 +47,7 @@ pub struct SoleVoter {
 
 /// The position of this member in a membership.
 #[derive(Clone, Copy, Default)]
-struct Standing {
+struct VoterStatus {
     /// It is the only voter.
     votes_alone: bool,
     /// It is the only member.
@@ -110,17 +110,17 @@ impl SoleVoter {
         }
     }
 
-    fn standing(&self, membership: &Membership) -> Standing {
+    fn standing(&self, membership: &Membership) -> VoterStatus {
         let mut configs = membership.get_joint_config().iter();
         let votes_alone = configs.len() > 0
             && configs.all(|voters| voters.len() == 1 && voters.contains(&self.member_id));
-        Standing {
+        VoterStatus {
             votes_alone,
             is_alone: votes_alone && membership.nodes().count() == 1,
         }
     }
 
-    fn publish(&self, memberships: &[(u64, Standing)]) {
+    fn publish(&self, memberships: &[(u64, VoterStatus)]) {
         let (_, now) = memberships.last().copied().unwrap_or_default();
         self.votes_alone.store(now.votes_alone, Ordering::Release);
         self.is_alone.store(now.is_alone, Ordering::Release);

@@ -12,7 +12,7 @@ use super::state::history::Change;
 use super::state::history::Cursor;
 use crate::error::Fault;
 use crate::mvcc::Event;
-use crate::util::blocking::blocking;
+use crate::runtime::blocking::blocking;
 
 pub struct Tail {
     state: Arc<State>,

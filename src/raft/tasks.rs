@@ -6,8 +6,8 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::util::task::boxed;
-use crate::util::threads::Threads;
+use crate::runtime::task::boxed;
+use crate::runtime::threads::Threads;
 
 /// Clones share the same tasks.
 #[derive(Clone)]

@@ -76,6 +76,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::kvpb;
 use crate::proto::kvpb::MemberChange;
 use crate::proto::kvpb::member_change::Change;
+use crate::runtime::clock::RealClock;
+use crate::runtime::threads::Threads;
 use crate::storage;
 use crate::storage::Batch as Writes;
 use crate::storage::Budget;
@@ -91,8 +93,6 @@ use crate::storage::disk::RealDisk;
 use crate::storage::engine;
 use crate::storage::engine::Kind;
 use crate::storage::engine::memory::Memory;
-use crate::util::clock::RealClock;
-use crate::util::threads::Threads;
 
 /// A temporary directory, removed on drop.
 struct Scratch(PathBuf);
@@ -302,7 +302,7 @@ impl HeldEngine {
         self.1.has_reader.fetch_or(waits, Ordering::SeqCst);
         match wait_for_release(&self.1.reads) {
             true => Ok(&self.0),
-            false => Err(Fault::Refused("reads were not released in time".into())),
+            false => Err(Fault::Stopped("reads were not released in time".into())),
         }
     }
 }

@@ -34,11 +34,11 @@ use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::txn;
-use crate::util::blocking::blocking;
-use crate::util::blocking::blocking_if;
-use crate::util::task::Boxed;
-use crate::util::task::boxed;
-use crate::util::task::spawn;
+use crate::runtime::blocking::blocking;
+use crate::runtime::blocking::blocking_if;
+use crate::runtime::task::Boxed;
+use crate::runtime::task::boxed;
+use crate::runtime::task::spawn;
 
 /// Size of a message's prefix: one byte for the compression flag, four for the length.
 pub const PREFIX: usize = 5;
@@ -196,12 +196,12 @@ pub struct Inbound<B> {
     /// Received bytes that are not decoded yet.
     gathered: BytesMut,
     /// Set while a message is incomplete.
-    partly: Option<Partly>,
+    partly: Option<PartialMessage>,
     /// The running decompression of a message.
     unpacking: Option<Boxed<Result<Bytes, Status>>>,
 }
 
-struct Partly {
+struct PartialMessage {
     charge: Charge,
     /// The deadline for the rest of the message.
     until: Pin<Box<Sleep>>,
@@ -257,7 +257,7 @@ where
         if self.gathered.is_empty() {
             return next_data(&mut self.body).await;
         }
-        let partly = self.partly.get_or_insert_with(|| Partly {
+        let partly = self.partly.get_or_insert_with(|| PartialMessage {
             charge: self.remote.memory.charge(Kind::Requests),
             until: Box::pin(tokio::time::sleep(RECEIVE_TIMEOUT)),
         });
@@ -459,7 +459,7 @@ fn deflate(message: &[u8]) -> Result<Bytes, Status> {
 mod tests {
     use super::*;
     use crate::proto::etcdserverpb::PutRequest;
-    use crate::util::blocking::SimScheduler;
+    use crate::runtime::blocking::SimScheduler;
     use futures_util::StreamExt;
     use futures_util::stream;
     use http_body::Frame;

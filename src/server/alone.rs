@@ -7,10 +7,10 @@ use crate::raft::Alone;
 use crate::raft::Environment;
 use crate::raft::Node;
 use crate::raft::Options;
+use crate::runtime::clock::ManualClock;
 use crate::storage::disk::Disk;
 use crate::storage::disk::RealDisk;
 use crate::storage::engine::Kind;
-use crate::util::clock::ManualClock;
 
 /// Runs `test` with a member that is the leader. `name` is part of the name of its data directory.
 pub async fn with_member(name: &str, test: impl AsyncFnOnce(&Node, &ManualClock)) {

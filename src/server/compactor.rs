@@ -23,13 +23,13 @@ use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
 use crate::machine::Command;
+use crate::metrics;
 use crate::mvcc::Progress;
 use crate::proto::etcdserverpb::CompactionRequest;
 use crate::raft::Node;
-use crate::util::blocking::blocking;
-use crate::util::clock::Uptime;
-use crate::util::metrics;
-use crate::util::text;
+use crate::runtime::blocking::blocking;
+use crate::runtime::clock::Uptime;
+use crate::text;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// Interval of auto compaction in revision mode, as in etcd.
@@ -126,7 +126,7 @@ impl Revisions {
 pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     let work = async {
         match member.config.retention {
-            Retention::Nothing => std::future::pending().await,
+            Retention::Disabled => std::future::pending().await,
             Retention::Period(period) => run_periodic(&member, period).await,
             Retention::Revisions(keep) => run_revisions(&member, keep).await,
         }
@@ -377,8 +377,8 @@ mod tests {
     use super::*;
     use crate::auth::Caller;
     use crate::proto::etcdserverpb::PutRequest;
-    use crate::util::clock::Clock;
-    use crate::util::clock::ManualClock;
+    use crate::runtime::clock::Clock;
+    use crate::runtime::clock::ManualClock;
 
     /// Simulates a store that gains one revision per interval. Returns the interval and revision of each compaction.
     fn compactions(period: Duration, intervals: i64) -> Vec<(i64, i64)> {

@@ -13,14 +13,14 @@ use super::config::LogRefusal;
 use super::file;
 use super::flags;
 use super::flags::Conflict;
+use super::flags::FlagValues;
 use super::flags::Note;
-use super::flags::Typed;
 use crate::error::os_text;
-use crate::util::telemetry;
-use crate::util::telemetry::raw;
+use crate::telemetry;
+use crate::telemetry::raw;
 
 /// A configuration error that prevents the server from starting.
-pub enum Unfit {
+pub enum ConfigError {
     /// An unknown log level. etcd panics in this case.
     Level(String),
     /// This environment variable sets a flag that is also on the command line.
@@ -29,9 +29,9 @@ pub enum Unfit {
 }
 
 /// Logs the command line first, for an error that occurs before it would normally be logged.
-fn early(reason: String) -> Unfit {
+fn early(reason: String) -> ConfigError {
     log_command_line();
-    Unfit::Flags(reason)
+    ConfigError::Flags(reason)
 }
 
 pub fn log_command_line() {
@@ -40,7 +40,7 @@ pub fn log_command_line() {
 }
 
 /// Adds the environment variables to the flags, or replaces the flags with a configuration file, and validates them.
-pub fn configure(typed: Typed, for_people: bool) -> Result<Config, Unfit> {
+pub fn configure(typed: FlagValues, for_people: bool) -> Result<Config, ConfigError> {
     let environment: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
         .collect();
@@ -49,7 +49,7 @@ pub fn configure(typed: Typed, for_people: bool) -> Result<Config, Unfit> {
         None => from_environment(typed, &environment)?,
     };
     let logging = config::logging(&typed).map_err(|refusal| match refusal {
-        LogRefusal::Level(_) => Unfit::Level(refusal.to_string()),
+        LogRefusal::Level(_) => ConfigError::Level(refusal.to_string()),
         LogRefusal::Flags(reason) => early(reason),
     })?;
     let wishes = ["logger", "log-outputs", "log-level", "log-format"];
@@ -59,19 +59,22 @@ pub fn configure(typed: Typed, for_people: bool) -> Result<Config, Unfit> {
     }
     let checked = Config::check(&typed);
     if let Ok(checked) = &checked {
-        let habitual = checked.habitual.iter().filter(|_| !telemetry::is_plain());
-        for warning in habitual.chain(&checked.warnings) {
+        let default_warnings = checked
+            .default_warnings
+            .iter()
+            .filter(|_| !telemetry::is_plain());
+        for warning in default_warnings.chain(&checked.warnings) {
             warn!("{warning}");
         }
     }
     log_command_line();
     match checked {
         Ok(Checked { config, .. }) => Ok(config),
-        Err(reason) => Err(Unfit::Flags(reason)),
+        Err(reason) => Err(ConfigError::Flags(reason)),
     }
 }
 
-fn config_file(typed: &Typed, environment: &[(String, String)]) -> Option<String> {
+fn config_file(typed: &FlagValues, environment: &[(String, String)]) -> Option<String> {
     let typed = Some(typed.text("config-file")).filter(|path| !path.is_empty());
     let variable = || {
         let found = environment
@@ -85,7 +88,7 @@ fn config_file(typed: &Typed, environment: &[(String, String)]) -> Option<String
         .map(str::to_string)
 }
 
-fn from_file(path: &str) -> Result<Typed, Unfit> {
+fn from_file(path: &str) -> Result<FlagValues, ConfigError> {
     info!(
         path,
         "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided"
@@ -95,7 +98,7 @@ fn from_file(path: &str) -> Result<Typed, Unfit> {
     Ok(typed)
 }
 
-fn use_default_host(typed: &mut Typed) {
+fn use_default_host(typed: &mut FlagValues) {
     let host = default_host();
     if config::use_default_host(typed, host.as_deref()) {
         info!(
@@ -105,10 +108,13 @@ fn use_default_host(typed: &mut Typed) {
     }
 }
 
-fn from_environment(mut typed: Typed, environment: &[(String, String)]) -> Result<Typed, Unfit> {
+fn from_environment(
+    mut typed: FlagValues,
+    environment: &[(String, String)],
+) -> Result<FlagValues, ConfigError> {
     match flags::read_environment(&mut typed, environment) {
         Ok(notes) => notes.into_iter().for_each(note),
-        Err(Conflict::Shadowed(name)) => return Err(Unfit::Shadowed(name)),
+        Err(Conflict::Shadowed(name)) => return Err(ConfigError::Shadowed(name)),
         Err(Conflict::Invalid(reason)) => return Err(early(reason)),
     }
     config::derive_defaults(&mut typed);

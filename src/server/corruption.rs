@@ -25,7 +25,7 @@ use crate::net::Dialer;
 use crate::net::Url;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::raft;
-use crate::util::text;
+use crate::text;
 
 /// Another member's response to a hash request.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
@@ -260,7 +260,7 @@ async fn compare_compactions(member: &Member, checked: &mut i64) {
                 "successfully checked hash on whole cluster"
             );
         }
-        for id in raft::offenders(&by_member, members) {
+        for id in raft::diverged_members(&by_member, members) {
             error!(
                 "leader-revision" = own.hash_revision,
                 "leader-compact-revision" = own.compact_revision,

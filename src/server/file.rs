@@ -14,10 +14,10 @@ use tracing::warn;
 
 use super::flags;
 use super::flags::FLAGS;
+use super::flags::FlagValues;
+use super::flags::FoundFlag;
 use super::flags::Kind;
-use super::flags::Known;
 use super::flags::Support;
-use super::flags::Typed;
 use super::flags::Value;
 use crate::cli::parse::closest;
 use crate::error::os_text;
@@ -115,7 +115,7 @@ const TEXTS: &[&str] = &["cors", "host-whitelist"];
 const LISTS: &[&str] = &["cipher-suites", "log-outputs", "discovery-endpoints"];
 
 /// Reads a file on top of the built-in defaults.
-pub fn load(path: &Path) -> Result<Typed, String> {
+pub fn load(path: &Path) -> Result<FlagValues, String> {
     let text = fs::read_to_string(path)
         .map_err(|error| format!("open {}: {}", path.display(), os_text(&error)))?;
     read(&text)
@@ -139,11 +139,11 @@ fn merge(value: &mut Json) {
     }
 }
 
-fn read(text: &str) -> Result<Typed, String> {
+fn read(text: &str) -> Result<FlagValues, String> {
     let mut document: Json = serde_yaml_ng::from_str(text)
         .map_err(|error| format!("error converting YAML to JSON: {}", complaint(&error)))?;
     merge(&mut document);
-    let mut typed = Typed::default();
+    let mut typed = FlagValues::default();
     match document {
         Json::Null => {}
         Json::Object(settings) => {
@@ -160,14 +160,14 @@ fn read(text: &str) -> Result<Typed, String> {
     Ok(typed)
 }
 
-fn take(typed: &mut Typed, key: &str, value: &Json) -> Result<(), String> {
+fn take(typed: &mut FlagValues, key: &str, value: &Json) -> Result<(), String> {
     let name = key.to_lowercase();
     if let Some(section) = SECTIONS.iter().find(|section| section.name == name) {
         return take_section(typed, section, "", value);
     }
-    let flag = Known::find(&name).filter(|_| section_of(&name).is_none());
+    let flag = FoundFlag::find(&name).filter(|_| section_of(&name).is_none());
     let flag = flag.ok_or_else(|| unknown(key))?;
-    let is_ignored = matches!(flag, Known::Flag(flag) if flag.support == Support::Ignored);
+    let is_ignored = matches!(flag, FoundFlag::Flag(flag) if flag.support == Support::Ignored);
     if value.is_null() || is_ignored {
         return Ok(());
     }
@@ -182,7 +182,7 @@ fn take(typed: &mut Typed, key: &str, value: &Json) -> Result<(), String> {
 
 /// Reads the settings of a section. `above` is the dotted path of the enclosing keys.
 fn take_section(
-    typed: &mut Typed,
+    typed: &mut FlagValues,
     section: &Section,
     above: &str,
     value: &Json,
@@ -204,7 +204,7 @@ fn take_section(
             .clone()
             .find(|(key, flag)| *key == path || *flag == path);
         if let Some((_, name)) = known {
-            if let Some(flag) = Known::find(name).filter(|_| !value.is_null()) {
+            if let Some(flag) = FoundFlag::find(name).filter(|_| !value.is_null()) {
                 let kind = section.kind.rsplit('.').next().unwrap_or_default();
                 let place = format!("{kind}.configJSON.{}.{path}", section.name);
                 set(typed, flag, name, &place, value)?;
@@ -239,7 +239,7 @@ fn likely(name: &str) -> Option<&'static str> {
 /// Returns true for an unknown key that is not a section and resembles no known key, so it is probably not a typo.
 fn is_foreign(key: &str, value: &Json) -> bool {
     let name = key.to_lowercase();
-    Known::find(&name).is_none() && !value.is_object() && likely(&name).is_none()
+    FoundFlag::find(&name).is_none() && !value.is_object() && likely(&name).is_none()
 }
 
 /// Returns the error for an unknown top-level key, with a suggestion.
@@ -285,8 +285,8 @@ fn read_as_before(kind: Kind, value: &Json) -> Option<Json> {
 
 /// Sets a flag. `place` is the Go struct field that a type error names.
 fn set(
-    typed: &mut Typed,
-    flag: Known,
+    typed: &mut FlagValues,
+    flag: FoundFlag,
     name: &str,
     place: &str,
     value: &Json,

@@ -17,9 +17,9 @@ use crate::net::Dialer;
 use crate::net::Page;
 use crate::net::Url;
 use crate::raft::Identity;
-use crate::raft::Known;
-use crate::util::blocking::blocking;
-use crate::util::release::CLUSTER_VERSION;
+use crate::raft::KnownMember;
+use crate::release::CLUSTER_VERSION;
+use crate::runtime::blocking::blocking;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -55,7 +55,7 @@ pub async fn find_by_address(
     dialer: &Dialer,
     others: &[Url],
     resolve: Resolve,
-) -> Result<Known, String> {
+) -> Result<KnownMember, String> {
     let (cluster_id, rows) = fetch_members(dialer, &others.iter().collect::<Vec<_>>()).await?;
     let urls = config.advertise_peer.clone();
     let (own, rows) = blocking(move || (find_own(&urls, &rows, resolve), rows)).await;
@@ -72,13 +72,13 @@ fn find_own(urls: &[Url], rows: &[Row], resolve: Resolve) -> Option<u64> {
     found.map(|row| row.id)
 }
 
-fn known(cluster_id: u64, own: u64, rows: Vec<Row>) -> Known {
+fn known(cluster_id: u64, own: u64, rows: Vec<Row>) -> KnownMember {
     let voters = rows.iter().filter(|row| !row.is_learner);
     let (all, others) = (
         voters.clone().count(),
         voters.filter(|row| row.id != own).count(),
     );
-    Known {
+    KnownMember {
         own: Identity {
             cluster_id,
             member_id: own,
@@ -108,7 +108,7 @@ pub async fn find_by_name(
     dialer: &Dialer,
     members: &Members,
     resolve: Resolve,
-) -> Result<Known, String> {
+) -> Result<KnownMember, String> {
     let others = others(config);
     let others: Vec<&Url> = others.iter().collect();
     let (cluster_id, rows) = fetch_members(dialer, &others).await?;

@@ -16,8 +16,8 @@ use super::config::Config;
 use super::repair;
 use crate::error::Fault;
 use crate::raft;
+use crate::runtime::blocking::blocking;
 use crate::storage::disk::RealDisk;
-use crate::util::blocking::blocking;
 
 /// How often the directories are checked if the kernel does not report mounts.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -73,7 +73,7 @@ impl Directories {
                     "a disk with data was mounted over the data directory; starting again with that data"
                 );
                 repair::restart();
-                return Fault::Refused("a disk was mounted over the data directory".into());
+                return Fault::Stopped("a disk was mounted over the data directory".into());
             }
         }
     }

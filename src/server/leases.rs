@@ -14,13 +14,13 @@ use crate::error::Error;
 use crate::lease::LeaseId;
 use crate::lease::Lessor;
 use crate::machine::Command;
+use crate::metrics;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::LeaseCheckpointRequest;
 use crate::proto::kvpb::LeaseExpireRequest;
 use crate::proto::kvpb::V2ExpireRequest;
 use crate::raft::Node;
-use crate::util::clock::Uptime;
-use crate::util::metrics;
+use crate::runtime::clock::Uptime;
 
 /// Leases that one entry revokes, which locks the store for a few milliseconds. Fewer if they have many keys.
 const LEASES_PER_ENTRY: usize = 250;

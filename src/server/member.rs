@@ -25,14 +25,14 @@ use crate::error::Error;
 use crate::error::Fault;
 use crate::machine::Command;
 use crate::machine::Reply;
+use crate::metrics;
 use crate::mvcc::HashKv;
 use crate::mvcc::HashScan;
 use crate::mvcc::Store;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Identity;
 use crate::raft::Node;
-use crate::util::blocking::blocking;
-use crate::util::metrics;
+use crate::runtime::blocking::blocking;
 
 /// Limit on concurrent hash computations, applied separately to clients and to peers. More would starve other work of
 /// CPU time.
@@ -102,7 +102,7 @@ impl Member {
     }
 
     /// Fills in all fields of a response header except the revision.
-    pub fn sign(&self, header: &mut ResponseHeader) {
+    pub fn fill_header(&self, header: &mut ResponseHeader) {
         *header = self.header_at(header.revision);
     }
 

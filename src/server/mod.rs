@@ -27,6 +27,7 @@ pub mod flags;
 pub mod grpc;
 pub mod http;
 pub mod hub;
+mod ids;
 mod join;
 mod late_disk;
 mod leases;
@@ -57,7 +58,7 @@ use tracing::error;
 use tracing::warn;
 
 use self::config::Config;
-use self::configure::Unfit;
+use self::configure::ConfigError;
 use self::configure::configure;
 use self::configure::log_command_line;
 use self::flags::Refusal;
@@ -65,12 +66,12 @@ use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::voice::Voice;
 use crate::net;
+use crate::release::VERSION;
+use crate::runtime::task;
+use crate::runtime::threads;
+use crate::runtime::threads::Threads;
 use crate::storage::engine;
-use crate::util::release::VERSION;
-use crate::util::task;
-use crate::util::telemetry;
-use crate::util::threads;
-use crate::util::threads::Threads;
+use crate::telemetry;
 
 const OK: u8 = 0;
 const REFUSED: u8 = 1;
@@ -117,12 +118,12 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     };
     match configure(typed, is_interactive) {
         Ok(config) => run(config),
-        Err(Unfit::Flags(reason)) => refuse(&reason),
-        Err(Unfit::Level(reason)) => {
+        Err(ConfigError::Flags(reason)) => refuse(&reason),
+        Err(ConfigError::Level(reason)) => {
             eprintln!("panic: {reason}");
             ExitCode::from(MISUSED)
         }
-        Err(Unfit::Shadowed(name)) => {
+        Err(ConfigError::Shadowed(name)) => {
             error!(
                 target: telemetry::FATAL,
                 { "environment-variable" = name },
@@ -175,18 +176,18 @@ fn version_text() -> String {
 
 fn refuse(reason: &str) -> ExitCode {
     if telemetry::is_plain() {
-        return complain(reason);
+        return print_error(reason);
     }
     warn!(target: telemetry::REASON, { error = reason }, "failed to verify flags");
     ExitCode::from(REFUSED)
 }
 
 /// Prints the reason for a failure at a terminal, and returns the exit code.
-fn complain(reason: &str) -> ExitCode {
+fn print_error(reason: &str) -> ExitCode {
     cli::end(Voice::Own, Err(Failure::error(reason)))
 }
 
-/// Runs a configured server. This thread becomes its main thread: see `util/threads.rs`.
+/// Runs a configured server. This thread becomes its main thread: see `runtime/threads.rs`.
 fn run(mut config: Config) -> ExitCode {
     let limit = net::memory::set_limit(config.memory_limit);
     config.cache_bytes = config.cache_bytes.min(limit / 4);
@@ -209,7 +210,7 @@ fn run(mut config: Config) -> ExitCode {
 
 fn fail(reason: &str) -> ExitCode {
     if telemetry::is_plain() {
-        return complain(reason);
+        return print_error(reason);
     }
     let message = match Voice::of(&Vec::from_iter(std::env::args_os())) {
         // What etcd logs, also if discovery was not used.

@@ -15,14 +15,14 @@ use super::process;
 use super::version;
 use crate::error::Error;
 use crate::machine::Command;
+use crate::metrics;
 use crate::net::memory;
 use crate::proto::kvpb::Attributes;
 use crate::proto::kvpb::ClusterMemberAttrSetRequest;
 use crate::raft::Node;
-use crate::util::blocking::blocking;
-use crate::util::metrics;
-use crate::util::release::VERSION;
-use crate::util::text;
+use crate::release::VERSION;
+use crate::runtime::blocking::blocking;
+use crate::text;
 
 /// How often open files are counted, as in etcd.
 const FILES_INTERVAL: Duration = Duration::from_secs(600);

@@ -42,6 +42,7 @@ use super::http::read_body;
 use super::router::settings;
 use super::session::VIA_GATEWAY;
 use super::tls::Tls;
+use crate::metrics;
 use crate::net;
 use crate::net::Bound;
 use crate::net::Dialer;
@@ -49,11 +50,10 @@ use crate::net::Remote;
 use crate::net::Settings;
 use crate::net::Target;
 use crate::net::Url;
-use crate::util::metrics;
-use crate::util::signals::ShutdownCause;
-use crate::util::signals::Signals;
-use crate::util::systemd::notify_init;
-use crate::util::task;
+use crate::runtime::signals::ShutdownCause;
+use crate::runtime::signals::Signals;
+use crate::runtime::systemd::notify_init;
+use crate::runtime::task;
 
 /// Timeout for fetching the member list, and for requests to finish at shutdown. Both are normally almost immediate.
 const TIMEOUT: Duration = Duration::from_secs(5);

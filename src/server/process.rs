@@ -7,7 +7,7 @@ use std::time::UNIX_EPOCH;
 use rustix::process::Resource;
 use rustix::process::getrlimit;
 
-use crate::util::metrics;
+use crate::metrics;
 
 /// Turns off transparent huge pages. A huge page becomes resident as soon as any part of it is used, and zeroing the
 /// unused parts took a sixth of the time of a put.

@@ -10,8 +10,8 @@ use tracing::info;
 use tracing::warn;
 
 use super::member::Member;
-use crate::util::telemetry::raw;
-use crate::util::text;
+use crate::telemetry::raw;
+use crate::text;
 
 /// The interval between two checks for a leader.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

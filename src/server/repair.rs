@@ -25,7 +25,7 @@ use crate::net::Dialer;
 use crate::net::Url;
 use crate::net::dns::resolve;
 use crate::raft;
-use crate::raft::Known;
+use crate::raft::KnownMember;
 use crate::raft::Node;
 use crate::raft::repair::Repair;
 use crate::storage::disk::RealDisk;
@@ -80,7 +80,7 @@ pub async fn start(options: raft::Options, environment: raft::Environment) -> Re
 }
 
 /// Asks all other members for the member that has this member's peer URLs. Returns the first successful answer.
-pub async fn find(config: &Config, dialer: &Dialer, others: &[Url]) -> Result<Known, String> {
+pub async fn find(config: &Config, dialer: &Dialer, others: &[Url]) -> Result<KnownMember, String> {
     let asks = others.iter().map(|url| {
         let asked = join::find_by_address(config, dialer, slice::from_ref(url), resolve);
         Box::pin(asked)
@@ -128,7 +128,7 @@ pub fn restart_after(fault: &Fault) {
             std::thread::park();
         }
     }
-    if let Err(error) = member.files.suspect(fault) {
+    if let Err(error) = member.files.report_damage(fault) {
         return warn!(error = %error, "cannot record the data corruption; this member will not be repaired automatically");
     }
     warn!(error = %fault, "restarting this member to have its data checked or replaced");
@@ -142,7 +142,7 @@ pub async fn wait_for_space(config: &Config) {
         // rate.
         tokio::time::sleep(SPACE_POLL).await;
     }
-    let (member, wal, _) = raft::places(&config.data_dir, config.wal_dir.as_deref());
+    let (member, wal, _) = raft::member_dirs(&config.data_dir, config.wal_dir.as_deref());
     let space = FreeSpace::new(Arc::new(RealDisk), &member, &wal, false);
     let mut waits = false;
     while let Some(path) = space.measure(0) {

@@ -16,7 +16,7 @@ use crate::net;
 use crate::net::Remote;
 use crate::net::Settings;
 use crate::net::Url;
-use crate::util::telemetry;
+use crate::telemetry;
 
 /// The services of one client address.
 pub struct Router {

@@ -44,8 +44,8 @@ use crate::net::Bound;
 use crate::net::Settings;
 use crate::net::Url;
 use crate::raft::Node;
-use crate::util::systemd::notify_init;
-use crate::util::telemetry::raw;
+use crate::runtime::systemd::notify_init;
+use crate::telemetry::raw;
 
 /// How long peer connections may take to end.
 const PEER_DRAIN: Duration = Duration::from_secs(1);
@@ -211,7 +211,7 @@ impl Running {
         let member = self.member.clone();
         let ready = async {
             let sound = corruption::check_at_start(&member).await;
-            sound.map_err(Fault::Refused)?;
+            sound.map_err(Fault::Misconfigured)?;
             monitor::defragment_at_start(&member).await;
             monitor::publish(&member).await;
             let settled = tokio::time::timeout(VOTE_TIMEOUT, member.node.settled());
@@ -380,6 +380,6 @@ async fn infallible(task: impl Future<Output = ()>) -> Result<(), Fault> {
 }
 
 async fn io_task(task: impl Future<Output = std::io::Result<()>>) -> Result<(), Fault> {
-    let failed = |error| Fault::Refused(format!("listener failed: {error}"));
+    let failed = |error| Fault::Stopped(format!("listener failed: {error}"));
     task.await.map_err(failed)
 }

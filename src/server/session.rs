@@ -33,7 +33,7 @@ use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::rpc::Access;
 use crate::rpc::Method;
-use crate::util::blocking::blocking;
+use crate::runtime::blocking::blocking;
 
 /// Marks a request that a gateway or proxy has forwarded. The certificate of its connection does not name the client.
 pub const VIA_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");

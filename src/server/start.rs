@@ -42,19 +42,19 @@ use crate::raft::Connect;
 use crate::raft::Fatal;
 use crate::raft::Node;
 use crate::raft::repair::Receive;
+use crate::release::VERSION;
+use crate::runtime::blocking::blocking;
+use crate::runtime::clock::Clock;
+use crate::runtime::clock::RealClock;
+use crate::runtime::signals::ShutdownCause;
+use crate::runtime::signals::Signals;
+use crate::runtime::task;
+use crate::runtime::threads::Threads;
 use crate::storage::buffer;
 use crate::storage::disk;
 use crate::storage::disk::RealDisk;
-use crate::util::blocking::blocking;
-use crate::util::clock::Clock;
-use crate::util::clock::RealClock;
-use crate::util::release::VERSION;
-use crate::util::signals::ShutdownCause;
-use crate::util::signals::Signals;
-use crate::util::task;
-use crate::util::telemetry;
-use crate::util::telemetry::raw;
-use crate::util::threads::Threads;
+use crate::telemetry;
+use crate::telemetry::raw;
 
 /// While another process has locked the data directory: the retry interval, and the interval between warnings.
 const LOCK_RETRY: Duration = Duration::from_millis(100);
@@ -70,10 +70,10 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Runs the member until a signal arrives, the cluster removes it, or a task fails.
 pub async fn run(config: Config, threads: Threads) -> Result<ShutdownCause, Fault> {
-    let mut signals = Signals::new().map_err(|error| Fault::Refused(error.to_string()))?;
-    if old_proxy::is_wanted(&config).map_err(Fault::Refused)? {
+    let mut signals = Signals::new().map_err(|error| Fault::Misconfigured(error.to_string()))?;
+    if old_proxy::is_wanted(&config).map_err(Fault::Misconfigured)? {
         let ended = old_proxy::run(&config, None, &mut signals).await;
-        return ended.map_err(Fault::Refused);
+        return ended.map_err(Fault::Misconfigured);
     }
     let directories = Directories::of(&config);
     repair::prepare(&config, &directories);
@@ -95,7 +95,7 @@ pub async fn run(config: Config, threads: Threads) -> Result<ShutdownCause, Faul
         Err(StartError::Full(members)) => {
             info!("discovery cluster full, falling back to proxy");
             let ended = old_proxy::run(&config, Some(members), &mut signals).await;
-            return ended.map_err(Fault::Refused);
+            return ended.map_err(Fault::Misconfigured);
         }
         Err(StartError::Fault(fault)) => return Err(fault),
     };
@@ -120,7 +120,7 @@ pub async fn run(config: Config, threads: Threads) -> Result<ShutdownCause, Faul
 fn exit_on_signal_if_stalled(node: &Node) -> Result<(), Fault> {
     let monitor = &node.threads().monitor;
     let _on_monitor = monitor.enter();
-    let mut signals = Signals::new().map_err(|error| Fault::Refused(error.to_string()))?;
+    let mut signals = Signals::new().map_err(|error| Fault::Misconfigured(error.to_string()))?;
     let node = node.clone();
     task::spawn(async move {
         let ending = signals.next().await;
@@ -159,27 +159,27 @@ impl From<Fault> for StartError {
 }
 
 async fn begin(config: &Config, threads: Threads) -> Result<Started, StartError> {
-    let logins = Logins::open(config).map_err(Fault::Refused)?;
+    let logins = Logins::open(config).map_err(Fault::Misconfigured)?;
     let has_data = announce_data_dir(config);
-    let tls = Tls::new(config).map_err(Fault::Refused)?;
+    let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     if config.reuse_port {
         // The previous process may still serve on the same ports. Do not take its connections before it stops.
         wait_for_directory(config).await;
     }
-    let sockets = Sockets::bind(config).map_err(Fault::Refused)?;
+    let sockets = Sockets::bind(config).map_err(Fault::Misconfigured)?;
     // Serve probes from here on, so that a supervisor does not kill the process during a long startup.
     let settings = Settings {
         tls: tls.metrics.clone(),
         ..settings(config, true, true)
     };
     let listener = StartupListener::for_probes(&sockets.metrics, &settings);
-    let listener = listener.map_err(|error| Fault::Refused(error.to_string()))?;
+    let listener = listener.map_err(|error| Fault::Misconfigured(error.to_string()))?;
     let initial = match initial(config, &tls, &sockets.peer).await {
         Ok(initial) => initial,
         Err(Refusal::Full(members)) if config.proxy.is_fallback => {
             return Err(StartError::Full(members));
         }
-        Err(refusal) => return Err(Fault::Refused(refusal.to_string()).into()),
+        Err(refusal) => return Err(Fault::Misconfigured(refusal.to_string()).into()),
     };
     startup_log::log(config, has_data);
     wait_for_directory(config).await;

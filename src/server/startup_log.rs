@@ -8,9 +8,9 @@ use tracing::info;
 use super::config::Config;
 use super::config::Retention;
 use crate::net::Url;
-use crate::util::release::VERSION;
-use crate::util::telemetry::fields;
-use crate::util::text;
+use crate::release::VERSION;
+use crate::telemetry::fields;
+use crate::text;
 
 pub fn log(config: &Config, initialized: bool) {
     let mut all = identity_fields(config, initialized);
@@ -103,7 +103,7 @@ fn cluster_fields(config: &Config) -> Fields {
 fn limit_fields(config: &Config) -> Fields {
     let typed = &config.typed;
     let retention = match config.retention {
-        Retention::Nothing => Duration::ZERO,
+        Retention::Disabled => Duration::ZERO,
         Retention::Period(period) => period,
         Retention::Revisions(revisions) => Duration::from_nanos(revisions.unsigned_abs()),
     };

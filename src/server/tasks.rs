@@ -9,7 +9,7 @@ use tracing::error;
 use tracing::warn;
 
 use crate::error::Fault;
-use crate::util::task::boxed;
+use crate::runtime::task::boxed;
 
 /// Tasks that are shut down together.
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl Tasks {
             match self.running.join_next().await {
                 Some(Ok((_, Ok(())))) => {}
                 Some(Ok((name, Err(fault)))) => return (name, fault),
-                Some(Err(error)) => return ("task", Fault::Refused(error.to_string())),
+                Some(Err(error)) => return ("task", Fault::Stopped(error.to_string())),
                 None => std::future::pending().await,
             }
         }

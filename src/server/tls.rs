@@ -10,6 +10,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::config::Config;
+use crate::metrics;
 use crate::net::Dialer;
 use crate::net::Url;
 use crate::net::tls::Acceptor;
@@ -17,8 +18,7 @@ use crate::net::tls::Endpoint;
 use crate::net::tls::Options;
 use crate::net::tls::Settings;
 use crate::net::tls::make_certificate;
-use crate::util::blocking::blocking;
-use crate::util::metrics;
+use crate::runtime::blocking::blocking;
 
 const DAY: i64 = 24 * 3600;
 

@@ -24,8 +24,8 @@ use crate::client::collector::Scope;
 use crate::client::collector::ScopeSpans;
 use crate::client::collector::Span;
 use crate::client::collector::SpanStatus;
+use crate::release::VERSION;
 use crate::rpc::Method;
-use crate::util::release::VERSION;
 
 /// Capacity of the span queue, and the number of spans in one export request.
 const MAX_QUEUED_SPANS: usize = 2048;
@@ -57,7 +57,7 @@ pub struct Traces {
 
 /// A span that has started but not ended.
 #[derive(Debug)]
-pub struct Begun {
+pub struct OpenSpan {
     span: Span,
     spans: mpsc::Sender<Span>,
 }
@@ -119,7 +119,7 @@ impl Traces {
     }
 
     /// Starts the span of a call, or returns `None` if the call is not sampled.
-    pub fn begin(&self, method: Method, headers: &HeaderMap) -> Option<Box<Begun>> {
+    pub fn begin(&self, method: Method, headers: &HeaderMap) -> Option<Box<OpenSpan>> {
         let parent = Parent::read(headers);
         let chosen = match &parent {
             Some(parent) => parent.sampled,
@@ -146,11 +146,11 @@ impl Traces {
             ..Span::default()
         };
         let spans = self.spans.clone();
-        Some(Box::new(Begun { span, spans }))
+        Some(Box::new(OpenSpan { span, spans }))
     }
 }
 
-impl Begun {
+impl OpenSpan {
     pub fn end(mut self, code: Code) {
         self.span.end = now();
         let code = code as i32;

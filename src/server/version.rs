@@ -12,11 +12,11 @@ use super::member::Member;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::machine::Command;
+use crate::metrics;
 use crate::proto::kvpb::ClusterVersionSetRequest;
 use crate::proto::kvpb::DowngradeInfoSetRequest;
-use crate::util::metrics;
-use crate::util::release::CLUSTER_VERSION;
-use crate::util::release::VERSION;
+use crate::release::CLUSTER_VERSION;
+use crate::release::VERSION;
 
 /// The interval between checks of the members' versions. It is shorter while the cluster has no version yet.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);

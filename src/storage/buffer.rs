@@ -42,7 +42,7 @@ use super::free_space::FreeSpace;
 use super::successor::Ready;
 use super::successor::Replaced;
 use crate::error::Fault;
-use crate::util::worker::Worker;
+use crate::runtime::worker::Worker;
 
 /// When the buffer is flushed to the engine.
 #[derive(Clone, Debug)]
@@ -206,7 +206,7 @@ impl Tables {
         while control.persisted < batches {
             control.check()?;
             if let Some(fault) = &control.no_space {
-                return Err(fault.again());
+                return Err(fault.duplicate());
             }
             shared.done.wait(&mut control);
         }
@@ -245,7 +245,7 @@ impl Tables {
     }
 
     /// Blocks until the engine thread has finished its current work, which can take a long time.
-    pub fn settle(&self) {
+    pub fn wait_idle(&self) {
         let (reply, wait) = mpsc::channel();
         {
             let mut control = self.shared.control.lock();
@@ -436,14 +436,14 @@ impl Control {
     fn failure(&self) -> Result<()> {
         self.failed
             .as_ref()
-            .map_or(Ok(()), |fault| Err(fault.again()))
+            .map_or(Ok(()), |fault| Err(fault.duplicate()))
     }
 
     /// Fails if the engine thread has failed or exited.
     fn check(&self) -> Result<()> {
         self.failure()?;
         if self.ended {
-            return Err(Fault::Refused("the storage engine is closed".into()));
+            return Err(Fault::Stopped("the storage engine is closed".into()));
         }
         Ok(())
     }
@@ -547,7 +547,7 @@ impl Shared {
     /// Handles a failed read. An I/O error stops the member, because the engine may fail every later read.
     fn check<T>(&self, read: Result<T>) -> Result<T> {
         match &read {
-            Err(fault @ Fault::Io { .. }) => (self.fatal)(fault.again()),
+            Err(fault @ Fault::Io { .. }) => (self.fatal)(fault.duplicate()),
             Err(fault @ Fault::Damaged { .. }) => self.note_damage(fault),
             _ => {}
         }
@@ -556,7 +556,7 @@ impl Shared {
 
     fn note_damage(&self, fault: &Fault) {
         if self.stops_on_damage.get().is_some_and(|may| may()) {
-            return (self.fatal)(fault.again());
+            return (self.fatal)(fault.duplicate());
         }
         self.damage.get_or_init(|| {
             tracing::error!(

@@ -170,7 +170,7 @@ impl Reader {
         }
         let format = u32::from_le_bytes([found[8], found[9], found[10], found[11]]);
         if format > FORMAT {
-            return Err(Fault::Refused(format!(
+            return Err(Fault::Unsupported(format!(
                 "{} has format {format}, but this version of kv reads formats up to {FORMAT}; use a newer version",
                 path.display()
             )));
@@ -407,6 +407,6 @@ mod tests {
         let file = disk.open(&dir.join(FILE), false).expect("the file");
         file.write_at(&newer, 0).expect("written");
         let error = read(&*disk, &dir, OWNER).expect_err("newer");
-        assert!(matches!(error, Fault::Refused(_)), "{error}");
+        assert!(matches!(error, Fault::Unsupported(_)), "{error}");
     }
 }

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 
 use super::disk::Disk;
 use super::disk::File;
-use crate::util::metrics;
+use crate::metrics;
 
 /// Hidden, so that a listing of the directory looks like etcd's.
 const RESERVE: &str = ".reserve";

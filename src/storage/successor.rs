@@ -176,7 +176,7 @@ fn rename_old_files(disk: &Arc<dyn Disk>, dir: &Path, ready: &Path) -> Result<Re
 
 /// Completes a replacement that a crash interrupted. Returns true if the engine was replaced and [`forget`] has not
 /// been called since. The engine may then be ahead of the log.
-pub fn settle(disk: &dyn Disk, dir: &Path) -> Result<bool> {
+pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<bool> {
     remove_unfinished(disk, dir)?;
     move_ready_files(disk, dir)
 }
@@ -229,13 +229,13 @@ mod tests {
     use std::fs;
 
     use super::*;
+    use crate::runtime::blocking::SimScheduler;
     use crate::storage::Batch;
     use crate::storage::Table;
     use crate::storage::View;
     use crate::storage::disk::RealDisk;
     use crate::storage::disk::sim::SimDisk;
     use crate::storage::engine;
-    use crate::util::blocking::SimScheduler;
 
     struct Scratch(PathBuf);
 
@@ -306,13 +306,13 @@ mod tests {
                 continue;
             }
             assert!(
-                settle(&RealDisk, &dir.0).expect("nothing to do"),
+                recover(&RealDisk, &dir.0).expect("nothing to do"),
                 "not forgotten yet"
             );
             assert!(is_ahead(&RealDisk, &dir.0));
             forget(&RealDisk, &dir.0).expect("forgotten");
             assert!(!is_ahead(&RealDisk, &dir.0));
-            assert!(!settle(&RealDisk, &dir.0).expect("nothing to do"));
+            assert!(!recover(&RealDisk, &dir.0).expect("nothing to do"));
             assert_eq!(keys(&tables(kind, &dir.0)), ["new", "newer"]);
         }
     }
@@ -329,7 +329,7 @@ mod tests {
         let unfinished = Successor::create(Kind::Redb, Arc::new(RealDisk), dir).expect("made");
         put(unfinished.tables(), "never", 5);
         drop(unfinished);
-        assert!(!settle(&RealDisk, dir).expect("removed"));
+        assert!(!recover(&RealDisk, dir).expect("removed"));
         assert_eq!(keys(&tables(Kind::Redb, dir)), ["old"]);
 
         let successor = Successor::create(Kind::Redb, Arc::new(RealDisk), dir).expect("made");
@@ -341,7 +341,7 @@ mod tests {
         fs::rename(&staging.path, dir.join("ready")).expect("there");
         fs::remove_file(dir.join("db")).expect("there");
         fs::rename(dir.join("ready/db"), dir.join("db")).expect("there");
-        assert!(settle(&RealDisk, dir).expect("moved"));
+        assert!(recover(&RealDisk, dir).expect("moved"));
         assert_eq!(keys(&tables(Kind::Redb, dir)), ["new"]);
     }
 
@@ -364,7 +364,7 @@ mod tests {
             assert_eq!(files(), before);
             old.close().expect("closed");
             drop(old);
-            assert!(!settle(&RealDisk, &dir.0).expect("nothing to do"));
+            assert!(!recover(&RealDisk, &dir.0).expect("nothing to do"));
             assert_eq!(keys(&tables(kind, &dir.0)), ["old"]);
         }
     }
@@ -415,7 +415,7 @@ mod tests {
             disk.cut_at(cut);
             let finished = replace_engine(&disk, dir);
             let disk = disk.after_power_cut(seed);
-            settle(&disk, dir).expect("settled");
+            recover(&disk, dir).expect("settled");
             let engine = disk.open_engine(Kind::Sled, dir, true).expect("an engine");
             let has = |key: &str| {
                 engine

@@ -4,8 +4,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::page;
+use crate::metrics;
 use crate::proto::kvpb::V2Action;
-use crate::util::metrics;
 
 /// The numbers of successful and failed operations.
 #[derive(Debug, Default)]

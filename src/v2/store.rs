@@ -29,6 +29,7 @@ use super::watchers::EventSink;
 use super::watchers::WatchOptions;
 use super::watchers::Watchers;
 use crate::error::Fault;
+use crate::metrics;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Node;
@@ -38,7 +39,6 @@ use crate::storage::Batch;
 use crate::storage::Pair;
 use crate::storage::Table;
 use crate::storage::View;
-use crate::util::metrics;
 
 /// The first byte of each key in the table gives the kind of the record.
 const NODE: u8 = b'n';

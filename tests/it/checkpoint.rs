@@ -76,7 +76,7 @@ fn audit(machine: &Machine, tables: &Memory) -> bool {
     let mut from = 0;
     loop {
         let mut audit = match Audit::start(&machine.store, from, machine.store.revision()) {
-            Next::Begun(audit) => audit,
+            Next::OpenSpan(audit) => audit,
             Next::Later => return false,
             Next::Done => return true,
         };
@@ -558,7 +558,7 @@ fn audit_finds_missing_and_unexpected_records() {
     let all = pairs(&tables, Table::Revisions);
     let failure = |tables: &Memory| -> Option<String> {
         let mut from = 0;
-        while let Next::Begun(mut audit) =
+        while let Next::OpenSpan(mut audit) =
             Audit::start(&machine.store, from, machine.store.revision())
         {
             from = loop {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use kv::client::Client;
 use kv::client::Config;
+use kv::client::QueueEntry;
 use kv::client::Session;
-use kv::client::Turn;
 use kv::client::Watcher;
 use kv::proto::etcdserverpb::LeaseGrantRequest;
 use kv::proto::etcdserverpb::LeaseTimeToLiveRequest;
@@ -169,12 +169,12 @@ async fn retried_lock_request_keeps_its_queue_position() {
         session.expect("a session")
     };
     let queue = async |session: &Session| {
-        let turn = Turn::queue(session, b"lock", b"").await;
+        let turn = QueueEntry::queue(session, b"lock", b"").await;
         turn.expect("a queue position")
     };
     let (first, second) = (session().await, session().await);
     let mut holder = queue(&first).await;
-    holder.come().await.expect("the lock is free");
+    holder.wait_until_first().await.expect("the lock is free");
     let waiting = queue(&second).await;
     // Retry as if the response to the first request had been lost.
     let mut again = queue(&second).await;
@@ -185,11 +185,11 @@ async fn retried_lock_request_keeps_its_queue_position() {
         }
     };
     tokio::select! {
-        turn = again.come() => panic!("two hold the lock: {turn:?}"),
+        turn = again.wait_until_first() => panic!("two hold the lock: {turn:?}"),
         () = others => {}
     }
     holder.leave().await.expect("given up");
-    let turn = tokio::time::timeout(TIMEOUT, again.come()).await;
+    let turn = tokio::time::timeout(TIMEOUT, again.wait_until_first()).await;
     let own = turn.expect("in time").expect("the lock").kvs;
     assert_eq!(own[0].key, again.key());
 }

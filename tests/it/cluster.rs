@@ -169,7 +169,7 @@ async fn assert_compare_only_txn_needs_quorum(servers: &[Server]) {
 }
 
 /// Flips one bit in every 512 bytes of each file below `place`.
-pub fn rot(place: &Path) {
+pub fn corrupt_files(place: &Path) {
     for path in files_below(place) {
         let length = fs::metadata(&path).expect("a file").len();
         let file = OpenOptions::new().read(true).write(true).open(&path);
@@ -292,7 +292,7 @@ async fn assert_damaged_member_is_replaced(damage: impl Fn(&Path)) {
 
 #[tokio::test]
 async fn member_with_a_corrupt_wal_is_replaced() {
-    assert_damaged_member_is_replaced(|member| rot(&member.join("wal"))).await;
+    assert_damaged_member_is_replaced(|member| corrupt_files(&member.join("wal"))).await;
 }
 
 #[tokio::test]
@@ -309,7 +309,7 @@ async fn member_that_lost_its_wal_is_replaced() {
 
 #[tokio::test]
 async fn member_with_corrupt_files_is_replaced() {
-    assert_damaged_member_is_replaced(rot).await;
+    assert_damaged_member_is_replaced(corrupt_files).await;
 }
 
 #[tokio::test]

@@ -55,7 +55,7 @@ impl Fixture {
         let timeouts = "ETCDCTL_DIAL_TIMEOUT=60s ETCDCTL_COMMAND_TIMEOUT=60s";
         let settings = format!("PATH={dir_path}:$PATH ETCDCTL_ENDPOINTS={endpoint} {timeouts}");
         let output = usability::run(&format!("export {settings}; cd {dir_path}; {line}"), false);
-        self.with_placeholders(transcript::told(&output).replace(&endpoint, ENDPOINT))
+        self.with_placeholders(transcript::transcript_of(&output).replace(&endpoint, ENDPOINT))
     }
 
     /// Replaces IDs with placeholders, whether they are decimal, hexadecimal or padded hexadecimal.

@@ -24,7 +24,7 @@ use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::Status;
 
-use crate::cluster::rot;
+use crate::cluster::corrupt_files;
 use crate::support::Server;
 use crate::support::TempDir;
 
@@ -496,7 +496,7 @@ fn member_with_a_corrupt_separate_wal_dir_is_replaced_once() {
     for replaced in [true, false] {
         servers[2].kill();
         if replaced {
-            rot(&disk.outside_path(&log));
+            corrupt_files(&disk.outside_path(&log));
         }
         servers[2].restart();
         assert_eq!(count(&servers[2]), 50);
@@ -511,7 +511,7 @@ fn corrupt_member_is_not_replaced_if_the_quorum_needs_it() {
     assert_eq!(fill(&servers[0], 0, 50, 100).0, 50);
     servers[1].kill();
     let member = servers[1].data_dir().join("member");
-    rot(&member.join("wal"));
+    corrupt_files(&member.join("wal"));
     let before = values(&member);
     assert_refused(&mut servers[1], &["damaged", "no quorum without it"]);
     assert!(before == values(&member), "a refused start changed files");

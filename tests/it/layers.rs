@@ -7,7 +7,14 @@ use std::path::PathBuf;
 
 /// The layers, lowest first. A module may import only modules of earlier rows.
 const LAYERS: &[&[&str]] = &[
-    &["error", "util"],
+    &[
+        "error",
+        "text",
+        "release",
+        "runtime",
+        "telemetry",
+        "metrics",
+    ],
     &["proto", "net"],
     &["rpc"],
     &["storage", "client"],
@@ -86,9 +93,9 @@ fn core_modules_use_no_io_tasks_clocks_or_randomness() {
         "Instant::now",
         "SystemTime",
         "fastrand::u",
-        "util::task",
-        "util::blocking",
-        "util::worker",
+        "runtime::task",
+        "runtime::blocking",
+        "runtime::worker",
     ];
     let mut found = Vec::new();
     for path in rust_files(Path::new("src")) {

@@ -62,6 +62,7 @@ use kv::proto::kvpb::V2Action;
 use kv::proto::kvpb::V2Request;
 use kv::proto::kvpb::membership::Config;
 use kv::proto::kvpb::membership::Node;
+use kv::runtime::clock::Uptime;
 use kv::storage::Batch;
 use kv::storage::Budget;
 use kv::storage::Engine;
@@ -69,7 +70,6 @@ use kv::storage::Pair;
 use kv::storage::Table;
 use kv::storage::View;
 use kv::storage::engine::memory::Memory;
-use kv::util::clock::Uptime;
 use kv::v2;
 
 use super::mvcc::read_ranges;
@@ -381,7 +381,7 @@ impl Session {
         match name {
             "tick" => {
                 let text = words.text(0);
-                let step = kv::util::text::parse_duration(text).expect("a duration");
+                let step = kv::text::parse_duration(text).expect("a duration");
                 member.now = member.now + step;
                 String::new()
             }
@@ -533,7 +533,7 @@ fn parse_command(line: &str) -> Option<Command> {
                 id: words.number(0),
                 ttl: words.named("ttl"),
             });
-            command::settle(&mut command, MIN_TTL);
+            command::fill_defaults(&mut command, MIN_TTL);
             command
         }
         "revoke" => Command::LeaseRevoke(LeaseRevokeRequest {

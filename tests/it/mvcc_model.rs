@@ -539,7 +539,7 @@ impl Member {
 /// Checks every record against the index. Does nothing while records are being reclaimed.
 fn audit(store: &Store, tables: &Memory) {
     let mut from = 0;
-    while let Next::Begun(mut audit) = Audit::start(store, from, store.revision()) {
+    while let Next::OpenSpan(mut audit) = Audit::start(store, from, store.revision()) {
         from = loop {
             audit.read(tables).expect("readable");
             if let Some(next) = audit.feed(store).expect("sound") {

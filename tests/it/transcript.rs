@@ -40,7 +40,7 @@ where
 
 /// Formats a program's output for a golden file: stdout, then stderr prefixed with `! ` and without log lines, then the
 /// exit code unless it is 0.
-pub fn told(output: &Output) -> String {
+pub fn transcript_of(output: &Output) -> String {
     let shown = String::from_utf8_lossy(&output.stdout);
     let errors = String::from_utf8_lossy(&output.stderr);
     let mut text = String::new();

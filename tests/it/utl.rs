@@ -53,7 +53,7 @@ fn run(dir: &Path, words: &[&str]) -> String {
         .output()
         .expect("the program runs");
     let place = dir.canonicalize().expect("a directory");
-    transcript::told(&output).replace(&place.display().to_string(), "<dir>")
+    transcript::transcript_of(&output).replace(&place.display().to_string(), "<dir>")
 }
 
 /// Writes a snapshot of a member that has applied `steps`: `a=1`, `-a`, `compact=3`.

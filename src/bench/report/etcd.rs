@@ -14,8 +14,8 @@ use super::Part;
 use crate::bench::recorder::Report;
 use crate::cli;
 use crate::cli::failure::Failure;
-use crate::util::go;
-use crate::util::text::format_duration;
+use crate::text::format_duration;
+use crate::text::go;
 
 const PERCENTILES: [f64; 8] = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
 const BUCKETS: usize = 10;

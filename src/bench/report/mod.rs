@@ -68,7 +68,7 @@ impl Outcome {
     }
 
     /// Marks the load as one that etcd's tool does not have, and drops the parts without requests.
-    pub fn ours(mut self) -> Outcome {
+    pub fn own_load(mut self) -> Outcome {
         self.parts
             .retain(|part| part.report.requests() + part.report.failures() > 0);
         self.is_ours = true;

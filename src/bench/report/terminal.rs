@@ -9,8 +9,8 @@ use super::Part;
 use crate::bench::cost::Member;
 use crate::bench::recorder::Second;
 use crate::cli::terminal::Terminal;
-use crate::util::table::Grid;
-use crate::util::text::human_size;
+use crate::text::human_size;
+use crate::text::table::Grid;
 
 const BAR: usize = 40;
 

@@ -31,7 +31,7 @@ pub fn script(shell: &str, program: &str) -> Option<String> {
 
 /// The command line up to the cursor, split into words by shell rules.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Typed {
+pub struct PartialLine {
     /// The program and its arguments. The last word is unfinished and may be empty.
     pub words: Vec<String>,
     /// The quote that is open at the end.
@@ -40,9 +40,9 @@ pub struct Typed {
     pub width: usize,
 }
 
-impl Typed {
-    pub fn read(line: &str) -> Typed {
-        let mut typed = Typed::default();
+impl PartialLine {
+    pub fn read(line: &str) -> PartialLine {
+        let mut typed = PartialLine::default();
         let (mut word, mut is_word) = (String::new(), false);
         let mut letters = line.chars();
         while let Some(letter) = letters.next() {
@@ -81,7 +81,7 @@ impl Typed {
 }
 
 /// Formats the candidates for a shell. `asked` holds the shell's name, the line, and any shell-specific arguments.
-pub fn answer(asked: &[String], typed: &Typed, candidates: Vec<Candidate>) -> String {
+pub fn answer(asked: &[String], typed: &PartialLine, candidates: Vec<Candidate>) -> String {
     let (shell, more) = (&asked[0][..], asked.get(2..).unwrap_or_default());
     if shell == "bash" {
         let text = more.first().map_or("", String::as_str);
@@ -115,10 +115,10 @@ pub fn for_cobra(typed: &str, candidates: &[Candidate]) -> String {
 }
 
 /// Formats the candidates for bash, which replaces `text`, a suffix of the last word, with a candidate verbatim.
-fn for_bash(typed: &Typed, text: &str, candidates: Vec<Candidate>, lists: bool) -> String {
+fn for_bash(typed: &PartialLine, text: &str, candidates: Vec<Candidate>, lists: bool) -> String {
     let last = typed.words.last().map_or("", String::as_str);
     let text = match typed.quote {
-        None => Typed::read(text).words.pop().unwrap_or_default(),
+        None => PartialLine::read(text).words.pop().unwrap_or_default(),
         Some(_) => text.to_string(),
     };
     let kept = last.strip_suffix(&text[..]).map_or(0, str::len);
@@ -167,7 +167,7 @@ mod tests {
             ("A=1", &["A=1"], None),
         ];
         for (line, words, quote) in cases {
-            let typed = Typed::read(line);
+            let typed = PartialLine::read(line);
             assert_eq!(
                 (&typed.words[..], typed.quote),
                 (
@@ -204,14 +204,14 @@ mod tests {
         ];
         for (line, text, word, wanted) in cases {
             let candidate = Candidate::new(word, "what it is");
-            let answer = for_bash(&Typed::read(line), text, vec![candidate], true);
+            let answer = for_bash(&PartialLine::read(line), text, vec![candidate], true);
             assert_eq!(answer, wanted, "{line}");
         }
         let two = vec![
             Candidate::new("get", "reads"),
             Candidate::new("get-all", ""),
         ];
-        let answer = for_bash(&Typed::read("kv g"), "g", two, true);
+        let answer = for_bash(&PartialLine::read("kv g"), "g", two, true);
         assert_eq!(answer, "get  (reads)\nget-all\n");
     }
 }

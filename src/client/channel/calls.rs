@@ -30,9 +30,9 @@ use crate::error::ApiError;
 use crate::net::Address;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::AuthenticateResponse;
+use crate::release::CLUSTER_VERSION;
 use crate::rpc;
 use crate::rpc::RetryPolicy;
-use crate::util::release::CLUSTER_VERSION;
 
 /// Maximum number of attempts for one call. The last error is then returned.
 const MAX_ATTEMPTS: usize = 100;

@@ -13,10 +13,10 @@ use tokio::runtime::Runtime;
 
 use crate::cli::complete::Candidate;
 use crate::cli::complete::Cursor;
-use crate::cli::complete::shells::Typed;
+use crate::cli::complete::shells::PartialLine;
 use crate::client::Config;
 use crate::etcdctl::complete;
-use crate::util::go;
+use crate::text::go;
 
 /// Timeout for fetching candidates from the cluster. It is short because the user is waiting.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ impl rustyline::completion::Completer for Completer<'_> {
         _: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<Pair>)> {
         let before = &line[..cursor];
-        let Typed { words, width, .. } = Typed::read(before);
+        let PartialLine { words, width, .. } = PartialLine::read(before);
         let word = before.chars().rev().take(width);
         let start = cursor - word.map(char::len_utf8).sum::<usize>();
         Ok((start, replacements(self.candidates(&words))))

@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 
 use crate::client::Watcher;
 use crate::etcdctl::complete::group;
-use crate::util::table::Grid;
-use crate::util::text::human_size;
+use crate::text::human_size;
+use crate::text::table::Grid;
 
 /// Maximum number of prefixes. Changes below further prefixes are not counted.
 const MAX_PREFIXES: usize = 10_000;

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use crate::etcdctl::doctor::Cluster;
 use crate::etcdctl::doctor::Node;
 use crate::proto::etcdserverpb::StatusResponse;
-use crate::util::table::Grid;
-use crate::util::text::human_size;
+use crate::text::human_size;
+use crate::text::table::Grid;
 
 pub fn members(cluster: &Cluster) -> Grid {
     let row = |node: &Node| match &node.status {

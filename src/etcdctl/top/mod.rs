@@ -29,7 +29,7 @@ use crate::client::Config;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::doctor::Cluster;
 use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::util::table::Grid;
+use crate::text::table::Grid;
 
 /// Number of prefixes and clients shown in non-interactive mode, where the user cannot scroll.
 const BUSIEST_ROWS: usize = 10;

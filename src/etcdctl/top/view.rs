@@ -8,7 +8,7 @@ use crate::cli::terminal;
 use crate::cli::terminal::Colour;
 use crate::cli::terminal::Terminal;
 use crate::etcdctl::doctor::Cluster;
-use crate::util::table::Grid;
+use crate::text::table::Grid;
 
 /// Screen lines used above and below the rows of a list.
 const FRAME_LINES: usize = 7;

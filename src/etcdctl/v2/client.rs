@@ -29,7 +29,7 @@ use crate::net::Dialer;
 use crate::net::Scheme;
 use crate::net::Target;
 use crate::net::tls;
-use crate::util::go;
+use crate::text::go;
 
 const DEFAULT: &str = "http://127.0.0.1:2379,http://127.0.0.1:4001";
 const NO_ETCD: &str =
@@ -394,7 +394,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::util::task;
+    use crate::runtime::task;
 
     const CLOSED_PORT: &str = "http://127.0.0.1:1";
     const INTERNAL_ERROR: &str = "HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n";

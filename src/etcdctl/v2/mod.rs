@@ -27,7 +27,7 @@ use crate::cli;
 use crate::cli::about;
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
-use crate::util::task;
+use crate::runtime::task;
 
 /// Exit codes of etcdctl v2.
 const BAD_CONNECTION: u8 = 2;

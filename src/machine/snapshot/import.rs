@@ -57,7 +57,7 @@ impl Import {
                     true => format!("the snapshot {}", engine::BBOLT),
                     false => NOT_A_SNAPSHOT.into(),
                 };
-                return Err(Fault::Refused(what));
+                return Err(Fault::Unsupported(what));
             }
             self.take(MAGIC.len());
         }
@@ -83,7 +83,7 @@ impl Import {
     pub fn finish(self) -> storage::Result<Status> {
         if self.position == 0 {
             // The input is shorter than the magic number.
-            return Err(Fault::Refused(NOT_A_SNAPSHOT.into()));
+            return Err(Fault::Unsupported(NOT_A_SNAPSHOT.into()));
         }
         let size = self.position + self.buffer.len() as u64;
         let Some(header) = self.header.as_ref().filter(|_| self.ended) else {
@@ -146,7 +146,7 @@ impl Import {
             let text = format!(
                 "the snapshot has format {format}, but this version of kv reads formats up to {FORMAT}; use a newer version"
             );
-            return Err(Fault::Refused(text));
+            return Err(Fault::Unsupported(text));
         }
         let header = SnapshotHeader::decode(payload)
             .map_err(|error| self.damaged(&format!("invalid header: {error}")))?;

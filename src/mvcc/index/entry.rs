@@ -167,7 +167,7 @@ impl Entry {
     }
 
     /// The revision at which the key was last created or deleted.
-    pub(super) fn turned(&self) -> i64 {
+    pub(super) fn last_transition(&self) -> i64 {
         match self.is_live() {
             true => self.newest.created(),
             false => self.newest.main(),
@@ -178,7 +178,7 @@ impl Entry {
     /// times.
     ///
     /// Steps back one generation (creation to deletion) at a time, so a million overwrites cost only one search.
-    pub(super) fn turns(&self, turns: &mut Vec<(i64, i32)>) {
+    pub(super) fn transitions(&self, turns: &mut Vec<(i64, i32)>) {
         let mut end = self.len();
         while let Some(last) = end.checked_sub(1) {
             let stamp = self.get(last);

@@ -20,7 +20,7 @@ const APPEND_RUN: u8 = 16;
 
 /// Where a key's suffix is: offset and length in the heap, or index among the long keys.
 #[derive(Clone, Copy, Debug, Default)]
-struct Place {
+struct SuffixLocation {
     at: u16,
     len: u16,
 }
@@ -33,7 +33,7 @@ pub(super) struct Leaf<const N: usize> {
     /// One bit per key, set if the key is live.
     live: u64,
     heads: [u32; N],
-    places: [Place; N],
+    suffixes: [SuffixLocation; N],
     prefix: [u8; PREFIX],
     prefix_len: u8,
     appends: u8,
@@ -93,7 +93,7 @@ impl<const N: usize> Leaf<N> {
         Leaf {
             live: 0,
             heads: [0; N],
-            places: [Place::default(); N],
+            suffixes: [SuffixLocation::default(); N],
             prefix: [0; PREFIX],
             prefix_len: 0,
             appends: 0,
@@ -140,7 +140,7 @@ impl<const N: usize> Leaf<N> {
 
     #[inline]
     fn suffix(&self, index: usize) -> &[u8] {
-        let Place { at, len } = self.places[index];
+        let SuffixLocation { at, len } = self.suffixes[index];
         match len {
             LONG => &self.long[usize::from(at)][usize::from(self.prefix_len)..],
             _ => &self.heap[usize::from(at)..][..usize::from(len)],
@@ -270,7 +270,7 @@ impl<const N: usize> Leaf<N> {
     fn place(&mut self, index: usize, key: &[u8]) {
         let old = self.len() - 1;
         self.heads.copy_within(index..old, index + 1);
-        self.places.copy_within(index..old, index + 1);
+        self.suffixes.copy_within(index..old, index + 1);
         self.store(index, key);
     }
 
@@ -283,12 +283,12 @@ impl<const N: usize> Leaf<N> {
         };
         let at = u16::try_from(at).expect("64 keys of 512 bytes fit in 64 KiB");
         if key.len() > INLINE_KEY {
-            self.places[index] = Place { at, len: LONG };
+            self.suffixes[index] = SuffixLocation { at, len: LONG };
             self.long.push(key.into());
             return;
         }
         let len = suffix.len() as u16;
-        self.places[index] = Place { at, len };
+        self.suffixes[index] = SuffixLocation { at, len };
         if self.heap.capacity() - self.heap.len() < suffix.len() {
             self.heap.reserve_exact(suffix.len() * 8.min(N - index));
         }
@@ -403,7 +403,7 @@ impl<const N: usize> Leaf<N> {
         }
         assert_eq!(self.live, self.live & ((1u128 << self.len()) - 1) as u64);
         let stored: usize = (0..self.len())
-            .map(|i| self.places[i])
+            .map(|i| self.suffixes[i])
             .filter(|p| p.len != LONG)
             .map(|p| usize::from(p.len))
             .sum();

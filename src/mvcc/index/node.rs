@@ -149,7 +149,7 @@ impl<const N: usize> Node<N> {
 
     fn newest(&self) -> i64 {
         match self {
-            Node::Leaf(leaf) => leaf.entries().iter().map(Entry::turned).max(),
+            Node::Leaf(leaf) => leaf.entries().iter().map(Entry::last_transition).max(),
             Node::Inner(inner) => inner.newest[..inner.children.len()].iter().copied().max(),
         }
         .unwrap_or(0)
@@ -511,7 +511,10 @@ impl<const N: usize> Inner<N> {
         let mut turns = Vec::new();
         for child in &self.children {
             match child {
-                Node::Leaf(leaf) => leaf.entries().iter().for_each(|e| e.turns(&mut turns)),
+                Node::Leaf(leaf) => leaf
+                    .entries()
+                    .iter()
+                    .for_each(|e| e.transitions(&mut turns)),
                 Node::Inner(_) => {
                     self.log = Some(Log::starting(now, self.live()));
                     return;

@@ -13,8 +13,8 @@ use tracing::warn;
 
 use super::BUDGET;
 use super::TABLE;
-use crate::util::blocking::blocking;
-use crate::util::metrics;
+use crate::metrics;
+use crate::runtime::blocking::blocking;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 

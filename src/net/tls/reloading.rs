@@ -14,7 +14,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tracing::warn;
 
-use crate::util::telemetry::raw;
+use crate::telemetry::raw;
 
 /// A file written more recently than this may change again without a change in its timestamps.
 const SETTLED_AFTER: Duration = Duration::from_millis(100);

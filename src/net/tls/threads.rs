@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::util::task::boxed;
+use crate::runtime::task::boxed;
 
 /// A lower priority than that of the threads that serve established connections.
 const NICENESS: i32 = 5;

@@ -391,7 +391,7 @@ impl Reader<'_> {
             Some('\'') => format!(r"invalid character '\'' {context}"),
             Some('"') => format!("invalid character '\"' {context}"),
             Some(other) => {
-                let quoted = crate::util::go::quote(other.to_string().as_bytes());
+                let quoted = crate::text::go::quote(other.to_string().as_bytes());
                 format!("invalid character '{}' {context}", quoted.trim_matches('"'))
             }
             None => "unexpected EOF".into(),

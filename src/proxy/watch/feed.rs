@@ -17,11 +17,11 @@ use super::history::History;
 use super::notifier::Notifier;
 use crate::client;
 use crate::client::Client;
+use crate::metrics;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
-use crate::util::metrics;
-use crate::util::task;
+use crate::runtime::task;
 
 /// Maximum number and size of responses that wait to be routed to their feeds. Routing never blocks, so few are enough.
 const MAX_UNROUTED: usize = 64;

@@ -20,7 +20,7 @@ use crate::proxy::body::Body;
 use crate::proxy::body::Piece;
 use crate::proxy::caller::Caller;
 use crate::proxy::caller::Requests;
-use crate::util::task;
+use crate::runtime::task;
 
 /// Maximum number of responses queued for the connection. A response of `LARGE_BYTES` or more waits for an empty queue.
 const MAX_QUEUED_RESPONSES: usize = 16;

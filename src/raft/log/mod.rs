@@ -214,8 +214,8 @@ impl Log {
         debug_assert!(self.is_sole_voter(), "a forced membership has one voter");
         match written.recv() {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(fault)) => Err(fault.again()),
-            Err(_) => Err(Fault::Refused("the write-ahead log is closed".into())),
+            Ok(Err(fault)) => Err(fault.duplicate()),
+            Err(_) => Err(Fault::Stopped("the write-ahead log is closed".into())),
         }
     }
 
@@ -232,7 +232,7 @@ impl Log {
     }
 
     /// Returns once everything that was queued so far is durable.
-    pub async fn settle(&self) -> io::Result<()> {
+    pub async fn wait_durable(&self) -> io::Result<()> {
         let (done, written) = oneshot::channel();
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {
             // The receiver is dropped only if the caller was cancelled.

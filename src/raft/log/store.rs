@@ -24,8 +24,8 @@ use super::entry::Types;
 use super::entry::Vote;
 use super::until_durable;
 use crate::error::Fault;
+use crate::metrics;
 use crate::raft::sole_voter;
-use crate::util::metrics;
 
 /// Bytes of one message to a peer, and of one step of the apply loop through old entries.
 const MESSAGE_BYTES: usize = 512 * 1024;

@@ -322,7 +322,7 @@ async fn truncation_is_durable_once_the_log_is_settled() {
     for last in (1..19).rev() {
         let cut = store.truncate_after(Some(log_id(1, last))).await;
         cut.expect("queued");
-        store.log.settle().await.expect("no disk error");
+        store.log.wait_durable().await.expect("no disk error");
         let found = open(
             Arc::new(disk.after_power_cut(last)),
             dir,

@@ -22,6 +22,7 @@ use crate::machine::Command;
 use crate::machine::Reply;
 use crate::machine::Unfilled;
 use crate::machine::command;
+use crate::metrics;
 use crate::mvcc;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
@@ -30,9 +31,8 @@ use crate::net::memory::SMALL_BYTES;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Batch;
 use crate::raft::propose::queue::Pending;
-use crate::util::blocking::Permit;
-use crate::util::metrics;
-use crate::util::task::boxed;
+use crate::runtime::blocking::Permit;
+use crate::runtime::task::boxed;
 
 /// New proposals are rejected if more entries than this are committed but not applied. The limit is etcd's.
 const MAX_BACKLOG: u64 = 5000;

@@ -125,5 +125,5 @@ fn purged(log: &Log) -> Option<u64> {
 }
 
 pub fn cannot_start(error: &dyn std::fmt::Display) -> Fault {
-    Fault::Refused(format!("cannot start consensus: {error}"))
+    Fault::Stopped(format!("cannot start consensus: {error}"))
 }

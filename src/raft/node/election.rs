@@ -35,8 +35,8 @@ use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::peers::wire::Lane;
 use crate::raft::role::Route;
-use crate::util::clock::Uptime;
-use crate::util::text;
+use crate::runtime::clock::Uptime;
+use crate::text;
 
 /// How many times to check whether the leader is dead, and the pause between checks. An exiting process closes its
 /// sockets one by one, which takes less than 100 ms.

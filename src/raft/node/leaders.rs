@@ -20,6 +20,7 @@ use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
 use crate::error::Unlisted;
+use crate::metrics;
 use crate::raft::fatal::Fatal;
 use crate::raft::log::Log;
 use crate::raft::log::entry::Types;
@@ -28,10 +29,9 @@ use crate::raft::role::Role;
 use crate::raft::role::Transition;
 use crate::raft::state::State;
 use crate::raft::state::adapter::Adapter;
-use crate::util::clock::Clock;
-use crate::util::clock::Uptime;
-use crate::util::metrics;
-use crate::util::text;
+use crate::runtime::clock::Clock;
+use crate::runtime::clock::Uptime;
+use crate::text;
 
 /// openraft's reports of the vote, the leader and the membership.
 type Reports = WatchReceiverOf<Types, RaftServerMetrics<Types>>;
@@ -82,7 +82,7 @@ impl Leaders {
             let reason = state
                 .err()
                 .map_or("the task has ended".into(), |fatal| fatal.to_string());
-            let fault = Fault::Refused(format!("consensus stopped: {reason}"));
+            let fault = Fault::Stopped(format!("consensus stopped: {reason}"));
             self.fatal.stop(&fault);
         }
     }

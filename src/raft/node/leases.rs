@@ -10,6 +10,7 @@ use crate::error::Error;
 use crate::lease::LeaseId;
 use crate::lease::Renewal;
 use crate::machine::Command;
+use crate::metrics;
 use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::proto::etcdserverpb::LeaseCheckpointRequest;
 use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
@@ -20,7 +21,6 @@ use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::peers::wire::Lane;
 use crate::raft::role::Route;
-use crate::util::metrics;
 
 /// The pause before a retry, if there is no leader or it has not handled the request. A leader change ends it early.
 const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);

@@ -33,7 +33,7 @@ use crate::raft::log::retention;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::role::Route;
-use crate::util::clock::Uptime;
+use crate::runtime::clock::Uptime;
 
 /// The pause before a change is retried because another one was in progress or there was no leader. Both conditions end
 /// within a few round trips.

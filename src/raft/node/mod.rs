@@ -59,8 +59,8 @@ use super::options::Environment;
 use super::options::Options;
 use super::options::Rules;
 use super::peers::Peers;
+use super::peers::link::Introducer;
 use super::peers::link::Links;
-use super::peers::link::Sign;
 use super::placement::Placement;
 use super::propose;
 use super::propose::Proposer;
@@ -82,12 +82,12 @@ use super::state::purger::Purger;
 use super::tasks::Tasks;
 use crate::error::Fault;
 use crate::proto::kvpb::Introduction;
+use crate::runtime::blocking::blocking;
+use crate::runtime::clock::Clock;
+use crate::runtime::task::boxed;
+use crate::runtime::threads::Threads;
 use crate::storage::disk::DirLock;
 use crate::storage::free_space::FreeSpace;
-use crate::util::blocking::blocking;
-use crate::util::clock::Clock;
-use crate::util::task::boxed;
-use crate::util::threads::Threads;
 
 /// A running member. Cloning shares it.
 #[derive(Clone)]
@@ -181,7 +181,7 @@ impl Queues {
 
 /// Returns a function that adds the cluster's incarnation to each request. To the first request of a connection, it
 /// also adds what this member knows about the receiver.
-fn sign(start: u64, state: Arc<State>, peers: Arc<Peers>) -> Sign {
+fn introducer(start: u64, state: Arc<State>, peers: Arc<Peers>) -> Introducer {
     Arc::new(move |to, is_first, request| {
         request.incarnation = state.incarnation();
         request.introduction = is_first.then(|| Introduction {
@@ -219,7 +219,7 @@ impl Node {
         let peers = Arc::<Peers>::default();
         let links = Arc::new(Links::new(
             identity,
-            sign(opened.start, opened.state.clone(), peers.clone()),
+            introducer(opened.start, opened.state.clone(), peers.clone()),
             environment.connect,
             options.timing.election,
             tasks.clone(),

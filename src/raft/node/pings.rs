@@ -13,6 +13,7 @@ use tracing::warn;
 
 use super::Node;
 use crate::error::Fault;
+use crate::metrics;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::kvpb::Ping;
 use crate::proto::kvpb::StateMark;
@@ -21,9 +22,8 @@ use crate::raft::peers::link::Ask;
 use crate::raft::peers::link::LinkError;
 use crate::raft::peers::wire::Lane;
 use crate::raft::state::hashes;
-use crate::util::metrics;
-use crate::util::telemetry::raw;
-use crate::util::text;
+use crate::telemetry::raw;
+use crate::text;
 
 /// The ping interval, and the shorter one without a leader, when each interval delays the election.
 pub const INTERVAL: Duration = Duration::from_millis(500);
@@ -161,7 +161,7 @@ impl Node {
         let since = self.peers().note_duplicate(id, now);
         if now.saturating_sub(since) >= DUPLICATE_ELECTIONS * self.timing().election {
             let own = self.identity().member_id;
-            self.end(&Fault::Refused(format!(
+            self.end(&Fault::Misconfigured(format!(
                 "another process runs as member {own:x} and responds at its peer address. The data directory or the \
                  machine was probably copied. To add this process as another member, run `kv member add`, then start \
                  it with its own addresses and an empty data directory"
@@ -291,7 +291,7 @@ impl Node {
         let mut reported = self.peers().hashes(own.index);
         reported.push((self.identity().member_id, own.hash));
         let members = self.cluster().members().len();
-        for member_id in hashes::offenders(&reported, members) {
+        for member_id in hashes::diverged_members(&reported, members) {
             if self.has_alarm(AlarmType::Corrupt, member_id) {
                 continue;
             }

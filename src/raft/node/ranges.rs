@@ -39,9 +39,9 @@ use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::TxnResponse;
 use crate::rpc::Encoded;
 use crate::rpc::message;
-use crate::util::blocking::Permit;
-use crate::util::blocking::blocking;
-use crate::util::blocking::blocking_if;
+use crate::runtime::blocking::Permit;
+use crate::runtime::blocking::blocking;
+use crate::runtime::blocking::blocking_if;
 
 /// The response to a write waits for memory if it may have this many keys.
 const LONG_REPLY_KEYS: usize = 64;
@@ -297,7 +297,7 @@ impl Node {
         let needed = loop {
             let more = self.machine().step_range(&mut scan)?;
             let needed = response_memory(scan.keys(), scan.bytes());
-            let keys = scan.most_keys().filter(|_| more).unwrap_or(scan.keys());
+            let keys = scan.max_keys().filter(|_| more).unwrap_or(scan.keys());
             let expected = extrapolate(needed, scan.keys(), keys);
             memory.reserve(used + needed, used.saturating_add(expected))?;
             if !more {
@@ -370,7 +370,7 @@ impl Node {
     ) -> Result<Vec<RangeResponse>, Error> {
         let read = async {
             memory.set_urgent();
-            let keys = scans.iter().map(|scan| scan.most_keys());
+            let keys = scans.iter().map(|scan| scan.max_keys());
             let keys: usize = keys.map(|keys| keys.unwrap_or(LONG_REPLY_KEYS)).sum();
             if keys >= LONG_REPLY_KEYS {
                 let held = scans.iter().map(|scan| SCAN_BYTES + scan.bytes()).sum();

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use crate::metrics;
 use crate::proto::kvpb::ReadIndex;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Types;
@@ -28,7 +29,6 @@ use crate::raft::role::Role;
 use crate::raft::role::Route;
 use crate::raft::state::Applied;
 use crate::raft::state::adapter::Adapter;
-use crate::util::metrics;
 
 /// Capacity of the queue of reads; further callers wait. A large queue is cheap: each read takes a few bytes, and all
 /// share one round.

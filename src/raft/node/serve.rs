@@ -22,12 +22,11 @@ use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
 use crate::machine::command;
+use crate::metrics;
 use crate::proto::kvpb::Append;
-use crate::proto::kvpb::Ballot;
 use crate::proto::kvpb::Forward;
 use crate::proto::kvpb::Forwarded;
 use crate::proto::kvpb::Greeting;
-use crate::proto::kvpb::HandedOver;
 use crate::proto::kvpb::Introduction;
 use crate::proto::kvpb::LogEntry;
 use crate::proto::kvpb::PeerRequest;
@@ -36,11 +35,13 @@ use crate::proto::kvpb::Ping;
 use crate::proto::kvpb::Pong;
 use crate::proto::kvpb::Proposal;
 use crate::proto::kvpb::Refusal;
+use crate::proto::kvpb::RequestVote;
 use crate::proto::kvpb::SnapshotPart;
+use crate::proto::kvpb::TransferReply;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Snapshot;
-use crate::raft::peers::introduction::Objection;
 use crate::raft::peers::introduction::Receiver;
+use crate::raft::peers::introduction::Rejection;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::peers::message;
@@ -52,9 +53,8 @@ use crate::raft::peers::wire::send;
 use crate::raft::peers::wire::write_frame;
 use crate::raft::propose::queue;
 use crate::raft::state::snapshot::Content;
-use crate::util::blocking::blocking;
-use crate::util::metrics;
-use crate::util::threads::run_on;
+use crate::runtime::blocking::blocking;
+use crate::runtime::threads::run_on;
 
 /// Requests in progress on one connection; further ones are not read. This exceeds the 128 appends that a leader
 /// pipelines, so that appends never wait.
@@ -156,7 +156,7 @@ impl Node {
                 0
             },
             last: self.log_end(),
-            unheard: self.peers().is_silent(from),
+            unanswered: self.peers().is_silent(from),
             disk_low: self.is_disk_low(),
             slow: self.is_slow(),
         }
@@ -170,13 +170,13 @@ impl Node {
         Greeting {
             // Founders write the first entry in term 0, before there is a leader. A member without any entry was added
             // to a running cluster.
-            begun: self.log_end().is_none_or(|last| last.term > 0),
+            bootstrapped: self.log_end().is_none_or(|last| last.term > 0),
             known: cluster.has_started(from),
             // With pre-vote, even a vote for itself shows that this member has reached a quorum.
             voted: vote.term() > 0
                 && (self.timing().pre_vote || *vote.node_id() != self.identity().member_id),
             members: cluster.members().cloned().collect(),
-            stranger: false,
+            non_founder: false,
             member_id: self.identity().member_id,
             process: 0,
         }
@@ -254,7 +254,7 @@ impl Connection {
         };
         let has_started = || node.state().cluster().has_started(from);
         match receiver.objection(incarnation, introduction, has_started)? {
-            Objection::Foreign => {
+            Rejection::Foreign => {
                 node.record_foreign(from);
                 Some(Refusal {
                     reason: "the two members belong to different clusters with the same ID".into(),
@@ -264,8 +264,8 @@ impl Connection {
                 })
             }
             // A removed member may run with old data itself, and must not end this one.
-            Objection::Outdated if self.is_removed() => None,
-            Objection::Outdated => {
+            Rejection::Outdated if self.is_removed() => None,
+            Rejection::Outdated => {
                 let reason = match receiver.is_alone {
                     true => format!(
                         "unknown member {from:x} has connected with the ID of this cluster: the data of \
@@ -316,15 +316,15 @@ impl Connection {
         let node = &self.node;
         Ok(match ask {
             Ask::Append(append) => self.append(append).await?,
-            Ask::Ballot(ballot) => self.vote(&ballot).await?,
-            Ask::Handover(handover) => {
-                let request = message::read_handover(&handover).map_err(damaged)?;
+            Ask::RequestVote(request_vote) => self.vote(&request_vote).await?,
+            Ask::Transfer(transfer) => {
+                let request = message::read_transfer(&transfer).map_err(damaged)?;
                 let done = node.raft().handle_transfer_leader(request).await;
                 let refusal = match done.map_err(stopped)? {
                     Ok(()) => String::new(),
                     Err(refusal) => refusal.to_string(),
                 };
-                Answer::HandedOver(HandedOver { refusal })
+                Answer::TransferReply(TransferReply { refusal })
             }
             Ask::Forward(forward) => self.forward(forward).await?,
             Ask::ReadIndex(_) => match reads::read_index(node.raft(), node.links()).await {
@@ -401,8 +401,8 @@ impl Connection {
         Ok(Answer::Appended(message::appended(&response)))
     }
 
-    async fn vote(&self, ballot: &Ballot) -> Result<Answer, Error> {
-        let request = message::read_ballot(ballot).map_err(damaged)?;
+    async fn vote(&self, request_vote: &RequestVote) -> Result<Answer, Error> {
+        let request = message::read_request_vote(request_vote).map_err(damaged)?;
         if self.node.is_given_up() {
             return Ok(refuse("this member was removed by --force-new-cluster"));
         }
@@ -419,19 +419,19 @@ impl Connection {
                 "the candidate does not respond at the peer address of its member",
             ));
         }
-        let last = ballot.last.map_or(0, |last| last.index);
+        let last = request_vote.last.map_or(0, |last| last.index);
         if last < self.node.peers().applied(self.from) {
             return Ok(refuse(
                 "the log of the candidate lacks entries that it has confirmed before",
             ));
         }
         let raft = self.node.raft();
-        let response = match ballot.pre {
+        let response = match request_vote.pre {
             true => raft.pre_vote(request).await,
             false => raft.vote(request).await,
         };
         let response = response.map_err(stopped)?;
-        Ok(Answer::Balloted(message::balloted(&response)))
+        Ok(Answer::VoteReply(message::vote_reply(&response)))
     }
 
     /// Appends another member's proposals, if this member still leads in their term. Responds when they are applied
@@ -506,7 +506,7 @@ impl Connection {
         self.snapshot.store(number, Ordering::Relaxed);
         if part.offset > 0 && begun.is_none() {
             let reason = "snapshot chunk rejected: earlier chunks are missing; send the snapshot again from the start";
-            return Err(Fault::Refused(reason.into()).into());
+            return Err(Fault::Stopped(reason.into()).into());
         }
         let taken = blocking(move || {
             // Drop the previous transfer first: the disk may not have space for both.

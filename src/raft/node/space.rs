@@ -13,9 +13,9 @@ use super::Node;
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::kvpb::LogId;
+use crate::runtime::blocking::blocking;
 use crate::storage::free_space::FreeSpace;
-use crate::util::blocking::blocking;
-use crate::util::telemetry::raw;
+use crate::telemetry::raw;
 
 /// A fast disk writes 20 MB in this time, which is less than the threshold for low space.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);

@@ -15,9 +15,9 @@ use tracing::info;
 use tracing::warn;
 
 use super::Node;
-use crate::util::clock::Uptime;
-use crate::util::metrics;
-use crate::util::task;
+use crate::metrics;
+use crate::runtime::clock::Uptime;
+use crate::runtime::task;
 
 /// The interval between two checks. Waits are counted in checks, so that a pause of the whole process is no stall.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -35,10 +35,10 @@ use crate::raft::state::State;
 use crate::raft::state::adapter::Adapter;
 use crate::raft::state::install::Installer;
 use crate::raft::tail::Tail;
+use crate::runtime::blocking::blocking;
+use crate::runtime::clock::Clock;
+use crate::runtime::threads::Threads;
 use crate::storage::buffer::Tables;
-use crate::util::blocking::blocking;
-use crate::util::clock::Clock;
-use crate::util::threads::Threads;
 
 /// The Raft status of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ impl Node {
         let known = applied.wait_for(|_| self.state().incarnation() != 0);
         if known.await.is_ok() {
             // The commit mark for this entry was queued before the entry was applied. An error stops the member.
-            let _ = self.log().settle().await;
+            let _ = self.log().wait_durable().await;
         }
     }
 
@@ -169,7 +169,7 @@ impl Node {
     }
 
     /// How long the present leader has led, as far as this member knows.
-    pub fn led_for(&self) -> Duration {
+    pub fn leader_age(&self) -> Duration {
         let now = self.0.clock.uptime();
         let elected = self.0.role.elected();
         elected.map_or(Duration::ZERO, |at| now.saturating_sub(at))

@@ -22,7 +22,7 @@ use crate::proto::kvpb;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::state::Applied;
-use crate::util::clock::Uptime;
+use crate::runtime::clock::Uptime;
 
 /// The state of this member when a watch request arrived.
 #[derive(Clone, Copy, Debug)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::util::clock::Uptime;
+use crate::runtime::clock::Uptime;
 
 /// How long to collect members after the first one, so that one log line names all of them.
 const COLLECT_FOR: Duration = Duration::from_secs(1);
@@ -16,10 +16,10 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The members of other clusters that were seen since the last log line.
 #[derive(Default)]
-pub struct Foreign(Mutex<Met>);
+pub struct Foreign(Mutex<ForeignMembers>);
 
 #[derive(Default)]
-struct Met {
+struct ForeignMembers {
     ids: BTreeSet<u64>,
     /// When to log them.
     due: Uptime,

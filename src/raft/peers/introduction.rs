@@ -31,7 +31,7 @@ pub struct Receiver {
 
 /// Why a request is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Objection {
+pub enum Rejection {
     /// The sender belongs to another cluster.
     Foreign,
     /// The receiver has lost data that it had before.
@@ -46,7 +46,7 @@ impl Receiver {
         incarnation: u64,
         introduction: &Introduction,
         has_started: impl FnOnce() -> bool,
-    ) -> Option<Objection> {
+    ) -> Option<Rejection> {
         let is_foreign = match (self.incarnation, incarnation) {
             (own, theirs) if own == theirs => false,
             (0, _) => introduction.start != 0,
@@ -58,8 +58,8 @@ impl Receiver {
             || introduction.applied > self.last_index
             || starts::is_outdated(self.start, introduction.start);
         match is_foreign {
-            true => Some(Objection::Foreign),
-            false if knows_both && lacks_some && !self.is_new => Some(Objection::Outdated),
+            true => Some(Rejection::Foreign),
+            false if knows_both && lacks_some && !self.is_new => Some(Rejection::Outdated),
             false => None,
         }
     }
@@ -80,10 +80,10 @@ mod tests {
             (0, 7, false, None),
             (7, 7, true, None),
             // A member was restored, or founded again, while others still have the data from before.
-            (7, 0, true, Some(Objection::Foreign)),
-            (0, 7, true, Some(Objection::Foreign)),
-            (7, 8, true, Some(Objection::Foreign)),
-            (7, 8, false, Some(Objection::Foreign)),
+            (7, 0, true, Some(Rejection::Foreign)),
+            (0, 7, true, Some(Rejection::Foreign)),
+            (7, 8, true, Some(Rejection::Foreign)),
+            (7, 8, false, Some(Rejection::Foreign)),
         ];
         for (sender, receiver, started, expected) in cases {
             let introduction = Introduction {
@@ -106,11 +106,11 @@ mod tests {
         let cases = [
             // incarnation of the sender, applied index that it remembers for the receiver, objection
             // The sender was added after the receiver's data was copied.
-            (7, 0, Objection::Outdated),
+            (7, 0, Rejection::Outdated),
             // The sender is left from an older cluster, which had a member with this ID. That is no reason to stop.
-            (8, 5, Objection::Foreign),
-            (8, 0, Objection::Foreign),
-            (0, 0, Objection::Foreign),
+            (8, 5, Rejection::Foreign),
+            (8, 0, Rejection::Foreign),
+            (0, 0, Rejection::Foreign),
         ];
         for (incarnation, applied, expected) in cases {
             let receiver = Receiver {
@@ -135,12 +135,12 @@ mod tests {
             // applied index and start that the sender remembers, `is_new`, objection
             (9, start(2, 7), false, None),
             (10, start(2, 7), false, None),
-            (11, start(2, 7), false, Some(Objection::Outdated)),
+            (11, start(2, 7), false, Some(Rejection::Outdated)),
             // It has published its present start already.
             (10, start(3, 5), false, None),
             // After the copy was made, the member was started once, or more often.
-            (10, start(3, 9), false, Some(Objection::Outdated)),
-            (10, start(4, 1), false, Some(Objection::Outdated)),
+            (10, start(3, 9), false, Some(Rejection::Outdated)),
+            (10, start(4, 1), false, Some(Rejection::Outdated)),
             // A member that was admitted without a log is not expected to have its former data.
             (11, start(4, 1), true, None),
         ];

@@ -29,6 +29,7 @@ use super::wire::Lane;
 use super::wire::Wire;
 use super::wire::send;
 use super::wire::write_frame;
+use crate::metrics;
 use crate::proto::kvpb::Hello;
 use crate::proto::kvpb::PeerRequest;
 use crate::proto::kvpb::PeerResponse;
@@ -36,7 +37,6 @@ pub use crate::proto::kvpb::peer_request::Ask;
 pub use crate::proto::kvpb::peer_response::Answer;
 use crate::raft::identity::Identity;
 use crate::raft::tasks::Tasks;
-use crate::util::metrics;
 
 /// Requests are batched into one write until it has this many bytes.
 const WRITE_BYTES: usize = 256 << 10;
@@ -71,7 +71,7 @@ impl LinkError {
 
 /// Adds the sender's incarnation to a request, and an introduction to the first request of a connection. The arguments
 /// are the receiver's ID and whether the request is the first.
-pub type Sign = Arc<dyn Fn(u64, bool, &mut PeerRequest) + Send + Sync>;
+pub type Introducer = Arc<dyn Fn(u64, bool, &mut PeerRequest) + Send + Sync>;
 
 type Waiter = oneshot::Sender<Result<Answer, LinkError>>;
 
@@ -116,7 +116,7 @@ impl Link {
 /// The links to the other members, created on first use.
 pub struct Links {
     own: Identity,
-    sign: Sign,
+    sign: Introducer,
     connect: Arc<dyn Connect>,
     /// The timeout for connecting, and for a response.
     timeout: Duration,
@@ -133,7 +133,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 impl Links {
     pub fn new(
         own: Identity,
-        sign: Sign,
+        sign: Introducer,
         connect: Arc<dyn Connect>,
         timeout: Duration,
         tasks: Tasks,
@@ -193,7 +193,7 @@ impl Links {
             ..self.own
         };
         let opening = self.connect.open(asker, id, Lane::Hello);
-        let hello = Ask::Hello(Hello { stranger: false });
+        let hello = Ask::Hello(Hello { non_founder: false });
         let asked = async { ask_once(opening.await?, hello).await };
         match tokio::time::timeout(self.timeout, asked).await {
             Ok(Ok(Answer::Greeting(greeting))) => Some(greeting.member_id),
@@ -228,7 +228,7 @@ impl Links {
 /// The task behind a link.
 struct LinkTask {
     own: Identity,
-    sign: Sign,
+    sign: Introducer,
     connect: Arc<dyn Connect>,
     to: u64,
     lane: Lane,
@@ -412,7 +412,7 @@ mod tests {
     use crate::proto::kvpb::Append;
     use crate::proto::kvpb::Appended;
     use crate::proto::kvpb::EntryRecord;
-    use crate::util::threads::Threads;
+    use crate::runtime::threads::Threads;
 
     /// Connects once, to the test.
     struct Once(Mutex<Option<DuplexStream>>);

@@ -106,51 +106,51 @@ pub fn read_appended(appended: &kvpb::Appended) -> io::Result<AppendEntriesRespo
     }
 }
 
-pub fn ballot(request: &VoteRequest<Types>, pre: bool) -> kvpb::Ballot {
-    kvpb::Ballot {
+pub fn request_vote(request: &VoteRequest<Types>, pre: bool) -> kvpb::RequestVote {
+    kvpb::RequestVote {
         vote: Some(entry::vote_record(&request.vote)),
         last: record(&request.last_log_id),
         pre,
-        handover: request.leadership_transfer,
+        transfer: request.leadership_transfer,
     }
 }
 
-pub fn read_ballot(ballot: &kvpb::Ballot) -> io::Result<VoteRequest<Types>> {
+pub fn read_request_vote(request_vote: &kvpb::RequestVote) -> io::Result<VoteRequest<Types>> {
     Ok(VoteRequest {
-        vote: vote(&ballot.vote)?,
-        last_log_id: log_id(&ballot.last),
-        leadership_transfer: ballot.handover,
+        vote: vote(&request_vote.vote)?,
+        last_log_id: log_id(&request_vote.last),
+        leadership_transfer: request_vote.transfer,
     })
 }
 
-pub fn balloted(response: &VoteResponse<Types>) -> kvpb::Balloted {
-    kvpb::Balloted {
+pub fn vote_reply(response: &VoteResponse<Types>) -> kvpb::VoteReply {
+    kvpb::VoteReply {
         vote: Some(entry::vote_record(&response.vote)),
         granted: response.vote_granted,
         last: record(&response.last_log_id),
     }
 }
 
-pub fn read_balloted(balloted: &kvpb::Balloted) -> io::Result<VoteResponse<Types>> {
+pub fn read_vote_reply(vote_reply: &kvpb::VoteReply) -> io::Result<VoteResponse<Types>> {
     Ok(VoteResponse {
-        vote: vote(&balloted.vote)?,
-        vote_granted: balloted.granted,
-        last_log_id: log_id(&balloted.last),
+        vote: vote(&vote_reply.vote)?,
+        vote_granted: vote_reply.granted,
+        last_log_id: log_id(&vote_reply.last),
     })
 }
 
-pub fn handover(request: &TransferLeaderRequest<Types>) -> kvpb::Handover {
-    kvpb::Handover {
+pub fn transfer(request: &TransferLeaderRequest<Types>) -> kvpb::Transfer {
+    kvpb::Transfer {
         from: Some(entry::vote_record(request.from_leader())),
         to: *request.to_node_id(),
         last: request.last_log_id().map(entry::log_id_record),
     }
 }
 
-pub fn read_handover(handover: &kvpb::Handover) -> io::Result<TransferLeaderRequest<Types>> {
-    let from = vote(&handover.from)?;
-    let last = log_id(&handover.last);
-    Ok(TransferLeaderRequest::new(from, handover.to, last))
+pub fn read_transfer(transfer: &kvpb::Transfer) -> io::Result<TransferLeaderRequest<Types>> {
+    let from = vote(&transfer.from)?;
+    let last = log_id(&transfer.last);
+    Ok(TransferLeaderRequest::new(from, transfer.to, last))
 }
 
 #[cfg(test)]
@@ -186,13 +186,13 @@ mod tests {
         }
         let mut request = VoteRequest::new(vote, last);
         request.leadership_transfer = true;
-        let read = read_ballot(&ballot(&request, false)).expect("our own message");
+        let read = read_request_vote(&request_vote(&request, false)).expect("our own message");
         assert_eq!(read, request);
         let response = VoteResponse::new(vote, last, true);
-        let read = read_balloted(&balloted(&response)).expect("our own message");
+        let read = read_vote_reply(&vote_reply(&response)).expect("our own message");
         assert_eq!(read, response);
         let request = TransferLeaderRequest::new(vote, 8, last);
-        let read = read_handover(&handover(&request)).expect("our own message");
+        let read = read_transfer(&transfer(&request)).expect("our own message");
         assert_eq!(read, request);
     }
 
@@ -200,8 +200,8 @@ mod tests {
     fn a_message_without_its_vote_is_refused() {
         assert!(read_append(kvpb::Append::default()).is_err());
         assert!(read_appended(&kvpb::Appended::default()).is_err());
-        assert!(read_ballot(&kvpb::Ballot::default()).is_err());
-        assert!(read_balloted(&kvpb::Balloted::default()).is_err());
-        assert!(read_handover(&kvpb::Handover::default()).is_err());
+        assert!(read_request_vote(&kvpb::RequestVote::default()).is_err());
+        assert!(read_vote_reply(&kvpb::VoteReply::default()).is_err());
+        assert!(read_transfer(&kvpb::Transfer::default()).is_err());
     }
 }

@@ -12,7 +12,7 @@ use tokio::io::AsyncWrite;
 use tokio::io::ReadBuf;
 
 use super::wire::Wire;
-use crate::util::metrics;
+use crate::metrics;
 
 pub struct Metered {
     wire: Box<dyn Wire>,

@@ -25,7 +25,7 @@ use self::traffic::RoundTrips;
 use crate::proto::kvpb::LogId;
 use crate::proto::kvpb::Pong;
 use crate::proto::kvpb::StateMark;
-use crate::util::clock::Uptime;
+use crate::runtime::clock::Uptime;
 
 /// A link counts as healthy after this long without a failure, as in etcd.
 const SETTLED_AFTER: Duration = Duration::from_secs(5);
@@ -69,7 +69,7 @@ struct Peer {
     /// When its silence was last logged.
     silence_logged: Option<Uptime>,
     /// It reports that its pings to this member fail.
-    unheard: bool,
+    unanswered: bool,
     /// Its disk is nearly full.
     is_disk_low: bool,
     /// It reports that this member was removed.
@@ -93,7 +93,7 @@ impl Peers {
         peer.version.clone_from(&pong.version);
         peer.marks.clone_from(&pong.marks);
         peer.last = pong.last;
-        peer.unheard = pong.unheard;
+        peer.unanswered = pong.unanswered;
         peer.is_disk_low = pong.disk_low;
         peer.has_reported_removal = false;
         peer.process = pong.process;
@@ -197,7 +197,7 @@ impl Peers {
     ) -> bool {
         let (peers, count) = (self.known.lock(), voters.len());
         let without = voters.filter_map(|id| peers.get(&id));
-        let without = without.filter(|peer| peer.active_since.is_some() && peer.unheard);
+        let without = without.filter(|peer| peer.active_since.is_some() && peer.unanswered);
         without.count() > count / 2
     }
 

@@ -133,17 +133,17 @@ impl Client {
         unreachable(&LinkError::after(self.to, error.to_string()))
     }
 
-    async fn ballot(
+    async fn request_vote(
         &self,
         request: &VoteRequest<Types>,
         pre: bool,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let ask = Ask::Ballot(message::ballot(request, pre));
+        let ask = Ask::RequestVote(message::request_vote(request, pre));
         let answer = self.link.ask_within(ask, option.hard_ttl()).await;
         match answer.map_err(|error| unreachable(&error))? {
-            Answer::Balloted(balloted) => {
-                message::read_balloted(&balloted).map_err(|error| self.damaged(&error))
+            Answer::VoteReply(vote_reply) => {
+                message::read_vote_reply(&vote_reply).map_err(|error| self.damaged(&error))
             }
             answer => Err(unreachable(&unexpected(self.to, answer))),
         }
@@ -188,7 +188,7 @@ impl RaftNetworkV2<Types> for Client {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ballot(&request, false, option).await
+        self.request_vote(&request, false, option).await
     }
 
     async fn pre_vote(
@@ -196,7 +196,7 @@ impl RaftNetworkV2<Types> for Client {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ballot(&request, true, option).await
+        self.request_vote(&request, true, option).await
     }
 
     async fn full_snapshot(
@@ -220,12 +220,12 @@ impl RaftNetworkV2<Types> for Client {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        let ask = Ask::Handover(message::handover(&request));
+        let ask = Ask::Transfer(message::transfer(&request));
         let answer = self.link.ask_within(ask, option.hard_ttl()).await;
         match answer.map_err(|error| unreachable(&error))? {
-            Answer::HandedOver(done) if done.refusal.is_empty() => Ok(Ok(())),
+            Answer::TransferReply(done) if done.refusal.is_empty() => Ok(Ok(())),
             // The exact reason matters only for openraft's log messages.
-            Answer::HandedOver(_) => Ok(Err(TransferLeaderError::LogNotFlushed {
+            Answer::TransferReply(_) => Ok(Err(TransferLeaderError::LogNotFlushed {
                 expected: request.last_log_id().copied(),
                 actual: None,
             })),

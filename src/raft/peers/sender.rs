@@ -16,6 +16,7 @@ use super::link::Ask;
 use super::link::Link;
 use super::link::LinkError;
 use crate::machine::snapshot::Export;
+use crate::metrics;
 use crate::proto::kvpb::Ping;
 use crate::proto::kvpb::SnapshotPart;
 use crate::raft::log::entry;
@@ -23,9 +24,8 @@ use crate::raft::log::entry::SnapshotMeta;
 use crate::raft::log::entry::Vote;
 use crate::raft::log::retention::Retention;
 use crate::raft::state::State;
-use crate::util::blocking::blocking;
-use crate::util::metrics;
-use crate::util::text;
+use crate::runtime::blocking::blocking;
+use crate::text;
 
 /// The longest pause after a chunk. One delayed chunk does not mean that the next one will be slow.
 const MAX_PAUSE: Duration = Duration::from_millis(100);

@@ -10,7 +10,7 @@ use crate::machine::command;
 use crate::proto::kvpb::Origin;
 use crate::proto::kvpb::Proposal;
 use crate::raft::config::Timing;
-use crate::util::clock::Clock;
+use crate::runtime::clock::Clock;
 
 pub struct Requests {
     /// The ID of the next proposal. The first one is random, because the ID alone matches a proposal to its waiter,
@@ -34,7 +34,7 @@ impl Requests {
     }
 
     pub fn proposal(&self, mut command: Command, caller: Caller) -> Proposal {
-        command::settle(&mut command, self.min_lease_ttl);
+        command::fill_defaults(&mut command, self.min_lease_ttl);
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let header = caller.who.header(id);
         let origin = Origin {
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::PutRequest;
     use crate::raft::log::entry::proposal_id;
-    use crate::util::clock::ManualClock;
+    use crate::runtime::clock::ManualClock;
 
     #[test]
     fn members_that_start_together_use_different_proposal_ids() {

@@ -21,8 +21,8 @@ use crate::raft::peers::wire::Frames;
 use crate::raft::peers::wire::Lane;
 use crate::raft::peers::wire::Wire;
 use crate::raft::peers::wire::write_frame;
+use crate::runtime::clock::RealClock;
 use crate::storage::disk::sim::SimDisk;
-use crate::util::clock::RealClock;
 
 const SILENT: u64 = 2;
 const FOLLOWER: u64 = 3;
@@ -63,8 +63,8 @@ impl Others {
         }
     }
 
-    fn find(&self) -> Result<Known, String> {
-        Ok(Known {
+    fn find(&self) -> Result<KnownMember, String> {
+        Ok(KnownMember {
             own: self.identity(),
             members: [SILENT, FOLLOWER, LEADER].map(|id| (id, vec![])).into(),
             dispensable: true,
@@ -95,7 +95,7 @@ impl Others {
             _ if to == SILENT => return std::future::pending().await,
             Some(Ask::Hello(_)) => Ok(Answer::Greeting(Greeting {
                 member_id: to,
-                begun: true,
+                bootstrapped: true,
                 known: true,
                 ..Greeting::default()
             })),
@@ -233,7 +233,7 @@ async fn start_once(disk: &SimDisk, others: &Others) -> Result<bool, Fault> {
         Some(Note::Damaged(_)) => Ok(replace(disk, others, 0).await? == others.identity()),
         None if owner(disk) == Some(others.identity().member_id) => Ok(true),
         _ => {
-            repair.suspect(&Fault::damaged("the log", "nonsense"))?;
+            repair.report_damage(&Fault::damaged("the log", "nonsense"))?;
             Ok(false)
         }
     }
@@ -290,7 +290,7 @@ async fn files_are_kept_if_the_others_cannot_replace_them() {
     ] {
         repair(&disk).write(&before).expect("noted");
         let find = || {
-            let known = others.find().map(|known| Known {
+            let known = others.find().map(|known| KnownMember {
                 dispensable: expected != "no quorum",
                 ..known
             });
@@ -393,7 +393,7 @@ async fn damage_must_be_found_twice_before_data_is_replaced() {
     disk.flip_cached(&log(), 99);
     let fault = start().await.err().expect("damage");
     assert!(fault.is_damage(), "{fault}");
-    repair(&disk).suspect(&fault).expect("noted");
+    repair(&disk).report_damage(&fault).expect("noted");
     let node = start().await.expect("sound data");
     assert_eq!(node.identity(), identity);
     let cleared = async {
@@ -409,7 +409,7 @@ async fn damage_must_be_found_twice_before_data_is_replaced() {
     for is_confirmed in [false, true] {
         let fault = start().await.err().expect("damage");
         assert!(fault.is_damage(), "{fault}");
-        repair(&disk).suspect(&fault).expect("noted");
+        repair(&disk).report_damage(&fault).expect("noted");
         let note = repair(&disk).note().expect("readable");
         assert_eq!(matches!(note, Some(Note::Damaged(_))), is_confirmed);
     }

@@ -45,7 +45,7 @@ impl DataDir {
     /// Rejects another program's data in `path`, creates missing directories, and takes the lock. `wal` is the log's
     /// directory, if that is elsewhere.
     pub fn open(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<DataDir, Fault> {
-        let (member, wal, snap) = places(path, wal);
+        let (member, wal, snap) = member_dirs(path, wal);
         let names = names(disk, path)?;
         classify(path, &names)?;
         refuse_foreign(disk, &snap)?;
@@ -94,7 +94,7 @@ fn noted_owner(disk: &dyn Disk, snap: &Path) -> Option<Identity> {
 /// Removes unfinished files of an earlier process. Does nothing if the directory belongs to another program, and fails
 /// if it is in use.
 pub fn remove_unfinished(disk: &dyn Disk, data_dir: &Path) -> Result<(), Fault> {
-    let (member, _, snap) = places(data_dir, None);
+    let (member, _, snap) = member_dirs(data_dir, None);
     let _lock = disk.lock(&member)?;
     match noted_owner(disk, &snap) {
         Some(_) => successor::remove_unfinished(disk, &snap),
@@ -106,7 +106,7 @@ pub fn remove_unfinished(disk: &dyn Disk, data_dir: &Path) -> Result<(), Fault> 
 pub const LOST_AND_FOUND: &str = "lost+found";
 
 /// Returns the member's directory, the log's directory and the engine's directory.
-pub fn places(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBuf) {
+pub fn member_dirs(path: &Path, wal: Option<&Path>) -> (PathBuf, PathBuf, PathBuf) {
     let member = path.join("member");
     let wal = wal.map_or_else(|| member.join("wal"), Path::to_path_buf);
     let snap = member.join("snap");
@@ -126,7 +126,7 @@ fn has_data(disk: &dyn Disk, snap: &Path) -> storage::Result<bool> {
 
 /// Returns true if there is neither a log nor an engine. Only the other members can then know this member's past.
 pub fn is_blank(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<bool, Fault> {
-    let (_, wal, snap) = places(path, wal);
+    let (_, wal, snap) = member_dirs(path, wal);
     Ok(!has_log(disk, &wal)? && !has_data(disk, &snap)?)
 }
 
@@ -144,12 +144,12 @@ fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
     let has = |name: &str| names.iter().any(|it| it == name);
     match (has("member"), has("proxy")) {
         (true, true) => {
-            return Err(Fault::Refused(
+            return Err(Fault::Misconfigured(
                 "invalid datadir; both member and proxy directories exist".into(),
             ));
         }
         (false, true) => {
-            return Err(Fault::Refused(format!(
+            return Err(Fault::Misconfigured(format!(
                 "{} is the data directory of an etcd v2 proxy; choose another --data-dir",
                 path.display()
             )));
@@ -175,7 +175,7 @@ fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
 /// Rejects a directory with etcd's data, whose format is incompatible.
 fn refuse_foreign(disk: &dyn Disk, snap: &Path) -> Result<(), Fault> {
     let refuse = |path: &Path| {
-        Err(Fault::Refused(format!(
+        Err(Fault::Unsupported(format!(
             "{} was written by etcd, and kv cannot read this format; the file was not changed",
             path.display()
         )))
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn only_unfinished_files_of_members_are_removed() {
         let (disk, dir) = (SimDisk::new(1), Path::new("/data"));
-        let (member, _, snap) = places(dir, None);
+        let (member, _, snap) = member_dirs(dir, None);
         disk.create_dir(&snap).expect("a directory");
         let names = ["index.tmp", "next.2", "next.year", "photo"];
         for name in names {

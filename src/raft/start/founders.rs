@@ -14,7 +14,7 @@ use crate::storage::disk::Disk;
 const NAME: &str = "founders";
 
 /// Returns the initial configuration to use. Saves a discovered one if there is no log yet, and loads it otherwise.
-pub fn settle(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> storage::Result<Initial> {
+pub fn load_or_save(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> storage::Result<Initial> {
     if !initial.is_found {
         return Ok(initial.clone());
     }

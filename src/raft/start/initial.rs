@@ -59,7 +59,7 @@ pub type Members = BTreeMap<String, BTreeSet<String>>;
 
 /// Reads `--initial-cluster`: repeated names collect URLs, empty items are skipped.
 pub fn parse_initial_cluster(text: &str) -> Result<Members, Fault> {
-    let members = Url::parse_members(text).map_err(Fault::Refused)?;
+    let members = Url::parse_members(text).map_err(Fault::Misconfigured)?;
     let texts = |urls: Vec<Url>| urls.iter().map(Url::to_string).collect();
     let members = members.into_iter().map(|(name, urls)| (name, texts(urls)));
     Ok(members.collect())
@@ -67,7 +67,7 @@ pub fn parse_initial_cluster(text: &str) -> Result<Members, Fault> {
 
 /// Rejects an invalid URL with etcd's error message.
 pub fn check_url(url: &str) -> Result<(), Fault> {
-    Url::parse(url).map(drop).map_err(Fault::Refused)
+    Url::parse(url).map(drop).map_err(Fault::Misconfigured)
 }
 
 impl Initial {
@@ -88,7 +88,7 @@ impl Initial {
                 });
             }
             InitialState::Existing(None) => {
-                return Err(Fault::Refused(
+                return Err(Fault::Misconfigured(
                     "cannot determine which cluster member this is: the data directory has no log"
                         .into(),
                 ));
@@ -113,7 +113,7 @@ impl Initial {
                 joins: false,
             };
             if by_id.insert(id, peer).is_some() || id == 0 {
-                return Err(Fault::Refused(format!(
+                return Err(Fault::Misconfigured(format!(
                     "member exists with identical ID {id:x}"
                 )));
             }
@@ -130,7 +130,7 @@ impl Initial {
 
     /// This member must be listed, and no two members may share a URL.
     fn check(&self, members: &Members) -> Result<(), Fault> {
-        let refuse = |text: String| Err(Fault::Refused(text));
+        let refuse = |text: String| Err(Fault::Misconfigured(text));
         if !members.contains_key(&self.name) {
             return refuse(format!(
                 "couldn't find local name {:?} in the initial cluster configuration",
@@ -149,7 +149,7 @@ impl Initial {
 
     /// This member's URLs in `--initial-cluster` and `--initial-advertise-peer-urls` must match exactly.
     pub fn check_advertised(&self) -> Result<(), Fault> {
-        let refuse = |text: String| Err(Fault::Refused(text));
+        let refuse = |text: String| Err(Fault::Misconfigured(text));
         let members = parse_initial_cluster(&self.cluster)?;
         let planned = members.get(&self.name).cloned().unwrap_or_default();
         let advertised: BTreeSet<String> = self.advertise_peer_urls.iter().cloned().collect();

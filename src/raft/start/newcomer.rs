@@ -122,7 +122,7 @@ pub struct Newcomer {
     /// Founders that have not started either.
     waiting: Mutex<BTreeSet<u64>>,
     /// A member that is not a founder has connected to this or another founder, so the cluster exists.
-    met_stranger: AtomicBool,
+    met_non_founder: AtomicBool,
     /// Notified when `waiting` or `met_stranger` changes.
     changed: Notify,
     /// Cancelled once it is decided how this member starts.
@@ -131,7 +131,7 @@ pub struct Newcomer {
 
 /// A member as the others know it.
 #[derive(Clone, Debug)]
-pub struct Known {
+pub struct KnownMember {
     pub own: Identity,
     /// The IDs and peer URLs of all members, including this one.
     pub members: Vec<(u64, Vec<String>)>,
@@ -140,13 +140,13 @@ pub struct Known {
 }
 
 /// Asks the others how they know this member.
-pub type Find<'a> = dyn Fn() -> BoxFuture<'a, Result<Known, String>> + Send + Sync + 'a;
+pub type Find<'a> = dyn Fn() -> BoxFuture<'a, Result<KnownMember, String>> + Send + Sync + 'a;
 
 /// The cluster's response to a member that asks to start.
 pub enum Verdict {
     Granted,
     /// The member has run before.
-    Known,
+    KnownMember,
     /// The member does not exist, or was removed.
     Gone,
     /// No member could decide.
@@ -166,7 +166,7 @@ impl Newcomer {
 
     /// A member that joins a running cluster. It responds under a random ID, and keeps that ID if the member that the
     /// others know at its address has run before.
-    pub fn joiner(known: &Known, connect: Arc<dyn Connect>) -> Newcomer {
+    pub fn joiner(known: &KnownMember, connect: Arc<dyn Connect>) -> Newcomer {
         let own = Identity {
             member_id: fastrand::u64(1..),
             ..known.own
@@ -195,7 +195,7 @@ impl Newcomer {
             urls: known,
             connect,
             waiting: Mutex::default(),
-            met_stranger: AtomicBool::new(false),
+            met_non_founder: AtomicBool::new(false),
             changed: Notify::new(),
             decided: CancellationToken::new(),
         }
@@ -220,21 +220,21 @@ impl Newcomer {
 
     async fn answer(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
         // This member's own ID is no stranger: the sender is this process, or one with the same flags.
-        self.note_stranger(from != self.own.member_id && !self.others.contains(&from));
+        self.note_non_founder(from != self.own.member_id && !self.others.contains(&from));
         let (read, mut write) = tokio::io::split(wire);
         let mut frames = Frames::new(read);
         let mut out = BytesMut::new();
         while let Some((number, request)) = frames.next::<PeerRequest>().await? {
             let greets = match request.ask {
                 Some(Ask::Hello(hello)) => {
-                    self.note_stranger(hello.stranger);
+                    self.note_non_founder(hello.non_founder);
                     true
                 }
                 _ => false,
             };
             let answer = match greets {
                 true => Answer::Greeting(Greeting {
-                    stranger: self.met_stranger.load(Ordering::Relaxed),
+                    non_founder: self.met_non_founder.load(Ordering::Relaxed),
                     member_id: self.own.member_id,
                     process: self.process,
                     ..Greeting::default()
@@ -259,12 +259,12 @@ impl Newcomer {
     /// member's cluster ID, so it has replaced this member. Otherwise, if this member is a sole founder, it is probably
     /// also the same cluster, restored from a backup.
     pub fn meet_running_cluster(&self, has_id: bool) {
-        self.note_stranger(has_id || self.is_alone());
+        self.note_non_founder(has_id || self.is_alone());
     }
 
     /// Records that a member other than the founders has connected. Then no founder may found the cluster.
-    fn note_stranger(&self, met: bool) {
-        if met && !self.met_stranger.swap(true, Ordering::Relaxed) {
+    fn note_non_founder(&self, met: bool) {
+        if met && !self.met_non_founder.swap(true, Ordering::Relaxed) {
             self.changed.notify_one();
         }
     }
@@ -300,7 +300,7 @@ impl Newcomer {
             let is_enough = is_majority && missing.is_subset(&absent) && doubts.is_empty();
             // A stranger may also mean that this founder is just late: an added member can connect before the other
             // founders have responded. So wait for them before giving up this identity.
-            match self.met_stranger.load(Ordering::Relaxed) {
+            match self.met_non_founder.load(Ordering::Relaxed) {
                 true if missing.is_empty() || waited >= STRANGER_TIMEOUT => {
                     return Ok(InitialState::Existing(None));
                 }
@@ -309,7 +309,7 @@ impl Newcomer {
                 false if missing.is_empty() || is_enough => {
                     self.check_own_address().await?;
                     // A stranger may have connected during the check.
-                    if !self.met_stranger.load(Ordering::Relaxed) {
+                    if !self.met_non_founder.load(Ordering::Relaxed) {
                         return Ok(InitialState::New);
                     }
                 }
@@ -328,7 +328,7 @@ impl Newcomer {
                     };
                     match self.handle_greeting(id, answer).await {
                         Verdict::Granted => return Ok(InitialState::Existing(Some(self.own))),
-                        Verdict::Known | Verdict::Gone => return Ok(InitialState::Existing(None)),
+                        Verdict::KnownMember | Verdict::Gone => return Ok(InitialState::Existing(None)),
                         Verdict::Open(why) => reason = why,
                         Verdict::Doubt(why) => {
                             doubts.insert(id);
@@ -400,8 +400,8 @@ impl Newcomer {
     /// Handles another member's response to this founder's greeting.
     async fn handle_greeting(&self, id: u64, answer: io::Result<Answer>) -> Verdict {
         match answer {
-            Ok(Answer::Greeting(greeting)) if greeting.known => Verdict::Known,
-            Ok(Answer::Greeting(greeting)) if greeting.begun => {
+            Ok(Answer::Greeting(greeting)) if greeting.known => Verdict::KnownMember,
+            Ok(Answer::Greeting(greeting)) if greeting.bootstrapped => {
                 let members = greeting.members.into_iter();
                 let members = members.map(|it| (it.id, it.peer_ur_ls));
                 let cluster = Newcomer::new(self.own, members, self.connect.clone());
@@ -412,7 +412,7 @@ impl Newcomer {
                 }
             }
             Ok(Answer::Greeting(greeting)) => {
-                self.note_stranger(greeting.stranger);
+                self.note_non_founder(greeting.non_founder);
                 // A founder that was waiting together with this one may have started first and voted. That is no doubt.
                 let ahead = self.waiting.lock().contains(&id);
                 let there = greeting.member_id;
@@ -439,7 +439,7 @@ impl Newcomer {
     async fn greet(&self, id: u64, pause: Duration) -> (u64, io::Result<Answer>) {
         sleep(pause).await;
         let hello = Ask::Hello(Hello {
-            stranger: self.met_stranger.load(Ordering::Relaxed),
+            non_founder: self.met_non_founder.load(Ordering::Relaxed),
         });
         (id, self.ask(self.own, id, Lane::Hello, hello).await)
     }
@@ -456,7 +456,7 @@ impl Newcomer {
     /// Waits for `wait` before another member is replaced.
     pub async fn join(
         &self,
-        known: Known,
+        known: KnownMember,
         find: &Find<'_>,
         wait: Duration,
     ) -> Result<InitialState, String> {
@@ -467,7 +467,7 @@ impl Newcomer {
 
     async fn join_with_retries(
         &self,
-        known: Known,
+        known: KnownMember,
         find: &Find<'_>,
         mut wait: Duration,
     ) -> Result<InitialState, String> {
@@ -478,10 +478,10 @@ impl Newcomer {
         loop {
             let reason = match known {
                 Err(reason) => reason,
-                Ok(Known { own, members, .. }) => {
+                Ok(KnownMember { own, members, .. }) => {
                     let former = Newcomer::new(own, members, self.connect.clone());
                     let (identity, verdict) = match self.begin_as(&former).await? {
-                        Verdict::Known if !wait.is_zero() => {
+                        Verdict::KnownMember if !wait.is_zero() => {
                             warn!(
                                 "member-id" = format!("{:x}", own.member_id),
                                 "this member has run before, but its data is missing or must not be used. If a disk with \
@@ -491,7 +491,7 @@ impl Newcomer {
                             sleep(std::mem::take(&mut wait)).await;
                             (own, Verdict::Open("its disk was not mounted".into()))
                         }
-                        Verdict::Known => (self.own, self.replace(&former).await),
+                        Verdict::KnownMember => (self.own, self.replace(&former).await),
                         verdict => (own, verdict),
                     };
                     match verdict {
@@ -499,8 +499,8 @@ impl Newcomer {
                             log_new_identity(own, identity);
                             return Ok(InitialState::Existing(Some(identity)));
                         }
-                        Verdict::Gone => gone(),
-                        Verdict::Known => {
+                        Verdict::Gone => removed_message(),
+                        Verdict::KnownMember => {
                             format!("member {:x} is still in the cluster", own.member_id)
                         }
                         Verdict::Open(reason) | Verdict::Doubt(reason) => reason,
@@ -536,7 +536,7 @@ impl Newcomer {
                 matches!(answer, Ok(Answer::Greeting(there)) if there.member_id == id)
                     && id != self.own.member_id
             }
-            Verdict::Known => match self.greet(id, Duration::ZERO).await.1 {
+            Verdict::KnownMember => match self.greet(id, Duration::ZERO).await.1 {
                 Ok(Answer::Greeting(there)) => there.member_id != self.own.member_id,
                 Ok(_) => true,
                 // This machine may resolve its own name to an address where the server does not listen.
@@ -590,7 +590,7 @@ impl Newcomer {
                 Ok(Answer::Changed(_)) => return Verdict::Granted,
                 Ok(Answer::Refusal(refusal)) if refusal.removed => return Verdict::Gone,
                 Ok(Answer::Refusal(refusal)) => match refusal.error() {
-                    Some(ApiError::MemberExist) => return Verdict::Known,
+                    Some(ApiError::MemberExist) => return Verdict::KnownMember,
                     Some(ApiError::MemberNotFound) => return Verdict::Gone,
                     // Only the leader sends this error, so the other responses do not matter.
                     Some(ApiError::Unhealthy) => return Verdict::Open(refusal.reason),
@@ -606,7 +606,7 @@ impl Newcomer {
     }
 
     /// Returns true if another member rejects `member`, because it was removed or belongs to a different cluster.
-    pub async fn disown(&self, member: Identity) -> bool {
+    pub async fn is_rejected(&self, member: Identity) -> bool {
         // Send a ping: a waiting founder would treat a greeting as coming from another founder.
         let asked = self.others.iter().map(|id| {
             let ping = Ask::Ping(Ping {});
@@ -650,6 +650,6 @@ fn log_new_identity(former: Identity, identity: Identity) {
 }
 
 /// etcd's message to a removed member.
-pub fn gone() -> String {
+pub fn removed_message() -> String {
     "the member has been permanently removed from the cluster".into()
 }

@@ -62,7 +62,7 @@ impl Opened {
             return Err(lost_log(options, &**disk, &dir));
         }
         let options = &Options {
-            initial: founders::settle(&**disk, &dir, &options.initial)?,
+            initial: founders::load_or_save(&**disk, &dir, &options.initial)?,
             ..options.clone()
         };
         let planned = match dir.has_log {
@@ -81,7 +81,7 @@ impl Opened {
         if needs_data && !dir.has_data {
             return Err(lost_data(options, &dir));
         }
-        let was_replaced = successor::settle(&**disk, &dir.snap)?;
+        let was_replaced = successor::recover(&**disk, &dir.snap)?;
         let free_space = Arc::new(FreeSpace::new(disk.clone(), &dir.member, &dir.wal, true));
         // Allocate the reserve before anything else takes disk space.
         free_space.measure(0);
@@ -156,7 +156,7 @@ impl Opened {
         };
         let others = Newcomer::new(self.identity, members, connect.clone());
         match tokio::time::timeout(timeout, others.have_leader()).await {
-            Ok(true) => Err(Fault::Refused(
+            Ok(true) => Err(Fault::Misconfigured(
                 "--force-new-cluster: the other members have a leader, and this one would become a second cluster with \
                  the same clients. Start it without the flag, or stop the others first"
                     .into(),
@@ -175,7 +175,7 @@ impl Opened {
         let machine = self.state.machine.read();
         let member = machine.cluster.member(own);
         let member = member.ok_or_else(|| {
-            Fault::Refused(
+            Fault::Misconfigured(
                 "--force-new-cluster: the data of this member does not list it as a member; use the data of another \
                  member, or restore a snapshot"
                     .into(),
@@ -275,7 +275,7 @@ fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
         let reason = "the log is lost, but the data that belongs to it is there";
         return Fault::damaged(place.to_string(), reason);
     }
-    Fault::Refused(format!(
+    Fault::Misconfigured(format!(
         "{} has data, but there is no log in {place}: is its disk mounted? If the log is lost and other members have \
          the data, empty the data directory too, and start this member with --initial-cluster-state=existing",
         options.data_dir.display()
@@ -284,7 +284,7 @@ fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
 
 /// The error for a non-empty log without data. The data's disk may just not be mounted yet.
 fn lost_data(options: &Options, dir: &DataDir) -> Fault {
-    Fault::Refused(format!(
+    Fault::Misconfigured(format!(
         "there is a log in {}, but no data in {}: is its disk mounted? If the data is lost and other members have it, \
          empty the log directory too, and start this member with --initial-cluster-state=existing",
         dir.wal.display(),
@@ -316,7 +316,7 @@ fn plan_for(
         (None, InitialState::New) => options.initial.plan()?,
     };
     if plan.identity.cluster_id != identity.cluster_id {
-        return Err(Fault::Refused(format!(
+        return Err(Fault::Misconfigured(format!(
             "{} belongs to member {:x} of cluster {:x}, but the flags describe member {:x} of cluster {:x}",
             options.data_dir.display(),
             identity.member_id,

@@ -20,7 +20,7 @@ use tracing::info;
 
 use super::data_dir::DataDir;
 use super::data_dir::LOST_AND_FOUND;
-use super::data_dir::places;
+use super::data_dir::member_dirs;
 use super::initial;
 use super::initial::Initial;
 use super::initial::Plan;
@@ -73,14 +73,14 @@ impl Restore {
         if !is_vacant(&self.data_dir) && !is_new_disk(&self.data_dir) {
             let dir = self.data_dir.display().to_string();
             let text = format!("data-dir {dir:?} not empty or could not be read");
-            return Err(Fault::Refused(text));
+            return Err(Fault::Misconfigured(text));
         }
         if let Some(wal) = &self.wal_dir
             && wal.exists()
             && !is_new_disk(wal)
         {
             let wal = wal.display().to_string();
-            return Err(Fault::Refused(format!("wal-dir {wal:?} exists")));
+            return Err(Fault::Misconfigured(format!("wal-dir {wal:?} exists")));
         }
         Ok(Planned {
             restore: self,
@@ -149,7 +149,7 @@ impl Planned {
         let Restore {
             data_dir, wal_dir, ..
         } = &self.restore;
-        let (member, wal, snap) = places(data_dir, wal_dir.as_deref());
+        let (member, wal, snap) = member_dirs(data_dir, wal_dir.as_deref());
         let mut missing = vec![snap, wal, member, data_dir.clone()];
         missing.retain(|dir| !dir.exists());
         let opened = DataDir::open(&RealDisk, data_dir, wal_dir.as_deref());
@@ -161,7 +161,7 @@ impl Planned {
         }
         let dir = opened?;
         match dir.has_log || dir.has_data {
-            true => Err(Fault::Refused(format!(
+            true => Err(Fault::Misconfigured(format!(
                 "another process has created a member in {}; choose another --data-dir",
                 data_dir.display()
             ))),
@@ -277,6 +277,6 @@ impl Planned {
         let members = &self.plan.members;
         let voters = members.keys().copied().collect();
         let membership = Membership::new(vec![voters], members.clone());
-        membership.map_err(|error| Fault::Refused(error.to_string()))
+        membership.map_err(|error| Fault::Misconfigured(error.to_string()))
     }
 }

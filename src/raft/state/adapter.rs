@@ -30,8 +30,8 @@ use crate::raft::log::entry::Snapshot;
 use crate::raft::log::entry::SnapshotMeta;
 use crate::raft::log::entry::StoredMembership;
 use crate::raft::log::entry::Types;
+use crate::runtime::blocking::blocking;
 use crate::storage::buffer::Tables;
-use crate::util::blocking::blocking;
 
 /// Proposals to apply under one acquisition of the store's lock: two full entries. Readers can run in between.
 const PROPOSALS_PER_LOCK: usize = 512;
@@ -156,7 +156,7 @@ impl RaftStateMachine<Types> for Adapter {
             ));
         };
         // Wait for queued truncations. After a crash, the truncated entries must not appear next to the new state.
-        self.applier.log.settle().await?;
+        self.applier.log.wait_durable().await?;
         self.last = meta.last_log_id;
         let (installer, meta) = (self.installer.clone(), meta.clone());
         let installed = blocking(move || installer.install(&meta, *received)).await;

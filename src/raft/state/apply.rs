@@ -38,6 +38,7 @@ use crate::machine::Command;
 use crate::machine::Context;
 use crate::machine::Machine;
 use crate::machine::Unfilled;
+use crate::metrics;
 use crate::mvcc::Values;
 use crate::raft::fatal::Fatal;
 use crate::raft::identity::Identity;
@@ -47,11 +48,10 @@ use crate::raft::log::entry::Batch;
 use crate::raft::log::entry::Entry;
 use crate::raft::log::entry::Types;
 use crate::raft::log::entry::Waiter;
+use crate::runtime::clock::Clock;
 use crate::storage::Batch as Writes;
-use crate::util::clock::Clock;
-use crate::util::metrics;
-use crate::util::telemetry::raw;
-use crate::util::text;
+use crate::telemetry::raw;
+use crate::text;
 
 /// Applies entries to the state, and sends the results to their waiters.
 pub struct Applier {
@@ -246,7 +246,7 @@ impl Applier {
             (Some(_), Some(_)) => {
                 let place = format!("log entry {}", context.index);
                 let reason = "contains both proposals and a membership";
-                return Err(Fault::Refused(format!("{place} {reason}")));
+                return Err(Fault::Unsupported(format!("{place} {reason}")));
             }
         };
         self.state.tables.write(writes, context.index);

@@ -26,6 +26,7 @@ use crate::mvcc::Loaded;
 use crate::mvcc::Store;
 use crate::mvcc::audit::Next;
 use crate::raft::fatal::Fatal;
+use crate::runtime::blocking::blocking;
 use crate::storage;
 use crate::storage::Table;
 use crate::storage::buffer::Tables;
@@ -34,8 +35,7 @@ use crate::storage::checkpoint::Owner;
 use crate::storage::checkpoint::Reader;
 use crate::storage::checkpoint::Writer;
 use crate::storage::disk::Disk;
-use crate::util::blocking::blocking;
-use crate::util::text;
+use crate::text;
 
 // A checkpoint saves the next start from reading older records, but costs a scan of the whole index. It is due when a
 // third of all records is new, or after a time proportional to their number. That is 100 s for a million records, so
@@ -91,7 +91,7 @@ impl CheckpointConfig {
         let start = Instant::now();
         let loaded = match self.load(tables) {
             Ok(loaded) => loaded,
-            Err(Fault::Refused(reason)) => return Err(Fault::Refused(reason)),
+            Err(Fault::Unsupported(reason)) => return Err(Fault::Unsupported(reason)),
             Err(fault) => {
                 warn!(
                     error = %fault,
@@ -390,7 +390,7 @@ impl Checkpointer {
         while !self.stop.is_cancelled() && begin.elapsed() < CHECK_INTERVAL {
             let next = Audit::start(&self.machine().read().store, unread.from, unread.last);
             let mut audit = match next {
-                Next::Begun(audit) => audit,
+                Next::OpenSpan(audit) => audit,
                 Next::Later => return Ok(Some(unread)),
                 Next::Done => {
                     info!("checked all records; no damage found");

@@ -63,7 +63,7 @@ impl StateHashes {
 
 /// Returns the members whose hash differs from that of a majority of all `members`. If all have reported and there is
 /// no majority, returns ID 0, which stands for the whole cluster.
-pub fn offenders(reported: &[(u64, u64)], members: usize) -> Vec<u64> {
+pub fn diverged_members(reported: &[(u64, u64)], members: usize) -> Vec<u64> {
     let votes = |hash: u64| reported.iter().filter(|(_, other)| *other == hash).count();
     let right = reported.iter().find(|(_, hash)| votes(*hash) > members / 2);
     match right {
@@ -120,7 +120,7 @@ mod tests {
         ];
         for (hashes, members, wrong) in cases {
             let reported: Vec<(u64, u64)> = (1..).zip(hashes).collect();
-            assert_eq!(offenders(&reported, members), wrong, "{reported:?}");
+            assert_eq!(diverged_members(&reported, members), wrong, "{reported:?}");
         }
     }
 }

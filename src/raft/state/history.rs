@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::mvcc::Event;
-use crate::util::clock::Uptime;
+use crate::runtime::clock::Uptime;
 
 /// The memory that an event takes in addition to its key and value.
 const EVENT_BYTES: usize = 168;

@@ -17,12 +17,12 @@ use super::snapshot::Receiver;
 use super::space::Space;
 use crate::error::Fault;
 use crate::machine;
+use crate::metrics;
 use crate::raft::log::entry;
 use crate::raft::log::entry::SnapshotMeta;
 use crate::storage::disk::DirLock;
 use crate::storage::successor;
-use crate::util::metrics;
-use crate::util::text;
+use crate::text;
 
 pub struct Installer {
     pub applier: Arc<Applier>,
@@ -40,7 +40,7 @@ impl Installer {
     /// Creates a second engine for the snapshot that member `from` sends. Blocks.
     pub fn receive(&self, from: &str) -> Result<Receiver, Fault> {
         let lock = self.lock.upgrade();
-        let lock = lock.ok_or_else(|| Fault::Refused("this member has stopped".into()))?;
+        let lock = lock.ok_or_else(|| Fault::Stopped("this member has stopped".into()))?;
         let receiver = Receiver::begin(&self.space, self.machine.clone(), from, lock)?;
         info!("receiving database snapshot");
         Ok(receiver)
@@ -59,7 +59,7 @@ impl Installer {
         info!("applying snapshot");
         metrics::SNAPSHOT_APPLY_IN_PROGRESS.set(1);
         // Wait for the engine's current work before taking the lock, so that readers do not wait for it too.
-        state.tables.settle();
+        state.tables.wait_idle();
         let (now, replaced) = {
             let mut machine = state.machine.write();
             // Must precede any read of the new tables: a reader without the lock checks its pin after it has read.

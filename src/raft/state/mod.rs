@@ -34,11 +34,11 @@ use super::fatal::Fatal;
 use crate::cluster::Cluster;
 use crate::error::Fault;
 use crate::machine::Machine;
+use crate::metrics;
+use crate::runtime::blocking::blocking;
+use crate::runtime::clock::Uptime;
+use crate::runtime::threads;
 use crate::storage::buffer::Tables;
-use crate::util::blocking::blocking;
-use crate::util::clock::Uptime;
-use crate::util::metrics;
-use crate::util::threads;
 
 /// How often the size of the tables on disk is measured.
 const MEASURE_EVERY: Duration = Duration::from_millis(500);

@@ -15,7 +15,7 @@ use crate::raft::log::Log;
 use crate::raft::log::entry::Types;
 use crate::raft::log::retention;
 use crate::raft::log::retention::Retention;
-use crate::util::clock::Clock;
+use crate::runtime::clock::Clock;
 
 /// How often to check whether a follower has caught up, or a snapshot is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -17,14 +17,14 @@ use crate::error::Fault;
 use crate::machine;
 use crate::machine::Machine;
 use crate::machine::snapshot::Import;
+use crate::metrics;
 use crate::raft::log::entry;
 use crate::raft::log::entry::SnapshotMeta;
 use crate::raft::log::entry::Vote;
 use crate::storage::disk::DirLock;
 use crate::storage::successor::Ready;
 use crate::storage::successor::Successor;
-use crate::util::metrics;
-use crate::util::text;
+use crate::text;
 
 /// The receiver syncs after this many bytes, because a large sync would delay every log on the same disk.
 const SYNC_BYTES: u64 = 2 << 20;

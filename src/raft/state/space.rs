@@ -13,13 +13,13 @@ use tracing::warn;
 
 use crate::error::Fault;
 use crate::raft::fatal::Fatal;
+use crate::runtime::clock::Clock;
+use crate::runtime::clock::Uptime;
 use crate::storage::disk::Disk;
 use crate::storage::engine::Kind;
 use crate::storage::free_space;
 use crate::storage::successor::Successor;
-use crate::util::clock::Clock;
-use crate::util::clock::Uptime;
-use crate::util::text;
+use crate::text;
 
 /// The delay after an aborted transfer. It doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -57,7 +57,7 @@ impl Space {
         if let Some((fault, until)) = &self.failures.lock().given_up
             && now < *until
         {
-            return Err(fault.again());
+            return Err(fault.duplicate());
         }
         self.check(0)?;
         let successor = Successor::create(self.engine, self.disk.clone(), &self.dir);
@@ -106,7 +106,7 @@ impl Space {
         let pause = {
             let mut failures = self.failures.lock();
             failures.pause = (2 * failures.pause).clamp(FIRST_PAUSE, LONGEST_PAUSE);
-            failures.given_up = Some((fault.again(), self.clock.uptime() + failures.pause));
+            failures.given_up = Some((fault.duplicate(), self.clock.uptime() + failures.pause));
             failures.pause
         };
         warn!(
@@ -121,8 +121,8 @@ impl Space {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::clock::ManualClock;
     use crate::storage::disk::sim::SimDisk;
-    use crate::util::clock::ManualClock;
 
     fn space(disk: &SimDisk, clock: &Arc<ManualClock>, fatal: Fatal) -> Space {
         Space {

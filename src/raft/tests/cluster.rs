@@ -186,8 +186,8 @@ async fn stopped_leader_is_replaced_before_the_election_timeout() {
 async fn unreachable_leader_transfers_leadership() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
-    let unheard = nodes.remove(leader(&nodes).await);
-    let id = unheard.identity().member_id;
+    let unanswered = nodes.remove(leader(&nodes).await);
+    let id = unanswered.identity().member_id;
     net.1.lock()[&id].cancel();
     for node in &nodes {
         put_at(node, "k", "v").await;
@@ -195,7 +195,7 @@ async fn unreachable_leader_transfers_leadership() {
     assert!(nodes.iter().any(Node::is_leader));
     // The old leader learns of the new one as soon as it is reachable again.
     net.1.lock().remove(&id);
-    nodes.push(unheard);
+    nodes.push(unanswered);
     until_equal(&nodes).await;
     assert!(!nodes[2].is_leader());
     for node in nodes {
@@ -455,8 +455,8 @@ async fn the_member_that_receives_a_change_decides_whether_to_be_strict() {
     until_equal(&nodes).await;
     if leads != 0 {
         let strict = nodes[0].identity().member_id;
-        let handed_over = nodes[leads].transfer_leader(strict).await;
-        handed_over.expect("the member is reachable");
+        let transfer_reply = nodes[leads].transfer_leader(strict).await;
+        transfer_reply.expect("the member is reachable");
     }
     until("the strict member leads", || nodes[0].is_leader()).await;
     let add = MemberChange {

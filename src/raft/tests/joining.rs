@@ -86,14 +86,14 @@ impl Net {
 }
 
 /// A `find` that reaches no member.
-fn find_none() -> BoxFuture<'static, Result<Known, String>> {
+fn find_none() -> BoxFuture<'static, Result<KnownMember, String>> {
     async { Err("no member is reachable".into()) }.boxed()
 }
 
 /// The response of `node` to a newcomer at the address of `own`.
-fn known(node: &Node, own: Identity) -> Known {
+fn known(node: &Node, own: Identity) -> KnownMember {
     let members = node.machine().member_list().into_iter();
-    Known {
+    KnownMember {
         own,
         members: members.map(|it| (it.id, it.peer_ur_ls)).collect(),
         dispensable: true,
@@ -486,7 +486,7 @@ async fn removal_check_by_an_unknown_member_does_not_stop_a_restored_member() {
     let members = [(own.member_id, Vec::new())];
     let others = Newcomer::new(left_over, members, Arc::new(net.clone()));
     assert!(
-        !others.disown(left_over).await,
+        !others.is_rejected(left_over).await,
         "the member was not removed"
     );
     assert!(reasons.lock().is_empty(), "{:?}", reasons.lock());

@@ -12,8 +12,8 @@ use crate::proto::kvpb::membership::Node as Place;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::peers::link::ask_once;
+use crate::runtime::blocking::SimScheduler;
 use crate::storage::Batch;
-use crate::util::blocking::SimScheduler;
 
 fn id(node: &Node) -> u64 {
     node.identity().member_id
@@ -195,8 +195,8 @@ async fn member_whose_disk_hangs_rejects_entries() {
     let (hung, disk) = (&nodes[(leads + 2) % 3], disks.remove((leads + 2) % 3));
     until("the log is written", || !hung.log().is_writing()).await;
     disk.slow_down(3_600_000);
-    let handed_over = former.transfer_leader(id(&next)).await;
-    handed_over.expect("the member is reachable");
+    let transfer_reply = former.transfer_leader(id(&next)).await;
+    transfer_reply.expect("the member is reachable");
     until("the stall is detected", || hung.disk_hangs()).await;
 
     let append = kvpb::Append {

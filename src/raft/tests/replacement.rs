@@ -25,7 +25,7 @@ async fn audit_does_not_report_data_replaced_by_a_snapshot_as_damage() {
         node.checkpointer().expect("the engine is persistent"),
     );
     let before = node.tables().id();
-    let Next::Begun(mut audit) = Audit::start(&node.machine().store, 0, 21) else {
+    let Next::OpenSpan(mut audit) = Audit::start(&node.machine().store, 0, 21) else {
         panic!("nothing to read");
     };
     let mut receiver = installer.receive("2").expect("begun");

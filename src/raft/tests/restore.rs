@@ -11,7 +11,7 @@ use crate::proto::kvpb::ClusterMemberAttrSetRequest;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::propose::request::Requests;
-use crate::util::clock::Uptime;
+use crate::runtime::clock::Uptime;
 
 pub(super) fn export(node: &Node) -> Vec<u8> {
     let tables = &**node.tables();
@@ -342,14 +342,17 @@ async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
     let copy = Node::start(copied, environment).await;
     let copy = copy.expect("the member starts");
     for node in &nodes {
-        let ballot = Ask::Ballot(kvpb::Ballot {
+        let request_vote = Ask::RequestVote(kvpb::RequestVote {
             vote: Some(entry::vote_record(&copy.vote())),
             last: copy.log_end(),
             pre: true,
             ..Default::default()
         });
         let link = copy.links().to(node.identity().member_id, Lane::Control);
-        let answer = link.ask(ballot).await.expect("the member is reachable");
+        let answer = link
+            .ask(request_vote)
+            .await
+            .expect("the member is reachable");
         let refused = matches!(&answer, Answer::Refusal(it) if it.reason.contains("peer address"));
         assert!(refused, "{answer:?}");
     }

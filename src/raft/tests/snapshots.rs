@@ -22,8 +22,8 @@ use crate::raft::peers::wire::Frames;
 use crate::raft::state;
 use crate::raft::state::adapter::Adapter;
 use crate::raft::state::snapshot::Content;
+use crate::runtime::clock::ManualClock;
 use crate::storage::disk::sim::SimDisk;
-use crate::util::clock::ManualClock;
 
 /// Enough for a snapshot and a range to take several steps.
 const KEYS: usize = 1100;

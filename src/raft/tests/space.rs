@@ -1,8 +1,8 @@
 //! Members whose disks run full.
 
 use super::*;
+use crate::runtime::blocking::blocking;
 use crate::storage::disk::sim::SimDisk;
-use crate::util::blocking::blocking;
 
 const DISK: u64 = 1 << 30;
 

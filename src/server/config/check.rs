@@ -1,6 +1,6 @@
 //! Validates combinations of flags, and collects warnings for the operator.
 
-use super::Typed;
+use super::FlagValues;
 use super::convert::BCRYPT_COSTS;
 use super::defaults::DEFAULT_NAME;
 use crate::net::Url;
@@ -10,7 +10,7 @@ const MAX_QUOTA: i64 = 8 << 30;
 const RECOMMENDED_MAX_REQUEST: u64 = 10 << 20;
 
 /// Rejects flags that contradict each other. The checks run in the same order as in etcd.
-pub fn combinations(typed: &Typed) -> Result<(), String> {
+pub fn combinations(typed: &FlagValues) -> Result<(), String> {
     addresses(typed)?;
     bootstrap(typed)?;
     timing(typed)?;
@@ -24,7 +24,7 @@ pub fn combinations(typed: &Typed) -> Result<(), String> {
     Ok(())
 }
 
-fn addresses(typed: &Typed) -> Result<(), String> {
+fn addresses(typed: &FlagValues) -> Result<(), String> {
     let listening = [
         "listen-peer-urls",
         "listen-client-urls",
@@ -60,7 +60,7 @@ fn addresses(typed: &Typed) -> Result<(), String> {
     Ok(())
 }
 
-fn bootstrap(typed: &Typed) -> Result<(), String> {
+fn bootstrap(typed: &FlagValues) -> Result<(), String> {
     let state = typed.text("initial-cluster-state");
     if !matches!(state, "new" | "existing") {
         return Err(format!("unexpected clusterState {state:?}"));
@@ -87,7 +87,7 @@ fn bootstrap(typed: &Typed) -> Result<(), String> {
     Ok(())
 }
 
-fn timing(typed: &Typed) -> Result<(), String> {
+fn timing(typed: &FlagValues) -> Result<(), String> {
     let heartbeat = typed.uint("heartbeat-interval");
     let election = typed.uint("election-timeout");
     if heartbeat == 0 {
@@ -110,7 +110,7 @@ fn timing(typed: &Typed) -> Result<(), String> {
 }
 
 /// Returns the warnings that etcd logs for every server with default flags.
-pub fn habitual(typed: &Typed) -> Vec<String> {
+pub fn default_warnings(typed: &FlagValues) -> Vec<String> {
     said(&[
         (
             typed.urls("listen-client-http-urls").is_empty(),
@@ -123,7 +123,7 @@ pub fn habitual(typed: &Typed) -> Vec<String> {
     ])
 }
 
-pub fn warnings(typed: &Typed) -> Vec<String> {
+pub fn warnings(typed: &FlagValues) -> Vec<String> {
     let mut warnings: Vec<String> = typed.renamed().collect();
     warnings.extend(said(&[
         (

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::Config;
+use super::FlagValues;
 use super::Retention;
-use super::Typed;
 use super::gates;
 use super::proxy;
 use super::proxy::Mode;
@@ -16,19 +16,19 @@ use super::source::Service;
 use super::source::Source;
 use crate::client::Keepalive;
 use crate::net::tls;
+use crate::runtime::threads;
 use crate::server::flags;
 use crate::server::flags::Value;
 use crate::server::traces;
 use crate::storage::buffer;
-use crate::util::go;
-use crate::util::threads;
+use crate::text::go;
 
 /// Valid values of `--bcrypt-cost`. Any other value is replaced by the default.
 pub const BCRYPT_COSTS: RangeInclusive<u64> = 4..=31;
 const DEFAULT_BCRYPT_COST: u32 = 10;
 
 /// Converts all flags. Conversions that can fail come first, in the same order as in etcd.
-pub fn convert(typed: &Typed) -> Result<Config, String> {
+pub fn convert(typed: &FlagValues) -> Result<Config, String> {
     let retention = Retention::read(typed)?;
     let traces = traces(typed)?;
     let gates = gates::read(typed)?;
@@ -161,11 +161,11 @@ pub fn convert(typed: &Typed) -> Result<Config, String> {
     })
 }
 
-fn duration(typed: &Typed, name: &str) -> Duration {
+fn duration(typed: &FlagValues, name: &str) -> Duration {
     Duration::from_nanos(u64::try_from(typed.duration(name)).unwrap_or(0))
 }
 
-fn compact_hash_check(typed: &Typed) -> Result<Duration, String> {
+fn compact_hash_check(typed: &FlagValues) -> Result<Duration, String> {
     match typed.duration("compact-hash-check-time") {
         nanos @ 1.. => Ok(Duration::from_nanos(nanos as u64)),
         nanos => Err(format!(
@@ -176,7 +176,7 @@ fn compact_hash_check(typed: &Typed) -> Result<Duration, String> {
 }
 
 /// Returns the discovery source. Validation has ensured that there is at most one.
-fn discovery(typed: &Typed) -> Option<Source> {
+fn discovery(typed: &FlagValues) -> Option<Source> {
     let text = |name: &str| typed.text(name).to_string();
     if !typed.text("discovery-srv").is_empty() {
         return Some(Source::Domain(Domain {
@@ -196,7 +196,7 @@ fn discovery(typed: &Typed) -> Option<Source> {
     None
 }
 
-fn discovery_service(typed: &Typed) -> Service {
+fn discovery_service(typed: &FlagValues) -> Service {
     let text = |name: &str| typed.text(name).to_string();
     let user = typed.text("discovery-user");
     let (user, password) = user
@@ -225,7 +225,7 @@ fn discovery_service(typed: &Typed) -> Service {
     }
 }
 
-fn proxy(typed: &Typed) -> proxy::Options {
+fn proxy(typed: &FlagValues) -> proxy::Options {
     let time = |name: &str| Duration::from_millis(typed.uint(name));
     proxy::Options {
         mode: match typed.text("proxy") {
@@ -242,7 +242,7 @@ fn proxy(typed: &Typed) -> proxy::Options {
 }
 
 /// Returns the tracing settings. The sampling rate is validated only if tracing is enabled.
-fn traces(typed: &Typed) -> Result<Option<traces::Settings>, String> {
+fn traces(typed: &FlagValues) -> Result<Option<traces::Settings>, String> {
     if !typed.bool("enable-distributed-tracing") {
         return Ok(None);
     }
@@ -265,7 +265,7 @@ fn traces(typed: &Typed) -> Result<Option<traces::Settings>, String> {
     }))
 }
 
-fn client_tls(typed: &Typed) -> tls::Options {
+fn client_tls(typed: &FlagValues) -> tls::Options {
     let text = |name: &str| typed.text(name).to_string();
     tls::Options {
         cert: text("cert-file"),
@@ -282,7 +282,7 @@ fn client_tls(typed: &Typed) -> tls::Options {
     }
 }
 
-fn peer_tls(typed: &Typed) -> tls::Options {
+fn peer_tls(typed: &FlagValues) -> tls::Options {
     let text = |name: &str| typed.text(name).to_string();
     tls::Options {
         cert: text("peer-cert-file"),

@@ -1,6 +1,6 @@
 //! Defaults that depend on other flags.
 
-use super::Typed;
+use super::FlagValues;
 use crate::net::Url;
 use crate::server::flags::Value;
 
@@ -9,7 +9,7 @@ const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 
 /// Derives defaults from other flags. This does not apply to a configuration file.
-pub fn derive_defaults(typed: &mut Typed) {
+pub fn derive_defaults(typed: &mut FlagValues) {
     if typed.is_explicit("listen-client-urls") && !typed.is_explicit("advertise-client-urls") {
         typed.replace("advertise-client-urls", Value::Urls(Vec::new()));
     }
@@ -30,7 +30,7 @@ pub fn derive_defaults(typed: &mut Typed) {
 
 /// If the server listens on `0.0.0.0`, replaces its default advertised URLs with `host`, this machine's address, and
 /// returns true. Also puts the member's name into the default `--initial-cluster`.
-pub fn use_default_host(typed: &mut Typed, host: Option<&str>) -> bool {
+pub fn use_default_host(typed: &mut FlagValues, host: Option<&str>) -> bool {
     let mut used = false;
     let pairs = [
         (

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::Typed;
+use super::FlagValues;
 use crate::server::flags::GATES;
 
 /// Returns the state of every gate. A gate set by name overrides `AllAlpha` and `AllBeta`.
-pub fn read(typed: &Typed) -> Result<BTreeMap<&'static str, bool>, String> {
+pub fn read(typed: &FlagValues) -> Result<BTreeMap<&'static str, bool>, String> {
     let mut gates: BTreeMap<&'static str, bool> =
         GATES.iter().map(|(name, _, on)| (*name, *on)).collect();
     let given: Vec<(&str, bool)> = typed

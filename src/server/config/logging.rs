@@ -1,8 +1,8 @@
 //! The logging flags. They are validated first, because all other errors are logged.
 
-use super::Typed;
-use crate::util::rotation::Rotation;
-use crate::util::telemetry;
+use super::FlagValues;
+use crate::telemetry;
+use crate::telemetry::rotation::Rotation;
 
 /// An invalid logging configuration.
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ impl From<&str> for LogRefusal {
 }
 
 /// Converts the logging flags to options.
-pub fn logging(typed: &Typed) -> Result<telemetry::Options, LogRefusal> {
+pub fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefusal> {
     match typed.text("logger") {
         // `capnslog` was the default logger in etcd 3.4.
         "zap" | "capnslog" => {}

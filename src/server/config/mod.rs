@@ -36,7 +36,7 @@ pub use self::logging::logging;
 pub use self::retention::Retention;
 
 use self::source::Source;
-use super::flags::Typed;
+use super::flags::FlagValues;
 use super::traces;
 use crate::machine::command;
 use crate::net::Url;
@@ -137,24 +137,24 @@ pub struct Config {
     /// Threads for client connections; at least one.
     pub threads: usize,
     /// The raw flags, for the startup log line.
-    pub typed: Typed,
+    pub typed: FlagValues,
 }
 
 /// A validated configuration and its warnings.
 pub struct Checked {
     pub config: Config,
     /// The warnings that etcd logs for every server with default flags.
-    pub habitual: Vec<String>,
+    pub default_warnings: Vec<String>,
     pub warnings: Vec<String>,
 }
 
 impl Config {
     /// Validates all flags in the same order as etcd, and returns the first error.
-    pub fn check(typed: &Typed) -> Result<Checked, String> {
+    pub fn check(typed: &FlagValues) -> Result<Checked, String> {
         check::combinations(typed)?;
         Ok(Checked {
             config: convert::convert(typed)?,
-            habitual: check::habitual(typed),
+            default_warnings: check::default_warnings(typed),
             warnings: check::warnings(typed),
         })
     }
@@ -198,7 +198,7 @@ pub mod tests {
     use super::super::flags;
     use super::*;
 
-    pub fn typed(line: &str) -> Typed {
+    pub fn typed(line: &str) -> FlagValues {
         let words: Vec<String> = line.split_whitespace().map(str::to_string).collect();
         match flags::parse(&words) {
             Ok(flags::Request::Run(mut typed)) => {

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use super::Typed;
-use crate::util::go;
-use crate::util::text;
+use super::FlagValues;
+use crate::text;
+use crate::text::go;
 
 /// How much history automatic compaction keeps. `Nothing` disables it, so all history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    Nothing,
+    Disabled,
     Period(Duration),
     Revisions(i64),
 }
 
 impl Retention {
     /// Parses `--auto-compaction-retention` according to `--auto-compaction-mode`.
-    pub fn read(typed: &Typed) -> Result<Retention, String> {
+    pub fn read(typed: &FlagValues) -> Result<Retention, String> {
         let given = typed.text("auto-compaction-retention");
         let periodic = match typed.text("auto-compaction-mode") {
             "periodic" => true,
@@ -25,7 +25,7 @@ impl Retention {
             other => return Err(format!("unknown auto-compaction-mode {other:?}")),
         };
         if given.is_empty() {
-            return Ok(Retention::Nothing);
+            return Ok(Retention::Disabled);
         }
         let refuse = |what: String| Err(format!("error parsing CompactionRetention: {what}"));
         let nanos = match given.parse::<i64>() {
@@ -42,7 +42,7 @@ impl Retention {
             return refuse(format!("time: negative duration {given:?}"));
         }
         Ok(match nanos {
-            0 => Retention::Nothing,
+            0 => Retention::Disabled,
             nanos if periodic => Retention::Period(Duration::from_nanos(nanos as u64)),
             revisions => Retention::Revisions(revisions),
         })
@@ -58,9 +58,9 @@ mod tests {
     fn retention_depends_on_the_mode() {
         let hours = |hours: u64| Retention::Period(Duration::from_secs(3600 * hours));
         let cases = [
-            ("", Retention::Nothing),
-            ("--auto-compaction-retention=0s", Retention::Nothing),
-            ("--auto-compaction-retention=", Retention::Nothing),
+            ("", Retention::Disabled),
+            ("--auto-compaction-retention=0s", Retention::Disabled),
+            ("--auto-compaction-retention=", Retention::Disabled),
             ("--auto-compaction-retention=1", hours(1)),
             (
                 "--auto-compaction-retention=30m",

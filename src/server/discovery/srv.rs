@@ -6,9 +6,9 @@ use tracing::info;
 
 use crate::net;
 use crate::net::dns::resolve;
+use crate::runtime::blocking::blocking;
 use crate::server::config::Config;
 use crate::server::config::source::Domain;
-use crate::util::blocking::blocking;
 
 /// Builds `--initial-cluster` from the records. With `is_member`, this member must be among them.
 pub async fn find(config: &Config, domain: &Domain, is_member: bool) -> Result<String, String> {

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::FLAGS;
-use super::Known;
+use super::FlagValues;
+use super::FoundFlag;
 use super::Support;
-use super::Typed;
 use super::former::FORMER;
-use crate::util::go;
+use crate::text::go;
 
 /// Returns the name of a flag's environment variable.
 fn variable(flag: &str) -> String {
@@ -32,7 +32,7 @@ pub enum Conflict {
 
 /// Sets flags from `ETCD_` variables. Setting both a flag and its variable is an error.
 pub fn read_environment(
-    typed: &mut Typed,
+    typed: &mut FlagValues,
     environment: &[(String, String)],
 ) -> Result<Vec<Note>, Conflict> {
     let mut notes = Vec::new();
@@ -73,7 +73,7 @@ pub fn read_environment(
             continue;
         }
         typed
-            .take(Known::Former(former), value)
+            .take(FoundFlag::Former(former), value)
             .map_err(|reason| invalid(&name, value, &reason))?;
         notes.push(Note::Used {
             name,

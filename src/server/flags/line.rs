@@ -1,16 +1,16 @@
 //! Parses the command line with the syntax and error messages of Go's `flag` package.
 
 use super::FLAGS;
+use super::FlagValues;
+use super::FoundFlag;
 use super::Kind;
-use super::Known;
-use super::Typed;
 use crate::cli::parse::closest;
-use crate::util::go;
+use crate::text::go;
 
 /// The action that a command line requests.
 #[derive(Debug)]
 pub enum Request {
-    Run(Typed),
+    Run(FlagValues),
     Version,
     Help,
 }
@@ -26,7 +26,7 @@ pub enum Refusal {
 
 /// Parses the arguments after the program name.
 pub fn parse(args: &[String]) -> Result<Request, Refusal> {
-    let mut typed = Typed::default();
+    let mut typed = FlagValues::default();
     let mut rest = args.iter();
     let mut stray = None;
     while let Some(word) = rest.next() {
@@ -46,7 +46,7 @@ pub fn parse(args: &[String]) -> Result<Request, Refusal> {
             Some((name, given)) => (name, Some(given)),
             None => (body, None),
         };
-        let Some(flag) = Known::find(name).filter(|flag| flag.is_typed()) else {
+        let Some(flag) = FoundFlag::find(name).filter(|flag| flag.is_typed()) else {
             if name == "help" || name == "h" {
                 return Ok(Request::Help);
             }
@@ -97,7 +97,7 @@ pub mod tests {
     }
 
     /// Parses a command line that must be valid.
-    pub fn run(line: &str) -> Typed {
+    pub fn run(line: &str) -> FlagValues {
         match parse(&words(line)) {
             Ok(Request::Run(typed)) => typed,
             other => panic!("{line}: {other:?}"),

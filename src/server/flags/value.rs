@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use super::GATES;
 use super::table::LATER_GATES;
 use crate::net::Url;
-use crate::util::go;
-use crate::util::go::NumError;
-use crate::util::text;
+use crate::text;
+use crate::text::go;
+use crate::text::go::NumError;
 
 /// The type of a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

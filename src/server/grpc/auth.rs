@@ -16,10 +16,10 @@ use crate::error::Unlisted;
 use crate::machine::Command;
 use crate::proto::etcdserverpb::*;
 use crate::proto::kvpb;
+use crate::runtime::blocking::blocking;
 use crate::server::logins::Tokens;
-use crate::server::logins::letters;
+use crate::server::logins::random_letters;
 use crate::server::session::Session;
-use crate::util::blocking::blocking;
 
 /// Bytes in the name of a user or a role.
 const MAX_NAME_BYTES: usize = 4096;
@@ -203,7 +203,7 @@ async fn issue_token(session: &Session, name: String, revision: u64) -> Result<S
                 who: Who::user(&name, revision),
                 ..session.caller()
             };
-            let simple_token = letters();
+            let simple_token = random_letters();
             let command = Command::Authenticate(kvpb::AuthenticateRequest { name, simple_token });
             Ok(expect_reply!(
                 node.propose(command, caller).await?,

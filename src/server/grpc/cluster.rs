@@ -3,13 +3,13 @@
 use super::Result;
 use crate::cluster;
 use crate::error::ApiError;
+use crate::metrics;
 use crate::net::Url;
 use crate::proto::etcdserverpb::*;
 use crate::proto::kvpb::MemberChange;
 use crate::proto::kvpb::member_change::Change;
 use crate::rpc::message;
 use crate::server::session::Session;
-use crate::util::metrics;
 
 /// Bytes of a request that adds a member: enough for thousands of addresses.
 const MAX_ADD_BYTES: usize = 64 << 10;

@@ -28,16 +28,16 @@ use tracing::debug;
 use tracing::warn;
 
 use super::super::data::Data;
-use super::super::traces::Begun;
+use super::super::traces::OpenSpan;
 use crate::error::ApiError;
+use crate::metrics;
 use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::rpc::Method;
 use crate::rpc::Shape;
 use crate::server::member::Member;
 use crate::server::session::Session;
-use crate::util::metrics;
-use crate::util::text;
+use crate::text;
 
 /// The code names of Prometheus' gRPC metrics, by number.
 const CODES: [&str; 17] = [
@@ -270,12 +270,12 @@ pub struct Call {
     start: Instant,
     extensive: bool,
     /// Until the end, if the call is traced.
-    span: Option<Box<Begun>>,
+    span: Option<Box<OpenSpan>>,
     ended: bool,
 }
 
 impl Call {
-    pub fn start(method: Method, extensive: bool, span: Option<Box<Begun>>) -> Call {
+    pub fn start(method: Method, extensive: bool, span: Option<Box<OpenSpan>>) -> Call {
         Counters::of(method).started.inc();
         Call {
             method,

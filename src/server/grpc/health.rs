@@ -8,12 +8,12 @@ use futures_util::stream;
 
 use super::Result;
 use crate::error::Unlisted;
+use crate::metrics;
 use crate::proto::healthpb::health_check_response::ServingStatus;
 use crate::proto::healthpb::*;
 use crate::rpc::Encoded;
 use crate::rpc::message;
 use crate::server::session::Session;
-use crate::util::metrics;
 
 /// With this feature gate, a member reports that it is not serving during a defragmentation.
 const DEFRAG_GATE: &str = "StopGRPCServiceOnDefrag";

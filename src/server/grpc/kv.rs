@@ -25,9 +25,9 @@ use crate::proto::txn::has_more_than;
 use crate::rpc::Encoded;
 use crate::rpc::Method;
 use crate::rpc::message::decode;
+use crate::runtime::blocking::blocking;
+use crate::runtime::blocking::blocking_if;
 use crate::server::session::Session;
-use crate::util::blocking::blocking;
-use crate::util::blocking::blocking_if;
 
 /// Comparisons and operations of a transaction, including nested ones, unless `--max-txn-ops` allows more. Decoding them
 /// blocks the thread.

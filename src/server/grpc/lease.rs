@@ -24,9 +24,9 @@ use crate::machine::Command;
 use crate::machine::command;
 use crate::proto::etcdserverpb::*;
 use crate::rpc::Inbound;
+use crate::runtime::blocking::blocking_if;
 use crate::server::data::Data;
 use crate::server::session::Session;
-use crate::util::blocking::blocking_if;
 
 /// Concurrent renewals of one stream. A follower forwards each one to the leader, which may be far away.
 const MAX_RENEWALS: usize = 64;
@@ -87,7 +87,7 @@ pub async fn time_to_live(
         // The keys come from the leader, so the permission check needs data that is at least as new.
         node.read_index().await?;
     }
-    Ok(node.query_local(|machine| machine.lease_told(&session.who, response))?)
+    Ok(node.query_local(|machine| machine.check_lease_keys(&session.who, response))?)
 }
 
 pub async fn list(session: &mut Session, _: LeaseLeasesRequest) -> Result<LeaseLeasesResponse> {
@@ -189,7 +189,7 @@ impl Renewals {
                 .member
                 .identify(&session.credentials)
                 .await?
-                .lasting();
+                .without_expiry();
         }
         Ok(who.clone())
     }

@@ -33,7 +33,7 @@ use super::lease;
 use crate::client::concurrency;
 use crate::client::concurrency::Calls;
 use crate::client::concurrency::Events;
-use crate::client::concurrency::Turn;
+use crate::client::concurrency::QueueEntry;
 use crate::client::concurrency::compare;
 use crate::client::concurrency::delete_if;
 use crate::client::concurrency::put_if;
@@ -58,7 +58,7 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::mvccpb::KeyValue;
 use crate::raft::response_memory;
-use crate::util::task;
+use crate::runtime::task;
 
 /// TTL in seconds of the lease that is granted if the client has none. It is renewed while the call waits.
 const TTL: i64 = 60;
@@ -186,7 +186,7 @@ pub async fn acquire(
 enum Position {
     First(Acquired),
     /// With the header of the response that created the key.
-    Behind(Turn<LocalClient>, Option<ResponseHeader>),
+    Behind(QueueEntry<LocalClient>, Option<ResponseHeader>),
 }
 
 /// One call that tries to acquire a lock.
@@ -226,7 +226,7 @@ impl Attempt<'_> {
     /// Creates the key, or takes over the key of another call with the same lease.
     async fn enqueue(&self, name: &[u8], value: &[u8]) -> Result<Position, Status> {
         loop {
-            let queued = Turn::take(self.client.clone(), self.lease, name, value);
+            let queued = QueueEntry::take(self.client.clone(), self.lease, name, value);
             let (turn, line) = queued.await.inspect_err(|status| {
                 // If the key was created and only the response is lost, the key must not block the queue.
                 let created = Succeeded::of(status).map(|it| it.0);
@@ -280,7 +280,7 @@ impl Attempt<'_> {
 
     async fn wait(
         &self,
-        mut turn: Turn<LocalClient>,
+        mut turn: QueueEntry<LocalClient>,
         queued: Option<ResponseHeader>,
     ) -> Result<Acquired, Status> {
         loop {
@@ -289,7 +289,7 @@ impl Attempt<'_> {
                 biased;
                 () = self.cancelled.cancelled() => return Err(ApiError::Canceled.into()),
                 () = self.client.0.member.stop.cancelled() => return Err(ApiError::Stopped.into()),
-                own = turn.come() => own?,
+                own = turn.wait_until_first() => own?,
                 () = self.keep_alive() => RangeResponse::default(),
             };
             let kv = own.kvs.first().ok_or(Unlisted::SessionExpired)?;
@@ -395,7 +395,7 @@ impl Calls for LocalClient {
         let (requests, responses) = member.hub.open(None, account.clone()).await?;
         let now = member.node.query_local(|machine| machine.store.revision());
         requests
-            .create(request, Ok(self.0.who.clone().lasting()), now)
+            .create(request, Ok(self.0.who.clone().without_expiry()), now)
             .await?;
         Ok(LocalWatch {
             _requests: requests,

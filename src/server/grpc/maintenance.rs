@@ -14,18 +14,18 @@ use super::expect_reply;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::machine::Command;
+use crate::metrics;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::*;
+use crate::release::VERSION;
+use crate::runtime::blocking::blocking;
 use crate::server::session::Session;
 use crate::storage;
 use crate::storage::Budget;
 use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::free_space;
-use crate::util::blocking::blocking;
-use crate::util::metrics;
-use crate::util::release::VERSION;
-use crate::util::text;
+use crate::text;
 
 /// Records that are hashed in one step.
 const HASH_PAGE: Budget = Budget {

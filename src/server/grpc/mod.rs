@@ -55,8 +55,8 @@ use crate::rpc::Method;
 use crate::rpc::Shape;
 use crate::rpc::head;
 use crate::rpc::message;
-use crate::util::blocking::blocking_if;
-use crate::util::ids::Ids;
+use crate::runtime::blocking::blocking_if;
+use crate::server::ids::Ids;
 
 type Result<T, E = Status> = std::result::Result<T, E>;
 
@@ -221,7 +221,7 @@ async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<En
         }};
         (large $service:path) => {{
             let mut response = $service(session, decode(message)?).await?;
-            sign(session, &mut response);
+            fill_header(session, &mut response);
             let encode = move || message::write(&response);
             blocking_if(session.memory.is_large(), encode).await
         }};
@@ -305,13 +305,13 @@ fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M> {
 }
 
 fn encode(session: &Session, mut response: impl prost::Message + Answer) -> Result<Encoded> {
-    sign(session, &mut response);
+    fill_header(session, &mut response);
     message::write(&response)
 }
 
-fn sign(session: &Session, response: &mut impl Answer) {
+fn fill_header(session: &Session, response: &mut impl Answer) {
     if let Some(header) = response.header_mut() {
-        session.member.sign(header);
+        session.member.fill_header(header);
     }
 }
 

@@ -17,16 +17,16 @@ use super::Result;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::machine::snapshot::Export;
+use crate::metrics;
 use crate::proto::etcdserverpb::SnapshotRequest;
 use crate::proto::etcdserverpb::SnapshotResponse;
 use crate::rpc::Encoded;
 use crate::rpc::message;
+use crate::runtime::blocking::blocking;
+use crate::runtime::task::spawn;
 use crate::server::session::Session;
 use crate::storage::View;
-use crate::util::blocking::blocking;
-use crate::util::metrics;
-use crate::util::task::spawn;
-use crate::util::text;
+use crate::text;
 
 /// Bytes of one message.
 const CHUNK_BYTES: usize = 32 << 10;

@@ -30,6 +30,7 @@ use super::counted::Messages;
 use super::counted::Received;
 use crate::auth::Who;
 use crate::error::Error;
+use crate::metrics;
 use crate::net::memory::Account;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::WatchCreateRequest;
@@ -38,8 +39,7 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::raft::Arrival;
 use crate::raft::Node;
 use crate::rpc::Inbound;
-use crate::util::metrics;
-use crate::util::task::boxed;
+use crate::runtime::task::boxed;
 
 /// Responses that are ready are batched up to this many bytes.
 const TOGETHER_BYTES: usize = 32 << 10;
@@ -186,7 +186,7 @@ impl Watching {
         let range = hub::range(request);
         let allowed = member.allow(|machine| machine.watch(&who, &range).map(drop));
         allowed.await?;
-        Ok(who.lasting())
+        Ok(who.without_expiry())
     }
 }
 

@@ -14,11 +14,11 @@ use super::answer;
 use super::not_found;
 use super::parameters;
 use crate::error::ApiError;
+use crate::metrics;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::raft::Stall;
 use crate::server::body::Body;
 use crate::server::member::Member;
-use crate::util::metrics;
 
 const LIVE: &[&str] = &["serializable_read"];
 const READY: &[&str] = &[

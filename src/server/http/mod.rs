@@ -35,7 +35,7 @@ use super::grpc::Grpc;
 use super::member::Member;
 use crate::net::Remote;
 use crate::net::Service;
-use crate::util::release::VERSION;
+use crate::release::VERSION;
 
 /// The kind of a listener, which determines the paths that it serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -182,7 +182,7 @@ impl Http {
         remote.memory.caught_up().await;
         let answer = match self.surface {
             Surface::Client if path.starts_with("/v2/") && self.member.config.enable_v2 => {
-                let request = v2::hear(request, &remote).await;
+                let request = v2::read_request(request, &remote).await;
                 v2::route(&self.member, request, remote.clone(), &path).await
             }
             Surface::Client if self.member.config.serves_discovery && registry::has(&path) => {

@@ -18,10 +18,10 @@ use super::EXPOSITION;
 use super::Http;
 use super::answer;
 use crate::machine::Machine;
+use crate::metrics;
 use crate::proto::etcdserverpb::AlarmType;
-use crate::util::blocking::blocking;
-use crate::util::metrics;
-use crate::util::threads::run_on;
+use crate::runtime::blocking::blocking;
+use crate::runtime::threads::run_on;
 
 /// How long a scrape waits for the store. After that, the gauges of the store keep their last values.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(20);

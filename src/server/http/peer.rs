@@ -39,6 +39,7 @@ use crate::raft::Identity;
 use crate::raft::Node;
 use crate::raft::Wire;
 use crate::rpc::Method;
+use crate::runtime::threads::run_on;
 use crate::server::body::Body;
 use crate::server::dial;
 use crate::server::dial::ANY_MEMBER;
@@ -49,7 +50,6 @@ use crate::server::dial::PROTOCOL;
 use crate::server::dial::TO;
 use crate::server::member::Member;
 use crate::server::session::Credentials;
-use crate::util::threads::run_on;
 
 /// Limit on the size of a request body. These requests contain only one number, so they are far smaller.
 const MAX_BODY: usize = 64 << 10;

@@ -31,6 +31,7 @@ use crate::error::ApiError;
 use crate::error::DUPLICATE_WATCH;
 use crate::error::Unlisted;
 use crate::error::reason;
+use crate::metrics;
 use crate::mvcc::Event;
 use crate::proto::KeyRange;
 use crate::proto::KeyRanges;
@@ -40,7 +41,6 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::ranges::first_within;
 use crate::rpc::WatchIds;
 use crate::rpc::charge_watch;
-use crate::util::metrics;
 
 const COMPACTED: &str = ApiError::Compacted.wire().1;
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -245,7 +245,7 @@ impl Core {
     ///
     /// A watch without permission is cancelled. If its user is no longer known, the whole stream ends: clients then
     /// open another one, and authenticate again.
-    pub fn reconsider(&mut self, may: impl Fn(&Who, &KeyRange) -> Result<(), ApiError>) {
+    pub fn recheck_permissions(&mut self, may: impl Fn(&Who, &KeyRange) -> Result<(), ApiError>) {
         let header = self.header(self.tip);
         let (mut denied, mut unknown) = (Vec::new(), Vec::new());
         for (stream, of) in &self.streams {

@@ -48,7 +48,7 @@ use crate::proto::mvccpb::KeyValue;
 use crate::raft::Node;
 use crate::raft::Slice;
 use crate::raft::Tail;
-use crate::util::blocking::blocking;
+use crate::runtime::blocking::blocking;
 
 /// Requests of all streams that may wait for the hub. When the queue is full, streams wait before they send more.
 const QUEUED_COMMANDS: usize = 1024;
@@ -205,7 +205,7 @@ impl Requests {
 
     /// Waits until the outbox has capacity for another response.
     pub async fn has_capacity(&self) {
-        std::future::poll_fn(|cx| self.outbox.poll_room(cx)).await;
+        std::future::poll_fn(|cx| self.outbox.poll_capacity(cx)).await;
     }
 
     /// Ends the stream with `status`, after the queued responses.
@@ -333,7 +333,7 @@ impl HubTask {
 
     /// Ends the watches whose users have lost their permission. Call this after changes are read and before they are
     /// dispatched: the revocation was applied before any change that the user must not see.
-    fn reconsider(&mut self) {
+    fn recheck_if_auth_changed(&mut self) {
         if self.auth.has_changed().unwrap_or(false) {
             self.auth.borrow_and_update();
             self.recheck_permissions();
@@ -344,7 +344,7 @@ impl HubTask {
         // The store is locked for one watcher at a time, because there may be a million of them. If permissions change
         // meanwhile, all watchers are checked again before the next event.
         let may = |who: &Who, range: &KeyRange| self.node.machine().watch(who, range).map(drop);
-        self.core.reconsider(may);
+        self.core.recheck_permissions(may);
     }
 
     /// Dispatches the next applied changes. Returns true if more are waiting.
@@ -366,7 +366,7 @@ impl HubTask {
             self.jump();
             return Ok(true);
         };
-        self.reconsider();
+        self.recheck_if_auth_changed();
         let mut previous = Previous::new(&self.node, loaded);
         for change in &changes {
             let encode = &mut |event: &Event| previous.encode(event);
@@ -411,7 +411,7 @@ impl HubTask {
         let Some(loaded) = load_previous(&self.node, wanted).await? else {
             return Ok(true);
         };
-        self.reconsider();
+        self.recheck_if_auth_changed();
         let mut previous = Previous::new(&self.node, loaded);
         let encode = &mut |event: &Event| previous.encode(event);
         self.core.catch_up(&events, next, encode);

@@ -18,11 +18,11 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::frame::Frame;
+use crate::metrics;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
-use crate::util::metrics;
 
 /// Limits on the queued responses and their bytes. A single response is accepted whatever its size.
 const MAX_FRAMES: usize = 1024;
@@ -172,7 +172,7 @@ impl Outbox {
 
     /// Waits until another response may be queued. This is back-pressure on the requests of a client that does not
     /// read. While the client's budget for events is used up, each of its streams can queue only a few responses.
-    pub fn poll_room(&self, cx: &mut Context<'_>) -> Poll<()> {
+    pub fn poll_capacity(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut queue = self.queue.lock();
         if queue.is_light() || queue.has_capacity() && self.events.has_capacity(Kind::Events) {
             return Poll::Ready(());
@@ -337,11 +337,11 @@ mod tests {
         let mut context = Context::from_waker(Waker::noop());
         let _others = unread(&drained, &client, 1000);
         for _ in 0..LIGHT_FRAMES {
-            assert!(outbox.poll_room(&mut context).is_ready());
+            assert!(outbox.poll_capacity(&mut context).is_ready());
             outbox.push(Frame::events(Bytes::new(), 1, Events::None));
         }
-        assert!(outbox.poll_room(&mut context).is_pending());
+        assert!(outbox.poll_capacity(&mut context).is_pending());
         let _ = outbox.poll(&mut context, 0);
-        assert!(outbox.poll_room(&mut context).is_ready());
+        assert!(outbox.poll_capacity(&mut context).is_ready());
     }
 }

@@ -10,13 +10,13 @@ use super::frame::Events;
 use super::frame::Frame;
 use super::outbox::Outbox;
 use crate::auth::Who;
+use crate::metrics;
 use crate::mvcc::Event;
 use crate::mvcc::EventType;
 use crate::net::memory::Charge;
 use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
-use crate::util::metrics;
 
 /// Where a watcher is listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -22,7 +22,7 @@ use crate::auth::Identity;
 use crate::auth::Who;
 use crate::error::Error;
 use crate::error::Unlisted;
-use crate::util::go;
+use crate::text::go;
 
 /// The default lifetime of a token.
 const TTL: Duration = Duration::from_secs(300);

@@ -55,7 +55,7 @@ impl Logins {
 }
 
 /// The letters of a simple token.
-pub(super) fn letters() -> String {
+pub(super) fn random_letters() -> String {
     const ALPHABET: &[u8; 52] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     // Bytes from 208 on are skipped, because they would make some letters more likely than others.
     let mut letters = String::new();

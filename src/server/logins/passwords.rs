@@ -27,7 +27,7 @@ use crate::auth::Secret;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Unlisted;
-use crate::util::blocking::SimScheduler;
+use crate::runtime::blocking::SimScheduler;
 
 /// Jobs that may wait for a thread. Most logins wait earlier, for a permit of their address group.
 const QUEUED_PASSWORDS: usize = 1024;
@@ -57,7 +57,7 @@ pub struct Passwords {
     cost: u32,
     /// The threads start with the first job.
     queue: OnceLock<SyncSender<Job>>,
-    known: Arc<Known>,
+    known: Arc<ValidPasswords>,
     /// For each group of addresses: permits for a check, and for waiting to be checked.
     groups: Vec<(Semaphore, Semaphore)>,
     shared: Semaphore,
@@ -66,13 +66,13 @@ pub struct Passwords {
 
 /// The cache of valid passwords.
 #[derive(Default)]
-struct Known {
+struct ValidPasswords {
     key: OnceLock<[u8; 32]>,
     /// Written by the threads that check passwords, and read by each login.
     digests: Mutex<HashSet<[u8; 32]>>,
 }
 
-impl Known {
+impl ValidPasswords {
     /// The cache key. It includes the bcrypt hash, so a password change invalidates the cached entry.
     fn digest(&self, password: &str, secret: &Secret) -> [u8; 32] {
         let mut digest = digest::Context::new(&digest::SHA256);
@@ -183,7 +183,7 @@ fn client_key(from: &str) -> String {
     }
 }
 
-impl Known {
+impl ValidPasswords {
     fn check(&self, password: &str, secret: &Secret) -> bool {
         let hash = str::from_utf8(&secret.hash).unwrap_or_default();
         let right = bcrypt::verify(password, hash).unwrap_or(false);

@@ -6,7 +6,7 @@
 //!
 //! When the thread exits, all waiting callers are woken and get the reason, so none blocks forever.
 //!
-//! A simulation has no such thread and runs the same work as scheduled steps: see `util/worker.rs`.
+//! A simulation has no such thread and runs the same work as scheduled steps: see `runtime/worker.rs`.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -25,12 +25,12 @@ use super::generation::Generation;
 use super::record;
 use super::record::Live;
 use crate::error::Fault;
+use crate::metrics;
+use crate::runtime::blocking::SimScheduler;
 use crate::storage::Engine;
 use crate::storage::Result;
 use crate::storage::successor::Ready;
 use crate::storage::successor::Replaced;
-use crate::util::blocking::SimScheduler;
-use crate::util::metrics;
 
 /// How often to check whether the log is durable up to the frozen generation.
 const LOG_POLL: Duration = Duration::from_millis(1);
@@ -139,7 +139,7 @@ impl Shared {
     /// Waits until the log is durable up to `index`. Returns false if the thread must stop first. The log will reach
     /// `index`, because applied entries are committed and are never truncated.
     fn wait_for_log(&self, index: u64) -> Result<bool> {
-        if let Some(turns) = self.worker.turns() {
+        if let Some(turns) = self.worker.scheduler() {
             return self.wait_for_simulated_log(index, turns);
         }
         let mut deadline = None;
@@ -174,7 +174,7 @@ impl Shared {
             if !turns.give() {
                 return match stops {
                     true => Ok(false),
-                    false => Err(Fault::Refused("the write-ahead log is closed".into())),
+                    false => Err(Fault::Stopped("the write-ahead log is closed".into())),
                 };
             }
         }
@@ -305,7 +305,7 @@ impl Shared {
     /// first report counts. The member restarts itself after a "disk full" report, but not after "Raft has stopped".
     fn finish(&self, fault: Option<Fault>) {
         if let Some(fault) = &fault {
-            (self.fatal)(fault.again());
+            (self.fatal)(fault.duplicate());
         }
         self.end(fault);
     }
@@ -360,7 +360,7 @@ impl Shared {
         }
         let mut control = self.control.lock();
         control.busy = false;
-        if let Some(turns) = self.worker.turns()
+        if let Some(turns) = self.worker.scheduler()
             && !control.ended
         {
             self.schedule_step(turns, &mut control);

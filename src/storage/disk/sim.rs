@@ -19,7 +19,7 @@ use fastrand::Rng;
 use parking_lot::Mutex;
 use parking_lot::MutexGuard;
 
-use self::survival::Fate;
+use self::survival::CrashOutcome;
 use self::survival::Name;
 use self::survival::Node;
 use self::survival::Rename;
@@ -143,7 +143,7 @@ impl SimDisk {
     pub fn after_power_cut(&self, seed: u64) -> SimDisk {
         let state = self.state.lock();
         let mut rng = Rng::with_seed(seed);
-        let mut fate = Fate::new(&mut rng);
+        let mut fate = CrashOutcome::new(&mut rng);
         let names = surviving_names(&state.durable, &state.pending, &mut fate);
         let nodes = state.nodes.iter();
         let nodes = nodes.map(|node| Node::durable(node.survive(&mut fate)));
@@ -568,7 +568,7 @@ impl File for SimFile {
         // After a failed sync the pages count as clean: no later sync will write them, whatever a reader sees.
         let lose = |state: &mut State| {
             let mut rng = state.rng.clone();
-            state.nodes[self.node].sync_in_part(&mut Fate::new(&mut rng));
+            state.nodes[self.node].sync_in_part(&mut CrashOutcome::new(&mut rng));
             state.rng = rng;
         };
         let sync = |state: &mut State| state.nodes[self.node].sync();

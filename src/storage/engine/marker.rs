@@ -275,13 +275,13 @@ fn check_header(kind: Kind, bytes: &[u8], path: &Path, db: &Path) -> Result<()> 
         |at: usize| u32::from_le_bytes([found[at], found[at + 1], found[at + 2], found[at + 3]]);
     let version = number(8);
     if version > VERSION {
-        return Err(Fault::Refused(format!(
+        return Err(Fault::Unsupported(format!(
             "{} has format {version}, but this version of kv reads only format {VERSION}; use a newer version",
             db.display()
         )));
     }
     if version < VERSION {
-        return Err(Fault::Refused(format!(
+        return Err(Fault::Unsupported(format!(
             "{} has format {version}, but this version of kv reads only format {VERSION}; use the older version that wrote it",
             db.display()
         )));
@@ -290,7 +290,7 @@ fn check_header(kind: Kind, bytes: &[u8], path: &Path, db: &Path) -> Result<()> 
         .into_iter()
         .find(|owner| *owner as u32 == number(12));
     Err(match owner {
-        Some(owner) => Fault::Refused(format!(
+        Some(owner) => Fault::Misconfigured(format!(
             "{} was written by the storage engine {owner}, not {kind}; start with --storage-engine={owner}",
             db.display()
         )),
@@ -343,14 +343,14 @@ fn refuse_foreign(db: &Path) -> Result<()> {
             .and_then(|file| file.take(20).read_to_end(&mut head))
             .map_err(|error| Fault::io("read", db, error))?;
         if is_bbolt(&head) {
-            return Err(Fault::Refused(format!("{} {BBOLT}", db.display())));
+            return Err(Fault::Unsupported(format!("{} {BBOLT}", db.display())));
         }
         match head.starts_with(b"redb") {
             true => "is a redb file",
             false => "is a file of another program",
         }
     };
-    Err(Fault::Refused(format!(
+    Err(Fault::Misconfigured(format!(
         "{} {what}, but {FILE} is missing next to it; restore that file, or use another data directory",
         db.display()
     )))

@@ -128,7 +128,7 @@ pub fn describe_panic(panic: &PanicHookInfo<'_>) -> Option<Fault> {
         location.line()
     );
     Some(match message.contains(HELPER_ENDED) {
-        true => Fault::Refused(reason),
+        true => Fault::Stopped(reason),
         false => Fault::damaged(open.join(", "), reason),
     })
 }

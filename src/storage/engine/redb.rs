@@ -31,6 +31,7 @@ use super::marker;
 use super::marker::EngineFiles;
 use super::marker::Flush;
 use crate::error::Fault;
+use crate::metrics;
 use crate::storage::Batch;
 use crate::storage::Budget;
 use crate::storage::Engine;
@@ -40,7 +41,6 @@ use crate::storage::Result;
 use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::Write;
-use crate::util::metrics;
 
 /// Pages kept for reads and for writes that are not flushed.
 const CACHE_BYTES: usize = 32 << 20;
@@ -278,7 +278,7 @@ fn builder(verify: bool) -> redb::Builder {
 fn create(db: &Path, verify: bool) -> Result<Database> {
     builder(verify).create(db).map_err(|error| match error {
         DatabaseError::DatabaseAlreadyOpen => marker::busy(db),
-        DatabaseError::UpgradeRequired(version) => Fault::Refused(format!(
+        DatabaseError::UpgradeRequired(version) => Fault::Unsupported(format!(
             "{} has version {version} of redb's file format, which this version of kv cannot read; use the version that wrote it",
             db.display()
         )),

@@ -43,6 +43,7 @@ use super::marker;
 use super::marker::EngineFiles;
 use super::marker::Flush;
 use crate::error::Fault;
+use crate::metrics;
 use crate::storage::Batch;
 use crate::storage::Budget;
 use crate::storage::Engine;
@@ -52,7 +53,6 @@ use crate::storage::Result;
 use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::Write;
-use crate::util::metrics;
 
 /// Pairs in a leaf. A cold read decompresses one leaf.
 const FANOUT: usize = 8;
@@ -661,7 +661,7 @@ fn incomplete(db: &Path) -> Fault {
 }
 
 fn closed(db: &Path) -> Fault {
-    Fault::Refused(format!(
+    Fault::Stopped(format!(
         "the storage engine in {} is closed after an earlier error",
         db.display()
     ))

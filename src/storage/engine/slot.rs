@@ -48,7 +48,7 @@ impl EngineSlot {
     fn with<T>(&self, call: impl FnOnce(&dyn Engine) -> Result<T>) -> Result<T> {
         match &*self.current.read() {
             Some(engine) => call(&**engine),
-            None => Err(Fault::Refused(format!(
+            None => Err(Fault::Stopped(format!(
                 "the storage engine in {} is closed",
                 self.path.display()
             ))),

@@ -50,7 +50,7 @@ use super::disk::DirLock;
 use super::disk::Disk;
 use super::disk::is_missing;
 use crate::error::Fault;
-use crate::util::worker::Worker;
+use crate::runtime::worker::Worker;
 
 /// One log entry. Its data is opaque to this module.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -310,12 +310,12 @@ impl Wal {
         let failed = self.shared.queue.lock().failed.clone();
         let result = match (joined, failed) {
             (Ok(()), None) => self.shared.writer.lock().close(),
-            (Ok(()), Some(fault)) => Err(Fault::Refused(format!(
+            (Ok(()), Some(fault)) => Err(Fault::Stopped(format!(
                 "the write-ahead log failed earlier: {fault}"
             ))),
-            (Err(_), _) => Err(Fault::Refused("the write-ahead log thread panicked".into())),
+            (Err(_), _) => Err(Fault::Stopped("the write-ahead log thread panicked".into())),
         };
-        self.shared.fail(Arc::new(Fault::Refused(
+        self.shared.fail(Arc::new(Fault::Stopped(
             "the write-ahead log is closed".into(),
         )));
         self.lock.lock().take();

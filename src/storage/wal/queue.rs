@@ -13,7 +13,7 @@ use super::index::Published;
 use super::record::Record;
 use super::writer::Writer;
 use crate::error::Fault;
-use crate::util::worker::Worker;
+use crate::runtime::worker::Worker;
 
 /// The maximum bytes of queued records. A caller that would exceed it blocks.
 pub(super) const QUEUE_BYTES: usize = 32 << 20;
@@ -113,7 +113,7 @@ impl Shared {
             return;
         }
         let idle = !queue.busy && queue.requests.is_empty() && !queue.closing;
-        let quick = queue.quick && self.worker.is_quick();
+        let quick = queue.quick && self.worker.is_fast();
         queue.requests.push(request);
         if !(inline && idle && quick) {
             drop(queue);
@@ -212,7 +212,7 @@ impl Shared {
             }
             self.fail(fault);
         }
-        let (quick, removal) = (writer.is_quick(), writer.next_removal());
+        let (quick, removal) = (writer.is_fast(), writer.next_removal());
         drop(writer);
         let mut queue = self.queue.lock();
         queue.quick = quick;

@@ -114,7 +114,7 @@ impl Header {
         }
         let ours = sector.starts_with(MAGIC);
         if !ours && (is_etcds(&sector) || parse_name(path).is_none()) {
-            return Err(Fault::Refused(format!(
+            return Err(Fault::Unsupported(format!(
                 "{} is not a segment of kv's write-ahead log; kv cannot read the log of an etcd member",
                 path.display()
             )));
@@ -131,7 +131,7 @@ impl Header {
         }
         let version = u32::from_le_bytes([sector[8], sector[9], sector[10], sector[11]]);
         if version > VERSION {
-            return Err(Fault::Refused(format!(
+            return Err(Fault::Unsupported(format!(
                 "{} has format {version}, but this version of kv reads formats up to {VERSION}; use a newer version",
                 path.display()
             )));
@@ -140,7 +140,7 @@ impl Header {
         let named = parse_name(path);
         if named.is_some_and(|named| named != (header.sequence, header.first_index)) {
             let right = name(header.sequence, header.first_index);
-            return Err(Fault::Refused(format!(
+            return Err(Fault::Misconfigured(format!(
                 "{} has the wrong name: its header belongs to {right}; rename it back",
                 path.display()
             )));

@@ -25,10 +25,10 @@ use super::recover::is_droppable;
 use super::segment::Active;
 use super::segment::Header;
 use super::segment::Spares;
+use crate::metrics;
 use crate::storage::Result;
 use crate::storage::disk::Disk;
-use crate::util::metrics;
-use crate::util::text;
+use crate::text;
 
 /// A group is written out at this size, so that the buffer and the time of one write stay bounded.
 const GROUP_BYTES: usize = 4 << 20;
@@ -132,7 +132,7 @@ impl Writer {
     }
 
     /// True while at least three quarters of the recent syncs were fast.
-    pub fn is_quick(&self) -> bool {
+    pub fn is_fast(&self) -> bool {
         self.slow.count_ones() <= MAX_SLOW_SYNCS
     }
 

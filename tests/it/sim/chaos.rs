@@ -40,7 +40,7 @@ use super::transport::Transport;
 use super::watch_checker::WatchMessage;
 use super::workload;
 use super::workload::ClientContext;
-use crate::cluster::rot;
+use crate::cluster::corrupt_files;
 use crate::proxy::Proxy;
 use crate::support::Server;
 use crate::support::TempDir;
@@ -197,7 +197,7 @@ impl World {
                 });
                 let server = self.server(host);
                 server.kill();
-                rot(&server.data_dir().join("member"));
+                corrupt_files(&server.data_dir().join("member"));
                 server.add_flag(cluster);
                 server.restart();
                 self.await_vote(&url, Some(former));

@@ -10,9 +10,9 @@ use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kv::util::blocking::SimScheduler;
-use kv::util::clock::Clock;
-use kv::util::clock::Uptime;
+use kv::runtime::blocking::SimScheduler;
+use kv::runtime::clock::Clock;
+use kv::runtime::clock::Uptime;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tracing::Span;

@@ -21,7 +21,7 @@ use kv::raft::Fatal;
 use kv::raft::Identity;
 use kv::raft::Initial;
 use kv::raft::InitialState;
-use kv::raft::Known;
+use kv::raft::KnownMember;
 use kv::raft::Lane;
 use kv::raft::Newcomer;
 use kv::raft::Node;
@@ -249,7 +249,7 @@ impl Member {
         let suspected = repair.clone();
         let note = move |fault: &Fault| {
             if fault.is_damage() {
-                suspected.suspect(fault).ok();
+                suspected.report_damage(fault).ok();
             }
         };
         let noted = note.clone();
@@ -383,7 +383,7 @@ struct Server {
 
 impl Server {
     /// Asks a random other member for what it knows about the member at this address.
-    fn find(&self) -> Result<Known, String> {
+    fn find(&self) -> Result<KnownMember, String> {
         let running = self.running.lock();
         let others: Vec<&Node> = running
             .iter()
@@ -405,7 +405,7 @@ impl Server {
         let own = members.find(is_own).ok_or(UNKNOWN)?;
         let voters = machine.cluster.voters();
         let voters = voters.filter(|voter| voter.id != own.id).count();
-        Ok(Known {
+        Ok(KnownMember {
             own: Identity {
                 member_id: own.id,
                 ..asked.identity()

@@ -11,7 +11,7 @@ use super::list;
 use super::rounded_duration;
 use crate::etcdctl::doctor::cluster::Cluster;
 use crate::etcdctl::doctor::cluster::age;
-use crate::util::text::format_duration;
+use crate::text::format_duration;
 
 const FIX_OTHERS: &str = "Fix the other problems in this list first.";
 

@@ -14,7 +14,7 @@ use crate::etcdctl::doctor::cluster::age;
 use crate::etcdctl::doctor::cluster::has_full_disk;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::HashKvResponse;
-use crate::util::text::human_size;
+use crate::text::human_size;
 
 /// Returns the names of the members that have raised the alarm `kind`.
 fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {

@@ -129,7 +129,7 @@ pub fn downgrade(cluster: &Cluster) -> Vec<Finding> {
 }
 
 /// Finds members that restarted while others kept running. A recent start of the whole cluster is not reported.
-pub fn young(cluster: &Cluster) -> Vec<Finding> {
+pub fn recent_restarts(cluster: &Cluster) -> Vec<Finding> {
     const JUST_STARTED: Duration = Duration::from_secs(60);
     let ages = cluster.alive().filter_map(|(node, _)| {
         let start = node.metrics.get("process_start_time_seconds")?;

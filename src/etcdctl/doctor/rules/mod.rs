@@ -104,12 +104,12 @@ pub const RULES: &[(&str, Rule)] = &[
     ("watchers-behind", performance::watchers_behind),
     ("lease-storm", performance::lease_storm),
     ("never-compacted", data::never_compacted),
-    ("few-files", performance::few_files),
+    ("few-files", performance::low_file_limit),
     ("disk-full", data::disk_full),
     ("heavy-prefix", data::heavy_prefix),
     ("plain-passwords", addresses::plain_passwords),
     ("unguarded", addresses::unguarded),
-    ("young", members::young),
+    ("young", members::recent_restarts),
 ];
 
 /// All findings, the most urgent first.

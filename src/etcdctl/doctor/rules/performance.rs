@@ -159,7 +159,7 @@ pub fn lease_storm(cluster: &Cluster) -> Vec<Finding> {
     })
 }
 
-pub fn few_files(cluster: &Cluster) -> Vec<Finding> {
+pub fn low_file_limit(cluster: &Cluster) -> Vec<Finding> {
     each(cluster, |node, _, name| {
         let open = node.metrics.get("process_open_fds")?;
         let most = node.metrics.get("process_max_fds")?;

@@ -45,11 +45,11 @@ use crate::rpc::Shape;
 use crate::rpc::message;
 use crate::rpc::paths;
 use crate::rpc::paths::Route;
+use crate::runtime::blocking::blocking_if;
 use crate::server::body::Body;
 use crate::server::data::Data;
 use crate::server::grpc::Grpc;
 use crate::server::member::Member;
-use crate::util::blocking::blocking_if;
 
 pub use self::stream::Answers;
 pub use self::stream::Written;
@@ -90,7 +90,7 @@ impl Gateway {
             member,
             grpc,
             sockets: Arc::new(Semaphore::new(
-                MAX_SOCKETS.min(net::places() / net::UPGRADED_SHARE),
+                MAX_SOCKETS.min(net::connection_limit() / net::UPGRADED_SHARE),
             )),
         }
     }

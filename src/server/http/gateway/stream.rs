@@ -44,13 +44,13 @@ use crate::rpc::Method;
 use crate::rpc::Shape;
 use crate::rpc::message::PREFIX;
 use crate::rpc::paths::Route;
+use crate::runtime::blocking::blocking;
+use crate::runtime::blocking::blocking_if;
+use crate::runtime::task::Boxed;
+use crate::runtime::task::boxed;
 use crate::server::body::Body;
 use crate::server::data::Data;
 use crate::server::grpc::counted::Watched;
-use crate::util::blocking::blocking;
-use crate::util::blocking::blocking_if;
-use crate::util::task::Boxed;
-use crate::util::task::boxed;
 
 /// Runs a streaming call and returns its HTTP response.
 pub async fn call(
@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     /// Returns a response with one received message of `size` bytes.
-    fn come(size: usize) -> Answers {
+    fn received(size: usize) -> Answers {
         let mut rest = BytesMut::zeroed(PREFIX + size);
         rest[1..PREFIX].copy_from_slice(&(size as u32).to_be_bytes());
         Answers {
@@ -363,7 +363,7 @@ mod tests {
     async fn long_messages_are_written_on_a_blocking_thread() {
         let here = std::thread::current().id();
         for (size, is_aside) in [(LARGE_BYTES - 1, false), (LARGE_BYTES, true)] {
-            let mut written = Written::new(come(size), None);
+            let mut written = Written::new(received(size), None);
             let next = poll_fn(|cx| written.poll_next(cx, |_| Ok(std::thread::current().id())));
             let writer = next.await.expect("a message").expect("a thread");
             assert_eq!(writer != here, is_aside, "{size} bytes");
@@ -375,7 +375,7 @@ mod tests {
         let remote = Remote::new("127.0.0.1:1".into());
         let mut held = Vec::new();
         for _ in 0..20 {
-            let mut written = Written::new(come(8 << 20), Some(remote.clone()));
+            let mut written = Written::new(received(8 << 20), Some(remote.clone()));
             let next = poll_fn(|cx| written.poll_next(cx, |messages| Ok(messages.to_vec())));
             held.push(next.await.expect("a message").expect("its bytes"));
         }

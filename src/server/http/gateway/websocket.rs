@@ -42,8 +42,8 @@ use super::super::origins::origin_allowed;
 use super::Gateway;
 use crate::net::Remote;
 use crate::net::memory::Kind;
+use crate::runtime::task::boxed;
 use crate::server::body::Body;
-use crate::util::task::boxed;
 
 /// RFC 6455 has the server append this to the client's key.
 const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";

@@ -25,8 +25,8 @@ use tonic::Status;
 use super::super::answer;
 use super::super::gateway::Written;
 use super::Client;
-use super::asked::Asked;
 use super::page::pair;
+use super::request::KeyRequest;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::proto::etcdserverpb::WatchCreateRequest;
@@ -46,7 +46,7 @@ const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
 const LONGEST_SILENCE: Duration = Duration::from_secs(15);
 
 /// Streams the changes from now on, from `?revision` on, or after the client's `Last-Event-ID`.
-pub async fn watch(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, Status> {
+pub async fn watch(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Body>, Status> {
     let (key, range_end) = asked.range();
     let start_revision = start(client, asked)?;
     let create = WatchCreateRequest {
@@ -75,7 +75,7 @@ pub async fn watch(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>,
     Ok(response.map(|_| Body::Stream(events.boxed_unsync())))
 }
 
-fn start(client: &Client<'_>, asked: &Asked) -> Result<i64, Status> {
+fn start(client: &Client<'_>, asked: &KeyRequest) -> Result<i64, Status> {
     let Some(seen) = client.parts.headers.get("last-event-id") else {
         return Ok(asked.revision);
     };

@@ -4,9 +4,9 @@
 //! returns pages, `?watch` returns server-sent events. Each request becomes a call of etcd's API, with the same checks,
 //! limits and tokens. See `docs/http.md`.
 
-mod asked;
 mod events;
 mod page;
+mod request;
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tonic::Status;
 
-use self::asked::Asked;
+use self::request::KeyRequest;
 use super::NOSNIFF;
 use super::answer;
 use super::gateway::Gateway;
@@ -48,7 +48,7 @@ use crate::proto::mvccpb::KeyValue;
 use crate::rpc::Method;
 use crate::server::body::Body;
 use crate::server::data::Data;
-use crate::util::go;
+use crate::text::go;
 
 /// The content type of values, which are opaque bytes.
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
@@ -79,7 +79,7 @@ pub async fn answer_for(
     remote: &Arc<Remote>,
 ) -> Response<Body> {
     let (parts, body) = request.into_parts();
-    let asked = match Asked::of(key, &parts) {
+    let asked = match KeyRequest::of(key, &parts) {
         Ok(asked) => asked,
         Err(text) => return refuse(&Status::invalid_argument(text)),
     };
@@ -99,7 +99,7 @@ pub async fn answer_for(
     answered.unwrap_or_else(|status| refuse(&status))
 }
 
-async fn get(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, Status> {
+async fn get(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Body>, Status> {
     let request = RangeRequest {
         key: asked.key.clone(),
         revision: asked.revision,
@@ -154,7 +154,11 @@ fn empty(status: StatusCode, revision: i64) -> Response<Body> {
     response
 }
 
-async fn put(client: &Client<'_>, asked: &Asked, body: Incoming) -> Result<Response<Body>, Status> {
+async fn put(
+    client: &Client<'_>,
+    asked: &KeyRequest,
+    body: Incoming,
+) -> Result<Response<Body>, Status> {
     if asked.prefix {
         return Err(Unlisted::ValueForPrefix.into());
     }
@@ -199,7 +203,7 @@ async fn receive(mut body: Incoming, client: &Client<'_>) -> Result<Bytes, Statu
     within(gather).await
 }
 
-async fn delete(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, Status> {
+async fn delete(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Body>, Status> {
     if asked.prefix && !asked.conditions.is_empty() {
         return Err(Unlisted::ConditionsForPrefix.into());
     }
@@ -227,7 +231,7 @@ async fn delete(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, St
 /// response.
 async fn change(
     client: &Client<'_>,
-    asked: &Asked,
+    asked: &KeyRequest,
     operation: Operation,
 ) -> Result<Result<(i64, i64), Response<Body>>, Status> {
     let look = RangeRequest {

@@ -8,20 +8,20 @@ use tonic::Status;
 use super::super::JSON;
 use super::super::answer;
 use super::Client;
-use super::asked::Asked;
-use super::asked::encode;
+use super::request::KeyRequest;
+use super::request::encode;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::json::Json;
 use crate::proto::mvccpb::KeyValue;
 use crate::rpc::Method;
+use crate::runtime::blocking::blocking;
 use crate::server::body::Body;
 use crate::server::data::Data;
-use crate::util::blocking::blocking;
-use crate::util::go;
+use crate::text::go;
 
 /// Returns one page. All pages are read at the same revision, and each but the last has the URL of the next.
-pub async fn get(client: &Client<'_>, asked: &Asked) -> Result<Response<Body>, Status> {
+pub async fn get(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Body>, Status> {
     let (mut key, range_end) = asked.range();
     if let Some(after) = asked.after.as_ref().filter(|after| **after >= key) {
         key = [&after[..], &[0]].concat();

@@ -5,9 +5,9 @@ use http::Method;
 use http::header;
 
 use super::BufferedRequest;
+use crate::runtime::blocking::blocking_if;
 use crate::server::http::gateway::LARGE_BYTES;
-use crate::util::blocking::blocking_if;
-use crate::util::go;
+use crate::text::go;
 use crate::v2::Code;
 use crate::v2::Refusal;
 

@@ -25,6 +25,7 @@ use crate::proto::etcdserverpb::MemberRemoveRequest;
 use crate::proto::etcdserverpb::MemberUpdateRequest;
 use crate::proto::kvpb::MemberChange;
 use crate::proto::kvpb::member_change::Change;
+use crate::runtime::blocking::blocking_if;
 use crate::server::body::Body;
 use crate::server::http;
 use crate::server::http::JSON;
@@ -32,7 +33,6 @@ use crate::server::http::TEXT;
 use crate::server::http::answer;
 use crate::server::http::gateway::LARGE_BYTES;
 use crate::server::member::Member;
-use crate::util::blocking::blocking_if;
 
 type HttpError = (StatusCode, String);
 

@@ -60,7 +60,7 @@ const MAX_FORM_BYTES: usize = 10 << 20;
 pub type BufferedRequest = Request<Option<Bytes>>;
 
 /// Reads the body of a request. This can take a minute, so permissions are checked afterwards.
-pub async fn hear(request: Request<Incoming>, remote: &Remote) -> BufferedRequest {
+pub async fn read_request(request: Request<Incoming>, remote: &Remote) -> BufferedRequest {
     let (head, body) = request.into_parts();
     let body = match head.method {
         Method::GET | Method::HEAD => None,

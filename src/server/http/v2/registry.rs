@@ -15,8 +15,8 @@ use hyper::body::Incoming;
 
 use super::BufferedRequest;
 use super::form::Form;
-use super::hear;
 use super::propose;
+use super::read_request;
 use crate::net::Remote;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Request;
@@ -70,7 +70,7 @@ pub async fn serve(
     request: Request<Incoming>,
     remote: Arc<Remote>,
 ) -> Response<Body> {
-    let mut request = hear(request, &remote).await;
+    let mut request = read_request(request, &remote).await;
     let path = request.uri().path().to_string();
     if path == "/new" {
         return create(member, &request, &remote).await;

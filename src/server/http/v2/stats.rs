@@ -15,7 +15,7 @@ use crate::server::http::JSON;
 use crate::server::http::answer;
 use crate::server::http::not_found;
 use crate::server::member::Member;
-use crate::util::text;
+use crate::text;
 
 pub fn serve(member: &Member, method: &Method, page: &str) -> Response<Body> {
     if !matches!(page, "self" | "store" | "leader") {
@@ -48,7 +48,7 @@ fn own(member: &Member) -> String {
         _ => "StateFollower",
     };
     let clock = member.node.clock();
-    let led = member.node.led_for();
+    let led = member.node.leader_age();
     let leader = match status.leader {
         0 => String::new(),
         leader => format!("{leader:x}"),

@@ -102,14 +102,14 @@ impl Node {
     }
 
     /// Simulates a failed sync: some writes become durable, and no later sync writes the others.
-    pub fn sync_in_part(&mut self, fate: &mut Fate<'_>) {
+    pub fn sync_in_part(&mut self, fate: &mut CrashOutcome<'_>) {
         self.durable = self.survive(fate);
         self.dirty.clear();
         self.lengths.clear();
     }
 
     /// Returns one possible content of the file after a power cut.
-    pub fn survive(&self, fate: &mut Fate<'_>) -> Vec<u8> {
+    pub fn survive(&self, fate: &mut CrashOutcome<'_>) -> Vec<u8> {
         let mut bytes = self.durable.clone();
         if let Some(len) = fate.choose(&self.lengths) {
             bytes.resize(*len, 0);
@@ -128,17 +128,17 @@ impl Node {
 }
 
 /// Randomly decides which unsynced changes survive.
-pub struct Fate<'a> {
+pub struct CrashOutcome<'a> {
     rng: &'a mut Rng,
     /// The probability that a change survives, in sixteenths.
     odds: u8,
 }
 
-impl Fate<'_> {
-    pub fn new(rng: &mut Rng) -> Fate<'_> {
+impl CrashOutcome<'_> {
+    pub fn new(rng: &mut Rng) -> CrashOutcome<'_> {
         // Cover the cases in which none, few, half, most and all of the changes survive.
         let odds = [0, 1, 4, 8, 12, 15, 16][rng.usize(..7)];
-        Fate { rng, odds }
+        CrashOutcome { rng, odds }
     }
 
     fn survives(&mut self) -> bool {
@@ -155,7 +155,7 @@ impl Fate<'_> {
 pub fn surviving_names(
     durable: &BTreeMap<PathBuf, Name>,
     pending: &[Rename],
-    fate: &mut Fate<'_>,
+    fate: &mut CrashOutcome<'_>,
 ) -> BTreeMap<PathBuf, Name> {
     let mut names = durable.clone();
     let mut dropped: BTreeSet<&PathBuf> = BTreeSet::new();

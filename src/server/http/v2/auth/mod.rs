@@ -35,13 +35,13 @@ use super::error_response;
 use super::form;
 use super::method_not_allowed;
 use super::no_credentials;
+use crate::runtime::blocking::blocking_if;
 use crate::server::body::Body;
 use crate::server::http::JSON;
 use crate::server::http::answer;
 use crate::server::http::gateway::LARGE_BYTES;
 use crate::server::http::not_found;
 use crate::server::member::Member;
-use crate::util::blocking::blocking_if;
 
 const ROOT: &str = "root";
 const GUEST: &str = "guest";

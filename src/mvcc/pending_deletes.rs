@@ -12,20 +12,20 @@ use super::Revision;
 const REVISIONS_PER_RUN: usize = 4096;
 
 #[derive(Default)]
-pub struct Doomed {
+pub struct PendingDeletes {
     /// Each run is in descending order, so that the next revision to delete is its last. The newest run may be
     /// unsorted.
     runs: Vec<Vec<Revision>>,
-    /// The lowest revision of each non-empty run, with the index of the run. Filled by [`Doomed::seal`].
+    /// The lowest revision of each non-empty run, with the index of the run. Filled by [`PendingDeletes::seal`].
     next: BinaryHeap<Reverse<(Revision, usize)>>,
 }
 
-impl Doomed {
+impl PendingDeletes {
     pub fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
-    /// Adds a record, which can be popped after the next [`Doomed::seal`].
+    /// Adds a record, which can be popped after the next [`PendingDeletes::seal`].
     pub fn add(&mut self, at: Revision) {
         match self.runs.last_mut() {
             Some(run) if run.len() < REVISIONS_PER_RUN => run.push(at),
@@ -51,12 +51,12 @@ impl Doomed {
         self.next = self.runs.iter().enumerate().filter_map(last).collect();
     }
 
-    /// Returns true between [`Doomed::seal`] and the last record.
+    /// Returns true between [`PendingDeletes::seal`] and the last record.
     pub fn is_sealed(&self) -> bool {
         !self.next.is_empty()
     }
 
-    /// Removes the lowest revision. Returns `None` before [`Doomed::seal`].
+    /// Removes the lowest revision. Returns `None` before [`PendingDeletes::seal`].
     pub fn pop(&mut self) -> Option<Revision> {
         let Reverse((at, number)) = self.next.pop()?;
         let run = &mut self.runs[number];
@@ -90,7 +90,7 @@ mod tests {
             5 * REVISIONS_PER_RUN + 7,
         ] {
             let mut random = fastrand::Rng::with_seed(count as u64);
-            let mut doomed = Doomed::default();
+            let mut pending_deletes = PendingDeletes::default();
             let mut all: Vec<_> = (0..count)
                 .map(|_| Revision {
                     main: random.i64(..1000),
@@ -98,28 +98,32 @@ mod tests {
                 })
                 .collect();
             for at in &all {
-                assert!(!doomed.is_sealed() && doomed.pop().is_none());
-                doomed.add(*at);
+                assert!(!pending_deletes.is_sealed() && pending_deletes.pop().is_none());
+                pending_deletes.add(*at);
             }
             all.sort_unstable();
-            doomed.seal();
+            pending_deletes.seal();
             for (gone, at) in all.iter().enumerate() {
-                assert!(doomed.is_sealed());
+                assert!(pending_deletes.is_sealed());
                 if gone % 5000 == 0 {
-                    let mut left: Vec<_> = doomed.iter().collect();
+                    let mut left: Vec<_> = pending_deletes.iter().collect();
                     left.sort_unstable();
                     assert_eq!(left, all[gone..]);
                 }
-                assert_eq!(doomed.pop(), Some(*at), "{gone} of {count}");
+                assert_eq!(pending_deletes.pop(), Some(*at), "{gone} of {count}");
             }
-            assert!(doomed.is_empty() && !doomed.is_sealed() && doomed.pop().is_none());
+            assert!(
+                pending_deletes.is_empty()
+                    && !pending_deletes.is_sealed()
+                    && pending_deletes.pop().is_none()
+            );
         }
     }
 
     #[test]
     fn an_empty_set_is_never_sealed() {
-        let mut doomed = Doomed::default();
-        doomed.seal();
-        assert!(doomed.is_empty() && !doomed.is_sealed());
+        let mut pending_deletes = PendingDeletes::default();
+        pending_deletes.seal();
+        assert!(pending_deletes.is_empty() && !pending_deletes.is_sealed());
     }
 }

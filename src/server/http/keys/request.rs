@@ -10,14 +10,14 @@ use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::CompareResult;
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::compare::TargetUnion;
-use crate::util::go;
+use crate::text::go;
 
 /// The default and the maximum number of keys on a page.
 const PAGE: i64 = 100;
 const LONGEST_PAGE: i64 = 1000;
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Asked {
+pub struct KeyRequest {
     pub key: Vec<u8>,
     /// Selects all keys that start with `key`.
     pub prefix: bool,
@@ -72,12 +72,12 @@ impl Condition {
     }
 }
 
-impl Asked {
-    pub fn of(key: &str, parts: &Parts) -> Result<Asked, String> {
-        let mut asked = Asked {
+impl KeyRequest {
+    pub fn of(key: &str, parts: &Parts) -> Result<KeyRequest, String> {
+        let mut asked = KeyRequest {
             key: decode(key)?,
             limit: PAGE,
-            ..Asked::default()
+            ..KeyRequest::default()
         };
         let query = parts.uri.query().unwrap_or_default();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -204,13 +204,13 @@ pub fn encode(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn asked(url: &str, headers: &[(&str, &str)]) -> Result<Asked, String> {
+    fn asked(url: &str, headers: &[(&str, &str)]) -> Result<KeyRequest, String> {
         let mut request = http::Request::get(format!("/v1/kv/{url}"));
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         let (parts, ()) = request.body(()).expect("a request").into_parts();
-        Asked::of(url.split('?').next().unwrap_or_default(), &parts)
+        KeyRequest::of(url.split('?').next().unwrap_or_default(), &parts)
     }
 
     #[test]

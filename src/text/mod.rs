@@ -1,5 +1,8 @@
 //! Text forms that etcd prints and parses: durations in Go's notation, sizes in units of 1000.
 
+pub mod go;
+pub mod table;
+
 use std::time::Duration;
 
 const UNITS: &[(&str, f64)] = &[

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::util::text;
+use crate::text;
 
 /// Go's `strconv.ErrSyntax` and `strconv.ErrRange`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

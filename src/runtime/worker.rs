@@ -40,13 +40,13 @@ impl Worker {
     }
 
     /// Returns the scheduler that replaces the thread in a simulation.
-    pub fn turns(&self) -> Option<&SimScheduler> {
+    pub fn scheduler(&self) -> Option<&SimScheduler> {
         self.turns.as_ref()
     }
 
-    /// Returns true if the caller should do the work itself. Always true outside a simulation; see [`SimScheduler::is_quick`].
-    pub fn is_quick(&self) -> bool {
-        self.turns.as_ref().is_none_or(SimScheduler::is_quick)
+    /// Returns true if the caller should do the work itself. Always true outside a simulation; see [`SimScheduler::is_fast`].
+    pub fn is_fast(&self) -> bool {
+        self.turns.as_ref().is_none_or(SimScheduler::is_fast)
     }
 
     /// Wakes the thread. In a simulation, calls `take` instead, which schedules the work.

@@ -17,48 +17,48 @@ use crate::net::Url;
 
 /// A flag, found by its current or a former name.
 #[derive(Clone, Copy)]
-pub enum Known {
+pub enum FoundFlag {
     Flag(&'static Flag),
     Former(&'static Former),
 }
 
-impl Known {
-    pub fn find(name: &str) -> Option<Known> {
+impl FoundFlag {
+    pub fn find(name: &str) -> Option<FoundFlag> {
         let former = || FORMER.iter().find(|former| former.name == name);
         find(name)
-            .map(Known::Flag)
-            .or_else(|| former().map(Known::Former))
+            .map(FoundFlag::Flag)
+            .or_else(|| former().map(FoundFlag::Former))
     }
 
     /// Returns true if the flag is allowed on the command line.
     pub(super) fn is_typed(self) -> bool {
-        !matches!(self, Known::Flag(flag) if flag.support == Support::InFiles)
+        !matches!(self, FoundFlag::Flag(flag) if flag.support == Support::InFiles)
     }
 
     pub fn kind(self) -> Kind {
         match self {
-            Known::Flag(flag) => flag.kind,
-            Known::Former(former) => former.kind,
+            FoundFlag::Flag(flag) => flag.kind,
+            FoundFlag::Former(former) => former.kind,
         }
     }
 }
 
 /// The values of all flags. Each is type-checked, but not otherwise validated.
 #[derive(Clone, Debug)]
-pub struct Typed {
+pub struct FlagValues {
     values: BTreeMap<&'static str, Value>,
     explicit: BTreeSet<&'static str>,
     /// The former names that were used.
     former: Vec<&'static Former>,
 }
 
-impl Default for Typed {
-    fn default() -> Typed {
+impl Default for FlagValues {
+    fn default() -> FlagValues {
         let values = FLAGS.iter().map(|flag| {
             let value = parse_value(flag.kind, flag.default);
             (flag.name, value.expect("the defaults of the table parse"))
         });
-        Typed {
+        FlagValues {
             values: values.collect(),
             explicit: BTreeSet::new(),
             former: Vec::new(),
@@ -66,7 +66,7 @@ impl Default for Typed {
     }
 }
 
-impl Typed {
+impl FlagValues {
     /// Sets a flag from its text.
     pub fn set(&mut self, flag: &'static Flag, given: &str) -> Result<(), String> {
         let given = if flag.support == Support::Ignored {
@@ -96,20 +96,20 @@ impl Typed {
     }
 
     /// Parses `given`, and sets a flag by its current or former name.
-    pub fn take(&mut self, known: Known, given: &str) -> Result<(), String> {
+    pub fn take(&mut self, known: FoundFlag, given: &str) -> Result<(), String> {
         let value = match known {
-            Known::Flag(flag) => return self.set(flag, given),
-            Known::Former(former) => parse_value(former.kind, given)?,
+            FoundFlag::Flag(flag) => return self.set(flag, given),
+            FoundFlag::Former(former) => parse_value(former.kind, given)?,
         };
         self.put_known(known, value);
         Ok(())
     }
 
     /// Sets a flag to a parsed value, by its current or former name.
-    pub fn put_known(&mut self, known: Known, value: Value) {
+    pub fn put_known(&mut self, known: FoundFlag, value: Value) {
         let former = match known {
-            Known::Flag(flag) => return self.put(flag, value),
-            Known::Former(former) => former,
+            FoundFlag::Flag(flag) => return self.put(flag, value),
+            FoundFlag::Former(former) => former,
         };
         self.former.push(former);
         let (name, value) = match (former.now, value) {

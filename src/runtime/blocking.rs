@@ -80,7 +80,7 @@ impl SimScheduler {
     }
 
     /// Returns true if the simulated delay is so short that the caller should do the work itself.
-    pub fn is_quick(&self) -> bool {
+    pub fn is_fast(&self) -> bool {
         (self.0.delay)() < SHORT_DELAY
     }
 

@@ -5,6 +5,7 @@
 //! outputs. After 100 repetitions of a message within one second, only every 100th is written.
 
 mod line;
+pub mod rotation;
 mod sink;
 
 use std::io;
@@ -24,7 +25,7 @@ use self::sink::Output;
 use self::sink::Repeats;
 use self::sink::Sink;
 use self::sink::open;
-use super::rotation::Rotation;
+use rotation::Rotation;
 
 pub use self::line::Format;
 pub use self::line::fields;

@@ -7,12 +7,12 @@ use std::io::Write;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
-use super::super::rotation::Rotating;
-use super::super::rotation::Rotation;
 use super::Level;
 use super::line::Format;
 use super::line::Line;
 use super::line::stamp;
+use super::rotation::Rotating;
+use super::rotation::Rotation;
 
 const JOURNAL: &str = "/run/systemd/journal/socket";
 

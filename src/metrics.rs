@@ -344,7 +344,7 @@ mod tests {
     /// A dashboard panel without data looks like a fault in the cluster.
     #[test]
     fn the_dashboard_uses_only_existing_metrics() {
-        let board = include_str!("../../docs/deploy/grafana.json");
+        let board = include_str!("../docs/deploy/grafana.json");
         let text = text();
         let words = board.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let asked = words.filter(|word| {

@@ -1,0 +1,9 @@
+//! What the process runs on: threads, tasks, the clock, signals and systemd. Simulations replace the threads and the clock.
+
+pub mod blocking;
+pub mod clock;
+pub mod signals;
+pub mod systemd;
+pub mod task;
+pub mod threads;
+pub mod worker;
