@@ -43,7 +43,9 @@ pub async fn with_member_on(
         ..Options::default()
     };
     let node = Node::start(options, environment).await.expect("sound");
-    node.read_index().await.expect("it leads by itself");
+    node.read_index()
+        .await
+        .expect("a single member becomes the leader");
     test(&node, &clock).await;
     node.shutdown().await;
     std::fs::remove_dir_all(&dir).ok();

@@ -34,13 +34,13 @@ use crate::text;
 const HOUR: Duration = Duration::from_secs(3600);
 /// Interval of auto compaction in revision mode, as in etcd.
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
-/// Retry interval for reclaiming while a reader holds old revisions.
+/// Retry interval for deleting compacted records while a reader still needs old revisions.
 const HELD_RETRY: Duration = Duration::from_millis(50);
-/// How long a slice waits for a storage engine that is behind with its writes.
+/// Longest wait before a slice of deletions, if the storage engine is behind with its writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
-/// The storage engine writes the page of a dropped record to another place before it frees the old page.
+/// Disk space needed to delete one record: the storage engine copies the record's page before it frees the old one.
 const PAGE_BYTES: u64 = 8 << 10;
-/// Minimum size of a dropped record in the write buffer.
+/// Minimum size of a record's deletion in the write buffer. Used to estimate the number of buffered deletions.
 const DROPPED_BYTES: u64 = 100;
 /// Retry interval for a flush while the disk is full.
 const SPACE_RETRY: Duration = Duration::from_secs(1);
@@ -101,7 +101,7 @@ impl Periodic {
     }
 }
 
-/// The schedule of revision mode, which keeps a number of revisions. It is checked every five minutes.
+/// The schedule of revision mode, which keeps a fixed number of revisions. The mode runs every five minutes.
 pub struct Revisions {
     keep: i64,
     last: i64,
@@ -228,7 +228,7 @@ async fn compact(member: &Member, revision: i64) -> Result<(), Error> {
     }
 }
 
-/// Limits on the speed of reclaiming. By default there is no extra limit on the slice size and no pause.
+/// Limits how fast compacted records are deleted. By default, slices have no extra size limit and no pause.
 #[derive(Clone, Copy)]
 pub struct ReclaimLimits {
     /// Maximum number of records dropped in one slice.
@@ -310,8 +310,8 @@ async fn reclaim_all(
     Ok(())
 }
 
-/// Waits for the storage engine to catch up, so that reclaiming does not delay writers. The wait for an engine that is
-/// only behind has a timeout, because reclaiming must also make progress under constant writes.
+/// Waits for the storage engine to catch up, so that deleting compacted records does not delay writers. If the write
+/// buffer is not full, the wait has a timeout: compaction must also make progress under constant writes.
 async fn wait_for_engine(node: &Node) {
     let flush = || {
         let tables = node.tables().clone();
@@ -321,7 +321,7 @@ async fn wait_for_engine(node: &Node) {
     while needed() > node.free_space().free() && flush().await.is_err_and(|it| it.is_full()) {
         tokio::time::sleep(SPACE_RETRY).await;
     }
-    // Checked last, so that the caller's write does not block on a full buffer.
+    // Check the buffer's capacity last, so that the caller's write does not block on a full buffer.
     let start = Instant::now();
     while !node.tables().has_capacity()
         || node.tables().is_behind() && start.elapsed() < CATCH_UP_TIMEOUT
@@ -330,7 +330,7 @@ async fn wait_for_engine(node: &Node) {
     }
 }
 
-/// Reclaims one slice. Writes it while holding the state machine's lock, so that it stays in order with other writes.
+/// Deletes one slice of compacted records. Holds the state machine's lock, to stay in order with other writes.
 fn reclaim_slice(node: &Node, records: usize) -> (Progress, i64) {
     let mut machine = node.machine_mut();
     let held = Instant::now();
@@ -353,7 +353,7 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
     };
     loop {
         let (next, fed) = match hash_page(node, scan).await {
-            // Only the hash is lost.
+            // A damaged record prevents the hash, but not the compaction.
             Err(fault) if fault.is_damage() => return Ok(None),
             page => page?,
         };

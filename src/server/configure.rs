@@ -28,7 +28,7 @@ pub enum ConfigError {
     Flags(String),
 }
 
-/// Logs the command line first, for an error that occurs before it would normally be logged.
+/// Logs the command line and returns the error. Use it for errors that occur before the command line is logged.
 fn early(reason: String) -> ConfigError {
     log_command_line();
     ConfigError::Flags(reason)

@@ -125,7 +125,7 @@ pub async fn check_at_start(member: &Member) -> Result<(), String> {
     Ok(())
 }
 
-/// Hashes can only be compared after the same compaction.
+/// Returns true if two hashes differ although they have the same compact revision. Otherwise they are not comparable.
 fn contradicts(reported: PeerHash, own: HashKv) -> bool {
     reported.compact_revision == own.compact_revision && reported.hash != own.hash
 }
@@ -220,7 +220,7 @@ fn offender(
     found.map(|(id, _)| *id)
 }
 
-/// Compares the newest compaction hash that all members have. `checked` is the revision of the last one that matched.
+/// Compares the newest compaction hash that all members have. `checked` is the revision of the last matching hash.
 async fn compare_compactions(member: &Member, checked: &mut i64) {
     info!("starting compact hash check");
     let hashes: Vec<HashKv> = {

@@ -25,7 +25,7 @@ pub struct Data {
     later: vec::IntoIter<Piece>,
     /// Total number of bytes that remain.
     left: usize,
-    /// Held until the last byte is written to the socket.
+    /// The memory charge for these bytes. Released when the last byte is written to the socket.
     charge: Option<Charge>,
 }
 
@@ -53,7 +53,7 @@ impl Data {
         self
     }
 
-    /// The same with a new charge, unless the bytes are few.
+    /// Charges the bytes to `account` until the client has read them. Less than `SMALL_BYTES` is not charged.
     pub fn charged_to(self, account: &Arc<Account>, kind: Kind) -> Data {
         match self.left {
             ..SMALL_BYTES => self,

@@ -36,7 +36,7 @@ pub const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
 pub const FROM: HeaderName = HeaderName::from_static("x-server-from");
 pub const TO: HeaderName = HeaderName::from_static("x-raft-to");
 
-/// How long another member may take to accept a connection. The kernel repeats a lost request after one second.
+/// Timeout for connecting to another member. It allows for one lost SYN, which the kernel resends after one second.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
 /// A recipient ID that matches any member.
@@ -55,7 +55,7 @@ pub fn cluster_id(page: &Page) -> Option<u64> {
 #[derive(Clone, Default)]
 pub struct PeerDialer {
     dialer: Dialer,
-    /// Peer addresses by member ID, the same for all clones: `learn` changes them, `open` reads them.
+    /// Peer URLs by member ID, shared by all clones. `learn` writes them, and `open` reads them.
     known: Arc<Mutex<HashMap<u64, Vec<String>>>>,
 }
 

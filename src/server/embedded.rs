@@ -37,7 +37,7 @@ impl Embedded {
     pub fn start(config: Config, node: Node) -> Embedded {
         let security = Security {
             tls: Tls::default(),
-            logins: Logins::open(&config).expect("what a simulation configures is sound"),
+            logins: Logins::open(&config).expect("the simulation's auth flags are valid"),
         };
         let running = Running::new(config, node, security, Vec::new(), Vec::new());
         let router = Arc::new(Router {

@@ -146,7 +146,7 @@ async fn fetch_members(dialer: &Dialer, others: &[&Url]) -> Result<(u64, Vec<Row
     sorted.sort();
     for url in sorted {
         match dialer.get(&url.target(), "/members", REQUEST_TIMEOUT).await {
-            // A member that is still starting.
+            // The other member is still starting.
             Ok(page) if page.status == StatusCode::SERVICE_UNAVAILABLE => {}
             Ok(page) => {
                 let id = dial::cluster_id(&page);
@@ -177,7 +177,7 @@ async fn check_versions(dialer: &Dialer, others: &[&Url]) -> Result<(), String> 
             continue;
         };
         let versions: Option<Versions> = serde_json::from_slice(&page.body).ok();
-        // A cluster without a version yet will take this member's version into account.
+        // Accept a cluster that has no version yet: it will choose one that this member supports.
         let cluster = versions.and_then(|it| version::read(&it.etcdcluster));
         if cluster.is_some_and(|cluster| cluster < (3, 0) || Some(cluster) > own) {
             return Err("incompatible with current running cluster".into());

@@ -53,7 +53,7 @@ impl Directories {
     /// Restarts the process when a disk with other data is mounted over one of the directories. Otherwise new files
     /// would be mixed with that data. Returns only if the restart fails.
     pub async fn restart_if_covered(&self) -> Fault {
-        // The kernel reports a priority event on this file for each change.
+        // The kernel reports a priority event on `mountinfo` whenever the mounts change.
         let mounts = File::open("/proc/self/mountinfo");
         #[expect(deprecated, reason = "sound, because the file owns its descriptor")]
         let mounts = mounts.and_then(|file| AsyncFd::with_interest(file, Interest::PRIORITY));
@@ -67,7 +67,7 @@ impl Directories {
         loop {
             let _ = tokio::time::timeout(INTERVAL, is_changed()).await;
             let before = self.clone();
-            // On a blocking thread, because the disk may hang.
+            // Check on a blocking thread, because the disk may hang.
             if blocking(move || before.are_covered()).await {
                 warn!(
                     "a disk with data was mounted over the data directory; starting again with that data"

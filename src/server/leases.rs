@@ -1,7 +1,7 @@
 //! A task on the leader that revokes expired leases, checkpoints the others, and deletes expired v2 keys.
 //!
-//! One log entry revokes many leases, each in its own revision. The next entry is proposed after that one is applied,
-//! so that other requests proceed while many leases expire together.
+//! One log entry revokes many leases, each in its own revision. Only one such entry is proposed at a time, so that
+//! other requests proceed while many leases expire together.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +22,15 @@ use crate::proto::kvpb::V2ExpireRequest;
 use crate::raft::Node;
 use crate::runtime::clock::Uptime;
 
-/// Leases that one entry revokes, which locks the store for a few milliseconds. Fewer if they have many keys.
+/// Maximum number of leases revoked by one log entry, which then locks the store for a few milliseconds. An entry
+/// revokes fewer leases if they have many keys.
 const LEASES_PER_ENTRY: usize = 250;
 /// The pause between two entries while many leases expire. It leaves about half of the time to other requests.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
-/// Leases that one entry checkpoints, as in etcd.
+/// Maximum number of lease checkpoints in one log entry, as in etcd.
 const CHECKPOINTS_PER_ENTRY: usize = 1000;
 
-/// Runs until `stop`.
+/// Revokes expired leases and deletes expired v2 keys while this member is the leader, until `stop`.
 pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     let checkpoints = member.config.gate("LeaseCheckpoint");
     loop {
@@ -53,14 +54,15 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// The current term, if this member is the leader and has a quorum. A leader that was paused may have been replaced.
+/// Returns the current term if this member is the leader and has a quorum. The quorum matters because a leader that was
+/// paused may have been replaced.
 fn term(member: &Member) -> Option<u64> {
     let leadership = *member.node.leadership().borrow();
     let leads = leadership.leader && member.node.has_leader();
     leads.then_some(leadership.term)
 }
 
-/// The leases to revoke now. None during a CORRUPT alarm, because all members would reject the command.
+/// Returns the leases to revoke now. Empty during a CORRUPT alarm, because all members would reject the command.
 fn expired(node: &Node, now: Uptime) -> Vec<LeaseId> {
     let machine = node.machine();
     match machine.cluster.has_alarm(AlarmType::Corrupt) {
@@ -105,7 +107,7 @@ async fn revoke(member: &Member, term: u64) -> bool {
     }
 }
 
-/// Deletes expired v2 keys. Like leases, they stay during a CORRUPT alarm.
+/// Deletes expired v2 keys. As with leases, nothing expires during a CORRUPT alarm.
 async fn expire_v2(node: &Node, term: u64) {
     let now = node.clock().wall_ms();
     let is_due = {

@@ -51,9 +51,9 @@ pub struct Member {
     pub is_open: AtomicBool,
     /// Cancelled at shutdown to close client connections.
     pub stop: CancellationToken,
-    /// Tasks that serve a client stream or clean up after one. They end before the background tasks.
+    /// Tasks that serve a client stream or clean up after one. At shutdown, they end before the background tasks.
     pub streams: TaskTracker,
-    /// Connections from other members. They end with the node.
+    /// Tasks that serve connections from other members. They end when the Raft node stops.
     pub peer_connections: TaskTracker,
     /// Peak database size in bytes since the last defragmentation. In etcd, compaction alone does not shrink the
     /// database, and operators expect the same here.
@@ -96,7 +96,7 @@ impl Member {
         }
     }
 
-    /// Returns the header for a response that has a header only since etcd 3.8.
+    /// Returns a header only if etcd 3.8 headers are enabled. Use it for responses that had no header before 3.8.
     pub fn optional_header(&self) -> Option<ResponseHeader> {
         self.config.leader_in_headers.then(|| self.header())
     }

@@ -144,7 +144,7 @@ fn usage(voice: Voice) -> String {
 
 /// Logs only warnings and errors, as plain text. This is the default at a terminal.
 fn log_for_terminal() {
-    // Cannot fail: standard error is already open.
+    // Ignore the result: this cannot fail, because standard error is already open.
     let _ = telemetry::configure(telemetry::Options {
         level: telemetry::Level::Warn,
         format: telemetry::Format::Plain,
@@ -153,8 +153,8 @@ fn log_for_terminal() {
     });
 }
 
-/// Some storage corruption makes the engine's library panic. Reports such a panic as one line that names the files, and
-/// starts a repair.
+/// Installs a panic hook, because some storage corruption makes the engine's library panic. The hook reports such a
+/// panic as one line that names the files, and starts a repair.
 fn report_panics() {
     let otherwise = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| match engine::describe_panic(panic) {
@@ -200,7 +200,7 @@ fn run(mut config: Config) -> ExitCode {
         Err(error) => return fail(&format!("cannot start the threads: {error}")),
     };
     let ended = task::run(&runtime, start::run(config, threads));
-    // No request waits for the storage calls that are still running.
+    // Wait at most one second for storage calls that are still running: no request needs their results.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match ended {
         Ok(ending) => ending.end_process(),
@@ -213,7 +213,7 @@ fn fail(reason: &str) -> ExitCode {
         return print_error(reason);
     }
     let message = match Voice::of(&Vec::from_iter(std::env::args_os())) {
-        // What etcd logs, also if discovery was not used.
+        // etcd logs this text even if discovery was not used.
         Voice::Etcd => "discovery failed",
         Voice::Own => "cannot start",
     };

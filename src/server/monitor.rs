@@ -26,7 +26,7 @@ use crate::text;
 
 /// How often open files are counted, as in etcd.
 const FILES_INTERVAL: Duration = Duration::from_secs(600);
-/// The pause after a failed attempt to publish. Clients are served only once one succeeds, so it is short.
+/// The pause after a failed attempt to publish this member's attributes. It is short, because clients must wait.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Publishes this member's name and client URLs through Raft, once the cluster has a version. Retries until it

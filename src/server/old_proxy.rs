@@ -80,7 +80,7 @@ struct Endpoint {
 }
 
 struct Proxy {
-    /// Replaced when a refresh finds other client URLs. Each request tries them in order.
+    /// The members' client URLs, which each request tries in order. Replaced when a refresh finds other URLs.
     endpoints: Mutex<Vec<Endpoint>>,
     dialer: Dialer,
     options: Options,
@@ -150,7 +150,7 @@ pub async fn run(
     let refresh = refresh(&proxy, &tls.dialer, peers, &file);
     let ending = tokio::select! {
         ending = signals.next() => ending,
-        () = refresh => unreachable!("it goes on for ever"),
+        () = refresh => unreachable!("the refresh loop never returns"),
     };
     info!(signal = ending.name(), "received signal; shutting down");
     stop.cancel();

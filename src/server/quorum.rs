@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(
             (observe(false), observe(true)),
             (None, None),
-            "an election is no news"
+            "a short election is not logged"
         );
     }
 }

@@ -1,6 +1,7 @@
-//! Restarts the process if the data of its member must not be used, because it is damaged or the cluster has replaced
-//! the member. The next process acts on a note in the data directory: see [`raft::repair`](crate::raft::repair).
-//! The data of a single-member cluster is never replaced.
+//! Restarts the process if the member's data is damaged, or if the cluster has replaced the member.
+//!
+//! A note in the data directory tells the next process what to do: see [`raft::repair`](crate::raft::repair). The data
+//! of a single-member cluster is never replaced.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -31,14 +32,14 @@ use crate::raft::repair::Repair;
 use crate::storage::disk::RealDisk;
 use crate::storage::free_space::FreeSpace;
 
-/// Environment variable for a process that replaces one whose disk was full.
+/// Environment variable that tells a restarted process that the disk was full, so that it waits for free space.
 const WAIT_FOR_SPACE: &str = "_KV_WAIT_FOR_SPACE";
 
 /// How often the free disk space is measured while startup waits for it.
 const SPACE_POLL: Duration = Duration::from_secs(5);
 
-/// The member of this process, except with `--force-new-cluster`: a repair would remove the members that joined since, at
-/// each start.
+/// The data needed to repair this member. Not set with `--force-new-cluster`: a repair restarts the process with that
+/// flag, which would remove all members that have joined since.
 static MEMBER: OnceLock<Member> = OnceLock::new();
 
 struct Member {
@@ -88,8 +89,8 @@ pub async fn find(config: &Config, dialer: &Dialer, others: &[Url]) -> Result<Kn
     select_ok(asks).await.map(|(known, _)| known)
 }
 
-/// Called when the cluster has removed this member. If it was replaced by another member at the same address, the
-/// process starts again and joins in place of that one.
+/// Called when the cluster has removed this member. If a new member with the same address has replaced it, the process
+/// restarts and joins as that new member.
 pub async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
     let Some(Member { files, .. }) = MEMBER.get().filter(|member| member.has_others) else {
         return;
@@ -105,7 +106,7 @@ pub async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
     }
 }
 
-/// Restarts the process after a full disk, or after damaged or outdated data, which it first records in the data
+/// Restarts the process if the disk is full, or if the data is damaged or outdated. Bad data is first noted in the data
 /// directory. Returns if a restart cannot help.
 pub fn restart_after(fault: &Fault) {
     if fault.is_full() && MEMBER.get().is_some() {
@@ -119,7 +120,7 @@ pub fn restart_after(fault: &Fault) {
         return;
     };
     if member.directories.are_covered() {
-        // Write no note: it would mark the data on the newly mounted disk as damaged.
+        // Do not record the damage: that would mark the data on the newly mounted disk as damaged.
         return restart();
     }
     if DAMAGE_REPORTED.swap(true, Ordering::SeqCst) {
@@ -138,8 +139,7 @@ pub fn restart_after(fault: &Fault) {
 /// Waits while a disk of this member is full: startup needs space to apply log entries again.
 pub async fn wait_for_space(config: &Config) {
     if std::env::var_os(WAIT_FOR_SPACE).is_some() {
-        // The disk may have free space but no free inodes, or a quota. Startup then fails again, so limit the restart
-        // rate.
+        // Limit the restart rate. Startup can fail again despite free space, for lack of inodes or because of a quota.
         tokio::time::sleep(SPACE_POLL).await;
     }
     let (member, wal, _) = raft::member_dirs(&config.data_dir, config.wal_dir.as_deref());

@@ -47,9 +47,9 @@ use crate::raft::Node;
 use crate::runtime::systemd::notify_init;
 use crate::telemetry::raw;
 
-/// How long peer connections may take to end.
+/// At shutdown, how long peer connections may take to end.
 const PEER_DRAIN: Duration = Duration::from_secs(1);
-/// How long stream tasks, and then background tasks, may take to end.
+/// At shutdown, how long stream tasks, and then background tasks, may take to end.
 const TASK_DRAIN: Duration = Duration::from_secs(2);
 /// Timeout for the leadership transfer at shutdown.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ pub struct Running {
     pub member: Arc<Member>,
     /// Client and metrics listeners. They stop first.
     clients: Tasks,
-    /// These stop after the clients are disconnected.
+    /// Background tasks. They stop after the clients are disconnected.
     background: Tasks,
     background_stop: CancellationToken,
     /// Peer listeners. They stop last.
@@ -205,8 +205,9 @@ impl Running {
         self.failed().await
     }
 
-    /// Waits until this member is published and can vote. A rolling replacement stops the next member as soon as this
-    /// one serves clients, and must not lose the quorum. Fails if a task fails meanwhile.
+    /// Waits until this member is published and can vote. Fails if a task fails meanwhile.
+    ///
+    /// The vote matters for a rolling replacement, which stops the next member as soon as this member serves clients.
     pub async fn prepare(&mut self) -> Result<(), Fault> {
         let member = self.member.clone();
         let ready = async {
@@ -350,7 +351,8 @@ impl Running {
             );
             return;
         }
-        // A member that has just stopped may still count as active. A transfer to it would only time out.
+        // Require a connection: a member that has just stopped may still count as active, and a transfer to it would
+        // time out.
         let Some(to) = node.successor().filter(|to| node.peers().is_connected(*to)) else {
             return;
         };

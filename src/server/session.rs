@@ -1,7 +1,6 @@
 //! The session of a call: its user, its memory and its deadline. Also the early permission check.
 //!
-//! A token identifies a user who has logged in, and a client certificate the user that it names. While authentication is
-//! off, every client is anonymous.
+//! A token or a client certificate identifies the user. While authentication is off, every client is anonymous.
 //!
 //! This member may lag behind the others. So a request that passes the early check is checked again on the data that it
 //! uses: when a write is applied, or when a read starts. A request is rejected only after this member has caught up.
@@ -46,7 +45,7 @@ pub struct Session {
     pub member: Arc<Member>,
     pub remote: Arc<Remote>,
     pub credentials: Credentials,
-    /// Anonymous until [`Session::authorize`] has run.
+    /// The user. Anonymous until [`Session::authorize`] has run.
     pub who: Who,
     pub deadline: Option<Instant>,
     /// Memory that is reserved for the response.
@@ -82,13 +81,13 @@ impl Session {
         }
     }
 
-    /// Identifies the user, and applies the rule of the method.
+    /// Identifies the user, and checks the permission that the method requires.
     pub async fn authorize(&mut self, method: Method) -> Result<(), Error> {
         self.who = self.member.authorize(method, &self.credentials).await?;
         Ok(())
     }
 
-    /// The client as a log entry records it.
+    /// Returns the client's identity for a log entry.
     pub fn caller(&self) -> Caller {
         Caller {
             who: self.who.clone(),
@@ -97,7 +96,7 @@ impl Session {
         }
     }
 
-    /// Proposes a command, unless the early check rejects it. A rejected command needs no log entry.
+    /// Proposes a command, unless the early permission check rejects it. A rejected command needs no log entry.
     pub async fn submit(&mut self, command: Command) -> Result<Reply, Error> {
         let node = &self.member.node;
         if node.misses_entries() {
@@ -112,7 +111,7 @@ impl Session {
             .await
     }
 
-    /// Rejects `cost` more bytes if they exceed the quota, and raises an alarm.
+    /// Fails and raises a NOSPACE alarm if `cost` more bytes would exceed the quota.
     pub async fn check_space(&self, cost: u64, command: impl Fn() -> Command) -> Result<(), Error> {
         let member = &self.member;
         let fits = |quota| member.node.size().saturating_add(cost) < quota;
@@ -163,14 +162,14 @@ impl Credentials {
 }
 
 impl Member {
-    /// Identifies the user of a call, and applies the rule of its method.
+    /// Identifies the user of a call, and checks the permission that its method requires.
     pub async fn authorize(&self, method: Method, credentials: &Credentials) -> Result<Who, Error> {
         use Method::*;
-        // The futures are boxed, so that those of anonymous calls stay small.
+        // The rarely needed futures are boxed, so that the future of an anonymous call stays small.
         if method.access() == Access::RootUpToDate {
             Box::pin(self.update_permissions(method)).await?;
         }
-        // These also work with an invalid token.
+        // These methods also work with an invalid token.
         let is_open = matches!(
             method,
             Authenticate | HealthCheck | HealthList | HealthWatch
@@ -212,7 +211,8 @@ impl Member {
         Ok(())
     }
 
-    /// Returns true if authentication is enabled here, or on the member that has issued the token in a later entry.
+    /// Returns true if authentication is enabled on this member. Also true if the token was issued by a log entry that
+    /// is not applied here yet: authentication may have been enabled before that entry.
     fn needs_user(&self, credentials: &Credentials) -> bool {
         let issued = credentials.token().and_then(|token| tokens::index(&token));
         self.node.query_local(|machine| {
@@ -237,7 +237,7 @@ impl Member {
                 let (jwt, now) = (jwt.clone(), self.node.clock().wall_ms());
                 match jwt.has_seen(&token) {
                     true => jwt.bearer(&token, now),
-                    // Verifying a signature is slow, also if it is wrong.
+                    // Verify on a blocking thread: it is slow, even for an invalid signature.
                     false => {
                         let token = token.into_owned();
                         blocking(move || jwt.bearer(&token, now)).await
@@ -254,7 +254,7 @@ impl Member {
     /// The user of a simple token. Another member may have issued it in an entry that is not applied here yet.
     async fn bearer(&self, token: &str) -> Result<Option<Who>, Error> {
         let find = |machine: &Machine| machine.auth.bearer(token, self.node.clock().uptime());
-        // Read before the lookup: the entry may be applied between the two.
+        // Read the applied index before the token lookup, because the token's entry may be applied between the two.
         let applied = self.node.applied().borrow().index;
         let known = self.node.query_local(find);
         if known.is_some() || tokens::index(token).is_none_or(|index| index < applied) {
@@ -263,7 +263,7 @@ impl Member {
         self.node.query(find).await
     }
 
-    /// Fails if `check` fails on this member's data, and again after it has caught up.
+    /// Runs `check` on this member's data. If it fails, catches up with the leader and runs it again.
     pub async fn allow(
         &self,
         check: impl Fn(&Machine) -> Result<(), ApiError>,
@@ -272,7 +272,7 @@ impl Member {
         if local.is_ok() {
             return Ok(());
         }
-        // Without a leader, there is no newer data.
+        // If catching up fails, for example without a leader, return the local result.
         Ok(self.node.query(&check).await.unwrap_or(local)?)
     }
 
@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_token_counts_wherever_it_stands() {
+    fn the_first_token_header_overrides_all_others() {
         type Given = &'static [(&'static str, &'static str)];
         let cases: &[(Given, Option<&str>)] = &[
             (&[], None),

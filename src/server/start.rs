@@ -65,7 +65,7 @@ const RESERVED_FILES: u64 = 150;
 /// How long a stalled member may try to shut down cleanly.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
-/// How much longer a member that is not stalled may take. systemd kills the process after 90 s.
+/// Additional time for a clean shutdown if the member is not stalled. systemd kills the process after 90 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Runs the member until a signal arrives, the cluster removes it, or a task fails.
@@ -115,8 +115,8 @@ pub async fn run(config: Config, threads: Threads) -> Result<ShutdownCause, Faul
     }
 }
 
-/// A shutdown waits for the disk and for the main thread. If one of them hangs, the monitor thread ends the process. That
-/// loses no acknowledged write, like any crash.
+/// Makes the monitor thread end the process if the shutdown hangs, waiting for the disk or the main thread. As in a
+/// crash, no acknowledged write is lost.
 fn exit_on_signal_if_stalled(node: &Node) -> Result<(), Fault> {
     let monitor = &node.threads().monitor;
     let _on_monitor = monitor.enter();
@@ -261,7 +261,7 @@ fn announce_data_dir(config: &Config) -> bool {
     initialized
 }
 
-/// Finds out how this member starts: from its data, the flags, or the other members.
+/// Determines how this member starts: from its own data, from the flags, or by joining the other members.
 async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Initial, Refusal> {
     let blank = raft::is_blank(&RealDisk, &config.data_dir, config.wal_dir.as_deref());
     let blank = blank.map_err(|fault| fault.to_string())?;
@@ -403,7 +403,7 @@ mod tests {
     use super::super::config::tests::config;
     use super::*;
 
-    /// The flag table repeats these defaults for the help text, so the two copies must agree.
+    /// The flag table repeats the defaults of `raft::Options` for the help text. The two copies must agree.
     #[test]
     fn a_member_without_flags_runs_with_the_defaults_of_raft() {
         let flags = raft_options(&config(""), raft::Initial::default());

@@ -96,7 +96,7 @@ impl net::Service for Peers {
         let mut response = peer::wire(own, request, &self.peer_connections, |_| false, serve);
         if response.status() == StatusCode::PRECONDITION_FAILED {
             self.newcomer.meet_running_cluster(has_id);
-            // This member has not joined a cluster yet, so the peer must not see a cluster ID mismatch.
+            // This member has not joined a cluster yet, so respond with 503 and not with a cluster ID mismatch.
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
         }
         response

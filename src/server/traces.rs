@@ -42,7 +42,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Settings {
     pub address: String,
     pub service: String,
-    /// May be empty.
+    /// The instance ID. May be empty.
     pub instance: String,
     /// Sampling rate per million, for calls without a `traceparent` header.
     pub rate: u32,
@@ -105,7 +105,7 @@ fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
 }
 
 impl Traces {
-    /// Also returns the task that exports the queued spans until `stop`.
+    /// Creates the sampler, and the task that exports the queued spans until `stop`.
     pub fn new(
         settings: Settings,
         stop: CancellationToken,
@@ -303,7 +303,7 @@ mod tests {
         assert!(begins(0, None).is_none());
         assert!(begins(1_000_000, None).is_some());
         assert!(begins(1_000_000, Some(&untraced)).is_none());
-        let span = begins(0, Some(TRACED)).expect("the caller traces");
+        let span = begins(0, Some(TRACED)).expect("the traceparent header requests sampling");
         assert_eq!(span.parent_span_id, 0xb7ad_6b71_6920_3331_u64.to_be_bytes());
         assert_eq!(span.name, "etcdserverpb.KV/Put");
         assert!(span.end >= span.start && span.status.is_none());

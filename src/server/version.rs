@@ -1,5 +1,4 @@
-//! Maintains the cluster version. The leader raises it to the version of the oldest member, and lowers it for a
-//! downgrade.
+//! Maintains the cluster version. The leader raises it to the lowest member version, or lowers it for a downgrade.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +24,7 @@ const INITIAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a new cluster waits for the versions of all members. It then starts with the version `OLDEST`.
 const UNKNOWN_VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Major and minor.
+/// A major and a minor version number.
 pub type Version = (u64, u64);
 
 const OLDEST: Version = (3, 0);
@@ -221,7 +220,7 @@ mod tests {
     fn the_oldest_member_determines_the_cluster_version() {
         let (new, old) = (Some((3, 7)), Some((3, 6)));
         let cases = [
-            // current, members, target, may_wait, decided
+            // Columns: current, members, target, may_wait, expected result.
             (None, vec![new], None, true, new),
             (None, vec![new, old], None, true, old),
             (None, vec![new, None], None, true, None),

@@ -56,7 +56,7 @@ pub struct Config {
     pub wal_dir: Option<PathBuf>,
     pub listen_peer: Vec<Url>,
     pub listen_client: Vec<Url>,
-    /// If not empty, HTTP is served here and `listen_client` serves only gRPC.
+    /// If not empty, HTTP is served at these URLs, and `listen_client` serves only gRPC.
     pub listen_client_http: Vec<Url>,
     pub listen_metrics: Vec<Url>,
     pub advertise_peer: Vec<Url>,
@@ -65,7 +65,7 @@ pub struct Config {
     /// How to discover the initial members if `initial_cluster` does not list them.
     pub discovery: Option<Source>,
     pub existing: bool,
-    /// How long a member that has lost its data waits for its disk, before it gets the data from the others.
+    /// How long a member without its data waits for its disk to be mounted, before it copies the data from the cluster.
     pub wait_for_disk: Duration,
     pub force_new_cluster: bool,
     pub strict_reconfig: bool,
@@ -108,7 +108,7 @@ pub struct Config {
     pub peer_tls: tls::Options,
     pub auto_tls: bool,
     pub peer_auto_tls: bool,
-    /// Validity of the certificates from `--auto-tls` and `--peer-auto-tls`.
+    /// Years for which the certificates from `--auto-tls` and `--peer-auto-tls` are valid.
     pub self_signed_years: u64,
     /// Names of the minimum and maximum TLS version. Empty means the default.
     pub tls_versions: (String, String),
@@ -245,7 +245,7 @@ pub mod tests {
             assert!(words.len() > 60, "{release}: {words:?}");
             let config = starts(&words).expect(release);
             assert!(!config.client_tls.client_cert_auth && config.traces.is_none());
-            // Every release rejects some flags unless this one is also set.
+            // Every release rejects some flags unless `--advertise-client-urls` is also set.
             let other = "--advertise-client-urls=http://localhost:2379";
             for word in words {
                 let started = starts(&[word.clone(), other.into()]);

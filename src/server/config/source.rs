@@ -33,7 +33,7 @@ pub struct Service {
     pub certificates: tls::Options,
     /// Use TLS even if no certificates are configured.
     pub is_secure: bool,
-    /// May be empty.
+    /// The user name for the discovery cluster. May be empty.
     pub user: String,
     pub password: String,
 }

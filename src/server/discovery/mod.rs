@@ -67,7 +67,7 @@ impl Failure {
 /// This member's entry in a registry.
 struct OwnEntry {
     id: u64,
-    /// `name=url,…`
+    /// The member's name and peer URLs, as `name=url,…`.
     text: String,
 }
 

@@ -102,7 +102,7 @@ mod tests {
     use crate::server::embedded;
 
     #[test]
-    fn the_service_is_a_member_with_flags_of_its_own() {
+    fn discovery_service_runs_as_a_member_with_derived_flags() {
         let words = "discovery serve --listen http://127.0.0.1:9 --data-dir d --max-txn-ops 7";
         let discovery = Discovery::try_parse_from(words.split(' ')).expect("a good line");
         let Command::Serve(serve) = discovery.command;

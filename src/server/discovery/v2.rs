@@ -23,7 +23,7 @@ use super::cluster_of;
 use super::read_size;
 use super::unregistered;
 
-/// Timeout for one request. It is short because failed requests are retried. A watch waits 12 times as long, a minute.
+/// Timeout for one request. It is short because failed requests are retried. A watch has a timeout of one minute.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Registry {

@@ -67,7 +67,7 @@ pub fn read_environment(
         let Some((_, value)) = value.filter(|(_, value)| !value.is_empty()) else {
             continue;
         };
-        // etcd no longer knows this variable, so the command line wins without a conflict.
+        // Current etcd does not know this former variable, so a flag on the command line overrides it without an error.
         if former.flag().is_some_and(|flag| typed.is_explicit(flag)) {
             notes.push(Note::Unknown(format!("{name}={value}")));
             continue;

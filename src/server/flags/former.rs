@@ -27,7 +27,7 @@ pub struct Former {
 }
 
 impl Former {
-    /// Returns the current flag that this one sets.
+    /// Returns the current flag that this former flag sets.
     pub fn flag(&self) -> Option<&'static str> {
         match self.now {
             Now::Flag(flag) | Now::With(flag, _) | Now::Means(flag, _) => Some(flag),

@@ -18,9 +18,9 @@ pub enum Request {
 /// An invalid command line.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Printed with the usage; exit code 2.
+    /// A syntax error. It is printed with the usage, and the exit code is 2.
     Syntax(String),
-    /// Logged; exit code 1.
+    /// An argument that is not a flag. The error is logged, and the exit code is 1.
     Stray(String),
 }
 

@@ -13,7 +13,7 @@ use crate::text::go::NumError;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Text,
-    /// Takes a value only with `=`.
+    /// A boolean. A value must follow `=`, and cannot be a separate argument.
     Bool,
     Int,
     Uint,

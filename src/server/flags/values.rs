@@ -119,7 +119,7 @@ impl FlagValues {
                 ("feature-gates", Value::List(vec![format!("{gate}={on}")]))
             }
             (Now::With(name, switch), value) => {
-                // An empty value never enabled the boolean flag.
+                // As in earlier releases, an empty value does not enable the boolean flag.
                 if value != Value::Text(String::new()) {
                     let switch = find(switch).expect("a flag of the table");
                     self.put(switch, Value::Bool(true));
@@ -154,50 +154,50 @@ impl FlagValues {
     pub fn text(&self, name: &str) -> &str {
         match self.value(name) {
             Value::Text(text) => text,
-            other => panic!("--{name} is no text but {other:?}"),
+            other => panic!("--{name} is not text but {other:?}"),
         }
     }
 
     pub fn bool(&self, name: &str) -> bool {
         match self.value(name) {
             Value::Bool(on) => *on,
-            other => panic!("--{name} is no boolean but {other:?}"),
+            other => panic!("--{name} is not a boolean but {other:?}"),
         }
     }
 
     pub fn int(&self, name: &str) -> i64 {
         match self.value(name) {
             Value::Int(number) => *number,
-            other => panic!("--{name} is no integer but {other:?}"),
+            other => panic!("--{name} is not an integer but {other:?}"),
         }
     }
 
     pub fn uint(&self, name: &str) -> u64 {
         match self.value(name) {
             Value::Uint(number) => *number,
-            other => panic!("--{name} is no number but {other:?}"),
+            other => panic!("--{name} is not a number but {other:?}"),
         }
     }
 
-    /// Nanoseconds.
+    /// Returns the value of a duration flag in nanoseconds.
     pub fn duration(&self, name: &str) -> i64 {
         match self.value(name) {
             Value::Duration(nanos) => *nanos,
-            other => panic!("--{name} is no duration but {other:?}"),
+            other => panic!("--{name} is not a duration but {other:?}"),
         }
     }
 
     pub fn urls(&self, name: &str) -> &[Url] {
         match self.value(name) {
             Value::Urls(urls) => urls,
-            other => panic!("--{name} is no list of addresses but {other:?}"),
+            other => panic!("--{name} is not a list of URLs but {other:?}"),
         }
     }
 
     pub fn list(&self, name: &str) -> &[String] {
         match self.value(name) {
             Value::List(items) => items,
-            other => panic!("--{name} is no list but {other:?}"),
+            other => panic!("--{name} is not a list but {other:?}"),
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::server::logins::Tokens;
 use crate::server::logins::random_letters;
 use crate::server::session::Session;
 
-/// Bytes in the name of a user or a role.
+/// Maximum length of the name of a user or a role.
 const MAX_NAME_BYTES: usize = 4096;
 
 /// Submits a change, and returns the header of its response.
@@ -57,7 +57,7 @@ changes! {
     role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse = AuthRoleRevokePermission;
 }
 
-/// Rejects a change that would take too much memory on every member, before it is in the log.
+/// Rejects an auth change that would use too much memory on every member. Call it before the change is proposed.
 fn check_size(session: &Session, user: &str, role: &str, bytes: usize) -> Result<()> {
     if user.len().max(role.len()) > MAX_NAME_BYTES {
         let text = format!("etcdserver: a name has more than {MAX_NAME_BYTES} bytes");
@@ -162,7 +162,7 @@ pub async fn authenticate(
 ) -> Result<AuthenticateResponse> {
     let (member, AuthenticateRequest { name, password }) = (&session.member, request);
     if name.len() > MAX_NAME_BYTES {
-        // No user has such a name, and the request would keep it while it waits.
+        // No user has such a long name. Fail early, so that the name does not use memory while the request waits.
         return Err(ApiError::AuthFailed.into());
     }
     let token = loop {

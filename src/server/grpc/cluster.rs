@@ -11,7 +11,7 @@ use crate::proto::kvpb::member_change::Change;
 use crate::rpc::message;
 use crate::server::session::Session;
 
-/// Bytes of a request that adds a member: enough for thousands of addresses.
+/// Maximum size of a request that adds a member: enough for thousands of addresses.
 const MAX_ADD_BYTES: usize = 64 << 10;
 
 /// Validates a new member. As in etcd, this happens before authentication, so the size of the request is limited.
@@ -32,7 +32,7 @@ fn check_urls(urls: &[String]) -> Result<(), ApiError> {
     }
 }
 
-/// Changes the members, and returns them. The permission is not checked again when the change is applied.
+/// Changes the membership and returns the new member list. The permission is checked only here, not at apply.
 async fn change(session: &Session, change: Change, new_id: u64) -> Result<Vec<Member>> {
     session.member.allow_root(&session.who).await?;
     let removed = match &change {
@@ -52,7 +52,7 @@ async fn change(session: &Session, change: Change, new_id: u64) -> Result<Vec<Me
     Ok(members)
 }
 
-/// The request has passed [`check_add`].
+/// Adds a member. The request must have passed [`check_add`].
 pub async fn add(session: &Session, mut request: MemberAddRequest) -> Result<MemberAddResponse> {
     for url in &mut request.peer_ur_ls {
         *url = url.trim().to_string();

@@ -1,7 +1,7 @@
 //! The metrics and log lines of calls: their start, their messages and their end.
 //!
-//! The frames of a streaming call pass through here in both directions. The response side reads the status from the
-//! trailers, and can end the stream early.
+//! For a streaming call, this module wraps the request body and the response body. The response wrapper reads the
+//! status from the trailers, and can end the stream early.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -74,7 +74,7 @@ struct Counters {
     received: IntCounter,
     sent: IntCounter,
     handled: Vec<IntCounter>,
-    /// For failed calls, and for successful ones.
+    /// Two histograms of call durations: for failed calls, then for successful calls.
     duration: Option<[Histogram; 2]>,
 }
 
@@ -127,7 +127,7 @@ struct Prefixes {
 }
 
 impl Prefixes {
-    /// Visits the length of each message that begins in `data`.
+    /// Calls `begins` with the length of each message that begins in `data`.
     fn scan(&mut self, mut data: &[u8], mut begins: impl FnMut(usize)) {
         while !data.is_empty() {
             if self.rest > 0 {
@@ -162,10 +162,11 @@ pub fn note_sent(method: Method, bytes: usize) {
     metrics::GRPC_SENT_BYTES.inc_by(bytes as u64);
 }
 
-/// Client versions that get their own series. There are fewer real ones, and a series is never removed.
+/// Maximum number of client versions with their own metric series. Real clients have fewer versions, but a client can
+/// invent versions, and a series is never removed.
 const MAX_VERSIONS: usize = 100;
 
-/// The versions that were seen so far.
+/// The client versions that have their own metric series.
 static VERSIONS: RwLock<Vec<String>> = RwLock::new(Vec::new());
 
 /// Validates and counts the `client-api-version` header.
@@ -245,7 +246,7 @@ pub fn describe(key: &[u8], end: &[u8]) -> String {
     }
 }
 
-/// Records the duration of a range. It has no `count` if it was rejected.
+/// Records the duration of a range request. `count` is `None` if the request failed.
 pub fn note_range(member: &Member, request: &RangeRequest, took: Duration, count: Option<i64>) {
     let success = if count.is_some() { "true" } else { "false" };
     metrics::RANGE_DURATION
@@ -264,12 +265,12 @@ pub fn note_range(member: &Member, request: &RangeRequest, took: Duration, count
     }
 }
 
-/// One call from its start to its end. If it is dropped before its end, it counts as cancelled.
+/// Records the metrics of one call. If it is dropped before the call ends, the call counts as cancelled.
 pub struct Call {
     method: Method,
     start: Instant,
     extensive: bool,
-    /// Until the end, if the call is traced.
+    /// The call's span. `None` if the call is not traced or has ended.
     span: Option<Box<OpenSpan>>,
     ended: bool,
 }
@@ -331,7 +332,7 @@ pub type Cut = Pin<Box<dyn Future<Output = Status> + Send>>;
 /// The messages of a response, and its trailers.
 pub type Messages = UnsyncBoxBody<Data, Status>;
 
-/// The request side of a call.
+/// A request body that counts the received messages.
 pub struct Received {
     inner: UnsyncBoxBody<Bytes, Status>,
     method: Method,
@@ -373,7 +374,7 @@ impl http_body::Body for Received {
     }
 }
 
-/// The response side of a call.
+/// A response body that counts the sent messages and records the end of the call.
 pub struct Watched {
     /// `None` once the trailers are sent.
     inner: Option<Messages>,

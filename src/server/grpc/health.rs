@@ -18,7 +18,7 @@ use crate::server::session::Session;
 /// With this feature gate, a member reports that it is not serving during a defragmentation.
 const DEFRAG_GATE: &str = "StopGRPCServiceOnDefrag";
 
-/// How often a watch checks the state, if it can change.
+/// How often a health watch checks the serving status, if that status can change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 fn state(session: &Session, service: &str) -> HealthCheckResponse {
@@ -43,7 +43,7 @@ pub async fn list(session: &Session, _: HealthListRequest) -> Result<HealthListR
     Ok(HealthListResponse { statuses })
 }
 
-/// Sends the state, and then each change of it, until the member stops.
+/// Sends the serving status, and then each change of it, until the member stops.
 pub fn watch(session: Session, request: HealthCheckRequest) -> impl Stream<Item = Result<Encoded>> {
     // Every non-empty name is unknown, so keep a placeholder instead of a name that may be long.
     let service = if request.service.is_empty() { "" } else { "?" };

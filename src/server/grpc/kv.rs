@@ -29,13 +29,14 @@ use crate::runtime::blocking::blocking;
 use crate::runtime::blocking::blocking_if;
 use crate::server::session::Session;
 
-/// Comparisons and operations of a transaction, including nested ones, unless `--max-txn-ops` allows more. Decoding them
-/// blocks the thread.
+/// Maximum number of comparisons and operations in a transaction, including nested ones, unless `--max-txn-ops` allows
+/// more. The limit exists because decoding blocks the thread.
 const MAX_TXN_PARTS: usize = 65_536;
 
-/// Rejects a transaction that would take long to decode: compressed, half a million operations are 2 KB.
+/// Rejects a transaction that would take long to decode. A size limit is not enough: half a million operations compress
+/// to 2 KB.
 pub fn check_count(session: &Session, txn: &[u8]) -> Result<()> {
-    // The comparisons and each branch have their own limit.
+    // `--max-txn-ops` applies separately to the comparisons and to each of the two branches.
     let listed = session.member.config.max_txn_ops.saturating_mul(3);
     match has_more_than(listed.max(MAX_TXN_PARTS), txn) {
         true => Err(ApiError::TooManyOps.into()),
@@ -182,7 +183,7 @@ pub async fn compact(
     let node = &session.member.node;
     let revision = match &reply {
         Ok(_) => Some(request.revision),
-        // A repeated request fails, but also waits.
+        // A request for an already compacted revision fails, but also waits for the deletion.
         Err(Error::Api(ApiError::Compacted)) => Some(node.query_local(|it| it.store.compacted())),
         Err(_) => None,
     };
@@ -191,7 +192,7 @@ pub async fn compact(
             let tables = node.tables().clone();
             blocking(move || tables.flush().map_err(Error::from))
         };
-        // This fails if the disk is full. The wait below would never end then.
+        // Return the error if the flush fails on a full disk. Otherwise the wait below would never end.
         flush().await?;
         let mut reclaimed = session.member.reclaimed.clone();
         let done = reclaimed.wait_for(|finished| *finished >= revision);
@@ -212,7 +213,7 @@ mod tests {
     use crate::storage::Table;
     use crate::storage::View;
 
-    /// The engine is released by the calling thread, so a load on that thread would never end.
+    /// The test's own thread unblocks the engine, so a load on that thread would deadlock.
     #[tokio::test]
     async fn a_value_is_loaded_on_a_blocking_thread_while_the_engine_blocks_reads() {
         let held = Held::default();
@@ -225,7 +226,7 @@ mod tests {
                 held.reads.store(false, Ordering::SeqCst);
             };
             let (read, ()) = tokio::join!(node.load(1, &None, read), release);
-            assert_eq!(read.expect("it can be read"), None);
+            assert_eq!(read.expect("the value is loaded"), None);
         })
         .await;
     }

@@ -28,16 +28,16 @@ use crate::runtime::blocking::blocking_if;
 use crate::server::data::Data;
 use crate::server::session::Session;
 
-/// Concurrent renewals of one stream. A follower forwards each one to the leader, which may be far away.
+/// Maximum number of concurrent renewals on one stream. Concurrency hides a follower's latency to the leader.
 const MAX_RENEWALS: usize = 64;
 
-/// This many leases or more are sorted on a blocking thread: it takes a millisecond.
+/// With this many leases or more, sort the list on a blocking thread: it takes a millisecond.
 const LISTED_INLINE: usize = 10_000;
 
-/// Lists of all leases that are built at the same time, including those of canceled calls. Each copies all IDs.
+/// Maximum number of lease lists that are built at once, even for cancelled calls. Each list copies all lease IDs.
 pub const MAX_LISTS: usize = 2;
 
-/// Memory for each lease while a list is built and encoded.
+/// Memory per lease while a lease list is built and encoded.
 const LISTED_BYTES: usize = 32;
 
 pub async fn grant(
@@ -75,10 +75,10 @@ pub async fn time_to_live(
 ) -> Result<LeaseTimeToLiveResponse> {
     let node = &session.member.node;
     if request.keys {
-        // An anonymous client must not reserve memory.
+        // Check the user first, because an anonymous client must not reserve memory.
         let is_user = session.member.allow(|it| it.auth.check_user(&session.who));
         is_user.await?;
-        // The keys come from the leader. The keys that this member knows are a good estimate.
+        // The leader supplies the lease's keys. Estimate their size from this member's copy of the lease.
         let size = node.lease_keys_memory(LeaseId(request.id)).await;
         session.memory.wait(size).await?;
     }
@@ -116,7 +116,7 @@ pub async fn list(session: &mut Session, _: LeaseLeasesRequest) -> Result<LeaseL
     })
 }
 
-/// Answers renewals in their order. Responses that are ready at the same time are sent together.
+/// Answers lease renewals in request order. Responses that are ready at the same time are sent together.
 pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
     let renewals = Arc::new(Renewals {
         session,
@@ -126,7 +126,7 @@ pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
         let Some(request) = requests.message::<LeaseKeepAliveRequest>().await? else {
             return Ok(None);
         };
-        // Without a leader, a renewal waits as long as a call, and takes as much memory.
+        // Charge each renewal like a call: without a leader, it waits just as long and uses as much memory.
         let charge = requests.remote.memory.open_call(0)?;
         Ok::<_, Status>(Some(((request, charge), requests)))
     });
@@ -151,7 +151,7 @@ pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
 
 struct Renewals {
     session: Session,
-    /// Identified by the first renewal after authentication was enabled. Later renewals wait for it.
+    /// The stream's user, set by the first renewal after authentication is enabled. Later renewals wait for the lock.
     who: Mutex<Who>,
 }
 
@@ -162,7 +162,7 @@ impl Renewals {
         let header = Some(member.header());
         let ttl = loop {
             let who = self.identify().await?;
-            // Read before the check, so that the check uses permissions that are at least this new.
+            // Read the auth epoch before the permission check, so that the check uses this epoch or a newer one.
             let epoch = member.node.query_local(|machine| machine.auth.epoch());
             let allowed = member.allow(|machine| {
                 machine.auth.check_user(&who)?;
@@ -170,7 +170,7 @@ impl Renewals {
             });
             allowed.await?;
             match member.node.renew(id, Some(epoch)).await {
-                // The leader has newer users and roles.
+                // The leader has newer users and roles. Catch up, and check the permission again.
                 Err(Error::Api(ApiError::AuthOldRevision)) => member.node.read_index().await?,
                 renewed => break renewed?,
             }

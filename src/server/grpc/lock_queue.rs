@@ -1,13 +1,15 @@
 //! The queue of clients that wait for a lock or an election: the recipe of `client/concurrency.rs`, run by the member.
 //!
-//! Each client has a key in the queue, and the oldest key holds the lock. Every step calls this member's services as the
-//! client's user, so a user without permission for the keys gets no lock. A cancelled call deletes its key.
+//! Each client has a key in the queue, and the oldest key holds the lock. Every step calls this member's services as
+//! the client's user, so a user without permission for the keys gets no lock. A cancelled call deletes its key.
 //!
-//! A client that has lost its connection retries with the same lease, possibly on another member, while its first call is
-//! still being cleaned up. So the retry rewrites the key before it relies on it, and the clean-up deletes a key only if
-//! it is unchanged (etcd's does not check: etcd#22613). The retry may be cancelled as well. So the first call also
-//! rewrites a changed key before it reports success. Only a lock that this member has granted is granted again without
-//! a write.
+//! A client that has lost its connection retries with the same lease, possibly on another member. The clean-up of its
+//! first call may still be running. These rules keep a clean-up from deleting the key of a granted lock:
+//!
+//! - A clean-up deletes a key only if the key is unchanged. etcd does not check this (etcd#22613).
+//! - A retry rewrites the key before relying on it.
+//! - The first call also rewrites a changed key before it reports success, because the retry may be cancelled.
+//! - A lock is granted again without a write only by the member that has granted it before.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -64,10 +66,10 @@ use crate::runtime::task;
 const TTL: i64 = 60;
 const RENEWAL: Duration = Duration::from_secs(TTL as u64 / 3);
 
-/// Granted locks that are remembered. Requesting a forgotten one again costs a write.
+/// Maximum number of granted locks that this member remembers. Acquiring any other lock again costs a write.
 const MAX_GRANTED: usize = 10_000;
 
-/// Bytes of watch responses that are taken from the hub at once.
+/// Maximum bytes of watch responses that are taken from the hub at once.
 const BATCH_BYTES: usize = 32 << 10;
 
 /// The queue keys that calls on this member use, by their hashes.
@@ -79,16 +81,17 @@ pub struct Keys {
 
 #[derive(Default)]
 struct KeyState {
-    /// Calls in progress.
+    /// Number of calls in progress that use the key.
     calls: usize,
     /// The create revision of the key, if a client was granted the lock with it.
     granted: Option<i64>,
-    /// The last change of the key by a waiting call. The last call to be cancelled deletes the key at this revision.
+    /// Revision of the last write of the key by a waiting call. If all calls are cancelled, the last one deletes the
+    /// key, unless it has changed since this revision.
     written: Option<i64>,
 }
 
 impl KeyState {
-    /// Returns true if no other member may undo the last write of the key.
+    /// Returns true if no clean-up on another member can delete the key, so the key needs no rewrite.
     fn is_safe(&self, key: &KeyValue) -> bool {
         self.granted == Some(key.create_revision) || self.written == Some(key.mod_revision)
     }
@@ -103,13 +106,14 @@ impl Keys {
         self.states.entry(hash).or_default()
     }
 
-    /// Records a change by a waiting call. The highest revision counts, in whatever order the responses arrive.
+    /// Records the revision at which a waiting call wrote the key. Keeps the highest: responses may be out of order.
     fn note(&mut self, key: &[u8], written: Option<i64>) {
         let state = self.at(key);
         state.written = state.written.max(written);
     }
 
-    /// Ends a call, which may have acquired the lock. Returns the revision at which it must delete the key, if any.
+    /// Ends a call, which may have acquired the lock. If the call must delete the key, returns the mod revision that
+    /// the key must still have.
     fn leave(&mut self, key: &[u8], acquired: Option<&Acquired>) -> Option<i64> {
         let state = self.at(key);
         debug_assert!(state.calls > 0, "more calls ended than started");
@@ -136,13 +140,13 @@ pub struct Acquired {
     /// The create revision of the key.
     pub revision: i64,
     pub lease: i64,
-    /// The header of the response that created the key, and of the last response.
+    /// `queued` is the header of the response that created the key. `header` is that of the last response.
     pub queued: Option<ResponseHeader>,
     pub header: Option<ResponseHeader>,
 }
 
-/// Waits until the client is first in the queue `name`. With `lease` 0, it gets a new lease. A cancelled call leaves
-/// nothing behind.
+/// Waits until the client is first in the queue `name`. If `lease` is 0, grants a new lease. A cancelled call removes
+/// its key from the queue.
 pub async fn acquire(
     session: &Session,
     name: Vec<u8>,
@@ -154,7 +158,7 @@ pub async fn acquire(
     let (sender, acquired) = oneshot::channel();
     let cancelled = CancellationToken::new();
     let _guard = cancelled.clone().drop_guard();
-    // A separate task completes its writes and cleans up, also if the call is cancelled or the member stops.
+    // Run in a separate task, so that writes and clean-up finish even if the call is cancelled or the member stops.
     session.member.streams.spawn(task::boxed(async move {
         let _charge = charge;
         let owns_lease = lease == 0;
@@ -185,7 +189,7 @@ pub async fn acquire(
 /// The position of a key in the queue.
 enum Position {
     First(Acquired),
-    /// With the header of the response that created the key.
+    /// Another key is first. Includes the header of the response that created this call's key.
     Behind(QueueEntry<LocalClient>, Option<ResponseHeader>),
 }
 
@@ -194,7 +198,7 @@ struct Attempt<'a> {
     client: &'a LocalClient,
     key: Vec<u8>,
     lease: i64,
-    /// The lease was granted for this call.
+    /// True if the lease was granted for this call.
     owns_lease: bool,
     cancelled: CancellationToken,
 }
@@ -228,7 +232,7 @@ impl Attempt<'_> {
         loop {
             let queued = QueueEntry::take(self.client.clone(), self.lease, name, value);
             let (turn, line) = queued.await.inspect_err(|status| {
-                // If the key was created and only the response is lost, the key must not block the queue.
+                // The call can fail after the key was created. Record the write, so that the clean-up deletes the key.
                 let created = Succeeded::of(status).map(|it| it.0);
                 self.keys().note(&self.key, created);
             })?;
@@ -254,8 +258,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Writes the key again, so that a cancelled call does not delete it. Returns `None` if the key has changed, or if
-    /// `first`, which held the lock, is deleted.
+    /// Writes the key again, so that the clean-up of a cancelled call does not delete it. Returns `None` if the key has
+    /// changed, or if the lock holder's key `first` was deleted.
     async fn rewrite(
         &self,
         own: &KeyValue,
@@ -354,7 +358,8 @@ impl LocalClient {
     }
 }
 
-/// An error as etcd returns it from these services. They use its client library, which keeps only the text.
+/// Removes the gRPC code from an error, as etcd's lock and election services do. They call etcd's client library, which
+/// keeps only the text.
 pub fn without_code(status: Status) -> Status {
     if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
         return status;
@@ -381,7 +386,7 @@ impl Calls for LocalClient {
             .await
             .map_err(without_code)?;
         session.memory.set(encoded.message().len());
-        // The decoded values point into these bytes, and so keep the charge.
+        // The decoded values share this buffer, so its memory stays charged until they are dropped.
         let bytes = session
             .memory
             .attach(encoded.bytes.into())
@@ -436,7 +441,7 @@ impl LocalWatch {
         let responses = &self.responses;
         let frames = poll_fn(|cx| responses.poll(cx, BATCH_BYTES)).await;
         let frames = frames.ok_or(ApiError::Stopped)??;
-        // Watchers share the bytes of an event until here. From here on, each has a copy.
+        // Charge the decoded responses: watchers share an encoded event, but each watcher decodes its own copy.
         let bytes = response_memory(0, frames.iter().map(|frame| frame.size()).sum());
         let mut memory = self.account.charge(Kind::Responses);
         if memory.reserve(bytes, bytes).is_err() {

@@ -27,7 +27,7 @@ use crate::storage::View;
 use crate::storage::free_space;
 use crate::text;
 
-/// Records that are hashed in one step.
+/// Limits on the records that are hashed in one step.
 const HASH_PAGE: Budget = Budget {
     pairs: 1024,
     bytes: 1 << 20,
@@ -100,7 +100,7 @@ pub async fn defragment(session: &Session, _: DefragmentRequest) -> Result<Defra
     Ok(DefragmentResponse { header })
 }
 
-/// Hashes all tables except the one that changes with every applied entry.
+/// Hashes all tables except the two with metadata, which changes with every applied entry or is local to the member.
 pub async fn hash(session: &Session, _: HashRequest) -> Result<HashResponse> {
     const TABLES: [(Table, &[u8]); 7] = [
         (Table::Alarms, b"alarm"),
@@ -145,7 +145,7 @@ fn hash_page(
     Ok((hash, HASH_PAGE.next_after(&page)))
 }
 
-/// Waits until a hash may be computed. The user may lose the root role meanwhile.
+/// Waits for a permit to compute a hash. Then checks the root role again, because the user may have lost it.
 async fn hash_permit(session: &Session) -> Result<Option<SemaphorePermit<'_>>> {
     let permit = session.member.services.hashes.acquire().await.ok();
     let node = &session.member.node;
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn a_table_is_hashed_page_by_page() {
-        // Records, their length, and pages. A full page is always followed by another one.
+        // Cases: record count, value length, expected pages. After a full page, one more page is always read.
         for (records, length, want) in [(2 * HASH_PAGE.pairs + 1, 5, 3), (3, HASH_PAGE.bytes, 4)] {
             let tables = Memory::new();
             let mut batch = Batch::default();

@@ -78,9 +78,9 @@ use expect_reply;
 pub struct Services {
     lease_ids: Ids,
     lease_lists: Arc<Semaphore>,
-    /// Permits to compute a hash. Other members have their own: [`Member::peer_hashes`].
+    /// Permits to compute a hash for a client. Requests from other members use [`Member::peer_hashes`].
     hashes: Semaphore,
-    /// Held while a call for a lock or an election starts or ends, not while it waits.
+    /// The keys of lock and election queues. Locked while a call starts or ends, not while it waits.
     lock_keys: Mutex<lock_queue::Keys>,
 }
 
@@ -146,7 +146,7 @@ impl Grpc {
             remote.memory.caught_up().await;
             let (encoding, limit) = (encoding?, self.0.config.max_receive_bytes());
             let message = message::receive(&mut body, encoding, limit, remote).await?;
-            // Further data is not buffered while the call waits.
+            // Drop the request body, so that no further data is buffered while the call waits.
             drop(body);
             // Lock and Campaign calls can wait for hours, so they charge only the part of their request that they keep.
             let is_lock = matches!(method, Method::Lock | Method::Campaign);
@@ -315,7 +315,7 @@ fn fill_header(session: &Session, response: &mut impl Answer) {
     }
 }
 
-/// Makes `charge` cover a large response that its service has not reserved, such as a list of users.
+/// Charges the memory of a large response that its service has not reserved, such as a list of users.
 fn cover(charge: &mut Charge, method: Method, bytes: usize) -> Result<()> {
     charge.set_urgent();
     charge
@@ -326,7 +326,7 @@ fn cover(charge: &mut Charge, method: Method, bytes: usize) -> Result<()> {
         })
 }
 
-/// Cancels a call at its deadline. `work` is pinned, because a copy in each arm would triple the size of the future.
+/// Cancels a call at its deadline. `work` is passed pinned: passing it by value would triple this future's size.
 async fn until<T>(
     deadline: Option<Instant>,
     work: Pin<&mut impl Future<Output = Result<T>>>,
@@ -339,7 +339,7 @@ async fn until<T>(
     }
 }
 
-/// True if the client wants an immediate error while there is no leader. Only the first value counts.
+/// Returns true if the client wants an immediate error while there is no leader. Only the first `hasleader` counts.
 fn needs_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|it| it == "true")
 }

@@ -28,16 +28,16 @@ use crate::server::session::Session;
 use crate::storage::View;
 use crate::text;
 
-/// Bytes of one message.
+/// Bytes of snapshot data in one response message.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Memory that is reserved for the buffers of a snapshot, and for each lease in it.
+/// Memory reserved for a snapshot: a fixed amount for its buffers, and an amount per lease.
 const BUFFER_BYTES: usize = 4 << 20;
 const LEASE_BYTES: usize = 32;
-/// How long a client may read nothing, and how many times its progress is checked meanwhile.
+/// A snapshot is cancelled if its client reads nothing for this long. Progress is checked `IDLE_CHECKS` times.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const IDLE_CHECKS: u32 = 10;
 
-/// Waits for the memory of a snapshot.
+/// Waits until the memory for sending a snapshot is reserved.
 pub async fn reserve(session: &mut Session) -> Result<()> {
     let leases = session.member.node.query_local(|it| it.lessor.len());
     Ok(session
@@ -52,7 +52,7 @@ pub async fn snapshot(
 ) -> Result<impl Stream<Item = Result<Encoded>>> {
     let node = &session.member.node;
     let (export, version) = node.query_local(|it| {
-        // Checked again on the exported data: entries may have been applied since the first check.
+        // Check the root role again on the exported data: entries may have been applied since the first check.
         it.auth.check_root(&session.who)?;
         Ok::<_, ApiError>((Export::begin(it), it.storage_version()))
     })?;
@@ -94,12 +94,12 @@ async fn read<T: Send + 'static>(
     blocking(move || step(&mut export.lock(), &*tables)).await
 }
 
-/// Ends `export` if the client stops reading it, because it keeps compaction from deleting records.
+/// Ends `export` if the client stops reading. An open export prevents compaction from deleting records.
 async fn give_up_idle(export: Arc<Mutex<Export>>) {
     let (mut left, mut checks) = (None, 0);
     while checks < IDLE_CHECKS {
         tokio::time::sleep(IDLE_TIMEOUT / IDLE_CHECKS).await;
-        // If it is locked, it is being read.
+        // A locked export is being read, which counts as progress.
         let now = export.try_lock().and_then(|export| export.remaining());
         checks = if now.is_some() && now == left {
             checks + 1
@@ -113,11 +113,11 @@ async fn give_up_idle(export: Arc<Mutex<Export>>) {
 
 struct Sender {
     session: Session,
-    /// Shared with the blocking threads that read it, and with the idle timer.
+    /// Shared with the idle timer, and with the blocking threads that read the export.
     export: Arc<Mutex<Export>>,
     _idle_timer: AbortOnDropHandle<()>,
     gathered: BytesMut,
-    /// The export has returned all of its bytes.
+    /// True if the export has returned all of its bytes.
     drained: bool,
     remaining: u64,
     digest: digest::Context,
@@ -151,7 +151,7 @@ impl Sender {
         })
     }
 
-    /// The last message carries the digest of all the others.
+    /// Returns the last message of the snapshot: the digest of all earlier messages.
     fn finish(&mut self) -> Bytes {
         self.done = true;
         let took = self.start.elapsed();
@@ -178,7 +178,12 @@ mod tests {
         assert!(export.next(&tables).expect("its header").is_some());
         let export = Arc::new(Mutex::new(export));
         give_up_idle(export.clone()).await;
-        let status = Status::from(export.lock().next(&tables).expect_err("more was to come"));
+        let status = Status::from(
+            export
+                .lock()
+                .next(&tables)
+                .expect_err("the idle export was cancelled"),
+        );
         assert_eq!(status.code(), tonic::Code::DeadlineExceeded, "{status}");
     }
 }

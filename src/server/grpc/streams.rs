@@ -81,7 +81,7 @@ impl Grpc {
 
 /// Returns a future that ends the stream: at its deadline, without a leader, or when the member stops.
 fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<Cut> {
-    // A stream that ends by itself may finish while the member stops.
+    // At shutdown, only endless streams are cancelled. Other streams may finish.
     let is_endless = method.shape() == Shape::Bidirectional
         || matches!(method, Method::HealthWatch | Method::Observe);
     let (member, deadline) = (session.member.clone(), session.deadline);
@@ -110,7 +110,7 @@ async fn open(
 ) -> Result<Response<Messages>> {
     let limit = session.member.config.max_receive_bytes();
     if method.shape() == Shape::Bidirectional {
-        // These services authorise each request of the stream.
+        // The Watch and Lease services authorise each request of the stream themselves.
         let requests = Inbound::new(body, encoding, limit, &session.remote);
         let responses = match method {
             Method::Watch => watch::watch(session, requests).await?,
@@ -118,7 +118,7 @@ async fn open(
         };
         return Ok(head::reply(Encoding::Identity).map(|()| responses));
     }
-    // The permission is checked after this wait, because the user may lose it meanwhile.
+    // Receive the request before checking the permission, because the user may lose the permission during the wait.
     let message = message::receive(&mut body, encoding, limit, &session.remote).await?;
     drop(body);
     let _message = session
@@ -126,13 +126,13 @@ async fn open(
         .memory
         .try_charge(Kind::Requests, message.len())?;
     match super::authorize(&mut session, method, &message).await {
-        // etcd ends this stream without an error.
+        // For an unauthorised Observe call, etcd ends the stream without an error.
         Err(_) if method == Method::Observe => {
             return Ok(frames(Encoding::Identity, stream::empty()));
         }
         authorized => authorized?,
     }
-    // The same applies to a wait for memory. Only an authorised client may reserve it, so the check is repeated.
+    // Only an authorised client may reserve memory. After a wait for memory, check the permission again.
     if method == Method::Snapshot
         && !matches!(snapshot::reserve(&mut session).now_or_never(), Some(Ok(())))
     {

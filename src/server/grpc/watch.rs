@@ -47,7 +47,7 @@ const TOGETHER_BYTES: usize = 32 << 10;
 /// Approximate size of a response without its events.
 const RESPONSE_OVERHEAD: usize = 64;
 
-/// Limits on the requests that are read ahead while earlier ones wait: their number, and the bytes of their keys.
+/// Limits on the requests that are read ahead while earlier requests wait: their number, and the bytes of their keys.
 const REQUESTS_AHEAD: usize = 1024;
 const AHEAD_BYTES: usize = 64 << 10;
 
@@ -84,7 +84,8 @@ impl http_body::Body for Sent {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Data>, Status>>> {
         let ready = self.0.poll(cx, TOGETHER_BYTES);
-        // HTTP/2 polls again while it still buffers this frame, and that ends the charge of the outbox.
+        // Charge the frame separately. HTTP/2 polls again while it still buffers the frame, and that poll releases the
+        // outbox's charge.
         let charged = |responses| timed(responses).charged_to(&self.1, Kind::Events);
         ready.map_ok(|responses| http_body::Frame::data(charged(responses)))
     }
@@ -139,7 +140,7 @@ impl Watching {
             let sent = tokio::select! {
                 (message, arrival) = next => match message {
                     Ok(Some(request)) => arrivals.during(self.pass(request, arrival)).await,
-                    // The client has no more requests, and still wants events.
+                    // The client has closed its request side, but still receives events.
                     Ok(None) => Ok(()),
                     Err(status) => return self.requests.fail(status),
                 },
@@ -178,8 +179,8 @@ impl Watching {
         }
     }
 
-    /// Identifies the user of a new watch. The hub checks the permission, but may reject the watch only after this
-    /// member has caught up.
+    /// Identifies the user of a new watch. Before a missing permission is reported, this member catches up with the
+    /// leader. The hub checks the permission again.
     async fn identify(&self, request: &WatchCreateRequest) -> Result<Who, Error> {
         let member = &self.session.member;
         let who = member.identify(&self.session.credentials).await?;
@@ -190,8 +191,8 @@ impl Watching {
     }
 }
 
-/// Reads the requests of a stream as soon as they arrive. A watch must report every write after the arrival of its
-/// request, however long the requests before it take.
+/// Reads the requests of a stream as soon as they arrive. A watch must report every write after its request arrived,
+/// even if earlier requests are slow.
 struct Arrivals {
     inbound: Inbound<Received>,
     node: Node,
@@ -242,7 +243,7 @@ impl Arrivals {
             if let Some(next) = self.ahead.pop_front() {
                 return next;
             }
-            // An idle stream keeps no memory for requests.
+            // Free the queue, so that an idle stream uses no memory for requests.
             (self.ahead, self.ahead_bytes) = (VecDeque::new(), 0);
             if self.has_ended {
                 return std::future::pending().await;
@@ -316,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_follow_each_other_behind_their_lengths() {
+    fn each_message_has_a_length_prefix() {
         let told = frame::header(&ResponseHeader::default());
         let event = Event::put(KeyValue {
             key: "a".into(),
@@ -360,7 +361,10 @@ mod tests {
                 });
                 node.propose(put, Caller::default()).await
             };
-            arrivals.during(earlier).await.expect("it leads");
+            arrivals
+                .during(earlier)
+                .await
+                .expect("the member is the leader");
             let (message, arrival) = arrivals.next().await;
             assert_eq!(message.expect("a message"), Some(WatchRequest::default()));
             assert_eq!(arrival.revision(), before);

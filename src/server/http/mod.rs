@@ -162,7 +162,7 @@ impl Http {
             Some(rest) => format!("/v3/{rest}"),
             None => request.uri().path().to_string(),
         };
-        // Before the path is cleaned, because a key may contain `//` or `..`.
+        // Route this API before the path is cleaned, because a key may contain `//` or `..`.
         if let (Some(gateway), Some(key)) = (&self.gateway, path.strip_prefix("/v1/kv/")) {
             return keys::answer_for(gateway, key, request, &remote).await;
         }
@@ -211,7 +211,7 @@ impl Http {
     }
 }
 
-/// Returns true for the paths of [`pages`]. They never wait for the store's lock or a disk.
+/// Returns true for metrics and health checks ([`pages`]). Their handlers never block on the store's lock or a disk.
 pub fn is_probe(path: &str) -> bool {
     matches!(path, "/metrics" | "/health") || Root::of(path).is_some()
 }

@@ -47,7 +47,7 @@ async fn scrape(member: Option<Arc<Member>>) -> String {
 pub async fn metrics(member: Option<&Arc<Member>>, headers: &HeaderMap) -> Response<Body> {
     let [good, ..] = ["200", "500", "503"].map(|code| metrics::SCRAPES.with_label_values(&[code]));
     let text = match member {
-        // On the monitor thread, because any other thread could block while it holds the permit.
+        // Run on the monitor thread: any other thread could block while it holds the permit, and so stop all scrapes.
         Some(member) => run_on(&member.node.threads().monitor, scrape(Some(member.clone()))).await,
         None => scrape(None).await,
     };
@@ -189,7 +189,7 @@ fn gzip(text: &[u8]) -> Vec<u8> {
     encoder
         .write_all(text)
         .and_then(|()| encoder.finish())
-        .expect("a buffer in memory takes every byte")
+        .expect("writing to a Vec cannot fail")
 }
 
 #[cfg(test)]

@@ -51,7 +51,7 @@ use crate::server::dial::TO;
 use crate::server::member::Member;
 use crate::server::session::Credentials;
 
-/// Limit on the size of a request body. These requests contain only one number, so they are far smaller.
+/// Maximum size of a request body. Requests on the peer port contain only one number, so they are far smaller.
 const MAX_BODY: usize = 64 << 10;
 
 /// Runs on the consensus thread, which handles only connection upgrades. Other requests are passed to the main thread.
@@ -184,9 +184,10 @@ pub fn read_id(request: &Request<Incoming>, name: HeaderName) -> Option<u64> {
     u64::from_str_radix(value, 16).ok()
 }
 
-/// Accepts a peer connection that is addressed to this member or to any member. A removed member is accepted with any
-/// recipient ID, so that it learns of its removal: all members that it knows may have been replaced at the same
-/// addresses.
+/// Accepts a peer connection that is addressed to this member or to any member.
+///
+/// A removed sender is accepted with any recipient ID, so that it learns of its removal. All members that it knows may
+/// have been replaced by new members at the same addresses.
 fn accept_peer(
     node: &Node,
     peer_connections: &TaskTracker,
@@ -229,8 +230,8 @@ where
     if !is_recipient && !from.is_some_and(is_removed) {
         return error(StatusCode::PRECONDITION_FAILED, "to field mismatch");
     }
-    // A request to any member may reach a member with the sender's own ID. Accept it, so that the sender finds that
-    // out.
+    // A request to `ANY_MEMBER` may reach a member with the sender's own ID. Accept it, so that the sender can detect
+    // the duplicate ID.
     let is_other = |from: &u64| *from != own.member_id || to == Some(ANY_MEMBER);
     let Some(from) = from.filter(is_other) else {
         return error(
@@ -296,8 +297,8 @@ async fn lease(member: &Member, request: Request<Incoming>) -> Response<Body> {
     }
 }
 
-/// Promotes a learner. Requires the root role. The name in a certificate is ignored, because members do not use this
-/// request among themselves.
+/// Promotes a learner. Requires the root role. The name in a certificate is ignored, because members never send this
+/// request to each other.
 async fn promote(member: &Member, headers: &HeaderMap, text: &str) -> Response<Body> {
     let Ok(id) = text.parse::<u64>() else {
         let text = format!("member {text} not found in cluster");
@@ -371,7 +372,7 @@ mod tests {
         format!("http://{address}")
     }
 
-    /// This happens if the peer URLs of two members are swapped.
+    /// A connection reaches the wrong member if the peer URLs of two members are swapped.
     #[tokio::test]
     async fn a_connection_addressed_to_another_member_is_rejected() {
         let own = Identity {
@@ -411,7 +412,9 @@ mod tests {
                     new_id,
                     ..MemberChange::default()
                 });
-                changed.await.expect("it decides alone");
+                changed
+                    .await
+                    .expect("a single member commits without others");
             };
             let add = Change::Add(MemberAddRequest {
                 peer_ur_ls: vec!["http://gone:1".into()],

@@ -1,6 +1,7 @@
 //! The unsynced watchers, in one queue per stream.
 //!
-//! A stream with a full outbox is parked and resumed as a whole, because it may have very many watchers.
+//! While its outbox is full, a stream is skipped ("parked"). This is tracked per stream, because a stream may have very
+//! many watchers.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -36,7 +37,7 @@ impl Backlog {
         self.change(stream, |queue| queue.watchers.remove(&(next, id)));
     }
 
-    /// Skips a stream until it is resumed. The caller makes sure that its outbox reports when it has drained.
+    /// Skips a stream until it is resumed. The caller must ensure that the stream's outbox reports when it has drained.
     pub fn park(&mut self, stream: u64) {
         self.change(stream, |queue| queue.is_parked = true);
     }
@@ -89,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_parked_stream_keeps_its_watchers_and_stops_no_other() {
+    fn a_parked_stream_keeps_its_watchers_and_blocks_no_other_stream() {
         let mut backlog = Backlog::default();
         for (stream, next, id) in [(1, 5, 0), (2, 3, 1), (1, 4, 2), (2, 9, 3)] {
             assert!(backlog.insert(stream, next, id));

@@ -45,14 +45,14 @@ use crate::rpc::charge_watch;
 const COMPACTED: &str = ApiError::Compacted.wire().1;
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 
-/// Watchers that one slice of history is matched against, as in etcd. More could block the hub for long.
+/// Maximum number of watchers served from one slice of history, as in etcd. More would block the hub for too long.
 const WATCHERS_PER_SLICE: usize = 512;
 
-/// Pairs of a watcher and an event that are matched in one step. Matching a large deletion against all its watchers
-/// could take seconds and gigabytes.
+/// Maximum number of watcher-event pairs matched in one step. Matching a large deletion against all its watchers at
+/// once could take seconds and gigabytes.
 const MAX_PAIRS: usize = 1_000_000;
 
-/// A watcher that has missed fewer revisions does not wait for watchers with a longer history.
+/// A watcher that has missed fewer revisions than this is queued separately, and does not wait for long histories.
 const SHORT_HISTORY_REVISIONS: i64 = 10_000;
 
 /// Queues of unsynced watchers in `Core::behind`: long history, large revisions, short history.
@@ -70,7 +70,7 @@ struct Stream {
     /// The index in `Core::watchers` for each watch ID in use.
     ids: BTreeMap<i64, usize>,
     free: WatchIds,
-    /// How many of the watchers are at the tip.
+    /// Number of the stream's watchers that are synced.
     at_tip: usize,
     /// No watcher of the stream starts after this revision.
     latest: i64,
@@ -94,7 +94,7 @@ pub struct Core {
     identity: ResponseHeader,
     fragment_bytes: usize,
     tip: i64,
-    /// Contiguous in memory, because a change is often sent to all watchers.
+    /// All watchers. They are contiguous in memory, because a change is often sent to all of them.
     watchers: Slab<Watcher>,
     /// The number of watchers with `prev_kv`.
     prev_kvs: usize,
@@ -104,14 +104,14 @@ pub struct Core {
     behind: [Backlog; 3],
     /// The queue in `behind` that gets the current slice.
     turn: usize,
-    /// The last revision of a slice that was too large for `WATCHERS_PER_SLICE` watchers.
+    /// The last revision of a slice with too many events to serve `WATCHERS_PER_SLICE` watchers at once.
     large: i64,
     /// The revision of the last compaction.
     compacted: i64,
 }
 
 impl Core {
-    /// `identity` has the fields of every header but the revision; `tip` is the store's revision.
+    /// `identity` is the response header without its revision. `tip` is the store's revision.
     pub fn new(identity: ResponseHeader, fragment_bytes: usize, tip: i64) -> Core {
         Core {
             identity,
@@ -183,10 +183,10 @@ impl Core {
         }
     }
 
-    /// Registers a watcher and sends the response. Returns true if it has requested progress notifications.
+    /// Registers a watcher and sends the response. Returns true if the watcher has requested progress notifications.
     ///
-    /// `now` is the store's revision when the request arrived, which may be before or after the tip. A watch without a
-    /// start revision reports exactly the writes after `now`.
+    /// `now` is the store's revision when the request arrived. It may be before or after the last dispatched revision.
+    /// A watch without a start revision reports exactly the writes after `now`.
     pub fn create(
         &mut self,
         stream: u64,
@@ -285,7 +285,7 @@ impl Core {
         }
     }
 
-    /// Adds a watcher to the synced or the unsynced ones, depending on its `next`.
+    /// Lists a watcher as synced or unsynced, depending on the next revision that it needs.
     fn place(&mut self, id: usize) {
         let Some(watcher) = self.watchers.get_mut(id) else {
             return;
@@ -303,7 +303,7 @@ impl Core {
             let behind = &mut self.behind[watcher.part];
             behind.insert(watcher.outbox.stream, watcher.next, id)
         };
-        debug_assert!(is_new, "watcher {id} has a place already");
+        debug_assert!(is_new, "watcher {id} is already listed");
     }
 
     pub fn cancel(&mut self, stream: u64, watch_id: i64) {
@@ -321,7 +321,7 @@ impl Core {
         }
     }
 
-    /// Responds to a progress request, if all watchers of the stream have received all events up to the tip.
+    /// Responds to a progress request, if all watchers of the stream have received all dispatched events.
     pub fn progress(&mut self, stream: u64) {
         let header = self.header(self.tip);
         let Some(of) = self.streams.get_mut(&stream) else {
@@ -362,8 +362,8 @@ impl Core {
         }
     }
 
-    /// The events for which a synced watcher needs the previous value. After [`MAX_PAIRS`] matches, all remaining
-    /// events are included without a check.
+    /// Returns the events for which a synced watcher needs the previous value. After [`MAX_PAIRS`] matches, all
+    /// remaining events are included without a check.
     pub fn with_previous<'a>(
         &self,
         events: impl Iterator<Item = &'a Arc<Event>>,
@@ -387,7 +387,7 @@ impl Core {
         wanted.cloned().collect()
     }
 
-    /// The events of a slice of history before `to` for which the next unsynced watchers need the previous value.
+    /// Returns the events whose previous value the next unsynced watchers need. `events` is the history before `to`.
     pub fn with_previous_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Arc<Event>> {
         if self.prev_kvs == 0 {
             return Vec::new();
@@ -421,7 +421,7 @@ impl Core {
         let mut hits: Vec<(usize, usize)> = Vec::new();
         for (at, event) in events.iter().enumerate() {
             if hits.len() > MAX_PAIRS {
-                // The watchers of these events become unsynced, and catch up in groups.
+                // Too many matches for one step: the affected watchers become unsynced, and catch up in groups.
                 let keys: BTreeSet<&[u8]> = events.iter().map(|it| &it.kv.key[..]).collect();
                 return self.leave_tip(self.tip, |watcher| {
                     let range = &watcher.range;
@@ -455,8 +455,8 @@ impl Core {
                 watcher.deliver(&header, events, self.fragment_bytes);
                 watcher.next = self.tip + 1;
             } else {
-                // This revision was not sent, so `next` is not the one after. It may still be lower than this one,
-                // because it moves only with changes that concern the watcher.
+                // The watcher has not received this revision, so it continues with it. `next` may still be lower,
+                // because it advances only with changes that match the watcher.
                 watcher.next = watcher.next.max(self.tip);
                 self.matching.remove(id);
                 self.place(id);
@@ -493,7 +493,8 @@ impl Core {
         }
     }
 
-    /// Selects the next queue, and returns the first revision that it needs. `None` if no watcher can take history.
+    /// Selects the next queue of unsynced watchers, and returns the first revision that the queue needs. Returns `None`
+    /// if no watcher can receive history now.
     pub fn wanted(&mut self) -> Option<i64> {
         for _ in 0..self.behind.len() {
             self.turn = (self.turn + 1) % self.behind.len();
@@ -520,7 +521,7 @@ impl Core {
                 continue;
             };
             debug_assert!(watcher.is_behind_at(next), "watcher {id} is not at {next}");
-            // The watchers of a stream share its queue, and those before this one may have filled it.
+            // An earlier watcher of the same stream may have filled their shared outbox.
             if !watcher.outbox.has_capacity() {
                 self.place(id);
                 continue;
@@ -537,8 +538,8 @@ impl Core {
             self.place(id);
         }
         if self.turn == SHORT_HISTORY && most < WATCHERS_PER_SLICE {
-            // Other watchers of this large slice move to their own queue. Here they would delay all watchers of later
-            // revisions.
+            // Move the remaining watchers of this large slice to the `LARGE_REVISIONS` queue. In `SHORT_HISTORY`, they
+            // would delay all watchers of later revisions.
             self.large = self.large.max(to - 1);
             for (_, id) in self.behind[SHORT_HISTORY].take(to, usize::MAX) {
                 self.place(id);
@@ -558,8 +559,8 @@ impl Core {
         }
     }
 
-    /// Ends the watchers that need `revision` next, which is damaged and was returned last by [`Core::wanted`]. As
-    /// after a compaction, their clients can continue with the revision after it.
+    /// Cancels the watchers that need the damaged `revision` next. It must be the last result of [`Core::wanted`]. As
+    /// after a compaction, clients can continue with the following revision.
     pub fn end_damaged(&mut self, revision: i64) {
         let next = revision + 1;
         for (_, id) in self.behind[self.turn].take(next, usize::MAX) {
@@ -567,8 +568,8 @@ impl Core {
         }
     }
 
-    /// Ends a watcher because the revision that it needs next is gone. Its client can continue from `compacted` on. No
-    /// list may hold the watcher any more.
+    /// Cancels a watcher whose next revision was compacted. Its client can continue from `compacted`. The caller must
+    /// first remove the watcher from `matching` and `behind`.
     fn end_compacted(&mut self, id: usize, compacted: i64) {
         let header = self.header(0);
         let Some(watcher) = self.watchers.get_mut(id) else {

@@ -18,17 +18,17 @@ const FRAGMENT: &[u8] = &[7 << 3, 1];
 /// A `WatchResponse` in pieces that are shared with other responses.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// The header field.
+    /// The encoded `header` field.
     pub header: Bytes,
     pub watch_id: i64,
-    /// Fields of control responses.
+    /// The encoded fields of a response without events, such as `created` and `canceled`.
     pub control: Bytes,
     pub fragment: bool,
     /// The encoded `events` fields.
     pub events: Events,
 }
 
-/// Most responses have one event, which needs no allocation here.
+/// The encoded events of a response. Most responses have one event, which is stored without a `Vec`.
 #[derive(Clone, Debug)]
 pub enum Events {
     None,
@@ -86,7 +86,7 @@ impl Frame {
         }
     }
 
-    /// The bytes of the encoded response.
+    /// Returns the size of the encoded response in bytes.
     pub fn size(&self) -> usize {
         let id = match self.watch_id {
             0 => 0,

@@ -1,6 +1,6 @@
 //! Finds the watchers of a key. Single keys are in a hash map, ranges in an interval tree.
 //!
-//! Whether a watcher is at the tip, and which events it filters out, is decided in `core.rs`.
+//! `core.rs` decides whether a watcher is synced, and applies its event filters.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -63,7 +63,7 @@ impl Matching {
     }
 }
 
-/// Returns the key of a range that holds exactly one.
+/// Returns the key if the range contains exactly one key.
 fn single(range: &KeyRange) -> Option<&[u8]> {
     match range.end.as_deref()? {
         [start @ .., 0] if *start == range.start => Some(&range.start),
@@ -107,7 +107,7 @@ fn beyond(end: &Option<Vec<u8>>, key: &[u8]) -> bool {
     end.as_ref().is_none_or(|end| key < &end[..])
 }
 
-/// The order of nodes: by start, then by end with the open one last.
+/// The sort key of nodes: by start, then by end. An unbounded end sorts last.
 fn order(range: &KeyRange) -> (&[u8], bool, Option<&[u8]>) {
     (&range.start, range.end.is_none(), range.end.as_deref())
 }
@@ -131,7 +131,7 @@ impl Node {
             .map(|child| &child.furthest)
             .chain([&self.range.end])
             .max_by_key(|end| (end.is_none(), end.as_deref()));
-        let furthest = furthest.expect("at least its own").clone();
+        let furthest = furthest.expect("the node has its own end").clone();
         if furthest != self.furthest {
             self.furthest = furthest;
         }
@@ -238,7 +238,7 @@ fn remove(tree: Tree, range: &KeyRange) -> Tree {
     Some(root)
 }
 
-/// Joins two trees of which the left is ordered before the right.
+/// Joins two trees. All nodes of `left` must sort before all nodes of `right`.
 fn join(left: Tree, right: Tree) -> Tree {
     let (mut left, mut right) = match (left, right) {
         (Some(left), Some(right)) => (left, right),

@@ -50,9 +50,9 @@ use crate::raft::Slice;
 use crate::raft::Tail;
 use crate::runtime::blocking::blocking;
 
-/// Requests of all streams that may wait for the hub. When the queue is full, streams wait before they send more.
+/// Maximum number of queued requests from all streams to the hub. When the queue is full, streams wait.
 const QUEUED_COMMANDS: usize = 1024;
-/// Changes, and requests, that the hub handles before it yields to other tasks.
+/// Maximum number of changes, and of requests, that the hub handles before it yields to other tasks.
 const ITEMS_PER_STEP: usize = 256;
 /// Limits of one slice of history. The number of revisions is etcd's.
 const SLICE_REVISIONS: usize = 1000;
@@ -60,7 +60,7 @@ const SLICE_BYTES: usize = 16 << 20;
 /// While memory for events is short, slices are smaller, but not smaller than this.
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
-/// Bytes of previous values that are loaded on a blocking thread. Further ones are loaded during dispatch.
+/// Maximum bytes of previous values loaded on a blocking thread. The remaining values are loaded during dispatch.
 const MAX_LOADED_BYTES: usize = 256 << 20;
 
 enum Command {
@@ -75,7 +75,7 @@ enum Command {
 struct CreateRequest {
     request: WatchCreateRequest,
     who: Result<Who, ApiError>,
-    /// Where the watch starts if the request names no revision: see [`Node::watch_start`].
+    /// A watch without a start revision reports the writes after this revision. See [`Node::watch_start`].
     now: i64,
 }
 
@@ -98,7 +98,7 @@ pub struct HubTask {
     drained: Arc<Drained>,
     /// Whether the headers of responses name the leader.
     tells_leader: bool,
-    /// Changes with users, roles, and with authentication being turned on or off.
+    /// Changes whenever a user or role changes, or authentication is turned on or off.
     auth: watch::Receiver<u64>,
 }
 
@@ -165,7 +165,7 @@ impl Hub {
     }
 }
 
-/// The requests of one stream.
+/// The handle through which one stream sends its requests to the hub.
 pub struct Requests {
     stream: u64,
     outbox: Arc<Outbox>,
@@ -179,8 +179,8 @@ impl Requests {
         sent.map_err(|_| Status::from(ApiError::Stopped))
     }
 
-    /// Creates a watch for `who`, or reports why not. If the request names no revision, the watch reports what is
-    /// written after revision `now`, however late the hub handles it.
+    /// Creates a watch for `who`, or sends the reason for its rejection. A watch without a start revision reports all
+    /// writes after revision `now`, even if the hub handles the request late.
     pub async fn create(
         &self,
         request: WatchCreateRequest,
@@ -213,7 +213,7 @@ impl Requests {
         self.outbox.end(status);
     }
 
-    /// Waits until the responses are dropped.
+    /// Waits until the stream's [`Responses`] handle is dropped.
     pub async fn ended(&self) {
         self.ended.cancelled().await;
     }
@@ -241,7 +241,7 @@ impl Responses {
 impl Drop for Responses {
     fn drop(&mut self) {
         self.ended.cancel();
-        // A hub that has ended has no watches left to end.
+        // Ignore a send error: if the hub has stopped, the stream's watches no longer exist.
         let _ = self.closed.send(self.stream);
     }
 }
@@ -299,7 +299,7 @@ impl HubTask {
 
     fn handle(&mut self, command: Command) {
         match command {
-            // A stream is closed through another channel, so its end may arrive before its opening.
+            // Close commands use another channel, so a stream may be closed before this command arrives.
             Command::Open(_, _, ended) if ended.is_cancelled() => {}
             Command::Open(outbox, stream, _) => self.core.open(stream, outbox),
             Command::Create(stream, asked) => self.create(stream, *asked),
@@ -318,7 +318,7 @@ impl HubTask {
         });
         drop(machine);
         if request.start_revision < 0 {
-            // Reported as compacted, even to a user without permission.
+            // A negative start revision is reported as compacted, even to a user without permission.
             let (_, reason) = ApiError::Compacted.wire();
             return self.core.refuse(stream, reason, now);
         }
@@ -331,8 +331,8 @@ impl HubTask {
         }
     }
 
-    /// Ends the watches whose users have lost their permission. Call this after changes are read and before they are
-    /// dispatched: the revocation was applied before any change that the user must not see.
+    /// Cancels the watches whose users have lost their permission. Call this between reading changes and dispatching
+    /// them. Every revocation that was applied before those changes is then detected.
     fn recheck_if_auth_changed(&mut self) {
         if self.auth.has_changed().unwrap_or(false) {
             self.auth.borrow_and_update();
@@ -427,7 +427,7 @@ fn address(event: &Event) -> usize {
     std::ptr::from_ref(event).addr()
 }
 
-/// Loads previous values on a blocking thread, if they are many or the storage engine would block. Otherwise
+/// Loads previous values on a blocking thread, if there are many or the storage engine would block. Otherwise
 /// [`Previous`] loads them during dispatch. Returns `None` if a snapshot has replaced the store meanwhile.
 async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Loaded>, Fault> {
     let waits = !events.is_empty() && node.tables().blocks_readers();
@@ -471,8 +471,8 @@ async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Lo
     blocking(load).await
 }
 
-/// Encodes events with the previous values of their keys. There is none for a creation, or if it was compacted or is
-/// damaged.
+/// Encodes events with the previous values of their keys. The previous value is omitted if the key is new, or if the
+/// value is compacted or damaged.
 struct Previous<'a> {
     node: &'a Node,
     loaded: Loaded,
@@ -553,7 +553,7 @@ mod tests {
     use crate::storage::Batch;
     use crate::storage::Table;
 
-    /// More is written than the hub dispatches in one step, while another watcher exists.
+    /// While another watcher exists, the test writes more changes than the hub dispatches in one step.
     #[tokio::test]
     async fn a_new_watch_receives_no_earlier_write() {
         with_member("watch-from-now", async |node, _| {
@@ -567,7 +567,7 @@ mod tests {
                 .create(request.clone(), Ok(Who::Nobody), 1)
                 .await
                 .expect("a hub");
-            task.turn().await.expect("a sound store");
+            task.turn().await.expect("the store is readable");
             let puts = (0..4 * ITEMS_PER_STEP).map(|_| {
                 let put = Command::Put(PutRequest {
                     key: "k".into(),
@@ -581,9 +581,9 @@ mod tests {
             let now = node.machine().store.revision();
             let created = late.create(request, Ok(Who::Nobody), now).await;
             created.expect("a hub");
-            while task.turn().await.expect("a sound store") {}
+            while task.turn().await.expect("the store is readable") {}
             let count = frames(&stream).len();
-            assert_eq!(count, 1, "it is created, and receives no old put");
+            assert_eq!(count, 1, "the watch is created, and receives no old put");
         })
         .await;
     }
@@ -607,12 +607,12 @@ mod tests {
                     let compacted = node.propose(compaction, Caller::default()).await;
                     compacted.expect("compacted");
                 }
-                while task.turn().await.expect("a sound store") {}
-                while task.read_back().await.expect("a sound store") {}
+                while task.turn().await.expect("the store is readable") {}
+                while task.read_back().await.expect("the store is readable") {}
                 assert_eq!(frames(&stream).len(), 2, "compacted: {is_compacted}");
                 put_names(node, 1).await;
-                while task.turn().await.expect("a sound store") {}
-                assert_eq!(frames(&stream).len(), 1, "it goes on");
+                while task.turn().await.expect("the store is readable") {}
+                assert_eq!(frames(&stream).len(), 1, "the stream stays open");
             }
         })
         .await;
@@ -664,7 +664,7 @@ mod tests {
         let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
         let created = watch.create(in_full(0), Ok(Who::Nobody), 1).await;
         created.expect("a hub");
-        task.turn().await.expect("a sound store");
+        task.turn().await.expect("the store is readable");
         (task, stream)
     }
 
@@ -681,7 +681,7 @@ mod tests {
         assert!(join_all(puts).await.iter().all(Result::is_ok));
         let tables = node.tables().clone();
         let flushed = blocking(move || tables.flush()).await;
-        flushed.expect("a sound engine");
+        flushed.expect("the flush succeeds");
     }
 
     async fn delete_names(node: &Node) {
@@ -694,7 +694,8 @@ mod tests {
         deleted.expect("deleted");
     }
 
-    /// History in memory cannot be used from the compacted revision on, so its record is read.
+    /// After the compaction, the hub cannot use the in-memory history for this revision, so it reads the damaged
+    /// record.
     #[tokio::test]
     async fn damaged_revision_cancels_only_watchers_that_need_it() {
         with_member("watch-damaged", async |node, _| {
@@ -716,8 +717,12 @@ mod tests {
                 let created = watch.create(in_full(start_revision), Ok(Who::Nobody), 4);
                 created.await.expect("a hub");
             }
-            while task.turn().await.expect("a sound store") {}
-            while task.read_back().await.expect("damage is no failure") {}
+            while task.turn().await.expect("the store is readable") {}
+            while task
+                .read_back()
+                .await
+                .expect("a damaged record does not stop the hub")
+            {}
             let responses = responses(&stream).filter(|it| !it.created);
             let received: Vec<_> = responses
                 .map(|it| (it.watch_id, it.compact_revision, it.events.len()))
@@ -736,23 +741,23 @@ mod tests {
             let (early, at_tip) = hub.open(None, Arc::default()).await.expect("a hub");
             let created = early.create(in_full(0), Ok(Who::Nobody), 1).await;
             created.expect("a hub");
-            task.turn().await.expect("a sound store");
+            task.turn().await.expect("the store is readable");
             put_names(node, KEYS).await;
             delete_names(node).await;
-            while task.turn().await.expect("a sound store") {}
+            while task.turn().await.expect("the store is readable") {}
             assert_eq!(deletions_received(&at_tip), KEYS);
 
             let (late, behind) = hub.open(None, Arc::default()).await.expect("a hub");
             let created = late.create(in_full(2), Ok(Who::Nobody), 1).await;
             created.expect("a hub");
-            while task.turn().await.expect("a sound store") {}
-            while task.read_back().await.expect("a sound store") {}
+            while task.turn().await.expect("the store is readable") {}
+            while task.read_back().await.expect("the store is readable") {}
             assert_eq!(deletions_received(&behind), KEYS);
         })
         .await;
     }
 
-    /// First a few values, then enough for a blocking thread.
+    /// Tests both paths: a few values are loaded during dispatch, and many on a blocking thread.
     #[tokio::test]
     async fn cached_previous_values_need_no_disk_read() {
         let held = Held::default();
@@ -762,7 +767,7 @@ mod tests {
                 put_names(node, keys).await;
                 held.reads.store(true, Ordering::SeqCst);
                 delete_names(node).await;
-                while task.turn().await.expect("a sound store") {}
+                while task.turn().await.expect("the store is readable") {}
                 held.reads.store(false, Ordering::SeqCst);
                 assert_eq!(deletions_received(&stream), keys);
             }
@@ -796,7 +801,7 @@ mod tests {
         .await;
     }
 
-    /// The test releases the engine on the runtime thread, so the hub must not block that thread.
+    /// The test unblocks the engine from the runtime thread, so the hub must not block that thread.
     #[tokio::test]
     async fn a_blocked_engine_does_not_block_the_runtime() {
         let held = Held::default();
@@ -805,7 +810,7 @@ mod tests {
             put_names(node, 3).await;
             held.reads.store(true, Ordering::SeqCst);
             delete_names(node).await;
-            let dispatch = async { while task.turn().await.expect("a sound store") {} };
+            let dispatch = async { while task.turn().await.expect("the store is readable") {} };
             let let_go = async {
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 held.reads.store(false, Ordering::SeqCst);

@@ -1,8 +1,8 @@
 //! The bounded queue between the hub and one watch stream.
 //!
 //! The hub pushes responses until the queue is full. The stream's watchers then fall behind, and the stream notifies
-//! the hub when the queue is almost empty ("light"). Queued events are charged to the client's connection. While that
-//! has no memory budget left, its streams get no history and accept few requests.
+//! the hub when the queue is almost empty ("light"). Queued events are charged to the client's connection. While the
+//! connection has no memory budget left, its streams get no history and accept only a few requests.
 
 use std::collections::BTreeSet;
 use std::collections::VecDeque;
@@ -41,7 +41,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Streams whose queues have drained.
 #[derive(Default)]
 pub struct Drained {
-    /// Each outbox adds its stream's ID, and the hub takes them all.
+    /// Each outbox adds its stream's ID when it has drained. The hub takes all IDs at once.
     streams: Mutex<Streams>,
     notify: Notify,
 }
@@ -86,7 +86,7 @@ struct Queue {
     bytes: usize,
     /// Bytes of the last batch that was taken. They count as unsent until the stream polls again.
     sending: usize,
-    /// Covers `bytes` and `sending`.
+    /// The memory charge for `bytes` and `sending`.
     charge: Charge,
     reader: Option<Waker>,
     /// Woken when the queue can take another response, so that the client's next request is read.
@@ -120,12 +120,12 @@ impl Queue {
 
 pub struct Outbox {
     pub stream: u64,
-    /// The hub puts responses in, the stream takes them out.
+    /// The hub pushes responses, and the stream pops them.
     queue: Mutex<Queue>,
     drained: Arc<Drained>,
-    /// Charged for the queue.
+    /// The account that is charged for the queued responses.
     events: Arc<Account>,
-    /// Charged for the watches.
+    /// The account that is charged for the stream's watches.
     pub watches: Arc<Account>,
 }
 
@@ -215,7 +215,8 @@ impl Outbox {
     ) -> Poll<Option<Result<Vec<Frame>, Status>>> {
         let mut queue = self.queue.lock();
         if queue.charge.bytes() > 0 {
-            // Larger responses have a charge of their own, and count while the client reads them.
+            // Count at most `SMALL_BYTES` as sent. A larger batch has its own charge, which counts the bytes as the
+            // client reads them.
             self.events.note_sent(queue.sending.min(SMALL_BYTES));
         }
         queue.sending = 0;
@@ -303,7 +304,7 @@ mod tests {
         assert!(last.is_light());
         let others = unread(&drained, &client, 1000);
         assert!(!last.is_light());
-        assert!(last.has_capacity(), "it still gets new events");
+        assert!(last.has_capacity(), "the client still gets new events");
         let mut context = Context::from_waker(Waker::noop());
         let mut read = || {
             for outbox in &others {
@@ -311,7 +312,7 @@ mod tests {
             }
         };
         read();
-        assert!(!last.is_light(), "all of it may still be here");
+        assert!(!last.is_light(), "the batch may still be unsent");
         assert!(drained.take().is_empty());
         read();
         drained.wait().await;

@@ -1,6 +1,6 @@
 //! One watcher: its key range, its filters and its position.
 //!
-//! `next` is the first revision that it has not received. `core.rs` decides from it whether the watcher is synced.
+//! `next` is the first revision that the watcher has not received. `core.rs` uses it to tell if the watcher is synced.
 
 use std::sync::Arc;
 
@@ -18,37 +18,37 @@ use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 
-/// Where a watcher is listed.
+/// The state of a watcher, which determines the collection of `Core` that lists it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// Synced: in `Core::matching`, and receives each new change.
     Tip,
-    /// Unsynced: in `Core::behind`. Its `next` is not after the tip.
+    /// Unsynced: in `Core::behind`. The watcher has missed a revision that was already dispatched.
     Behind,
-    /// In neither, because its next revision was compacted.
+    /// Cancelled because its next revision was compacted. Not in `Core::matching` or `Core::behind`.
     Dead,
 }
 
 pub struct Watcher {
-    /// The queue of its stream.
+    /// The response queue of the watcher's stream.
     pub outbox: Arc<Outbox>,
     pub watch_id: i64,
     pub range: KeyRange,
     /// The user whose permissions apply; `None` stands for `Who::Nobody`.
     pub who: Option<Arc<Who>>,
-    /// The store's revision when the request arrived, or the start revision if that is later. No progress below it is
-    /// reported.
+    /// The store's revision when the request arrived, or the start revision if that is later. Progress notifications
+    /// never report a lower revision.
     pub start: i64,
     pub next: i64,
     pub state: State,
-    /// Its queue in `Core::behind`.
+    /// The index of the watcher's queue in `Core::behind`.
     pub part: usize,
     puts: bool,
     deletes: bool,
     pub prev_kv: bool,
     fragment: bool,
     pub progress: bool,
-    /// Had events since the last tick.
+    /// True if the watcher has received events since the last tick of the progress timer.
     pub busy: bool,
     _charge: Charge,
 }
@@ -102,7 +102,7 @@ impl Watcher {
         kind && event.revision() >= self.next
     }
 
-    /// Whether `Core::behind` lists the watcher at `next`.
+    /// Returns true if the watcher is unsynced and needs revision `next` first.
     pub fn is_behind_at(&self, next: i64) -> bool {
         self.state == State::Behind && self.next == next
     }

@@ -27,13 +27,13 @@ use crate::text::go;
 /// The default lifetime of a token.
 const TTL: Duration = Duration::from_secs(300);
 
-/// Tokens in the cache. The limit for request headers bounds the size of each.
+/// Maximum number of cached tokens. The limit on request headers bounds the size of each token.
 const MAX_CACHED: usize = 4096;
 
 pub struct Jwt {
     keys: Keys,
     ttl: Duration,
-    /// Tokens with a valid signature, and their claims.
+    /// The cache of tokens with a valid signature, and their claims.
     seen: Mutex<HashMap<String, Claims>>,
 }
 
@@ -54,7 +54,7 @@ struct Head {
 #[derive(Clone, Debug, Deserialize)]
 struct Claims {
     username: String,
-    /// An integer, but JSON has only one type of number.
+    /// The auth revision. It is an integer, but JSON has only one type of number.
     revision: f64,
     #[serde(default, deserialize_with = "seconds")]
     exp: Option<f64>,
@@ -240,7 +240,7 @@ mod tests {
             let text = "auth: invalid auth signature method";
             assert_eq!(refused.as_deref(), Some(text), "{method}");
         }
-        let only = jwt("ES256", "", &public).expect("it can check");
+        let only = jwt("ES256", "", &public).expect("a public key is enough to verify");
         let refused = only.sign("u", 1, NOW_MS).expect_err("no private key");
         let text = "auth: token signing attempted with verify-only key";
         assert_eq!(refused.to_string(), text);
@@ -293,7 +293,7 @@ mod tests {
             jwt.bearer(&format!("{text}.{signature}"), NOW_MS)
         };
         let good = r#"{"username":"u","revision":7}"#;
-        assert_eq!(raw(good), signed("u", 7), "it need not end");
+        assert_eq!(raw(good), signed("u", 7), "`exp` is optional");
         for claims in [
             "",
             "{}",

@@ -54,10 +54,10 @@ impl Logins {
     }
 }
 
-/// The letters of a simple token.
+/// Returns the random letters for a new simple token.
 pub(super) fn random_letters() -> String {
     const ALPHABET: &[u8; 52] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    // Bytes from 208 on are skipped, because they would make some letters more likely than others.
+    // Skip bytes of 208 (4 * 52) or more, because they would make some letters more likely than others.
     let mut letters = String::new();
     while letters.len() < tokens::LETTERS {
         let bytes: [u8; 64] = random();

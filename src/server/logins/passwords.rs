@@ -29,36 +29,37 @@ use crate::error::Error;
 use crate::error::Unlisted;
 use crate::runtime::blocking::SimScheduler;
 
-/// Jobs that may wait for a thread. Most logins wait earlier, for a permit of their address group.
+/// Maximum number of jobs that wait for a thread. Most logins wait before this queue, for a permit of their address
+/// group.
 const QUEUED_PASSWORDS: usize = 1024;
 
 /// bcrypt ignores the bytes of a password beyond this length.
 const MAX_PASSWORD_BYTES: usize = 72;
 
-/// Valid passwords in the cache.
+/// Maximum number of valid passwords in the cache.
 const MAX_CACHED: usize = 1 << 16;
 
-/// The niceness of the threads: other threads go first, but logins do not starve.
+/// The niceness of the password threads: other threads have priority, but logins do not starve.
 const NICENESS: i32 = 5;
 
-/// Addresses are hashed into this many groups. Each group has [`checks_per_group`] permits.
+/// Client addresses are hashed into this many groups. Each group has [`checks_per_group`] permits to check passwords.
 const ADDRESS_GROUPS: usize = 256;
 
-/// Passwords of a group that may always wait, whatever other groups send.
+/// Queue slots for password checks that are reserved for each address group.
 const WAITING_PER_GROUP: usize = 256;
 
-/// Further passwords that may wait, of all groups together. After a restart, all clients behind a proxy log in at once.
-/// One thread checks this many in seven minutes.
+/// Additional queue slots for password checks, shared by all address groups. They are needed after a restart, when all
+/// clients behind a proxy log in at once. One thread checks this many passwords in seven minutes.
 const WAITING_SHARED: usize = 8192;
 
 type Job = Box<dyn FnOnce() + Send>;
 
 pub struct Passwords {
     cost: u32,
-    /// The threads start with the first job.
+    /// The queue of the password threads, which start with the first job.
     queue: OnceLock<SyncSender<Job>>,
     known: Arc<ValidPasswords>,
-    /// For each group of addresses: permits for a check, and for waiting to be checked.
+    /// Two semaphores per address group: permits to check a password, and queue slots to wait for such a permit.
     groups: Vec<(Semaphore, Semaphore)>,
     shared: Semaphore,
     hasher: RandomState,
@@ -129,7 +130,7 @@ impl Passwords {
 
     /// Returns true if `password` matches `secret`. `from` is the address of the client.
     pub async fn check(&self, from: &str, password: String, secret: Secret) -> Result<bool, Error> {
-        // No valid password is this long, and long ones would fill the memory while they wait.
+        // Reject early: no valid password is this long, and long passwords would fill the memory while they wait.
         if password.len() > MAX_PASSWORD_BYTES {
             return Ok(false);
         }
@@ -201,8 +202,8 @@ fn threads() -> usize {
     processors.div_ceil(2)
 }
 
-/// How many passwords of a group of addresses are checked at the same time. All clients behind a proxy or a load
-/// balancer have one address, so it may use all threads but one.
+/// Returns how many passwords of one address group are checked at once: one per thread, except for one thread. The
+/// limit is high because all clients behind a proxy or a load balancer share one address.
 fn checks_per_group(threads: usize) -> usize {
     threads.saturating_sub(1).max(1)
 }
@@ -289,7 +290,7 @@ mod tests {
         assert!(matches!(rejected, Error::Api(ApiError::TooManyRequests)));
         let secret = secret(&passwords, "secret").await;
         let checked = passwords.check(&other, "secret".into(), secret).await;
-        assert!(checked.expect("it has its own queue"));
+        assert!(checked.expect("another group has its own queue"));
     }
 
     #[tokio::test]
@@ -307,7 +308,7 @@ mod tests {
         ];
         for (own, given, right) in cases {
             let secret = secret(&passwords, own).await;
-            // A valid password is cached the second time.
+            // The second iteration finds a valid password in the cache.
             for _ in 0..2 {
                 let checked = check(&passwords, given, secret.clone()).await;
                 assert_eq!(checked, right, "{own:?} {given:?}");
@@ -334,7 +335,7 @@ mod tests {
         assert!(!passwords.known.has("secret", &next));
     }
 
-    /// The hash is still checked, so that the response time does not reveal which users exist.
+    /// A hash is checked even for an unknown user, so that the response time does not reveal which users exist.
     #[tokio::test]
     async fn an_unknown_user_is_rejected_with_any_password() {
         let passwords = Passwords::new(4);

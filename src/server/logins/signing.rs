@@ -265,7 +265,7 @@ pub mod tests {
     }
 
     #[test]
-    fn each_method_signs_what_it_can_check() {
+    fn each_method_verifies_its_own_signatures() {
         for (method, private, public) in pairs() {
             let read = |private: &str, public: &str| {
                 let keys = Keys::read(method, private.as_bytes(), public.as_bytes());
@@ -273,7 +273,7 @@ pub mod tests {
             };
             let both = read(&private, &public);
             let signature = both.sign(b"message").expect("a signature");
-            // With one file alone the public key follows from the private one.
+            // If only the private key is given, the public key is derived from it.
             let mut checking = vec![both, read(&private, "")];
             if !public.is_empty() {
                 let alone = read("", &public);
@@ -289,7 +289,7 @@ pub mod tests {
         }
     }
 
-    /// As `openssl ecparam -genkey` and `openssl req -x509` write them.
+    /// Uses the formats that `openssl ecparam -genkey` and `openssl req -x509` write.
     #[test]
     fn keys_are_read_from_older_files_and_certificates() {
         let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");

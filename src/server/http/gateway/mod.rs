@@ -58,7 +58,7 @@ pub use self::stream::Written;
 pub type Input = UnsyncBoxBody<Bytes, Failure>;
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Messages of this size or larger are converted on a blocking thread.
+/// Messages of this size or larger are converted to or from JSON on a blocking thread.
 pub const LARGE_BYTES: usize = 128 << 10;
 
 /// Limit on open WebSockets.
@@ -228,7 +228,7 @@ fn reply(text: Bytes) -> Response<Body> {
     response
 }
 
-/// Adds the gRPC content type, with the prefix that the gateway gives to gRPC headers.
+/// Adds the header `grpc-metadata-content-type: application/grpc`, as etcd's gateway does.
 fn mark(response: &mut Response<Body>) {
     let kind = HeaderValue::from_static("application/grpc");
     response

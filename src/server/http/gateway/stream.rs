@@ -81,7 +81,8 @@ pub async fn call(
     };
     Ok(match answers(response) {
         Ok(answers) => {
-            // The outbox of a watch charges its events until they are written as JSON.
+            // Watch events need no charge during their conversion to JSON, because the watch's outbox still charges
+            // them.
             let (kind, unwritten) = match method {
                 Method::Watch => (Kind::Events, None),
                 _ => (Kind::Responses, Some(remote.clone())),
@@ -135,7 +136,7 @@ fn error(status: &Status) -> String {
     format!("{{\"error\":{}}}\n", shown(status, Escape::Html))
 }
 
-/// Number of invalid values that are skipped before the task yields.
+/// Number of invalid JSON values that are skipped before the task yields.
 const AT_ONCE: usize = 100;
 
 /// Converts the JSON values of a body to the request messages of a call.
@@ -143,7 +144,7 @@ struct Messages {
     values: Values,
     of: &'static Type,
     begun: bool,
-    /// The running conversion of a large value.
+    /// The conversion of a large value, while it runs on a blocking thread.
     reading: Option<Boxed<Result<Bytes, Status>>>,
 }
 
@@ -240,7 +241,7 @@ impl Answers {
         let end = self.next_end()?;
         let mut message = self.rest.split_to(end).freeze();
         if self.rest.is_empty() {
-            // An idle stream would keep the buffer of its longest message.
+            // Free the buffer. Otherwise an idle stream would keep the memory of its longest message.
             self.rest = BytesMut::new();
         }
         message.advance(PREFIX);
@@ -257,9 +258,9 @@ impl Answers {
 /// Formats response messages for a client, on a blocking thread if they are large.
 pub struct Written<T> {
     answers: Answers,
-    /// Messages are charged to this client as unread while they are formatted, because many may wait for a thread.
+    /// The client to charge for messages during their conversion, because many messages may wait for a thread.
     remote: Option<Arc<Remote>>,
-    /// The running conversion of received messages.
+    /// The conversion of received messages, while it runs on a blocking thread.
     writing: Option<Boxed<Result<T, Status>>>,
 }
 

@@ -91,7 +91,7 @@ impl Values {
         if !self.extent.is_blank() {
             self.dropped += self.seen;
         }
-        // `clear` would keep the memory.
+        // Replace the buffer, because `clear` would not free its memory.
         self.text = BytesMut::new();
         self.charge.set(0);
         self.seen = 0;
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn values_come_one_by_one() {
+    fn body_is_split_into_json_values() {
         let text = br#" {"a":1}{"b":"}"} 7 {"cut":"#;
         for step in 1..=text.len() {
             let pieces = text.chunks(step).map(Bytes::copy_from_slice).collect();

@@ -48,7 +48,7 @@ use crate::server::body::Body;
 /// RFC 6455 has the server append this to the client's key.
 const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// Capacity of the queue of messages that the call has not read yet.
+/// Maximum number of queued client messages that the call has not read yet.
 const QUEUED_MESSAGES: usize = 4;
 
 /// Size limit for a message from a client.
@@ -199,7 +199,7 @@ async fn serve(
             data.each(&mut |piece| text.extend_from_slice(piece));
             for fragment in String::from_utf8_lossy(&text).lines().flat_map(fragments) {
                 let bytes = fragment.payload().len();
-                // If the client is gone, `read` ends.
+                // Ignore a send error: if the client has disconnected, `read` returns and ends the call.
                 let _ = output.send(Message::Frame(fragment)).await;
                 remote.memory.note_sent(bytes);
             }
@@ -255,7 +255,7 @@ async fn read(
             return CloseCode::Size;
         };
         let waiting = charge.attach(payload.into());
-        // The call may not need any more messages.
+        // Ignore a send error: the call may have stopped reading messages.
         let _ = texts.send(waiting).await;
     }
 }
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_comes_back_as_the_standard_shows() {
+    fn accept_key_matches_the_rfc_example() {
         let response = accepted(b"dGhlIHNhbXBsZSBub25jZQ==", true);
         let accept = &response.headers()["sec-websocket-accept"];
         assert_eq!(accept, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_name_their_token_among_the_protocols() {
+    fn token_is_read_from_the_subprotocol_list() {
         let cases = [
             ("Bearer, x.7", Some("Bearer x.7")),
             ("Bearer,x.7", Some("Bearer x.7")),

@@ -94,9 +94,9 @@ fn ticks() -> Interval {
 }
 
 struct Events {
-    /// Yields each text, and whether it is the last one.
+    /// Yields formatted events, and true if the watch has ended.
     answers: Written<(String, bool)>,
-    /// True if the request named no revision. The start of the watch then has an ID.
+    /// True if the request has no start revision. The stream then begins with the current revision as its event ID.
     is_from_now: bool,
     ended: bool,
     first: Option<String>,
@@ -144,7 +144,8 @@ fn write(response: &WatchResponse, is_from_now: bool, text: &mut String) -> Resu
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let _ = writeln!(text, ": watching at revision {revision}");
         if is_from_now {
-            // A client may lose its connection before the first event. Browsers also store an ID that comes without data.
+            // Send an ID now, so that a client can resume if it disconnects before the first event. Browsers also store
+            // an ID that comes without data.
             let _ = writeln!(text, "id: {revision}");
         }
         text.push('\n');
@@ -246,7 +247,7 @@ mod tests {
         };
         let cases = [
             (true, ": watching at revision 7\nid: 7\n\n"),
-            // Resuming after revision 7 would skip the events since the revision that was requested.
+            // No ID: resuming after revision 7 would skip the events since the requested start revision.
             (false, ": watching at revision 7\n\n"),
         ];
         for (is_from_now, expected) in cases {

@@ -227,8 +227,8 @@ async fn delete(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Body
     }
 }
 
-/// Runs `operation` if the conditions hold. Returns its revision and the number of deleted keys, or else the 412
-/// response.
+/// Runs `operation` if the conditions hold, and returns its revision and the number of deleted keys. Otherwise returns
+/// the 412 response.
 async fn change(
     client: &Client<'_>,
     asked: &KeyRequest,

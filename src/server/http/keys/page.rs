@@ -43,7 +43,7 @@ pub async fn get(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Bod
         let (key, after, limit) = (encode(&asked.key), encode(&last.key), asked.limit);
         format!("/v1/kv/{key}?prefix&limit={limit}&revision={revision}&after={after}")
     });
-    // On a blocking thread, because a page can be large.
+    // Format the page on a blocking thread, because it can be large.
     let text = blocking(move || write(&found.kvs, revision, next)).await;
     let text = Data::from(Bytes::from(text)).charged(charge);
     Ok(answer(StatusCode::OK, JSON, "").map(|_| Body::Text(Some(text))))
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_that_are_no_text_say_so() {
+    fn invalid_utf8_is_shown_as_base64() {
         let mut shown = KeyValue {
             key: "a".into(),
             value: vec![0xff].into(),

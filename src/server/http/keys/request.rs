@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mistyped_is_not_passed_over() {
+    fn invalid_parameters_are_rejected() {
         for url in [
             "a?prefx",
             "a?prefix=no",

@@ -70,7 +70,7 @@ pub async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<B
 
 pub fn refuse(refusal: &Refusal) -> Response<Body> {
     let status = StatusCode::from_u16(refusal.code.status());
-    let status = status.expect("the table has statuses of HTTP");
+    let status = status.expect("the table has only valid HTTP status codes");
     let mut response = answer(status, JSON, format!("{refusal}\n"));
     set(response.headers_mut(), ETCD_INDEX, refusal.index);
     response

@@ -102,7 +102,7 @@ pub async fn route(
         "auth" => auth::serve(member, request, rest).await,
         _ => return not_found(),
     };
-    // A response has at most one value, or is a listing that is written while it is sent.
+    // Reserve memory only after the read: a response has at most one value, or is a listing that is streamed.
     let size = http_body::Body::size_hint(response.body()).lower() as usize;
     if is_read && let Err(error) = memory.reserve(size, size) {
         return error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());
@@ -113,8 +113,8 @@ pub async fn route(
     response
 }
 
-/// Returns true if the request may be served from local state. A percent escape could hide `quorum`, so it does not
-/// qualify.
+/// Returns true if the request may be served from local state. False if the query contains `quorum`, or a percent
+/// escape that could hide `quorum`.
 fn is_plain_read(request: &BufferedRequest) -> bool {
     let query = request.uri().query().unwrap_or_default();
     matches!(*request.method(), Method::GET | Method::HEAD)
@@ -122,8 +122,8 @@ fn is_plain_read(request: &BufferedRequest) -> bool {
         && !query.contains('%')
 }
 
-/// Returns true if v3 authentication permits the request. While it is enabled, `/v2/members` requires the v3 root role.
-/// So do all other paths, unless v2 authentication is enabled too.
+/// Returns true if v3 authentication permits the request. If v3 authentication is enabled, `/v2/members` requires the
+/// v3 root role. Other paths require that role only while v2 authentication is disabled.
 async fn v3_auth_permits(
     member: &Member,
     credentials: &Credentials,
@@ -172,7 +172,7 @@ pub async fn read_body(mut body: Incoming, remote: &Remote) -> Option<Bytes> {
 async fn propose(member: &Member, request: V2Request) -> Result<Arc<V2Event>, Refusal> {
     match member.propose(Command::V2(request)).await {
         Ok(Reply::V2(done)) => done,
-        Ok(other) => unreachable!("a change of the tree was answered with {other:?}"),
+        Ok(other) => unreachable!("unexpected reply to a v2 write: {other:?}"),
         Err(error) => Err(raft_refusal(&error)),
     }
 }

@@ -45,7 +45,7 @@ const MAX_ENTRY_BYTES: usize = 4 << 10;
 /// Maximum number of unexpired discovery URLs, so that anonymous clients cannot fill the store.
 const MAX_CLUSTERS: usize = 10_000;
 
-/// A cluster that has not found its members within a week never will.
+/// Lifetime of a discovery URL. A week is ample for the members of a new cluster to register.
 const DIRECTORY_TTL_SECONDS: u64 = 7 * 24 * 3600;
 
 /// Returns true if the path belongs to the discovery service.

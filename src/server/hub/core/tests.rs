@@ -56,7 +56,7 @@ impl Bench {
         })
     }
 
-    /// One transaction; `-a` deletes.
+    /// Writes the space-separated `keys` in one transaction. `-a` deletes the key `a`.
     fn write(&mut self, keys: &str) {
         let revision = self.next_revision();
         let events: Vec<_> = keys
@@ -111,7 +111,7 @@ impl Bench {
         let mut said = Vec::new();
         while let Poll::Ready(Some(Ok(frames))) = self.outbox.poll(&mut cx, 0) {
             let [frame] = &frames[..] else {
-                panic!("one at a time was asked for");
+                panic!("expected one response per poll");
             };
             let mut message = Joined::default();
             frame.clone().encode(&mut message);
@@ -235,17 +235,20 @@ fn watchers_of_a_slow_stream_get_each_event_once() {
     for _ in 0..3 {
         bench.write("a");
     }
-    assert_eq!(bench.core.wanted(), None, "the stream is left out");
+    assert_eq!(bench.core.wanted(), None, "the full stream is skipped");
     bench.core.cancel(1, LAST);
     let heard = heard(&bench.read());
     for id in 0..LAST {
         assert_eq!(heard[&id], [2, 3, 4], "watcher {id}");
     }
-    assert!(heard[&LAST].is_empty(), "it only gets its cancellation");
+    assert!(
+        heard[&LAST].is_empty(),
+        "the watcher gets only its cancellation"
+    );
     assert!(bench.core.behind.iter().all(Backlog::is_empty));
 }
 
-/// These watchers match no event, so their stream never reports that it has drained.
+/// Watchers that match no event never fill the outbox, so their stream never reports that it has drained.
 #[test]
 fn watchers_without_events_do_not_block_others() {
     let mut bench = Bench::new();
@@ -263,7 +266,7 @@ fn watchers_without_events_do_not_block_others() {
     assert_eq!(heard[&(2 * WATCHERS_PER_SLICE as i64)], [2]);
 }
 
-/// Each previous value may need a disk read.
+/// Loading a previous value may need a disk read, so it must be avoided where possible.
 #[test]
 fn previous_values_are_loaded_only_for_prev_kv_watchers() {
     let mut bench = Bench::new();
@@ -290,7 +293,7 @@ fn previous_values_are_loaded_only_for_prev_kv_watchers() {
     assert_eq!(wanted(&mut bench), "baa");
     bench.catch_up(10);
     let heard = heard(&bench.read());
-    assert_eq!(heard[&3], [2, 3], "it is still in line");
+    assert_eq!(heard[&3], [2, 3], "the watcher is still queued");
     bench.core.close(1);
     assert_eq!(wanted(&mut bench), "");
 }
@@ -308,7 +311,7 @@ fn watchers_catch_up_after_the_hub_skips_history() {
     assert_eq!(bench.read(), ["0 a@2 a@3 a@4 rev 4"]);
 }
 
-/// Most of these watchers filter out all events, to keep the test fast.
+/// Most watchers in this test filter out all events, to keep the test fast.
 #[test]
 fn a_large_deletion_is_sent_to_watchers_in_groups() {
     const KEYS: usize = 10_000;
@@ -326,7 +329,11 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
     bench.read();
     let keys: Vec<String> = (0..KEYS).map(|key| format!("-k{key}")).collect();
     bench.write(&keys.join(" "));
-    assert_eq!(bench.core.matching.len(), 1, "who watches no such key");
+    assert_eq!(
+        bench.core.matching.len(),
+        1,
+        "a watcher of other keys stays synced"
+    );
     let encode = &mut |event: &Event| event.encoded();
     assert_eq!(bench.core.wanted(), Some(2));
     bench.core.catch_up(&bench.history, 3, encode);
@@ -345,7 +352,7 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
     );
 }
 
-/// One watch begins far back, the other one has missed the newest revision.
+/// One watch starts at an old revision. The other watch has missed only the newest revision.
 #[test]
 fn a_short_history_does_not_wait_for_a_long_one() {
     const LAST: i64 = 2 * SHORT_HISTORY_REVISIONS;
@@ -357,12 +364,12 @@ fn a_short_history_does_not_wait_for_a_long_one() {
     let encode = &mut |event: &Event| event.encoded();
     let newest = [Bench::event("a", LAST)];
     bench.core.catch_up(&newest, LAST + 1, encode);
-    assert_eq!(bench.core.matching.len(), 1, "one is at the tip");
+    assert_eq!(bench.core.matching.len(), 1, "one watcher is synced");
     assert_eq!(bench.core.wanted(), Some(2));
     assert_eq!(bench.core.wanted(), Some(2));
 }
 
-/// One watch begins far back, many have missed a large deletion, and the last one has missed the put after it.
+/// One watch starts at an old revision, many have missed a large deletion, and the last has missed only one put.
 #[test]
 fn a_short_history_does_not_wait_for_a_large_deletion() {
     const KEYS: usize = 10_000;
@@ -392,7 +399,7 @@ fn a_short_history_does_not_wait_for_a_large_deletion() {
 }
 
 #[test]
-fn a_compacted_start_is_created_and_then_ended() {
+fn a_watch_from_a_compacted_revision_is_created_and_then_cancelled() {
     let mut bench = Bench::new();
     for _ in 0..4 {
         bench.write("a");
@@ -457,7 +464,7 @@ fn refused_creates_take_no_id() {
 }
 
 #[test]
-fn a_watch_that_there_is_no_room_for_is_refused() {
+fn a_watch_over_the_memory_budget_is_rejected() {
     let mut bench = Bench::new();
     let own = bench.outbox.watches.clone();
     let places = |length: usize| {
@@ -486,7 +493,7 @@ fn a_reused_id_gets_no_events_of_its_former_watch() {
     bench.core.create(1, &request("a"), None, 3);
     bench.core.cancel(1, 7);
     bench.core.create(1, &request("b"), None, 3);
-    // Its first events are still to come.
+    // The new watch has not received its first events, so this progress request gets no response.
     bench.core.progress(1);
     bench.catch_up(10);
     bench.core.progress(1);
@@ -527,7 +534,7 @@ fn progress_waits_for_the_slowest_watcher() {
 }
 
 #[test]
-fn a_stream_knows_how_many_of_its_watchers_are_at_the_tip() {
+fn a_stream_counts_its_synced_watchers() {
     let mut random = fastrand::Rng::with_seed(1);
     let mut bench = Bench::new();
     for step in 0..2000 {

@@ -134,7 +134,7 @@ mod tests {
             ..Role::default()
         };
         let cases = [
-            // key, writes, recursive
+            // Columns: key, writes, recursive, expected result.
             ("/a", false, false, true),
             ("/a", false, true, false),
             ("/a/x", false, false, false),
