@@ -28,7 +28,7 @@ use super::url::Address;
 use super::url::Target;
 use crate::runtime::task;
 
-/// The size limit for a response body. It is enough for everything that members and tools exchange this way.
+/// The size limit for a response body. It is enough for all plain HTTP responses that members and tools exchange.
 const MAX_PAGE_BYTES: usize = 4 << 20;
 
 /// A complete HTTP response.
@@ -89,8 +89,8 @@ impl Dialer {
         self.tls.certificate()
     }
 
-    /// Returns the certificate that a server presents, valid or not. Fails if the server allows no TLS 1.3 and requires
-    /// a client certificate that this side does not have.
+    /// Returns the certificate that a server presents, valid or not. Before TLS 1.3, this fails if the server requires
+    /// a client certificate and this dialer has none.
     pub async fn inspect(&self, to: &Target) -> io::Result<Summary> {
         let stream = Stream::connect(&to.address, self.from).await?;
         let (unverified, host) = (Arc::new(self.tls.unverified()), to.address.host());

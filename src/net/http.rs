@@ -36,13 +36,15 @@ use crate::runtime::task::Executor;
 const GREETING_TIMEOUT: Duration = Duration::from_secs(300);
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(1);
 const STREAM_WINDOW: u32 = 2 << 20;
-/// Limit on the received but unread bytes of a connection. h2 closes connections that buffer many small unread frames.
-/// Its budget is half of this window, at 256 bytes per frame, so a client can renew 30,000 leases at once.
+/// Limit on the received but unread bytes of a connection.
+///
+/// h2 closes a connection if its unread frames exceed half of this window, counting 256 bytes per small frame. With 16
+/// MiB, a client can renew 30,000 leases at once.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_BYTES: u32 = 64 << 10;
-/// Clients that cancel many watches at once reset that many streams.
+/// Limit on pending stream resets. It is high because a client that cancels many watches resets many streams at once.
 const PENDING_RESETS: usize = 4096;
-/// Limit on the concurrent streams of a connection, if the flag sets none. Each takes a few kilobytes.
+/// Limit on the concurrent streams of a connection, if the flag sets none. Each stream uses a few kilobytes.
 const STREAMS: u32 = 1 << 14;
 const _: () = assert!(CONNECTION_WINDOW / 2 >= STREAMS * 256);
 /// Size limit for the request line and headers in HTTP/1. The v2 API has values in its URLs.
@@ -264,8 +266,8 @@ pub const PREFACE: &[u8; FIRST_BYTES] = b"PRI";
 /// The type of the first record of a TLS connection.
 const HANDSHAKE: u8 = 22;
 
-/// Answers a client that uses TLS on a plain port, or no TLS on a secure one. A TLS client fails at once when it reads
-/// this; it would try again after a closed connection.
+/// Sends an HTTP error to a client that uses TLS on a plain port, or no TLS on a secure port. The response makes a TLS
+/// client fail at once. If the connection were only closed, the client would retry.
 async fn refuse(mut stream: Stream, reason: &str) -> io::Result<()> {
     let response = format!("HTTP/1.0 400 Bad Request\r\n\r\n{reason}\n");
     stream.write_all(response.as_bytes()).await?;
@@ -333,7 +335,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_bytes_tell_the_protocol() {
+    fn the_first_bytes_identify_the_protocol() {
         let cases: &[(&[u8], Option<Protocol>)] = &[
             (b"P", None),
             (b"PR", None),
@@ -350,14 +352,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn half_a_preface_is_not_waited_for_forever() {
+    async fn an_incomplete_preface_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let mut far = TcpStream::connect(address).await.expect("a connection");
-        far.write_all(b"P").await.expect("room for a byte");
+        far.write_all(b"P").await.expect("buffer space");
         let (near, _) = listener.accept().await.expect("a connection");
-        let mut near = Stream::tcp(near).expect("a sound socket");
+        let mut near = Stream::tcp(near).expect("a readable socket");
         let spoken = detect_protocol(&mut near).await;
-        assert_eq!(spoken.expect("a sound socket"), Protocol::Nothing);
+        assert_eq!(spoken.expect("a readable socket"), Protocol::Nothing);
     }
 }

@@ -65,7 +65,8 @@ pub struct Bound {
 
 enum Listener {
     Tcp(std::net::TcpListener),
-    /// The file is dropped first: once the socket is closed, another file may reuse its inode number.
+    /// The socket file is dropped before the socket: once the socket is closed, another file may reuse its inode
+    /// number.
     Unix(Option<SocketFile>, std::os::unix::net::UnixListener),
 }
 
@@ -111,7 +112,7 @@ impl Bound {
     pub fn try_clone(&self) -> io::Result<Bound> {
         let socket = match &self.socket {
             Listener::Tcp(socket) => Listener::Tcp(socket.try_clone()?),
-            // Only the original removes the socket file.
+            // Only the original listener removes the socket file.
             Listener::Unix(_, socket) => Listener::Unix(None, socket.try_clone()?),
         };
         Ok(Bound {
@@ -161,8 +162,8 @@ fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::T
         Type::STREAM,
         Some(Protocol::TCP),
     )?;
-    // Go sets this for every listener, so that old connections do not block a restart. `--socket-reuse-address`
-    // therefore changes nothing.
+    // Go sets `SO_REUSEADDR` for every listener, so that old connections do not block a restart.
+    // `--socket-reuse-address` therefore changes nothing.
     socket.set_reuse_address(true)?;
     if reuse_port {
         socket.set_reuse_port(true)?;
@@ -176,8 +177,8 @@ fn bind_address(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::T
     Ok(socket.into())
 }
 
-/// Replaces a stale socket file. With `reuse_port`, also replaces one that is in use: this process has waited for the
-/// data directory, and the listeners of the previous process may still be closing.
+/// Binds a Unix socket, and replaces a stale socket file. With `reuse_port`, also replaces a file that is in use: the
+/// previous process has released the data directory, but its listeners may still be closing.
 fn bind_unix(path: PathBuf, reuse_port: bool) -> io::Result<Listener> {
     if !reuse_port && is_served(&path) {
         return Err(Errno::ADDRINUSE.into());
@@ -302,17 +303,15 @@ pub fn raise_file_limit() {
     }
 }
 
-/// Connection permits that all listeners share, so that a flood of connections cannot use the files that the log needs.
-static SHARED: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
-    Arc::new(Semaphore::new(
-        connection_limit() - connection_limit() / UPGRADED_SHARE,
-    ))
-});
+/// Connection permits shared by all listeners. They keep connections from using the file descriptors that the log
+/// needs.
+static SHARED: LazyLock<Arc<Semaphore>> =
+    LazyLock::new(|| Arc::new(Semaphore::new(connection_limit() - connection_limit() / UPGRADED_SHARE)));
 
-/// Each listener reserves 1/32 of the permits. Even with many listeners, most permits stay shared.
+/// Each listener reserves 1/32 of the connection permits. Even with many listeners, most permits stay shared.
 const OWN_SHARE: usize = 32;
 
-/// 1/32 of the permits is for connections that were upgraded from HTTP, which their listener no longer counts.
+/// 1/32 of the connection permits is for connections upgraded from HTTP, which their listener no longer counts.
 pub const UPGRADED_SHARE: usize = 32;
 
 /// The connection limit if open files are unlimited. It is more than any machine can handle.
@@ -337,7 +336,7 @@ fn is_transient(error: &io::Error) -> bool {
         .is_some_and(|code| TOO_MANY_FILES.contains(&code))
 }
 
-/// A connection that belongs to no thread yet.
+/// An accepted connection that is not assigned to a thread yet.
 pub(super) enum Accepted {
     Tcp(std::net::TcpStream),
     Unix(std::os::unix::net::UnixStream),
@@ -442,11 +441,11 @@ mod tests {
             refused,
             Some(format!("listen unix {}: {text}", path.display()))
         );
-        UnixStream::connect(&path).expect("it is still there");
+        UnixStream::connect(&path).expect("the socket file still exists");
 
-        let successor = Bound::bind(&url, true).expect("they share it");
+        let successor = Bound::bind(&url, true).expect("reuse_port allows a second bind");
         drop(first);
-        UnixStream::connect(&path).expect("the successor has it");
+        UnixStream::connect(&path).expect("the second listener keeps the socket file");
         drop(successor);
         assert!(!path.exists());
     }

@@ -54,10 +54,10 @@ pub struct Sender<IO>(Arc<Mutex<Buffered<IO>>>);
 struct Buffered<IO> {
     io: IO,
     packet: Packet,
-    /// Runs while a PING acknowledgement is delayed.
+    /// The timer for a delayed PING acknowledgement.
     pong_timer: Pin<Box<Sleep>>,
     is_delaying_pong: bool,
-    /// Runs while the client reads nothing.
+    /// The write timeout. Runs while the client reads nothing.
     stuck: Option<Pin<Box<Sleep>>>,
 }
 
@@ -211,7 +211,7 @@ mod tests {
         let connection = pin!(write_parts(stream, parts));
         tokio::select! {
             biased;
-            _ = sender.run(connection) => unreachable!("it waits for ever"),
+            _ = sender.run(connection) => unreachable!("the connection never ends"),
             bytes = received(&mut far) => bytes,
         }
     }
@@ -284,7 +284,7 @@ mod tests {
         let connection = pin!(write_parts(stream, &[&[LARGE]]));
         let ended = tokio::select! {
             ended = sender.run(connection) => ended,
-            () = reading => unreachable!("it waits for ever"),
+            () = reading => unreachable!("the connection never ends"),
         };
         let error = ended.expect_err("the client has stopped reading");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);

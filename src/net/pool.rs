@@ -39,11 +39,11 @@ use crate::runtime::threads::run_on;
 /// How long a connection waits for its thread. Kubernetes gives a probe one second by default.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// After this time, a connection that still waits for its thread is closed. Otherwise clients that reconnect would use up
-/// the open files.
+/// A connection that still waits for its thread after this time is closed. Otherwise reconnecting clients would use up
+/// the file descriptors.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Threads that serve connections. Each connection holds a clone of its thread's `Arc`, which therefore counts them.
+/// Threads that serve connections. Each connection clones its thread's `Arc`, so the reference count is the load.
 #[derive(Clone)]
 pub struct Pool(Arc<[Arc<Handle>]>);
 
@@ -53,7 +53,7 @@ impl Pool {
         Pool(threads.iter().cloned().map(Arc::new).collect())
     }
 
-    /// The same as [`serve`](super::serve), but the calling thread only accepts.
+    /// Like [`serve`](super::serve), but the calling thread only accepts connections. The pool's threads serve them.
     pub async fn serve<S: Service>(
         self,
         bound: Bound,
@@ -89,7 +89,7 @@ impl Pool {
             {
                 return;
             }
-            // Plain HTTP/2 is always gRPC, which needs its thread anyway.
+            // Do not take back plain HTTP/2: it is always gRPC, which needs the connection thread anyway.
             let waiting = slot.lock().take_if(|(_, socket)| !socket.is_plain_http2());
             match waiting {
                 Some((connection, socket)) => {
@@ -111,8 +111,8 @@ impl Pool {
     }
 }
 
-/// Serves a connection on the accepting thread. Other requests than probes still run on the blocked thread, and the
-/// connection is closed after them, so that the client reconnects.
+/// Serves a connection on the accepting thread, which answers only probes itself. Any other request still runs on the
+/// blocked thread. The connection is then closed, so that the client reconnects.
 struct Fallback<S> {
     service: Arc<S>,
     thread: Handle,
@@ -252,7 +252,11 @@ mod tests {
         get(&mut socket, "/other").await;
         drop(unblock);
         assert!(response(&mut socket).await.contains("<clients-1>"));
-        assert_eq!(socket.read(&mut [0]).await.unwrap(), 0, "it must be closed");
+        assert_eq!(
+            socket.read(&mut [0]).await.unwrap(),
+            0,
+            "the connection must be closed"
+        );
 
         stop.cancel();
         served.await.unwrap().unwrap();

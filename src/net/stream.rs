@@ -31,7 +31,7 @@ const KEEPALIVE_AFTER: Duration = Duration::from_secs(30);
 /// Bytes needed to detect the protocol: HTTP/2 begins with `PRI`, and no HTTP/1 method does.
 pub const FIRST_BYTES: usize = 3;
 
-/// An enum, so that reads and writes need no dynamic dispatch.
+/// A TCP, Unix or TLS connection. An enum, so that reads and writes need no dynamic dispatch.
 pub enum Stream {
     Tcp(TcpStream),
     Unix(Rewound),

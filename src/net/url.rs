@@ -100,7 +100,7 @@ impl Address {
         let text = error.to_string();
         if let Some(why) = text.strip_prefix("failed to lookup address information: ") {
             let why = match why {
-                // The host may exist, so do not report "no such host".
+                // After a temporary failure the host may still exist, so do not report "no such host".
                 "Temporary failure in name resolution" => why,
                 _ => "no such host",
             };
@@ -135,7 +135,7 @@ pub struct Url {
 }
 
 impl Url {
-    /// Reads a comma list: each item trimmed, the result sorted and without repeats.
+    /// Parses a comma-separated list of URLs. Trims each item, then sorts the list and removes duplicates.
     pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
         let mut urls = text
             .split(',')
@@ -146,7 +146,7 @@ impl Url {
         Ok(urls)
     }
 
-    /// Reads `name=url[,name=url…]`; a repeated name collects addresses.
+    /// Parses `name=url[,name=url…]`. A member with several URLs repeats its name.
     pub fn parse_members(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
         let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
         for item in text
@@ -243,7 +243,7 @@ impl Url {
         self.is_unix() || host == "localhost" || is_loopback()
     }
 
-    /// Returns true if a socket can be bound to it without asking a name server.
+    /// Returns true if a socket can be bound to this URL without a DNS lookup.
     pub fn can_be_bound(&self) -> bool {
         let host = self.host();
         self.is_unix() || host == "localhost" || host.parse::<IpAddr>().is_ok()
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_an_address() {
+    fn urls_are_split_into_their_parts() {
         let v6 = Url::parse("https://[::1]:2379").expect("a good address");
         assert_eq!(
             (v6.host(), v6.port(), v6.is_secure()),

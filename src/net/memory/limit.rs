@@ -1,7 +1,7 @@
 //! Derives the capacity of the budget from `--memory-limit` and the measured size of the process.
 //!
-//! The index, leases, the storage engine and the buffers of connections are not charged. They are measured instead: they
-//! are the part of the resident memory that no charge explains.
+//! The index, leases, the storage engine and the buffers of connections are not charged. Their size is measured
+//! instead, as the resident memory minus all charges.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -24,7 +24,7 @@ unsafe extern "C" {
     safe fn mi_collect(force: bool);
 }
 
-/// Sets the limit of this process in bytes, and returns it. 0 means three quarters of the memory that it may use.
+/// Sets and returns the memory limit of this process in bytes. 0 means three quarters of the available memory.
 pub fn set_limit(bytes: u64) -> usize {
     let bytes = match bytes {
         0 => installed(Path::new("/")).map_or(u64::MAX, |bytes| bytes / 4 * 3),
@@ -36,7 +36,7 @@ pub fn set_limit(bytes: u64) -> usize {
     limit
 }
 
-/// The lowest limit of the process's cgroup and its parents, or the memory of the machine if that is less.
+/// Returns the available memory: the lowest limit of the process's cgroup, its parent cgroups, and the machine.
 fn installed(root: &Path) -> Option<u64> {
     let read = |path: &Path| read_to_string(root.join(path)).unwrap_or_default();
     let mut limits = Vec::from_iter(field(&read("proc/meminfo".as_ref()), "MemTotal:"));
@@ -60,20 +60,22 @@ fn field(text: &str, name: &str) -> Option<u64> {
     Some(kib.parse::<u64>().ok()? << 10)
 }
 
-/// `statm` would need the page size, and rustix crashes under valgrind when it reads that.
+/// Returns the resident memory in bytes. Avoids `statm`, which needs the page size: rustix crashes under valgrind when
+/// it reads the page size.
 fn resident() -> usize {
     let status = read_to_string("/proc/self/status").unwrap_or_default();
     field(&status, "VmRSS:").unwrap_or(0) as usize
 }
 
-/// A fifth of the limit stays free for the allocator, and for growth between two measurements. Clients always get a
-/// sixteenth, so that an operator can still read and delete data.
+/// Returns the memory available to clients: four fifths of `limit`, minus `data`. The last fifth is for the allocator,
+/// and for growth between two measurements. The minimum is a sixteenth of `limit`, so that an operator can still read
+/// and delete data.
 pub(super) fn capacity(limit: usize, data: usize) -> usize {
     (limit / 5 * 4).saturating_sub(data).max(limit / 16)
 }
 
-/// Keeps the capacity up to date, and never returns. `limit_caches` sets the caches to a percentage of their configured
-/// size, and returns the bytes that this has freed.
+/// Keeps the budget's capacity up to date, and never returns. `limit_caches` sets the caches to a percentage of their
+/// configured size, and returns the freed bytes.
 pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
     let limit = BUDGET.limit.load(SeqCst);
     let used = |pool: &super::Pool| pool.used.load(SeqCst);

@@ -1,7 +1,7 @@
 //! The memory budget: one limit for everything that clients can make this process hold.
 //!
-//! The capacity is what `--memory-limit` leaves beside the data (`limit.rs`). Each [`Kind`] has a fixed share of it, so
-//! a call that waits for one kind never blocks another kind:
+//! The budget's capacity is the part of `--memory-limit` that the data does not use (`limit.rs`). Each [`Kind`] has a
+//! fixed share of it, so a call that waits for one kind never blocks another kind:
 //!
 //! | kind | what is charged, and until when | share | beyond it |
 //! |---|---|---|---|
@@ -11,8 +11,9 @@
 //! | watches | 1 KiB and five times the key, until the watch ends | 15 % | rejected |
 //! | events | queued for a watch stream, until they are sent | 10 % | the watcher catches up later |
 //!
-//! Each connection has an [`Account`]. It may hold as much of a share as it leaves to the others ([`Charge::headroom`]
-//! has the exceptions). Its first [`FREE_BYTES`] of each kind are always granted, and touch no shared counter.
+//! Each connection has an [`Account`]. An account must leave at least as much of a share free as it holds
+//! ([`Charge::headroom`] has the exceptions). Its first [`FREE_BYTES`] of each kind are always granted, without
+//! updating a shared counter.
 //!
 //! These rules prevent a deadlock:
 //!
@@ -47,8 +48,8 @@ pub enum Kind {
     Events,
 }
 
-/// For each kind: its name in metrics, its share in percent, and the backlog of one account in bytes. An account with a
-/// larger backlog gets no more, even if the share has space.
+/// For each kind of memory: its name in metrics, its share in percent, and its backlog limit in bytes per account. An
+/// account over the backlog limit gets no new charges, even if the share has space.
 const TABLE: [(&str, usize, usize); 5] = [
     ("requests", 20, usize::MAX),
     ("proposals", 5, 256 << 20),
@@ -57,13 +58,15 @@ const TABLE: [(&str, usize, usize); 5] = [
     ("events", 10, 512 << 20),
 ];
 
-/// An account has no backlog with this many charges or fewer: a client can read a long list and send other requests.
+/// The backlog limit does not apply to an account with this many charges or fewer. So a client can send other requests
+/// while it reads a long list.
 const FEW_CHARGES: usize = 16;
 
-/// Responses that cannot wait are admitted up to this many times the backlog.
+/// For responses that cannot wait, the backlog limit is multiplied by this factor.
 const URGENT_BACKLOGS: usize = 4;
 
-/// Enough for a few small calls, so that a new client is served while others exhaust the budget.
+/// Bytes of each kind that every account always gets. Enough for a few small calls, so that a new client is served
+/// while other clients exhaust the budget.
 const FREE_BYTES: usize = 64 << 10;
 
 /// Memory of an open call: its task, its headers and its HTTP/2 stream.
@@ -75,10 +78,10 @@ pub const SMALL_BYTES: usize = 16 << 10;
 /// Larger charges leave an eighth of the share free, so that reads of single values need not wait for long lists.
 const LARGE_BYTES: usize = 4 << 20;
 
-/// Longer than it takes to close a stalled connection.
+/// Longest wait for memory. It exceeds the time needed to close a stalled connection, which frees memory.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a charge waits that is larger than its share allows now. The share grows within a second if caches shrink.
+/// Longest wait for a charge that exceeds its whole share. The share grows within a second if caches shrink.
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection is stalled if it reads less than this many bytes in this time.
@@ -111,7 +114,7 @@ pub struct Budget {
 
 struct Pool {
     used: AtomicUsize,
-    /// Set by each rejection, and cleared by [`enforce`].
+    /// Set when the share is too full for a charge. Cleared by [`enforce`], which then shrinks the caches.
     was_short: AtomicBool,
     waiters: AtomicUsize,
     released: Notify,
@@ -167,7 +170,8 @@ pub struct Account {
     /// Bytes that the client has read since the last check for a stall.
     sent: AtomicUsize,
     released: Notify,
-    /// Only the first waiting call of a connection is woken by other connections. The others wait for this lock.
+    /// Orders the calls of this connection that wait for memory. Only the lock holder is woken when another connection
+    /// releases memory.
     queue: tokio::sync::Mutex<()>,
 }
 
@@ -175,7 +179,7 @@ pub struct Account {
 struct Held {
     bytes: [usize; TABLE.len()],
     charges: [usize; TABLE.len()],
-    /// Bytes that only wait for the client to read them.
+    /// Bytes that are ready to send, but that the client has not read yet.
     unsent: [usize; TABLE.len()],
     /// The lowest value of `unsent` since the last check for a stall.
     least_unsent: [usize; TABLE.len()],
@@ -232,7 +236,7 @@ impl Account {
         self.try_charge(Kind::Requests, call_bytes(bytes))
     }
 
-    /// Charges a part of a response that exists already, until it is dropped.
+    /// Charges bytes that are already built for a response, until they are dropped.
     pub fn unsent(self: &Arc<Account>, bytes: Bytes) -> Bytes {
         match bytes.len() {
             ..SMALL_BYTES => bytes,
@@ -244,26 +248,26 @@ impl Account {
         self.held.lock().bytes[kind as usize]
     }
 
-    /// True if the account has no backlog, and holds less than it leaves to the others.
+    /// Returns true if the account is within its backlog limit, and holds less than the free part of the share.
     pub fn has_capacity(&self, kind: Kind) -> bool {
         let held = self.held.lock();
         let own = held.bytes[kind as usize].saturating_sub(FREE_BYTES);
         own < self.budget.available(kind) && !held.is_behind(kind, 1)
     }
 
-    /// True if the whole share is in use, and so are the free bytes of this account.
+    /// Returns true if the whole share is in use, and this account has used up its `FREE_BYTES`.
     pub fn is_exhausted(&self, kind: Kind) -> bool {
         self.budget.available(kind) == 0 && self.used(kind) > FREE_BYTES
     }
 
-    /// Waits while the client has a backlog of unread responses. Responses that are still being built delay no call.
+    /// Waits while the client has too many unread responses. Responses that are still being built do not count.
     pub async fn caught_up(&self) {
         let kind = Kind::Responses;
         self.wait_while(|held| held.is_backlog(kind, held.unsent[kind as usize]))
             .await;
     }
 
-    /// A backlog blocks only its own client, so there is no timeout.
+    /// Waits while `is_behind` returns true. There is no timeout, because a backlog blocks only its own client.
     async fn wait_while(&self, is_behind: impl Fn(&Held) -> bool) {
         let is_behind = || is_behind(&self.held.lock());
         while is_behind() {
@@ -279,8 +283,8 @@ impl Account {
         self.sent.fetch_add(bytes, SeqCst);
     }
 
-    /// Returns when the client does not read its responses or events while memory for them is short. A blocked socket
-    /// would not show this: with a flow-control window of zero, nothing is written.
+    /// Returns when the client has stopped reading its responses or events, and memory for them is short. Checking for
+    /// a blocked socket is not enough: with a flow-control window of zero, nothing is written.
     pub async fn stalled(&self) {
         loop {
             {
@@ -289,7 +293,7 @@ impl Account {
             }
             self.sent.store(0, SeqCst);
             tokio::time::sleep(STALL_TIME).await;
-            // A cancelled response is not read, but it no longer has to be read either.
+            // Use the lowest unsent size of the interval, so that cancelled responses do not count as unread.
             let unread = self.held.lock().least_unsent;
             let sent = self.sent.load(SeqCst);
             let is_stalled = |kind| {
@@ -304,7 +308,7 @@ impl Account {
     }
 }
 
-/// Memory that is charged to an account until this is dropped.
+/// Memory that is charged to an account until this value is dropped.
 pub struct Charge {
     account: Arc<Account>,
     kind: Kind,
@@ -324,13 +328,13 @@ impl Charge {
         self.bytes
     }
 
-    /// Returns true if copying this many bytes would delay the other calls of a thread by milliseconds.
+    /// Returns true if the charge is so large that copying its bytes would block a thread for milliseconds.
     pub fn is_large(&self) -> bool {
         self.bytes > LARGE_BYTES
     }
 
-    /// Marks a response that cannot wait until the client has read others: the response to an applied write, or the rest
-    /// of a stream. The client may read the others only afterwards.
+    /// Marks a response that must not wait for the client to read other responses, because the client may read this
+    /// response first. Use it for the response to an applied write, and for the rest of a stream.
     pub fn set_urgent(&mut self) {
         self.is_urgent = true;
     }
@@ -355,13 +359,13 @@ impl Charge {
         }
     }
 
-    /// Makes sure that `needed` bytes are reserved. If the charge must grow, it grows to the `expected` final size at
-    /// once, so that concurrent reads do not each get a part of what they need. Never waits.
+    /// Reserves at least `needed` bytes, or fails. Never waits. A charge that must grow takes its `expected` final size
+    /// at once. Otherwise concurrent reads could each hold a part of what they need, and none would finish.
     pub fn reserve(&mut self, needed: usize, expected: usize) -> Result<(), ApiError> {
         if needed <= self.bytes.max(SMALL_BYTES) {
             return Ok(());
         }
-        // An estimate can be far too high. It must not be the reason for a rejection.
+        // Cap the estimate at half of the share: it can be far too high, and must not cause a rejection.
         let most = self.account.budget.share(self.kind) / 2;
         self.wanted = expected.min(most).max(needed);
         self.resize(self.wanted)
@@ -373,7 +377,7 @@ impl Charge {
         self.wait(self.wanted).await
     }
 
-    /// Changes the size, and waits until the budget allows it.
+    /// Waits until the budget allows the new size, then changes the size.
     pub async fn wait(&mut self, bytes: usize) -> Result<(), ApiError> {
         match self.resize(bytes) {
             Ok(()) => Ok(()),
@@ -400,14 +404,15 @@ impl Charge {
                 account.wait_while(|held| held.is_behind(kind, 1)).await;
                 (start, last_fit) = (Instant::now(), Instant::now());
             }
-            // If even an empty share is too small, closing other connections does not help. So this is no waiter then.
+            // If the charge exceeds the whole share, closing other connections does not help. Do not count it as a
+            // waiter then.
             let fits = bytes <= usable(account.budget.share(kind), bytes);
             let mut deadline = start + WAIT_TIMEOUT;
             match fits {
                 true => last_fit = Instant::now(),
                 false => deadline = deadline.min(last_fit + GROWTH_TIMEOUT),
             }
-            // Registered before the check, so that no release between the check and the wait is missed.
+            // Subscribe before the check, so that no release between the check and the wait is missed.
             let (_waiter, released) = (fits.then(|| Waiter::new(pool)), pool.released.notified());
             if self.resize(bytes).is_ok() {
                 return Ok(());
@@ -419,7 +424,7 @@ impl Charge {
         }
     }
 
-    /// Sets the size to that of a finished response, which now only waits for the client.
+    /// Sets the charge to the size of a finished response, and marks it as not read by the client yet.
     pub fn unsent(mut self, bytes: usize) -> Charge {
         if self.kind == Kind::Requests {
             self.set(call_bytes(bytes));
@@ -448,7 +453,7 @@ impl Charge {
         if self.is_urgent { others / 8 } else { others }
     }
 
-    /// Returns false, and changes nothing, if the size is `checked` and too large.
+    /// Changes the size. If `checked` is set and the budget does not allow the size, returns false and changes nothing.
     fn change(&mut self, bytes: usize, checked: bool) -> bool {
         if bytes == self.bytes {
             return true;
@@ -510,7 +515,7 @@ impl Drop for Charge {
 struct Charged(Bytes, Charge);
 
 impl Drop for Charged {
-    /// `Bytes` do not report how much of them is consumed, so they count as read when they are dropped.
+    /// Counts the bytes as read by the client. `Bytes` does not report partial consumption, so this happens on drop.
     fn drop(&mut self) {
         if self.1.is_unsent {
             self.1.account.note_sent(self.1.bytes);
@@ -524,7 +529,7 @@ impl AsRef<[u8]> for Charged {
     }
 }
 
-/// Counts a call that waits for a pool.
+/// Counts a call as a waiter of a memory pool until dropped.
 struct Waiter<'a>(&'a Pool);
 
 impl Waiter<'_> {

@@ -20,7 +20,7 @@ pub fn fill(account: &Arc<Account>, kind: Kind, bytes: usize) -> Vec<Charge> {
 }
 
 #[test]
-fn a_connection_leaves_as_much_as_it_holds() {
+fn a_connection_leaves_as_much_memory_free_as_it_holds() {
     let [one, other] = accounts(1000 * MIB);
     let (first, second) = (fill(&one, Requests, MIB), fill(&other, Requests, MIB));
     assert_eq!((first.len(), second.len()), (100, 50));
@@ -48,7 +48,7 @@ async fn a_backlog_blocks_only_its_own_connection() {
     assert!(other.try_charge(Responses, MIB).is_ok());
     assert!(
         slow.caught_up().now_or_never().is_some(),
-        "none is built yet"
+        "responses that are still being built do not count"
     );
     unread = unread.into_iter().map(|it| it.unsent(MIB)).collect();
     assert!(slow.caught_up().now_or_never().is_none());
@@ -76,7 +76,10 @@ async fn a_read_frees_its_memory_while_it_waits() {
     assert_eq!(first.retry().await, Err(ApiError::TooManyRequests));
     assert_eq!(start.elapsed(), WAIT_TIMEOUT);
     drop(second);
-    assert!(first.wait(60 * MIB).await.is_err(), "it can never fit");
+    assert!(
+        first.wait(60 * MIB).await.is_err(),
+        "the charge can never fit"
+    );
     assert_eq!(start.elapsed(), WAIT_TIMEOUT);
     assert!(first.reserve(MIB, usize::MAX).is_ok(), "only an estimate");
 }
@@ -90,7 +93,9 @@ async fn only_connections_that_do_not_read_stall_and_only_under_pressure() {
     };
     let _unread = [&idle, &reading].map(|it| it.charge(Responses).unsent(10 * MIB));
     assert!(!is_stalled(&idle).await);
-    let _reserved = building.try_charge(Responses, 20 * MIB).expect("it fits");
+    let _reserved = building
+        .try_charge(Responses, 20 * MIB)
+        .expect("the charge fits");
     assert!(is_stalled(&idle).await);
     assert!(!is_stalled(&building).await);
     let read = async {
@@ -132,7 +137,7 @@ async fn a_list_that_cannot_fit_does_not_make_memory_short() {
     assert!(list.wait(45 * MIB).await.is_err());
     assert!(!budget.pools[Responses as usize].was_short.load(SeqCst));
     assert_eq!(start.elapsed(), Duration::ZERO);
-    // The data leaves too little now, but caches may shrink.
+    // The data leaves too little capacity now, but caches may shrink.
     budget.capacity.store(50 * MIB, SeqCst);
     let mut waiting = pin!(list.wait(30 * MIB));
     assert_eq!((&mut waiting).now_or_never(), None);

@@ -34,11 +34,10 @@ use super::verify::ClientVerifier;
 use super::verify::Trusted;
 use crate::net::stream::Stream;
 
-/// The shortest time between two log lines about connections that one host lost for the same reason. Members retry many
-/// times a second.
+/// Minimum interval between log lines for rejections with the same host and reason. Members retry many times a second.
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// The maximum number of remembered rejections. Further ones are logged every time.
+/// Maximum number of remembered rejections. Rejections beyond this limit are logged every time.
 const MAX_REMEMBERED: usize = 1000;
 
 const PEER_ADVICE: &str = "the --peer-cert-file of every member must be valid, name the member's host, and be signed by \
@@ -140,7 +139,7 @@ impl Acceptor {
         None
     }
 
-    /// Logs a rejected connection, unless the same was logged less than a minute ago.
+    /// Logs a rejected connection, unless the same host and reason were logged less than a minute ago.
     pub fn reject(&self, from: &str, server_name: &str, reason: &str) {
         if !self.should_log(from, reason) {
             return;
@@ -247,7 +246,7 @@ impl LoadedServer {
         };
         let mut config = builder.with_cert_resolver(pair.into_resolver());
         config.alpn_protocols = protocols.iter().map(|it| it.to_vec()).collect();
-        // New ticket keys for each reload, so that sessions verified with older files cannot be resumed.
+        // Create new ticket keys at each reload, so that sessions verified with older files cannot be resumed.
         config.ticketer = Ticketer::new().map_err(|error| error.to_string())?;
         Ok(LoadedServer {
             config: Arc::new(config),

@@ -55,7 +55,8 @@ pub struct Options {
     pub skip_verify: bool,
     /// The name that server certificates must have, if it differs from the dialed host.
     pub server_name: String,
-    /// Reject an own client certificate with a common name. Servers would treat all proxied clients as that user.
+    /// Reject this side's own client certificate if it has a common name. For a proxy, servers would treat all its
+    /// clients as that user.
     pub nameless: bool,
     pub settings: Settings,
 }

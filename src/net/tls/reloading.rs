@@ -29,7 +29,8 @@ pub struct Reloading<T> {
 }
 
 struct Cached {
-    /// The files' metadata at the last attempt to load them; `None` if it cannot be trusted to show a change.
+    /// The files' metadata at the last attempt to load them. `None` if a later change might leave the metadata the
+    /// same.
     stamps: Option<Vec<Stamp>>,
     /// The error that was logged last.
     logged_error: String,

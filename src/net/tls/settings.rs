@@ -73,7 +73,7 @@ fn rank(version: ProtocolVersion) -> usize {
     known.unwrap_or_default()
 }
 
-/// Checks the flags against each other, and returns the ranks of the versions.
+/// Checks that the TLS version and cipher suite flags are consistent. Returns the versions' positions in `VERSIONS`.
 pub fn check_versions(min: &str, max: &str, suites: &[String]) -> Result<(usize, usize), String> {
     let find = |name: &str, default: usize| match name {
         "" => Ok(default),
@@ -122,7 +122,7 @@ fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
     Ok(provider)
 }
 
-/// Suites with ChaCha20 have an older, shorter name.
+/// Returns true if `name` names the suite. Also accepts the older, shorter names of ChaCha20 suites.
 fn has_name(suite: CipherSuite, name: &str) -> bool {
     let full = suite.as_str().unwrap_or_default();
     full == name || full.ends_with("_POLY1305_SHA256") && full.strip_suffix("_SHA256") == Some(name)

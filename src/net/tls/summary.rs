@@ -12,8 +12,8 @@ use super::files;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// The name of the CA that issued the certificate, with the first bytes of its key's identifier if the certificate
-    /// has one: a CA that was created again has the same name and another key.
+    /// The name of the issuing CA, and the first bytes of its key identifier if the certificate has one. The identifier
+    /// distinguishes a recreated CA with the same name.
     pub issuer: String,
     pub is_self_signed: bool,
     pub not_before: Timestamp,

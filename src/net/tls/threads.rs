@@ -15,10 +15,10 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::runtime::task::boxed;
 
-/// A lower priority than that of the threads that serve established connections.
+/// The niceness of the handshake threads, so that threads with established connections have priority.
 const NICENESS: i32 = 5;
 
-/// More threads would only take CPU time from other work.
+/// Maximum number of handshake threads. More would only take CPU time from other work.
 const MAX_THREADS: usize = 4;
 
 static THREADS: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
@@ -33,7 +33,7 @@ static THREADS: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
         .build()
 });
 
-/// Runs a handshake on these threads. Dropping the future cancels it.
+/// Runs a handshake on the TLS threads. Dropping the future cancels the handshake.
 pub async fn run<T: Send + 'static>(
     handshake: impl Future<Output = io::Result<T>> + Send + 'static,
 ) -> io::Result<T> {

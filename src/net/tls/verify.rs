@@ -1,7 +1,7 @@
 //! Certificate verification: the chain of trust, allowed names, and revocation.
 //!
 //! webpki verifies the chain. This file adds one case that Go accepts and webpki does not: a certificate that is itself
-//! in the trusted file needs no CA, even if it is marked as a CA, like those of `--auto-tls`.
+//! in the trusted file is accepted, even if it is marked as a CA. The certificates of `--auto-tls` are of this kind.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,7 @@ impl Trusted {
         })
     }
 
-    /// If the system has no certificates, nothing is trusted.
+    /// Trusts the system's certificates. If the system has none, nothing is trusted.
     fn system() -> Trusted {
         let certificates = rustls_native_certs::load_native_certs().certs;
         let mut roots = RootCertStore::empty();
@@ -72,8 +72,8 @@ impl Trusted {
         }
     }
 
-    /// Returns whether a certificate is directly trusted. Fails if it is, but its validity period or key usage is
-    /// wrong.
+    /// Returns true if the certificate is itself in the trusted file. Fails if such a certificate has the wrong
+    /// validity period or key usage.
     fn has(&self, certificate: &Certificate<'_>, side: Side, now: UnixTime) -> Result<bool, Error> {
         if !self.certificates.iter().any(|it| it == certificate) {
             return Ok(false);
