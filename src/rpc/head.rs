@@ -13,7 +13,7 @@ use tonic::Status;
 use super::message::Encoding;
 use super::method::is_service;
 
-/// Limit on the header fields of a request. A few compressed bytes can hold hundreds, and each takes far more memory.
+/// Maximum number of header fields in a request. A few compressed bytes can expand to hundreds of fields in memory.
 const MAX_HEADER_FIELDS: usize = 128;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");

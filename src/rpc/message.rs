@@ -49,11 +49,11 @@ pub const LONGEST_BYTES: usize = i32::MAX as usize;
 /// Messages of this size or larger are compressed on a blocking thread: it takes a millisecond or more.
 const LARGE_BYTES: usize = 64 << 10;
 
-/// Compressed messages of this size or larger are decompressed on a blocking thread: it is slow even if the output is
-/// small.
+/// Compressed messages of this size or larger are decompressed on a blocking thread. Decompressing that much input is
+/// slow even if the output is small.
 const DENSE_BYTES: usize = 1 << 10;
 
-/// Messages up to this size are decompressed on the thread of their connection.
+/// Messages up to this decompressed size are decompressed on the thread of their connection.
 const SHORT_BYTES: usize = 4 << 10;
 
 /// Permits to decompress large messages. More threads would take CPU time from the main thread.
@@ -195,7 +195,7 @@ pub struct Inbound<B> {
     pub remote: Arc<Remote>,
     /// Received bytes that are not decoded yet.
     gathered: BytesMut,
-    /// Set while a message is incomplete.
+    /// The memory charge and the deadline of an incomplete message.
     partly: Option<PartialMessage>,
     /// The running decompression of a message.
     unpacking: Option<Boxed<Result<Bytes, Status>>>,
@@ -333,12 +333,12 @@ fn unpack_compressed(frame: Bytes, limit: usize, remote: &Remote) -> Boxed<Resul
         }
     }
     let mut charge = remote.memory.charge(Kind::Requests);
-    // In its own task: a stream may stop polling this future, and would then hold a permit without using it.
+    // Spawn a task: a stream may stop polling this future, which would then hold a permit without using it.
     let unpacked = AbortOnDropHandle::new(spawn(async move {
         charge.resize(frame.len())?;
         let turn = UNPACKING.acquire().await;
         let message = blocking(move || {
-            // The thread continues if the call is cancelled, so it holds the permit.
+            // Move the permit to the blocking thread, which keeps running if the call is cancelled.
             let _turn = turn;
             unpack(frame, Encoding::Gzip, limit)
         });
@@ -448,8 +448,8 @@ fn deflate(message: &[u8]) -> Result<Bytes, Status> {
     let mut encoder = GzEncoder::new(frame, Compression::default());
     encoder
         .write_all(message)
-        .expect("memory takes what is written");
-    let mut frame = encoder.finish().expect("memory takes what is written");
+        .expect("writing to a Vec cannot fail");
+    let mut frame = encoder.finish().expect("writing to a Vec cannot fail");
     let length = check_length(frame.len() - PREFIX)?;
     frame[1..PREFIX].copy_from_slice(&length);
     Ok(frame.into())
@@ -496,12 +496,12 @@ mod tests {
         let mut body = StreamBody::new(silence);
         let remote = remote();
         let received = receive(&mut body, Encoding::Identity, LIMIT, &remote);
-        let refused = received.await.expect_err("nothing came");
+        let refused = received.await.expect_err("no message arrived");
         assert_eq!(refused.code(), tonic::Code::DeadlineExceeded, "{refused}");
     }
 
     #[test]
-    fn a_message_is_found_however_it_was_cut() {
+    fn a_message_is_assembled_from_frames_of_any_size() {
         let stream = [0, 0, 0, 0, 3, 1, 2, 3, 0, 0, 0];
         for step in 1..=stream.len() {
             let chunks: Vec<&[u8]> = stream.chunks(step).collect();
@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_frames_are_refused_in_the_words_of_grpc_go() {
+    fn invalid_frames_get_the_errors_of_grpc_go() {
         let large =
             "ResourceExhausted: grpc: received message larger than max (4294967295 vs. 1000)";
         let cases: &[(&[u8], &str)] = &[
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn compressed_messages_come_back_and_do_not_swell() {
+    fn compressed_messages_round_trip_within_the_size_limit() {
         let frame = encode(&put(900), Encoding::Gzip).expect("a frame");
         assert!(frame.len() < 100 && frame[0] == 1);
         let message = receive_chunks(&[&frame], Encoding::Gzip).expect("a message");
@@ -561,7 +561,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_messages_of_a_stream_come_one_by_one() {
+    async fn a_stream_is_split_into_its_messages() {
         let frame = |bytes, encoding| {
             let frame = encode(&put(bytes), encoding);
             frame.expect("a frame").to_vec()
@@ -589,14 +589,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_gives_up_a_dense_message_may_ask_again() {
+    async fn a_read_cancelled_during_decompression_loses_no_message() {
         let dense = encode(&put(100_000), Encoding::Gzip).expect("a frame");
         assert!(dense.len() < 1000);
         let open = |_| Inbound::new(body(&[&dense]), Encoding::Gzip, 1 << 20, &remote());
         let mut streams: Vec<_> = (0..10).map(open).collect();
         for inbound in &mut streams {
             let message = inbound.message::<PutRequest>().now_or_never();
-            assert!(message.is_none(), "unpacked at once");
+            assert!(
+                message.is_none(),
+                "the message must not be decompressed inline"
+            );
         }
         // Earlier decompressions get their permits first, although their callers no longer wait.
         while let Some(mut inbound) = streams.pop() {
@@ -608,7 +611,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_messages_at_once_leave_others_their_turns() {
+    async fn reading_many_buffered_messages_yields_to_other_tasks() {
         let frame = encode(&put(0), Encoding::Identity).expect("a frame");
         let sent = frame.repeat(1000);
         let mut inbound = Inbound::new(body(&[&sent]), Encoding::Identity, LIMIT, &remote());
@@ -620,9 +623,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_keeps_no_room_for_what_was_read() {
+    async fn a_stream_frees_its_buffer_after_a_message() {
         let long = encode(&put(1 << 20), Encoding::Identity).expect("a frame");
-        // The next message has begun.
+        // The first two bytes of the next message follow.
         let sent = [&long[..], &[0, 0]].concat();
         let mut inbound = Inbound::new(body(&[&sent]), Encoding::Identity, 2 << 20, &remote());
         let message = inbound.message::<PutRequest>().await;
@@ -632,7 +635,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_rest_of_a_message_has_to_come() {
+    async fn an_incomplete_message_times_out() {
         let begun = Ok::<_, io::Error>(Frame::data(Bytes::from_static(&[0, 0])));
         let silence = StreamBody::new(stream::iter([begun]).chain(stream::pending()));
         let mut inbound = Inbound::new(silence, Encoding::Identity, LIMIT, &remote());
@@ -642,7 +645,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn long_messages_are_compressed_aside() {
+    async fn long_messages_are_compressed_on_a_blocking_thread() {
         let mut random = fastrand::Rng::with_seed(1);
         let bytes: Vec<u8> = std::iter::repeat_with(|| random.u8(..))
             .take(LARGE_BYTES)
@@ -651,7 +654,7 @@ mod tests {
             bytes: [&[0; PREFIX][..], &bytes[..length]].concat(),
             start: PREFIX,
         };
-        // So that the blocking thread cannot finish before the caller has polled once.
+        // Use the simulated scheduler, so that blocking work cannot finish before the first poll.
         SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
         for (length, encoding, at_once) in [
             (LARGE_BYTES, Encoding::Identity, true),
@@ -670,7 +673,7 @@ mod tests {
         SimScheduler::set(None);
     }
 
-    /// The frame itself may already be over the limit.
+    /// Returns the expected error. The compressed frame may itself exceed the limit, which gives another error.
     fn refusal_for(frame: &[u8], inflated: &str) -> String {
         let length = frame.len() - PREFIX;
         match length > LIMIT {
@@ -682,7 +685,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_decoded_is_told_like_go() {
+    fn decode_errors_have_gos_text() {
         let cases: &[(&[u8], &str)] = &[
             (b"\x0a\xff", "proto: cannot parse invalid wire-format data"),
             (b"\x02\x01a", "proto: cannot parse invalid wire-format data"),
@@ -700,7 +703,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_too_long_for_its_length_is_refused() {
+    fn a_response_too_long_for_the_length_prefix_is_rejected() {
         assert_eq!(check_length(258).expect("a length"), [0, 0, 1, 2]);
         assert!(check_length(LONGEST_BYTES).is_ok());
         for length in [LONGEST_BYTES + 1, (1 << 32) + 7] {

@@ -17,18 +17,18 @@ pub enum Shape {
 /// Whether a call can be retried if its outcome is unknown, and which member should handle it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryPolicy {
-    /// Safe to retry. Any member can handle it, so a near one is best.
+    /// Safe to retry. Any member can handle the call, so the nearest member is best.
     Read,
-    /// A retry does no real harm. The leader handles it.
+    /// A write that is harmless to retry. The leader handles the call.
     Change,
-    /// Not safe to retry: it might be applied twice. The leader handles it.
+    /// Not safe to retry, because the write might be applied twice. The leader handles the call.
     Once,
 }
 
 /// The permission that a call requires while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// None, not even a login.
+    /// No permission and no login are needed.
     Anyone,
     /// Any authenticated user.
     User,
@@ -36,7 +36,7 @@ pub enum Access {
     Root,
     /// The root role, for operations that are not checked again when applied. The check needs up-to-date auth data.
     RootUpToDate,
-    /// Depends on the keys, lease or user in the request. It is checked when the request is read or applied.
+    /// The permission depends on the keys, lease or user in the request. It is checked at the read, or at apply.
     Asked,
 }
 
@@ -48,9 +48,9 @@ struct Row {
     shape: Shape,
     repeats: RetryPolicy,
     access: Access,
-    /// True if a learner serves it. For Range, this applies only to serializable requests.
+    /// True if a learner serves the method. For Range, this applies only to serializable requests.
     learner: bool,
-    /// The `type` label under which call durations are recorded, if they are.
+    /// The `type` label for the method's duration metric. `None` if durations are not recorded.
     timed_as: Option<&'static str>,
 }
 
@@ -190,7 +190,7 @@ impl Method {
         self.row().repeats
     }
 
-    /// Returns true if it can change keys, and return keys in its response.
+    /// Returns true if the method can change keys, and can return keys in its response.
     pub fn writes_keys(self) -> bool {
         matches!(self, Method::Put | Method::DeleteRange | Method::Txn)
     }
@@ -204,7 +204,7 @@ impl Method {
         self.row().learner
     }
 
-    /// Returns the `type` label under which call durations are recorded, if they are.
+    /// Returns the `type` label for the method's duration metric, or `None` if durations are not recorded.
     pub fn timed_as(self) -> Option<&'static str> {
         self.row().timed_as
     }

@@ -93,7 +93,7 @@ mod tests {
 
     /// etcd's gateway has no path for RangeStream and for the health service.
     #[test]
-    fn every_other_method_has_a_path() {
+    fn every_method_except_range_stream_and_health_has_a_path() {
         assert_eq!(ROUTES.len(), PATHS.len());
         for method in Method::ALL {
             let none =

@@ -7,13 +7,13 @@ use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 
-/// Memory of a watcher apart from its keys, and the number of copies that are kept of these keys.
+/// Memory estimate for a watcher: a fixed number of bytes, plus this many copies of its key range.
 const WATCH_BYTES: usize = 1024;
 const KEY_COPIES: usize = 5;
 
 /// Charges a new watch to a connection, if the budget allows it.
 pub fn charge_watch(account: &Arc<Account>, request: &WatchCreateRequest) -> Option<Charge> {
-    // There may be any number of filters, and a proxy keeps the whole request.
+    // Count the filters too: a request may have any number of them, and a proxy keeps the whole request.
     let kept = request.key.len() + request.range_end.len() + size_of_val(&request.filters[..]);
     let bytes = WATCH_BYTES + KEY_COPIES * kept;
     account.try_charge(Kind::Watches, bytes).ok()
@@ -48,7 +48,7 @@ mod tests {
     fn a_watch_gets_the_requested_id_if_free_or_the_next_automatic_id() {
         let mut ids = WatchIds::default();
         let cases: &[(i64, &[i64], Option<i64>)] = &[
-            // wanted, taken, chosen
+            // Columns: requested ID, IDs in use, expected ID.
             (0, &[], Some(0)),
             (0, &[], Some(1)),
             (2, &[1], Some(2)),
