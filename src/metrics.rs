@@ -54,7 +54,7 @@ fn register<C: prometheus::core::Collector + Clone + 'static>(metric: prometheus
     let metric = metric.expect("a metric of the table is well formed");
     REGISTRY
         .register(Box::new(metric.clone()))
-        .expect("no metric stands twice in the table");
+        .expect("no metric is listed twice in the table");
     metric
 }
 
@@ -242,7 +242,7 @@ table! {
     PROCESS_VIRTUAL: IntGauge = gauge("process_virtual_memory_bytes", "Virtual memory");
     PROCESS_VIRTUAL_MAX: Gauge = real("process_virtual_memory_max_bytes", "Limit of virtual memory");
     PROCESS_START: Gauge = real("process_start_time_seconds", "Unix time of the start");
-    // Dashboards for Go programs expect these two.
+    // Dashboards for Go programs expect these two metrics.
     TASKS: IntGauge = gauge("go_goroutines", "Tasks, which are what goroutines are to Go");
     THREADS: IntGauge = gauge("go_threads", "Threads of the operating system");
     // etcd exports the proxy's metrics from every server too.
@@ -310,7 +310,7 @@ fn write(mut families: Vec<prometheus::proto::MetricFamily>) -> String {
     let mut out = Vec::new();
     TextEncoder::new()
         .encode(&families, &mut out)
-        .expect("a buffer in memory takes every text");
+        .expect("writing to a Vec cannot fail");
     String::from_utf8(out).expect("the text form is UTF-8")
 }
 
@@ -341,7 +341,7 @@ mod tests {
         );
     }
 
-    /// A dashboard panel without data looks like a fault in the cluster.
+    /// A missing metric leaves a dashboard panel empty, which looks like a fault in the cluster.
     #[test]
     fn the_dashboard_uses_only_existing_metrics() {
         let board = include_str!("../docs/deploy/grafana.json");

@@ -2,5 +2,5 @@
 
 /// The server version reported to members and clients.
 pub const VERSION: &str = "3.7.1";
-/// The cluster version of a cluster of such servers.
+/// The cluster version if all members run this release.
 pub const CLUSTER_VERSION: &str = "3.7";

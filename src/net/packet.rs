@@ -71,7 +71,7 @@ impl Packet {
                 written => self.sent += written,
             }
         }
-        // A TLS stream buffers writes.
+        // Flush, because a TLS stream buffers writes.
         ready!(Pin::new(&mut *io).poll_flush(cx))?;
         self.sent = 0;
         self.bytes.clear();

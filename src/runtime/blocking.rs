@@ -16,7 +16,7 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinError;
 
-/// Below this delay, the caller does the work itself, because waking a thread would take a large part of that time.
+/// If the simulated delay is shorter than this, the caller does the work itself instead of waking a thread.
 const SHORT_DELAY: Duration = Duration::from_millis(1);
 
 type Work = Box<dyn FnOnce() + Send>;
@@ -122,7 +122,7 @@ fn spawn_blocking<T: Send + 'static>(
     }
 }
 
-/// A permit that the work holds until it ends, even if the client cancels the call.
+/// A permit that blocking work holds until it ends, even if the client cancels the call.
 pub type Permit = Option<Arc<OwnedSemaphorePermit>>;
 
 /// Runs `work` on a blocking thread, like `tokio::task::spawn_blocking`. A panic is resumed in the caller. If the

@@ -34,8 +34,8 @@ impl ShutdownCause {
         }
     }
 
-    /// Raises the signal again, so that the parent process sees the cause of the exit. PID 1 of a container cannot be
-    /// killed that way, and exits with status 0.
+    /// Raises the signal again, so that the parent process sees the cause of the exit. As PID 1 of a container, the
+    /// process cannot be killed that way, and exits with status 0.
     pub fn end_process(self) -> ExitCode {
         if let Some(number) = self.number().filter(|_| std::process::id() != 1) {
             // Does not return unless the signal cannot end this process.

@@ -29,7 +29,8 @@ use super::task::boxed;
 /// The name of the consensus thread.
 const CONSENSUS: &str = "consensus";
 
-/// More connection threads would mostly compete for the store's lock. Each also takes four of the reserved open files.
+/// Maximum number of connection threads. More would mostly compete for the store's lock, and each thread uses four of
+/// the reserved file descriptors.
 pub const MAX_CONNECTION_THREADS: usize = 32;
 
 #[derive(Clone)]
@@ -37,17 +38,17 @@ pub struct Threads {
     pub main: Handle,
     pub consensus: Handle,
     pub monitor: Handle,
-    /// Never empty.
+    /// The threads that serve client connections. Never empty.
     pub connections: Arc<[Handle]>,
 }
 
 impl Threads {
-    /// Starts the other threads. Must be called on the main thread. They run until the process ends.
+    /// Starts all threads except the main thread, which must be the caller. They run until the process ends.
     pub fn start(main: Handle, connections: usize) -> io::Result<Threads> {
-        // The kernel gives a signal to one thread, and that thread cannot handle it while it waits for a disk. So only the
-        // monitor thread accepts them: new threads inherit the mask of the thread that starts them.
+        // Only the monitor thread accepts signals. The kernel delivers a signal to one thread, and a thread that waits
+        // for a disk could not handle it. New threads inherit the signal mask of the thread that starts them.
         let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
-        // A process that has executed itself again begins with the mask of the former one.
+        // Unblock first: after a restart through `exec`, the process inherits the previous signal mask.
         signals.thread_unblock()?;
         let monitor = start("monitor".into())?;
         signals.thread_block()?;
@@ -76,7 +77,7 @@ impl Threads {
         }
     }
 
-    /// The threads that requests of clients depend on, each once.
+    /// Returns the main thread and the connection threads, without duplicates.
     pub fn serving(&self) -> impl Iterator<Item = &Handle> {
         let others = self.connections.iter();
         std::iter::once(&self.main).chain(others.filter(|it| it.id() != self.main.id()))
@@ -89,12 +90,13 @@ impl Threads {
     }
 }
 
-/// The default of `--threads` for the CPUs that affinity and cgroup allow this process.
+/// Returns the default of `--threads`, based on the CPUs that affinity and cgroup allow this process to use.
 pub fn default_connection_threads() -> usize {
     connection_threads_for(thread::available_parallelism().map_or(1, usize::from))
 }
 
-/// One CPU is left to the main thread. On two CPUs, a second thread would cost more in wake-ups than it gains.
+/// Returns one connection thread per CPU, minus one CPU for the main thread. With two CPUs, the result of 1 means that
+/// the main thread serves connections: another thread would cost more in wake-ups than it gains.
 fn connection_threads_for(cpus: usize) -> usize {
     (cpus - 1).clamp(1, MAX_CONNECTION_THREADS)
 }

@@ -15,7 +15,7 @@ use parking_lot::MutexGuard;
 use super::blocking::SimScheduler;
 
 pub struct Worker {
-    /// Taken by the first caller of [`Worker::finish`].
+    /// The worker's thread. Taken by the first caller of [`Worker::finish`].
     thread: Mutex<Option<JoinHandle<()>>>,
     /// Set in a simulation, which has no thread.
     turns: Option<SimScheduler>,

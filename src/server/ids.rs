@@ -3,7 +3,8 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 
-/// An ID has two bytes of the member ID, five of the start time, and one of a counter that overflows into the time.
+/// Generates IDs from two bytes of the member ID, five bytes of the start time, and a one-byte counter. The counter
+/// overflows into the time.
 pub struct Ids {
     member: u64,
     next: AtomicU64,

@@ -168,8 +168,8 @@ impl tracing::Subscriber for Writer {
             return false;
         }
         let (level, shown) = (Level::of(metadata), LEVEL.load(Ordering::Relaxed));
-        // Libraries log only warnings and above. openraft logs only errors unless the level is `debug`: it warns at
-        // every heartbeat to an unreachable member, which this server already logs once.
+        // Libraries log only warnings and above. openraft logs only errors, unless the level is `debug`, because it
+        // warns at every heartbeat to an unreachable member. This server already logs that once.
         let worth = match metadata.target() {
             target if target.starts_with("kv") => Level::Debug,
             target if target.starts_with("openraft") && shown > Level::Debug as u8 => Level::Error,
