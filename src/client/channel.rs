@@ -49,7 +49,7 @@ pub(super) struct Channel {
     max_send: usize,
     max_receive: usize,
     credentials: Option<AuthenticateRequest>,
-    /// Sent with every call. Each login replaces it.
+    /// The auth token that is sent with every call. Each login replaces it.
     token: RwLock<Option<MetadataValue<Ascii>>>,
     refused_limit: Option<Duration>,
     pub(super) probe_token: ProbeToken,
@@ -163,7 +163,8 @@ impl Channel {
             .collect()
     }
 
-    /// Waits until a server is connected. Fails when all reject this client, or nothing has listened for `limit`.
+    /// Waits until a server is connected. Fails if every endpoint has rejected this client in the TLS handshake, or has
+    /// refused connections for `limit`.
     pub(super) async fn reach(&self, limit: Duration) -> Result<(), Error> {
         tokio::select! {
             _ = self.pick(Preference::Nearest) => Ok(()),
@@ -171,8 +172,8 @@ impl Channel {
         }
     }
 
-    /// Returns when every endpoint rejects this client, or when nothing has listened there for `limit`. Without a limit
-    /// it never returns.
+    /// Returns an error once every endpoint has rejected this client in the TLS handshake, or has refused connections
+    /// for `limit`. Without a limit, it never returns.
     async fn refused(&self, limit: Option<Duration>) -> Error {
         let Some(limit) = limit else {
             return std::future::pending().await;
@@ -182,7 +183,7 @@ impl Channel {
         }
         let mut nodes = Vec::clone(&self.nodes.load());
         nodes.sort_by(|a, b| a.endpoint.text.cmp(&b.endpoint.text));
-        // Group the endpoints by reason, because most often all report the same one.
+        // Group the endpoints by reason, because all endpoints usually report the same reason.
         let mut rejected: BTreeMap<String, Vec<&str>> = BTreeMap::new();
         for node in nodes.iter().filter(|node| node.is_rejecting()) {
             let names = rejected.entry(cause(&node.problem())).or_default();
@@ -308,6 +309,8 @@ mod tests {
         channel.set_endpoints(&["http://127.0.0.1:3".into(), "http://127.0.0.1:2".into()]);
         assert!(Arc::ptr_eq(&stays, &node(":2")));
         let failover = tokio::time::timeout(Duration::from_secs(10), failover);
-        failover.await.expect("calls leave a server that is gone");
+        failover
+            .await
+            .expect("calls fail over from a removed server");
     }
 }

@@ -210,7 +210,7 @@ impl<C: Calls> QueueEntry<C> {
         &self.key
     }
 
-    /// The create revision of the key. Comparing it with the stored key proves that the waiter is still in the queue.
+    /// The create revision of the key. If the stored key has the same revision, the waiter is still in the queue.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -315,7 +315,7 @@ impl<C: Calls> Observer<C> {
                 return self.first().await;
             };
             let response = events.next().await?;
-            // Even if the key was recreated since, it is now at the end of the queue.
+            // The leader's key was deleted. Even if it was recreated since, it is now at the end of the queue.
             if is_end(&response) {
                 self.leader = None;
                 continue;

@@ -34,7 +34,7 @@ use crate::net::Target;
 /// HTTP/2 connection window, in bytes. It is the maximum, so that unread responses do not block other calls.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 
-/// Size of the read buffer. The HTTP/2 library reads only 8 KiB at a time, so it needs 15 reads where this needs two.
+/// Size of the read buffer. Without it, the HTTP/2 library reads only 8 KiB per system call.
 const READ_BYTES: usize = 64 << 10;
 
 /// The address of one server, and the dialer that connects to it.
@@ -57,7 +57,7 @@ impl Endpoint {
         }
     }
 
-    /// Returns true if both have the same address and TLS setting, as `a:1` and `http://a:1` do.
+    /// Returns true if both endpoints have the same address and TLS setting, as `a:1` and `http://a:1` do.
     pub(super) fn has_same_target(&self, other: &Endpoint) -> bool {
         self.target == other.target
     }
@@ -118,7 +118,8 @@ impl Endpoint {
             .keep_alive_interval(Some(keepalive.interval.max(Keepalive::MIN_INTERVAL)))
             .keep_alive_timeout(keepalive.timeout)
             .keep_alive_while_idle(keepalive.while_idle)
-            // Late frames for cancelled calls count as errors. Reaching the default limit would close the connection.
+            // No limit: late frames for cancelled calls count as errors, and the default limit would close the
+            // connection.
             .max_local_error_reset_streams(None::<usize>)
             .handshake(TokioIo::new(stream))
             .await

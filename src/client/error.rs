@@ -10,7 +10,7 @@ use tonic::Status;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 
-/// Tolerance between the client's timer and the server's timer for the same deadline.
+/// Tolerated difference between the client's timer and the server's timer for the same deadline.
 const TIMER_MARGIN: Duration = Duration::from_millis(10);
 
 /// The reason why a call failed.

@@ -38,7 +38,7 @@ impl Client {
         let (head, body) = request.into_parts();
         let route = paths::find(head.uri.path());
         let is_read = route.is_none_or(|route| route.method.repeats() == RetryPolicy::Read);
-        // A write without a body is never polled for one, so treat it as sent from the start.
+        // The empty body of a write is never polled, so treat such a write as sent from the start.
         let is_short = !is_read && http_body::Body::is_end_stream(&body);
         let body = SharedBody {
             body: Arc::new(Mutex::new(body)),
@@ -102,7 +102,7 @@ fn relayed(
 /// A request body that can be offered to several servers in sequence.
 #[derive(Clone)]
 struct SharedBody {
-    /// Shared by all attempts. Only the attempt that reaches a server reads it.
+    /// The body, shared by all attempts. Only the attempt that reaches a server reads it.
     body: Arc<Mutex<Incoming>>,
     /// True if a server may have received part of the request.
     is_started: Arc<AtomicBool>,

@@ -25,7 +25,7 @@ impl Metrics {
         Some(first + values.map(|sample| sample.value).sum::<f64>())
     }
 
-    /// The value for each value of a label.
+    /// Returns the metric's value for each value of `label`.
     pub fn by_label(&self, name: &str, label: &str) -> Vec<(String, f64)> {
         let values = self.0.iter().filter(|sample| sample.name == name);
         let labelled = values.map(|it| (it.label(label).unwrap_or_default().into(), it.value));

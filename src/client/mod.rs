@@ -81,8 +81,8 @@ pub struct Config {
     pub dial_timeout: Duration,
     /// Timeout for each call. `None` means no timeout.
     pub request_timeout: Option<Duration>,
-    /// A call fails if from the start nothing listens at any endpoint for this long, or at once if all endpoints reject
-    /// this client. `None` means that it keeps trying until the call's own timeout.
+    /// A call fails if every endpoint has refused connections for this long, without ever being connected. It fails at
+    /// once if every endpoint rejects this client's TLS handshake. With `None`, it retries until its own timeout.
     pub refused_limit: Option<Duration>,
     pub keepalive: Keepalive,
     /// HTTP/2 stream window: the bytes of one response that a server may send before the caller reads them.
@@ -174,7 +174,8 @@ impl Client {
         })
     }
 
-    /// Waits until a server is connected. Fails when all reject this client, or nothing has listened for `limit`.
+    /// Waits until a server is connected. Fails if every endpoint has rejected this client in the TLS handshake, or has
+    /// refused connections for `limit`.
     pub async fn wait_for_server(&self, limit: Duration) -> Result<()> {
         self.channel.reach(limit).await
     }

@@ -70,8 +70,8 @@ impl Node {
         connection.as_ref().filter(|c| c.is_usable()).cloned()
     }
 
-    /// Returns true if waiting is unlikely to help: the endpoint rejects this client, or nothing has listened there for
-    /// as long as `limit`.
+    /// Returns true if waiting is unlikely to help: the endpoint has rejected the TLS handshake, or has refused
+    /// connections for `limit`.
     pub(super) fn is_refusing(&self, limit: Duration) -> bool {
         match *self.slot.refusal.lock() {
             Some(Refusal::Silent(since)) => since.elapsed() >= limit,

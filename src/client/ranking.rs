@@ -45,7 +45,7 @@ impl Preference {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     Healthy,
-    /// Rejects most calls.
+    /// A learner, which rejects most calls.
     Learner,
     Leaderless,
     Unreachable,
@@ -64,7 +64,7 @@ pub(super) struct Probe {
 /// The current rank of one server relative to the others. All servers rank equally until they are probed.
 #[derive(Default)]
 pub(super) struct Ranking {
-    /// Zero is best.
+    /// The ranks for reads and for writes. Zero is best.
     for_reads: AtomicU8,
     for_writes: AtomicU8,
     /// True if pending calls should move to another server.
@@ -156,9 +156,10 @@ pub(super) fn compare(found: &[Probe]) -> Vec<Ranks> {
     found.iter().map(ranks).collect()
 }
 
-/// The auth token for probes. With authentication enabled, Status needs a user, so probes borrow the token of the last
-/// relayed call. They stop using it after two probe intervals: every use extends a token's life, and probes must not
-/// keep a token alive.
+/// The auth token for probes, because the Status call needs a user if authentication is enabled.
+///
+/// Probes borrow the token of the last relayed call, for at most two probe intervals. Every use extends a token's life,
+/// and probes must not keep a token alive.
 #[derive(Default)]
 pub(super) struct ProbeToken(Mutex<Option<(HeaderValue, Instant)>>);
 

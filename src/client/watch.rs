@@ -22,7 +22,8 @@ use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::runtime::task;
 
-/// Maximum number and total size of a watcher's unread responses. At either limit, the shared stream waits for it.
+/// Maximum number and total size of a watcher's unread responses. At either limit, the shared stream waits until the
+/// watcher is read.
 pub const MAX_UNREAD_RESPONSES: usize = 1024;
 pub const MAX_UNREAD_BYTES: u32 = 16 << 20;
 

@@ -37,7 +37,7 @@ use crate::rpc::RetryPolicy;
 /// Maximum number of attempts for one call. The last error is then returned.
 const MAX_ATTEMPTS: usize = 100;
 
-/// Pause between retries, taken after as many attempts as a quorum has members.
+/// Pause between retries. With several endpoints, the client first tries a majority of them without a pause.
 pub(in crate::client) const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
 const AUTHENTICATE: Method<AuthenticateRequest, AuthenticateResponse> =
@@ -327,8 +327,8 @@ impl Channel {
             return self.size() > 1;
         }
         match error.code() {
-            // The server's own timeout expired, because the caller's deadline has not passed yet. etcd's client
-            // retries every call here, even a write that was already applied.
+            // The caller's deadline has not passed, so the server's own timeout expired. Retry only repeatable calls.
+            // etcd's client retries every call here, even a write that was already applied.
             Code::DeadlineExceeded | Code::Cancelled => repeatable,
             Code::Unavailable => repeatable || error.is_unsent(),
             _ => false,

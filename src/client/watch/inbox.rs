@@ -116,7 +116,11 @@ mod tests {
         assert_eq!(fill(&output, 2 << 20), 1);
         assert_eq!(fill(&output, 100), 99);
         assert!(inbox.try_recv().is_some());
-        assert_eq!(fill(&output, 300 << 10), 1, "there is room for one more");
+        assert_eq!(
+            fill(&output, 300 << 10),
+            1,
+            "the queue has capacity for one more response"
+        );
         while inbox.try_recv().is_some() {}
         assert_eq!(fill(&output, 300 << 10), 3);
     }

@@ -1,7 +1,8 @@
 //! The task behind a [`Watch`](super::Watch): runs one stream and all watchers on it.
 //!
 //! The task tracks the next revision to deliver to each watcher. When the stream breaks, it opens a new stream on any
-//! server and recreates every watcher from that revision. The watcher's owner does not notice the reconnect.
+//! server and recreates every watcher from that revision. The watcher's owner (the code that reads its responses) does
+//! not notice the reconnect.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -38,8 +39,7 @@ const WATCH: Method<WatchRequest, WatchResponse> = Method::of(rpc::Method::Watch
 /// Interval of the task's own progress requests, which advance the revision of idle watchers.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Retry interval of a progress request that an owner waits for. A member ignores the request while a watcher is
-/// unsynced.
+/// Interval for repeating a caller's progress request. A member ignores the request while a watcher is unsynced.
 const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The first pause before a lost stream is opened again.
@@ -48,7 +48,7 @@ const MIN_BACKOFF: Duration = Duration::from_millis(1);
 /// The longest pause before a lost stream is opened again.
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Maximum number of progress responses that can be requested before a watcher is created and arrive after it. A member
+/// Upper bound on progress responses that were requested before a watcher's creation but arrive after it. A member
 /// queues fewer unsent responses per stream than this.
 const MAX_LATE_PROGRESS_RESPONSES: usize = 256;
 
@@ -76,10 +76,11 @@ struct WatcherState {
     fragments: Option<WatchResponse>,
     /// True if the start revision was advanced by the task, so that the owner needs no event before it.
     resumes: bool,
-    /// The already delivered revision at which the current stream starts, or 0. Its events are filtered out.
+    /// If the watch restarted one revision early, that revision, otherwise 0. Its events were already delivered, and
+    /// are filtered out.
     repeated: i64,
-    /// The number of progress requests that were unanswered when the watcher was created. Their responses may not cover
-    /// this watcher, unless their revision is above `created_at`, the revision of the `created` response.
+    /// The number of progress requests that were unanswered when the watcher was created. Their responses apply to this
+    /// watcher only if their revision is above `created_at`, the revision of its `created` response.
     early_progress: usize,
     created_at: i64,
 }
@@ -94,7 +95,7 @@ pub struct Session {
     ids: BTreeMap<i64, i64>,
     /// Watchers whose create request is sent but not answered, oldest first.
     creating: VecDeque<i64>,
-    /// Sends requests on the current stream. Unbounded, but it only grows with the owners' own requests.
+    /// Sends requests on the current stream. The channel is unbounded, but only the owners' requests fill it.
     requests: Option<mpsc::UnboundedSender<WatchRequest>>,
     pause: Duration,
     /// Unanswered progress requests that the task has sent on its own since an owner's last request.
@@ -103,7 +104,8 @@ pub struct Session {
     owner_waits: bool,
     /// Unanswered progress requests on the current stream. Servers never answer some of them.
     unanswered: usize,
-    /// Progress notifications still due to owners, because a response was lost or may not cover the newest watchers.
+    /// Number of progress notifications that owners still wait for, because a response was lost or was too early for
+    /// the newest watchers.
     progress_due: usize,
 }
 
@@ -201,8 +203,8 @@ impl Session {
         let mut request = watcher.request.clone();
         watcher.repeated = 0;
         if watcher.resumes && request.start_revision > 1 {
-            // Servers ignore progress requests while a watcher starts at a future revision, and the next write may be
-            // far off. So start one revision earlier, and filter out the repeated events.
+            // Start one revision earlier, and filter out the repeated events. Servers ignore progress requests while a
+            // watcher starts at a future revision, and the next write may not come for a long time.
             request.start_revision -= 1;
             watcher.repeated = request.start_revision;
         }
@@ -287,13 +289,14 @@ impl Session {
         }
     }
 
-    /// Handles a progress response: all watchers that the server knew have received every event up to its revision.
+    /// Handles a progress response. It confirms all events up to its revision, for the watchers that the server knew.
     async fn progress(&mut self, response: WatchResponse) {
         debug_assert!(self.internal_progress <= self.unanswered);
         let was_asked = std::mem::take(&mut self.owner_waits) || self.internal_progress == 0;
         self.internal_progress = self.internal_progress.saturating_sub(1);
         self.unanswered = self.unanswered.saturating_sub(1);
-        // The response may not cover the newest watchers, and their owner may have asked after starting them.
+        // The response may predate the newest watchers. An owner that requested progress after starting them then needs
+        // another response.
         let mut is_early = false;
         let now = response.header.map_or(0, |header| header.revision);
         for watcher in self.watchers.values_mut() {
@@ -306,7 +309,7 @@ impl Session {
         }
         self.progress_due += usize::from(was_asked);
         if is_early && self.progress_due > 0 {
-            // Ask again immediately instead of waiting for the retry timer. The server is synced now, and each
+            // Request progress again at once, without waiting for the retry timer. The server is synced now, but each
             // request that it ignored earlier can cost one more round trip.
             self.request_internal_progress();
         }
@@ -363,7 +366,7 @@ impl Session {
         }
         watcher.announced = true;
         if let (0, Some(header)) = (watcher.request.start_revision, &response.header) {
-            // Pin "from now on" to a revision, so that a reconnect misses no events.
+            // Replace "from now on" with a fixed start revision, so that a reconnect misses no events.
             watcher.request.start_revision = header.revision + 1;
             watcher.resumes = true;
         }
@@ -549,7 +552,7 @@ mod tests {
     #[test]
     fn watcher_resumes_after_the_last_delivered_revision() {
         let cases: &[(i64, i64, &[i64], i64)] = &[
-            // start, header, events, resumes at
+            // Columns: start revision, header revision, event revisions, expected next revision.
             (5, 9, &[5, 7], 8),
             (5, 9, &[], 10),
             (20, 9, &[], 20),
