@@ -49,7 +49,7 @@ pub fn piece(bytes: Bytes) -> Piece {
 }
 
 pub enum Body {
-    /// A page, or a single message.
+    /// An HTTP page, or a single gRPC message.
     Bytes(Option<Bytes>),
     /// The buffered frames and trailers of one call.
     Messages(std::vec::IntoIter<Bytes>, Option<HeaderMap>),
@@ -72,15 +72,15 @@ pub enum Body {
 /// the proxy buffers them.
 const MAX_BUFFERED_BYTES: usize = STREAM_WINDOW_BYTES as usize;
 
-/// A streamed response is dropped if the client reads none of it for this long. Members limit the unread bytes per
-/// connection, so it would delay other clients.
+/// A streamed response is dropped if the client reads none of it for this long. The response would delay other clients,
+/// because members limit the unread bytes of the shared connection.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The part of a response that the client has not read yet.
 struct Remainder {
     received: std::vec::IntoIter<Bytes>,
     body: ResponseBody,
-    /// Covers what has arrived, and what the member may send ahead.
+    /// The memory charge for the received bytes, and for the bytes that the member may send ahead.
     charge: Option<Charge>,
     /// Holds the stream slot of a long-lived call.
     _ticket: Option<Arc<()>>,
@@ -213,7 +213,8 @@ pub async fn relay(
     Ok(Response::from_parts(head, body))
 }
 
-/// A charge for a response of the cluster. It cannot wait, because it would block a connection that all clients share.
+/// Returns an urgent charge for a response from the cluster. Waiting for memory would block a connection that all
+/// clients share.
 fn urgent(remote: &Remote) -> Charge {
     let mut charge = remote.memory.charge(Kind::Responses);
     charge.set_urgent();
@@ -226,7 +227,7 @@ fn reserve(method: Method, charge: &mut Charge, size: usize) -> Result<(), Statu
     reserved.map_err(|_| dropped(method, reason))
 }
 
-/// The error for a response that the proxy has dropped. A write is applied by then, so the client must not repeat it.
+/// The error for a response that the proxy has dropped. A write was already applied, so the client must not retry it.
 fn dropped(method: Method, reason: &str) -> Status {
     match method.writes_keys() {
         true => Unlisted::ResponseTooLarge.into(),

@@ -1,4 +1,5 @@
-//! The identity of a call: its auth token and whether it requires a leader. Only equal callers may share a stream.
+//! The identity of a call: its auth token, and whether it requires a leader. Only calls with the same identity may
+//! share a stream.
 
 use std::sync::Arc;
 
@@ -32,7 +33,7 @@ impl Caller {
         }
     }
 
-    /// Returns true if the caller sent an auth token. Its permissions can change at any time.
+    /// Returns true if the caller sent an auth token. The token's permissions can change at any time.
     pub fn has_token(&self) -> bool {
         self.token.is_some()
     }

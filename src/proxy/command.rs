@@ -348,7 +348,7 @@ mod tests {
         let etcd = read_etcd(&line(&format!("etcd grpc-proxy start {flags}")));
         for read in [kv, etcd] {
             let Ok(Program::Proxy(start)) = read else {
-                panic!("no proxy: {read:?}");
+                panic!("expected a proxy: {read:?}");
             };
             assert_eq!(start.endpoints, ["a:1", "b:2", "c:3"]);
             assert_eq!(
@@ -379,7 +379,7 @@ mod tests {
             read_etcd(&line("etcd gateway start --retry-delay=0s")),
         ] {
             let Ok(Program::Gateway(gateway)) = read else {
-                panic!("no gateway: {read:?}");
+                panic!("expected a gateway: {read:?}");
             };
             assert_eq!(gateway.retry_delay, Duration::ZERO);
         }

@@ -71,8 +71,8 @@ impl Service for Front {
     }
 }
 
-/// Serves only health and metrics on `--metrics-addr`. It forwards no calls, because this address may be open to
-/// clients without the certificate that the proxy requires.
+/// Serves only health and metrics on `--metrics-addr`. It forwards no calls, because this address may accept clients
+/// that have no certificate.
 pub struct MetricsService(pub Arc<Front>);
 
 impl Service for MetricsService {
@@ -105,7 +105,7 @@ impl Front {
                     self.renewals.call(caller, requests, open, stop)
                 })
             }
-            // Boxed, so that long-lived streams do not pay for the size of this future.
+            // Boxed, so that the futures of long-lived streams stay small.
             _ => within(timeout, Box::pin(self.call_single(method, request, remote))).await,
         };
         answered.unwrap_or_else(|status| body::refuse(&status))

@@ -60,13 +60,13 @@ pub async fn run(gateway: Gateway, records: Vec<SrvRecord>) -> Result<(), String
     info!(endpoints = ?raw(endpoints.clone()), "ready to proxy client requests");
     notify_init();
     let endpoints = Arc::new(Endpoints::new(endpoints, records, gateway.retry_delay));
-    // Ends with the process.
+    // The task ends with the process.
     task::spawn(endpoints.clone().retry_inactive());
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
                 let endpoints = endpoints.clone();
-                // Ends with the connection.
+                // The task ends with the connection.
                 task::spawn(async move { endpoints.serve(client).await });
             }
             Err(error) => {

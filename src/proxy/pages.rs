@@ -124,7 +124,7 @@ fn is_below(path: &str, page: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Reads a key. A cluster that denies permission is healthy too.
+/// Checks the cluster's health by reading a key. A permission error also counts as healthy.
 async fn check(client: &Client) -> Result<(), String> {
     let request = RangeRequest {
         key: b"a".to_vec(),

@@ -27,7 +27,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Registry {
     client: Client,
-    /// If empty, the proxy does not register and lists only itself.
+    /// The key prefix for registrations. If empty, the proxy does not register and lists only itself.
     prefix: String,
     ttl: i64,
     address: String,

@@ -39,7 +39,7 @@ use crate::rpc::Encoding;
 use crate::rpc::message;
 use crate::runtime::task;
 
-/// Maximum number of renewals in flight per stream to the cluster, and per client.
+/// Maximum number of renewals in flight: on one stream to the cluster, and for one client.
 const MAX_IN_FLIGHT: usize = 1024;
 const MAX_IN_FLIGHT_PER_CLIENT: usize = 64;
 const _: () = assert!(MAX_IN_FLIGHT_PER_CLIENT <= MAX_IN_FLIGHT);
@@ -96,7 +96,7 @@ impl Renewals {
     ) -> Response<Body> {
         let (sender, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let renewals = self.clone();
-        // Ends with the client's stream, or with `stop`.
+        // The task ends with the client's stream, or with `stop`.
         task::spawn(async move {
             let ended = tokio::select! {
                 ended = renewals.serve(&caller, requests, &sender) => ended,
@@ -289,7 +289,7 @@ mod tests {
         let (next, _answer) = Renewal::new(2);
         drop(gone);
         let mut upstream = Upstream {
-            client: client.expect("no login"),
+            client: client.expect("connecting without a login cannot fail"),
             incoming: mpsc::channel(1).1,
             waiting: VecDeque::from([refused, next]),
             _ticket: Arc::default(),

@@ -80,7 +80,7 @@ impl Upstream {
         Some(feed)
     }
 
-    /// Requests progress for all feeds. The response goes to `notifier`. There is none while a feed is unsynced.
+    /// Requests progress for all feeds. The response goes to `notifier`. No response arrives while a feed is unsynced.
     pub fn ask_progress(&self, notifier: &Arc<Notifier>) {
         let mut progress_waiters = self.progress_waiters.lock();
         if progress_waiters.len() >= MAX_PROGRESS_REQUESTS {
@@ -136,7 +136,7 @@ async fn route(upstream: Weak<Upstream>, mut responses: client::Inbox) {
 pub struct Feed {
     upstream: Arc<Upstream>,
     number: i64,
-    /// Written by the routing task, and read by the stream of each watcher.
+    /// Written by the routing task, and read by the client streams of all the feed's watchers.
     state: Mutex<State>,
 }
 
@@ -197,7 +197,7 @@ impl Feed {
     pub(super) fn take(&self, response: WatchResponse) {
         if response.canceled {
             if response.compact_revision == 0 {
-                // The caller may have lost its permission, so readers that are behind must ask the cluster.
+                // Clear the history: the caller may have lost its permission, so lagging readers must ask the cluster.
                 self.state.lock().history.clear();
             }
             return self.end();

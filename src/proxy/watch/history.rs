@@ -90,7 +90,7 @@ impl History {
         self.evict();
     }
 
-    /// Drops all events. Readers that have not read them are no longer covered.
+    /// Drops all events. Readers that have not read them can no longer use this history.
     pub fn clear(&mut self) {
         self.from = self.next;
         self.batches.clear();

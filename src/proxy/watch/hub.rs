@@ -71,7 +71,7 @@ impl Hub {
         ] {
             headers.insert(name, HeaderValue::from_static(value));
         }
-        // Any cheap call would do. An empty message is a prefix of five zeros.
+        // Any cheap call would do. Its empty request message is encoded as five zero bytes.
         let nothing = Bytes::from_static(&[0; PREFIX]);
         let answer = self
             .client
@@ -81,13 +81,13 @@ impl Hub {
         Some(refusal).filter(|it| ApiError::from_status(it) == Some(ApiError::NoLeader))
     }
 
-    /// Opens a watch stream for a single client. The ticket holds its stream slot.
+    /// Opens a watch stream for a single client. The stream's slot is reserved until the returned ticket is dropped.
     pub fn dedicated_stream(&self, caller: &Caller) -> (client::Watch, Arc<()>) {
         let (client, ticket) = self.lane();
         (caller.client(&client).watch(), ticket)
     }
 
-    /// Returns a client for a long-lived call. The ticket holds its stream slot.
+    /// Returns a client for a long-lived call. A stream slot is reserved until the returned ticket is dropped.
     pub fn lane(&self) -> (Client, Arc<()>) {
         self.lanes.take()
     }

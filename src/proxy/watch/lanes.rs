@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 
 use crate::client::Client;
 
-/// Maximum number of streams on one lane. A member stops catching up watchers on a connection with 512 MiB unread. If
-/// all these streams stall, they leave only half of that unread, so they cannot block the others.
+/// Maximum number of streams on one lane. A member stops sending history on a connection with 512 MiB unread. Even if
+/// all streams of a lane stall, they leave only half of that unread, so they cannot block other watchers.
 const STREAMS_PER_LANE: usize = 128;
 
-/// A new stream uses the first lane with a free slot.
+/// The pool of lanes (sets of connections). A new stream uses the first lane with a free slot.
 pub struct Lanes(Mutex<Vec<Lane>>);
 
 /// A client with its own connections. Each stream holds a clone of `ticket`, so the reference count counts the streams.
@@ -66,7 +66,7 @@ mod tests {
     #[tokio::test]
     async fn lanes_open_when_full_and_close_when_unused() {
         let client = Client::connect(Config::new(["127.0.0.1:1"])).await;
-        let lanes = Lanes::new(client.expect("no login"));
+        let lanes = Lanes::new(client.expect("connecting without a login cannot fail"));
         let mut tickets: Vec<_> = (0..2 * STREAMS_PER_LANE).map(|_| lanes.take().1).collect();
         assert_eq!(lanes.0.lock().len(), 2);
         tickets.pop();

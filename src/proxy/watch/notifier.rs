@@ -11,7 +11,7 @@ use crate::proto::etcdserverpb::ResponseHeader;
 
 #[derive(Default)]
 pub struct Notifier {
-    /// Filled by the feeds and drained by the client's stream.
+    /// The pending notifications. Feeds add them, and the client's stream takes them.
     pending: Mutex<Pending>,
     notify: Notify,
 }

@@ -26,8 +26,8 @@ use crate::runtime::task;
 const MAX_QUEUED_RESPONSES: usize = 16;
 const LARGE_BYTES: usize = 64 << 10;
 
-/// The first and the longest pause between attempts to move idle watchers to a feed. The pause doubles each time,
-/// because a watcher that has been alone for a long time rarely gets a second one.
+/// The first and the longest pause between attempts to move idle watchers to a shared feed. The pause doubles each
+/// time, because a range with one watcher for a long time rarely gets a second watcher.
 const MIN_SHARE_PAUSE: Duration = Duration::from_secs(1);
 const MAX_SHARE_PAUSE: Duration = Duration::from_secs(64);
 
@@ -58,7 +58,7 @@ pub fn call(
         share_pause: MIN_SHARE_PAUSE,
         share_at: Instant::now() + MIN_SHARE_PAUSE,
     };
-    // Ends with the client's stream, or with `stop`.
+    // The task ends with the client's stream, or with `stop`.
     task::spawn(stream.run(stop, leaderless));
     body::stream(pieces, open)
 }
@@ -81,12 +81,12 @@ impl Stream {
             () = stop.cancelled() => Err(ApiError::Stopped.into()),
         };
         if let Err(status) = ended {
-            // The client may have left.
+            // Ignore a send error: the client may have disconnected.
             let _ = self.responses.send(Err(status)).await;
         }
     }
 
-    /// Serves until the client leaves.
+    /// Serves the stream until the client disconnects.
     async fn serve(&mut self) -> Result<(), Status> {
         loop {
             self.watchers.read()?;

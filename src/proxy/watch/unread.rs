@@ -17,7 +17,7 @@ pub const MAX_UNREAD_BYTES: u32 = 1 << 20;
 
 pub struct Unread {
     pieces: VecDeque<Piece>,
-    /// Has the size of all pieces.
+    /// The memory charge, which equals the total size of `pieces`.
     charge: Charge,
 }
 
@@ -29,7 +29,8 @@ impl Unread {
         }
     }
 
-    /// An empty queue is never full: the stream is only woken when the client reads.
+    /// Returns true if no more events should be queued. An empty queue is never full: the stream is woken only when the
+    /// client reads, so it would wait forever.
     pub fn is_full(&self) -> bool {
         self.pieces.len() >= MAX_UNREAD
             || self.charge.bytes() >= MAX_UNREAD_BYTES as usize

@@ -45,8 +45,8 @@ const MAX_CREATING: usize = 1024;
 /// enough.
 const MAX_PROGRESS_REQUESTS: usize = 16;
 
-/// At that limit, a new progress request is ignored unless the previous one is this old. Otherwise a client that asks
-/// continuously would evict the requests whose responses are still in flight.
+/// With `MAX_PROGRESS_REQUESTS` pending, a new progress request is ignored unless the previous request is this old.
+/// Otherwise a client that asks continuously would evict the requests whose responses are still in flight.
 const PROGRESS_REQUEST_PAUSE: Duration = Duration::from_millis(1);
 
 pub struct Watchers {
@@ -94,7 +94,7 @@ struct Watcher {
 enum Source {
     Dedicated(i64),
     Shared(Reader),
-    /// The next revision was compacted. The watch ID stays in use until the client cancels the watcher.
+    /// The watcher's next revision was compacted. The watch ID stays in use until the client cancels the watcher.
     Compacted,
 }
 
@@ -405,7 +405,7 @@ impl Watchers {
         });
     }
 
-    /// Queues new events from the feeds, until there are none or the client's queue is full.
+    /// Queues new events from the feeds, until there are no more events or the client's queue is full.
     pub fn read(&mut self) -> Result<(), Status> {
         while !self.is_behind() {
             match self.notifier.next() {
@@ -478,7 +478,7 @@ impl Watchers {
     }
 }
 
-/// Progress requests: report the revision up to which all watchers have been sent every event.
+/// Handling of progress requests, which report the revision up to which all watchers have been sent every event.
 impl Watchers {
     /// Returns true if a watcher on the dedicated stream has other watchers in its group.
     pub fn may_share(&self) -> bool {
@@ -568,7 +568,7 @@ impl Watchers {
         self.send_ready_progress();
     }
 
-    /// Stores a response in the oldest progress request that still lacks this part.
+    /// Stores a progress response in the oldest request that waits for this `part`: the dedicated stream or the feeds.
     fn store_progress(
         &mut self,
         part: impl Fn(&mut PendingProgress) -> &mut Option<Option<ResponseHeader>>,
@@ -581,7 +581,7 @@ impl Watchers {
         self.send_ready_progress();
     }
 
-    /// Answers the progress requests that have all their parts.
+    /// Answers the progress requests that have all the responses that they need from the cluster.
     fn send_ready_progress(&mut self) {
         while let Some(headers) = self
             .progress_requests
@@ -607,7 +607,7 @@ impl Watchers {
 }
 
 impl PendingProgress {
-    /// Returns the headers of all parts, or `None` if a part is still pending.
+    /// Returns the headers of the cluster's responses, or `None` if a response is still pending.
     fn headers(&self) -> Option<Vec<ResponseHeader>> {
         let parts = [self.own, self.shared];
         parts.into_iter().flatten().collect()

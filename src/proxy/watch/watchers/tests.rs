@@ -17,7 +17,7 @@ const NOW: i64 = 5;
 
 async fn empty_watchers() -> Watchers {
     let client = Client::connect(Config::new(["127.0.0.1:1"])).await;
-    let hub = Hub::new(client.expect("no login"));
+    let hub = Hub::new(client.expect("connecting without a login cannot fail"));
     let remote = Remote::new("127.0.0.1:1".into());
     Watchers::new(hub, Caller::default(), remote, Arc::default())
 }
@@ -98,7 +98,7 @@ async fn slow_client_gets_no_progress_before_its_events() {
     watchers.received();
     let last = NOW + 3 * MAX_UNREAD as i64;
     let Source::Shared(reader) = &watchers.all[&1].source else {
-        panic!("it shares");
+        panic!("the watcher reads a feed");
     };
     for revision in NOW + 1..=last {
         reader.feed().take(change(revision));
