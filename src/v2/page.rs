@@ -74,7 +74,8 @@ fn begin(out: &mut String, path: &str, node: &V2Node, now_ms: i64) {
 }
 
 fn end(out: &mut String, node: &V2Node) {
-    // A comma is always needed: only the root has no earlier field, and its indexes are 0.
+    // Always write a comma before an index. Only the root has no earlier field, and its indexes are 0, so they are
+    // omitted.
     let indexes = [
         ("modifiedIndex", node.modified_index),
         ("createdIndex", node.created_index),

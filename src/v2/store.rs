@@ -402,7 +402,11 @@ impl Store {
         self.index += 1;
         batch.put(Table::V2, event_key(self.index), event.encode_to_vec());
         let change = Change::new(event);
-        assert_eq!(change.index(), self.index, "each change has its index");
+        assert_eq!(
+            change.index(),
+            self.index,
+            "an event must have the store's current index"
+        );
         if !change.event.quiet {
             self.watchers.notify(&change, removed);
         }

@@ -247,7 +247,11 @@ fn ttl_refresh_does_not_notify_watchers() {
     world.run("set /a value=2");
     assert_eq!(*received.lock(), ["set /a"]);
     let (watch, _) = world.watch("/a", false, 5);
-    assert_eq!(watch.past.len(), 1, "nor later");
+    assert_eq!(
+        watch.past.len(),
+        1,
+        "the refresh is not in the watch's history either"
+    );
 }
 
 #[test]
@@ -296,7 +300,10 @@ fn watch_replays_history_until_it_is_evicted() {
     let (watch, received) = world.watch("/k1", false, 2000);
     assert!(watch.past.is_empty());
     world.run("set /k1");
-    assert!(received.lock().is_empty(), "it waits for a later one");
+    assert!(
+        received.lock().is_empty(),
+        "the watcher waits for a later index"
+    );
     let watch_options = watchers::WatchOptions {
         node_path: NodePath::new(KEYS),
         recursive: true,
