@@ -36,7 +36,7 @@ pub enum Json {
     Uint(u64),
     Real(f64),
     Text(String),
-    /// Printed in base64.
+    /// Bytes, printed in base64.
     Bytes(Vec<u8>),
     List(Vec<Json>),
     Object(Vec<(String, Json)>),

@@ -16,7 +16,7 @@ impl KeyRanges {
         if range.is_empty() {
             return;
         }
-        // Merge with the last range that starts at or before the new end, as long as it reaches the new range.
+        // Merge all ranges that overlap or touch the new range, starting with the last one.
         while let Some((start, end)) = self.last_before(&range.end)
             && end.as_ref().is_none_or(|end| *end >= range.start)
         {

@@ -145,7 +145,7 @@ impl Nesting for TxnRequest {
         }
         match request {
             Some(Request::RequestTxn(txn)) => txn,
-            _ => unreachable!("it was made one"),
+            _ => unreachable!("the operation was just set to a transaction"),
         }
     }
 
@@ -177,7 +177,7 @@ impl Nesting for TxnResponse {
         }
         match response {
             Some(Response::ResponseTxn(txn)) => txn,
-            _ => unreachable!("it was made one"),
+            _ => unreachable!("the operation was just set to a transaction"),
         }
     }
 
@@ -231,11 +231,10 @@ fn merge<T: Nesting>(
     Ok(())
 }
 
-/// Returns true if an encoded request has more than `max` comparisons and operations, including nested ones. This is
-/// checked before decoding, where each can grow to 60 times its size. Malformed input is left for the decoder to
-/// reject.
+/// Returns true if an encoded request has more than `max` comparisons and operations, including nested ones. Call it
+/// before decoding, which can expand each item to 60 times its size. Malformed input is left for the decoder to reject.
 pub fn has_more_than(max: usize, request: &[u8]) -> bool {
-    // Each one takes at least two bytes: a field key and a length.
+    // Each comparison or operation takes at least two bytes: a field key and a length.
     request.len() / 2 > max && take_parts(request, 0, max).is_none()
 }
 
@@ -357,7 +356,7 @@ mod tests {
 
     #[test]
     fn operations_are_counted_without_decoding() {
-        // A comparison and a put in the innermost; a put and a transaction in each of the others.
+        // The innermost transaction has a comparison and a put. Each outer level has a put and a transaction.
         for (depth, count) in [(0, 2), (3, 8), (MAX_DEPTH, 2 * MAX_DEPTH + 2)] {
             let bytes = request(depth).encode_to_vec();
             assert!(has_more_than(count - 1, &bytes), "{depth}");

@@ -16,7 +16,7 @@ enum State {
     Between,
     Text,
     Escape,
-    /// Inside a number or literal, whose end shows only at the next byte.
+    /// Inside a number or literal. Its end is known only at the next byte.
     Word,
 }
 

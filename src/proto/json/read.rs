@@ -157,7 +157,8 @@ impl<'a> Reader<'a> {
 
     fn bytes(&mut self, number: u32, mut text: Cow<'_, [u8]>) -> Option<()> {
         let padded = text.len().is_multiple_of(4);
-        // Go ignores line breaks in base64. They can only come from escapes, so the text is then owned.
+        // Go ignores line breaks in base64. A line break can only come from an escape, so only owned text needs this
+        // check.
         if let Cow::Owned(text) = &mut text {
             text.retain(|byte| !matches!(byte, b'\r' | b'\n'));
         }
@@ -218,7 +219,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The last byte consumed. It is an opening bracket only before the first item.
+    /// The last byte consumed. Inside an object or array, it is an opening bracket only before the first item.
     fn last(&self) -> u8 {
         self.text[self.at - 1]
     }

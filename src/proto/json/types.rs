@@ -16,7 +16,7 @@ use crate::proto::DESCRIPTORS;
 #[derive(Debug)]
 pub struct Type {
     pub name: String,
-    /// In declaration order.
+    /// The fields in declaration order.
     pub fields: Vec<Field>,
     /// The names of the message's oneofs.
     pub oneofs: Vec<String>,
@@ -100,7 +100,8 @@ struct Types {
 }
 
 static TYPES: LazyLock<Types> = LazyLock::new(|| {
-    let set = FileDescriptorSet::decode(DESCRIPTORS).expect("the build made these bytes");
+    let set =
+        FileDescriptorSet::decode(DESCRIPTORS).expect("the build script writes valid descriptors");
     Types::new(&set)
 });
 

@@ -16,7 +16,7 @@ use super::wire::Value;
 /// Which characters are escaped in addition to those that JSON requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Escape {
-    /// None, as in `protojson`.
+    /// No additional characters, as in `protojson`.
     Needed,
     /// Characters that are special in HTML and JavaScript, as in `encoding/json`.
     Html,
@@ -58,7 +58,8 @@ pub fn write(
     Some(())
 }
 
-/// A default value counts as unset, except in a repeated field, or in a oneof, where it shows the chosen variant.
+/// Returns true if the field must be written. A default value is omitted, except in a repeated field, or in a oneof,
+/// where it identifies the chosen variant.
 fn is_set(field: &Field, value: &Value<'_>) -> bool {
     match value {
         _ if field.repeated || field.oneof.is_some() => true,

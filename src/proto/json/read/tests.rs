@@ -145,7 +145,7 @@ fn error_messages_match_go() {
         assert_eq!(put(text), Err(want.to_string()), "{text}");
     }
     let two = br#"{"success":[{"request_put":{},"request_range":{}}]}"#;
-    let refusal = read_as::<TxnRequest>("TxnRequest", two).expect_err("two of one");
+    let refusal = read_as::<TxnRequest>("TxnRequest", two).expect_err("two fields of one oneof");
     let want =
         r#"error parsing "request_range", oneof etcdserverpb.RequestOp.request is already set"#;
     assert!(refusal.ends_with(want), "{refusal}");
