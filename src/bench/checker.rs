@@ -41,7 +41,7 @@ pub struct Read {
     pub found: Vec<(u64, Version)>,
 }
 
-/// A write that still lacks its response, its watch event, or both. Holds the revision of whichever has arrived.
+/// A write whose response or watch event has not arrived yet. Stores the revision of each when it arrives.
 #[derive(Clone, Copy, Debug)]
 struct Write {
     key: u64,
@@ -245,7 +245,7 @@ impl Checker {
             self.fault(format!(
                 "the watch skipped write {write} to key {key}, which returned revision {revision}"
             ));
-            // Add the skipped write to the model anyway, or every read of it would be reported too.
+            // Add the skipped write to the model anyway. Otherwise every read of that write would be another violation.
             let before = self.keys[key as usize].back().copied().unwrap_or_default();
             let version = Version {
                 write,

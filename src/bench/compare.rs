@@ -209,7 +209,7 @@ impl Comparison<'_> {
                     self.broken.push(fault);
                 }
                 Some(_) => {}
-                // For example, a run without successful requests has no latency.
+                // The metric is missing. For example, a run without successful requests has no latency.
                 None => {
                     let fault = format!("{words}: {name} has no such value in the second run");
                     self.broken.push(fault);

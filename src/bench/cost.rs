@@ -173,7 +173,7 @@ mod tests {
                 sample(3.0, page(12.5, 900, 4)),
             ],
         };
-        let used = member.used().expect("three looks");
+        let used = member.used().expect("three samples");
         assert_eq!((used.at, used.cpu, used.logged), (3.0, 2.5, 400.0));
         assert_eq!(used.sync(), Some(1.0));
         assert_eq!(member.busy(), [(1.0, 0.5), (3.0, 1.0)]);

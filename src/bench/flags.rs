@@ -139,8 +139,8 @@ impl Global {
         }
     }
 
-    /// Builds the plan for a number of requests and a rate. Negative numbers count as zero. As `benchmark`, the loop is
-    /// always closed, because etcd's tool waits for a free client.
+    /// Builds the plan for a number of requests and a rate. Negative numbers count as zero. Under the name `benchmark`,
+    /// the loop is always closed, because etcd's tool waits for a free client.
     pub fn plan(&self, total: i64, rate: i64) -> Plan {
         let positive = |number| u64::try_from(number).unwrap_or_default();
         Plan {
@@ -190,7 +190,7 @@ impl Global {
         for n in 0..self.conns.max(1) as usize {
             let client = Client::connect(self.config(n)?).await?;
             if !self.auto_sync_interval.is_zero() {
-                // Ends with the process.
+                // The task ends with the process.
                 task::spawn(keep_in_sync(client.clone(), self.auto_sync_interval));
             }
             connections.push(client);

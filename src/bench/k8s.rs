@@ -46,7 +46,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::mvccpb::Event;
 
-/// The duration without `--duration`.
+/// The duration of the load if `--duration` is not given.
 const DURATION: Duration = Duration::from_secs(60);
 
 /// Seconds between two renewals of a node's lease, and between two reports of its status.
@@ -70,7 +70,7 @@ const NODES_PER_READ: f64 = 100.0;
 const PAGE: i64 = 500;
 const FIRST_PAGE: i64 = 10_000;
 
-/// The interval of the API server's status requests, and their number between two compactions.
+/// The interval between the API server's status requests, and the number of these requests per compaction.
 const SIZE_INTERVAL: Duration = Duration::from_secs(30);
 const SIZES_PER_COMPACTION: u32 = 10;
 
@@ -120,7 +120,7 @@ const NAMES: [&str; 10] = [
     "put-to-watch",
 ];
 
-/// The operations that are chosen at random. The others result from these.
+/// The operations that are chosen at random. The other operations follow from these.
 const PICKED: [Kind; 8] = [
     Kind::RenewLease,
     Kind::UpdateNode,
@@ -170,7 +170,7 @@ impl K8s {
         };
         let tidied = inside[0].kv().delete(all).await;
         for id in plane.events.leases.take() {
-            // If this fails, the lease expires after an hour.
+            // Ignore errors: the lease expires after an hour anyway.
             let _ = inside[0].lease().revoke(LeaseRevokeRequest { id }).await;
         }
         let measured = measured?;
@@ -541,7 +541,7 @@ mod tests {
             };
             cluster.shares().1
         };
-        // A tenth of the nodes renews each second, and a pod takes ten writes.
+        // A tenth of the nodes renew their leases each second, and each replaced pod adds ten operations.
         assert_eq!(rate(100, 0.0), 14);
         assert_eq!(rate(5000, 100.0), 500 + 17 + 1000 + 50 + 2);
     }

@@ -163,7 +163,7 @@ mod tests {
             let all: f64 = (1..=100).map(weight).sum();
             for rank in [1, 2, 3, 10, 100] {
                 let (share, wanted) = (counts[rank] as f64 / DRAWS as f64, weight(rank) / all);
-                // Four standard deviations.
+                // Allow four standard deviations.
                 let slack = 4.0 * (wanted / DRAWS as f64).sqrt();
                 assert!(
                     (share - wanted).abs() < slack,

@@ -71,7 +71,7 @@ impl<const KINDS: usize> Shares<KINDS> {
             }
             rest -= share;
         }
-        // Reached only through rounding errors.
+        // Fall back to the last type with a share. Only rounding errors lead here.
         self.0
             .iter()
             .rposition(|share| *share > 0.0)

@@ -47,8 +47,8 @@ const BYTES_PER_TXN: usize = 1 << 20;
 /// Each value starts with the number of its write and the time at which the write was due.
 const STAMP_BYTES: usize = 16;
 
-/// How long a watcher may go without an expected event while the cluster serves other requests. It must exceed the 16 s
-/// that a client needs to detect an unresponsive member.
+/// Timeout for an expected watch event while the cluster serves other requests. It must exceed the 16 s that a client
+/// needs to detect an unresponsive member.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args)]

@@ -217,8 +217,8 @@ fn describe(line: &Line<'_>) -> String {
 }
 
 impl Command {
-    /// Uses one thread, to leave the other cores to the server. Watch loads get two: receiving events costs more than
-    /// sending them, so a single thread would be the bottleneck.
+    /// Builds a runtime with one thread, to leave the other cores to the server. Watch loads get two threads: receiving
+    /// events costs more than sending them, so a single thread would be the bottleneck.
     fn runtime(&self) -> Builder {
         match self {
             Command::Watch(_) | Command::WatchLatency(_) | Command::WatchGet(_) => {
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn definitions_are_sound() {
+    fn clap_definitions_are_valid() {
         Bench::command().debug_assert();
     }
 

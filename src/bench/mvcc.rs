@@ -117,7 +117,7 @@ impl Mvcc {
             let mut batch = Batch::default();
             let origin = Origin::default();
             let put = store.txn(&mut batch, &request, &|_| false, &origin, None);
-            put.expect("nothing refuses it");
+            put.expect("a put without a lease cannot fail");
             store.end_entry();
             engine.commit(&batch).map_err(Failure::error)?;
             waiting += 1;
@@ -125,7 +125,7 @@ impl Mvcc {
                 engine.flush().map_err(Failure::error)?;
                 (flushed, waiting) = (Instant::now(), 0);
             }
-            // Each of the keys counts as a request.
+            // Record each key of the transaction as one request.
             let latency = due.elapsed() / each.max(1) as u32;
             let now = Instant::now();
             (0..each).for_each(|_| recorder.latency(now, latency));

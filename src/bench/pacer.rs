@@ -49,7 +49,7 @@ impl Plan {
 pub struct Pacer {
     plan: Plan,
     start: Instant,
-    /// Under one lock, so that a worker gets a number together with its due time.
+    /// The next request number and due time. One lock protects both, so that a worker gets a matching pair.
     due: Mutex<Due>,
 }
 
@@ -93,11 +93,11 @@ impl Pacer {
 }
 
 fn keep_rate(plan: Plan) -> mpsc::UnboundedReceiver<Instant> {
-    // Unbounded: it holds the due times that the clients are behind on, and dropping one would hide a latency.
+    // The channel holds the due times of overdue requests. It is unbounded, because dropping one would hide a latency.
     let (sender, moments) = mpsc::unbounded_channel();
     let start = Instant::now();
     thread::spawn(move || {
-        // By default the kernel may extend each sleep by 50 us. If this call fails, only that precision is lost.
+        // By default the kernel may extend each sleep by 50 µs. If disabling that fails, sleeps are only less precise.
         let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
         for n in 0..plan.total {
             let after = Duration::from_secs_f64(n as f64 / plan.rate as f64);

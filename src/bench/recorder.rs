@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 /// Maximum number of distinct error messages. Messages can contain numbers and addresses, so they may all differ.
 const MAX_DISTINCT_ERRORS: usize = 100;
 
-/// The measurements of all clients of a run. The clients share one histogram, because each takes 100 KB or more, and a
-/// thousand of them would slow down the benchmark itself.
+/// The measurements of all clients of a run. The clients share one histogram: at 100 KB or more each, a thousand
+/// histograms would slow down the benchmark itself.
 #[derive(Clone)]
 pub struct Recorder(Arc<Mutex<Measurements>>);
 
@@ -56,7 +56,8 @@ impl Second {
 
 impl Recorder {
     pub fn new(start: Instant) -> Recorder {
-        let digits = |digits| Histogram::new(digits).expect("so many digits are allowed");
+        let digits =
+            |digits| Histogram::new(digits).expect("the histogram supports this precision");
         Recorder(Arc::new(Mutex::new(Measurements {
             start,
             latencies: digits(3),
@@ -95,7 +96,7 @@ impl Recorder {
             for histogram in [&mut measurements.latencies, &mut measurements.now] {
                 histogram
                     .record(nanos)
-                    .expect("the histogram grows as it has to");
+                    .expect("the histogram resizes automatically");
             }
         }
     }
@@ -151,7 +152,7 @@ pub struct Report {
     /// The start of the run, in seconds since the Unix epoch.
     pub began: u64,
     pub elapsed: Duration,
-    /// Nanoseconds.
+    /// Latencies in nanoseconds.
     pub latencies: Histogram<u64>,
     pub errors: BTreeMap<String, u64>,
     pub seconds: Vec<Second>,

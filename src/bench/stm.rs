@@ -72,7 +72,8 @@ impl Isolation {
         Some(match name {
             "c" => Isolation::Committed,
             "r" => Isolation::Repeatable,
-            // Snapshot isolation also checks the written keys, but here every written key has been read.
+            // Snapshot isolation also checks the written keys. That adds nothing here, because every written key is
+            // also read.
             "s" | "ss" => Isolation::Serializable,
             _ => return None,
         })

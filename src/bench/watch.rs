@@ -308,8 +308,8 @@ async fn listen(streams: Vec<Stream>, start: Instant, received: &Recorder) -> Re
     Ok(())
 }
 
-/// A watch stream whose watchers share one queue. A queue and a task per watcher would cost the benchmark more than
-/// the events do.
+/// A watch stream whose watchers share one queue. A queue and a task per watcher would use more CPU time than handling
+/// the events.
 struct Stream {
     watch: client::Watch,
     output: client::Output,
@@ -337,7 +337,11 @@ impl Stream {
 
     /// Waits until the server has created the watcher that was added last.
     async fn created(&mut self) -> Result<(), Failure> {
-        let response = self.responses.recv().await.expect("a sender is here");
+        let response = self
+            .responses
+            .recv()
+            .await
+            .expect("the stream holds a sender");
         match response? {
             refused if refused.canceled => Err(Failure::error(refused.cancel_reason)),
             _ => Ok(()),

@@ -164,7 +164,7 @@ mod tests {
     use crate::bench::recorder::tests::report;
 
     #[test]
-    fn summary_counts_requests_a_second_and_not_errors() {
+    fn summary_rate_excludes_errors() {
         let text = text(&report(1..=100, &["no", "no", "never"]), false, false);
         assert!(
             text.starts_with("\nSummary:\n  Total:\t2.0000 secs.\n"),
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(counted, 1000, "{text}");
         assert!(
             text.contains("  0.0010 [1]\t"),
-            "the fastest is a row: {text}"
+            "the fastest request has its own row: {text}"
         );
     }
 
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn only_errors_print_only_errors() {
+    fn report_without_successes_prints_only_errors() {
         assert_eq!(
             text(&report([], &["gone"]), false, true),
             "\nError distribution:\n  [1]\tgone\n"
