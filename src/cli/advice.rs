@@ -17,7 +17,7 @@ pub struct Tls {
     pub fix: &'static str,
 }
 
-/// The first row that matches the message applies. `remote error` means that the server rejected this client.
+/// Advice for TLS errors. The first matching row applies. `remote error` means that the server rejected this client.
 const TLS: &[Tls] = &[
     Tls {
         words: "remote error: tls: certificate required",
@@ -73,7 +73,7 @@ const TLS: &[Tls] = &[
     },
 ];
 
-/// The first row that matches the message applies.
+/// Advice for all other errors. The first matching row applies.
 const TABLE: &[Row] = &[
     // Connection errors.
     Row(
@@ -275,7 +275,7 @@ pub fn on(message: &str) -> Option<String> {
 
 /// Formats the diagnostics and then the advice as two indented paragraphs.
 pub fn paragraph(message: &str, diagnostics: &Diagnostics) -> String {
-    // The diagnostics identify the cause more precisely than the error message.
+    // Prefer advice for the diagnostics, which identify the cause more precisely than the error message.
     let advice = on(&diagnostics.text).or_else(|| on(message));
     let advice = diagnostics.fill(&advice.unwrap_or_default());
     let parts = [&diagnostics.text, &advice].into_iter();

@@ -16,7 +16,7 @@ use crate::cli::voice::Voice;
 /// Minimum width of the column of command names.
 const NAME_WIDTH: usize = 11;
 
-/// The heading under which the root help lists a command. A command has it as its `display_order`.
+/// The heading under which the root help lists a command. Stored as the command's `display_order`.
 #[derive(Clone, Copy)]
 pub enum Group {
     KeyValue,
@@ -28,7 +28,7 @@ pub enum Group {
     Own,
 }
 
-/// In the order of the root help.
+/// The headings of the command groups, in the order of the root help.
 const HEADINGS: [(Group, &str); 6] = [
     (Group::KeyValue, "Key-value commands"),
     (Group::Maintenance, "Cluster maintenance commands"),

@@ -41,7 +41,7 @@ pub fn start_columns(level: Level) {
 }
 
 fn show(lines: Lines) {
-    // A second call has no effect.
+    // Ignore the error of a second call, which has no effect.
     let _ = tracing_subscriber::registry().with(lines).try_init();
 }
 
@@ -111,8 +111,7 @@ fn write_columns(meta: &tracing::Metadata<'_>, fields: &Fields) {
 }
 
 fn write(line: impl fmt::Display) {
-    // A write error on standard error cannot be reported.
-    // `{:#}` leaves `<` unescaped in JSON, unlike in etcd's responses.
+    // Ignore write errors, which cannot be reported. `{:#}` leaves `<` unescaped in the JSON, as in etcd's logs.
     let _ = writeln!(std::io::stderr(), "{line:#}");
 }
 

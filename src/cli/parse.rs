@@ -297,7 +297,7 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
         .get_subcommands()
         .filter(|command| !command.is_hide_set() && voice.has_command(command))
         .map(Command::get_name)
-        // Never suggested, as in cobra.
+        // As in cobra, `help` is never suggested.
         .filter(|name| *name != "help")
         .filter(|name| {
             let (word, name) = (word.to_lowercase(), name.to_lowercase());

@@ -39,7 +39,7 @@ impl EchoOff {
 impl Drop for EchoOff {
     fn drop(&mut self) {
         let now = rustix::termios::OptionalActions::Now;
-        // The terminal may be gone.
+        // Ignore errors: the terminal may be gone.
         let _ = rustix::termios::tcsetattr(io::stdin(), now, &self.saved);
     }
 }

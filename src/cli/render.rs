@@ -103,7 +103,8 @@ pub trait Render {
         Grid::default()
     }
 
-    /// The table for a narrow terminal. The most important columns come first; the last are dropped if they do not fit.
+    /// The table for a narrow terminal. The most important columns come first, because columns that do not fit are
+    /// dropped from the right.
     fn brief(&self) -> Grid {
         self.table()
     }

@@ -12,7 +12,7 @@ pub struct Terminal {
     pub colours: bool,
 }
 
-/// Output is never formatted for fewer columns. A narrower terminal wraps the lines itself.
+/// Minimum width for formatting, in columns. A narrower terminal wraps the lines itself.
 const MIN_WIDTH: usize = 40;
 
 /// Size to assume if the terminal reports none.

@@ -168,7 +168,7 @@ impl<'a> Cursor<'a> {
     fn set(&mut self, flag: &Arg, value: &str) {
         let name = flag.get_long().unwrap_or_default().to_string();
         let kind = Kind::of(flag);
-        // An invalid value is reported when the command runs.
+        // Ignore an invalid value. It is reported when the command runs.
         if let Ok(values) = kind.values(value.as_ref()) {
             self.flags.insert(name, values);
         }

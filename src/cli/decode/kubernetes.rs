@@ -169,7 +169,7 @@ fn at<'a>(fields: &'a mut Vec<(String, Json)>, name: &str, empty: Json) -> &'a m
     &mut fields[place].1
 }
 
-/// Protobuf also encodes unset strings and times, but `kubectl` omits them.
+/// Returns true for an unset string or time. Protobuf encodes these, but `kubectl` omits them.
 fn is_empty(value: &Json) -> bool {
     match value {
         Json::Null => true,
