@@ -69,7 +69,7 @@ impl Alarm {
             disarmed.alarms.extend(response.alarms);
         }
         if context.render_options()?.terminal.is_some() && context.format()? == Format::Simple {
-            // etcd prints only the alarm, which reads as if it were still active.
+            // Add the word "disarmed". etcdctl prints only the alarm, which reads as if it were still active.
             for alarm in &disarmed.alarms {
                 context.line(format_args!("disarmed {}", describe(alarm)))?;
             }

@@ -142,7 +142,7 @@ impl Perf {
 
 const PASS: &str = "PASS: ";
 const FAIL: &str = "FAIL: ";
-/// etcdctl prints these failures without the `FAIL: ` prefix.
+/// The prefix for a failed speed check. It is empty, because etcdctl prints these lines without `FAIL: `.
 const TOO_SLOW: &str = "";
 
 /// Compares the measurements with the thresholds, and prints PASS or FAIL for each.

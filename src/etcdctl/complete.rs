@@ -21,7 +21,7 @@ use crate::text::go;
 /// How long a TAB press waits for the cluster. The candidates received until then are shown.
 const TIMEOUT: Duration = Duration::from_millis(80);
 
-/// A login needs more time, because password hashing is deliberately slow.
+/// The completion timeout if a login is needed. It is longer, because password hashing is deliberately slow.
 const TIMEOUT_WITH_LOGIN: Duration = Duration::from_millis(400);
 
 /// Keys and leases are fetched until there are this many candidates.

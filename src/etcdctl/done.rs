@@ -19,7 +19,8 @@ impl Done {
         Done { sentence, header }
     }
 
-    /// All these responses contain only a header, so one message type can encode all of them.
+    /// Returns the response as protobuf. All these responses contain only a header, so one message type encodes them
+    /// all.
     fn message(&self) -> AuthUserAddResponse {
         AuthUserAddResponse {
             header: self.header,

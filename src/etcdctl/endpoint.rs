@@ -212,7 +212,7 @@ const FORMATS: &[Format] = &[Format::Simple, Format::Table, Format::Json, Format
 struct Report {
     endpoint: String,
     took: Duration,
-    /// Empty if the endpoint is healthy.
+    /// The error text. Empty if the endpoint is healthy.
     error: String,
 }
 

@@ -126,8 +126,8 @@ impl StopSignals {
         }
     }
 
-    /// Joins the wait queue of the lock or election `name`, and waits to be first. Also returns this client's key as of
-    /// that moment. If the wait fails or a signal arrives, deletes the key and closes the session.
+    /// Joins the wait queue of the lock or election `name`, and waits until this client is first. Also returns the
+    /// client's key at that moment. If the wait fails or a signal arrives, deletes the key and closes the session.
     pub async fn acquire(
         &mut self,
         session: Session,

@@ -244,7 +244,8 @@ impl Mirror {
         }
     }
 
-    /// Replays changes from `start_revision` on. Each revision becomes one transaction, or several above `max_ops`.
+    /// Replays changes from `start_revision` on. Each revision becomes one transaction, or several if it has more than
+    /// `max_ops` events.
     async fn follow(&self, start_revision: i64) -> client::Result<()> {
         let (key, range_end) = self.range();
         let mut watcher = self.source.watch().start(WatchCreateRequest {

@@ -211,7 +211,7 @@ pub async fn member_id(
     choose(word, id.ok(), &members).map_err(Failure::args)
 }
 
-/// An ID takes precedence over a name that looks like one.
+/// Returns the ID of the member that `word` refers to. A matching ID takes precedence over a matching name.
 fn choose(word: &str, id: Option<u64>, members: &[MemberRecord]) -> Result<u64, String> {
     if let Some(id) = id.filter(|id| members.iter().any(|member| member.id == *id)) {
         return Ok(id);
@@ -483,7 +483,7 @@ mod tests {
         let cases = [
             ("a1", Ok(0xa1)),
             ("m1", Ok(0xa1)),
-            // Both an ID and the name of another member.
+            // `b` is both the ID of one member and the name of another.
             ("b", Ok(0xb)),
             ("123", Ok(0x123)),
             ("m9", Err("no member has the ID or name \"m9\"")),

@@ -86,7 +86,8 @@ macro_rules! commands {
             async fn run_async(self, context: &mut Context) -> Result<(), Failure> {
                 match self {
                     $(Command::$command(command) => command.run(context).await,)*
-                    // `run` handles the shell outside the runtime, because it blocks on input and child processes.
+                    // `run` starts the shell outside the runtime, because the shell blocks on input and on child
+                    // processes.
                     Command::Shell(_) => Ok(()),
                 }
             }

@@ -1,4 +1,4 @@
-//! `snapshot save`: downloads a server's state to a file. The file gets its name only if it is complete.
+//! `snapshot save`: downloads a server's state to a temporary file, and renames the file when it is complete.
 
 use std::ffi::OsString;
 use std::fs;
@@ -231,7 +231,7 @@ impl Part {
 impl Drop for Part {
     fn drop(&mut self) {
         if !self.finished {
-            // Best effort: the failure that led here is the one to report.
+            // Ignore errors: the caller reports the earlier failure that left the file unfinished.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -259,7 +259,7 @@ fn open_exclusive(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Formats an error with its gRPC code, even if it is in etcd's catalogue.
+/// Formats an error with its gRPC code, even if it is a known etcd API error.
 fn status_text(error: &crate::client::Error) -> String {
     match error {
         crate::client::Error::Status { .. } => error.status_text(),
@@ -303,7 +303,7 @@ mod tests {
                 Err(failure) => assert!(damaged && !target.exists(), "{failure:?}"),
             }
         }
-        fs::remove_file(&target).expect("it was saved");
+        fs::remove_file(&target).expect("the snapshot was saved");
     }
 
     #[test]

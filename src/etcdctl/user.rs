@@ -162,7 +162,7 @@ impl Add {
                 None => (word.clone(), None),
             }
         };
-        // The server rejects an empty name in the other forms.
+        // Only `:password` is checked here. The server rejects an empty name in all other forms.
         if name.is_empty() && word.starts_with(':') {
             return Err(Failure::args("empty user name is not allowed"));
         }

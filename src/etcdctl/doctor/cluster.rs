@@ -38,7 +38,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a hash request, for which the member reads all of its data.
 const HASH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time between two samples of the metrics, which separate current problems from past ones.
+/// The time between two samples of the metrics. Comparing them separates current problems from past problems.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The value of [`Node::problem`] if nothing listens at the endpoint.
@@ -58,7 +58,7 @@ pub struct Cluster {
     pub heaviest: Option<(String, i64, i64)>,
     /// The hash of each member's data at one revision, by member ID. Empty if there is nothing to compare.
     pub hashes: Vec<(u64, Result<HashKvResponse, String>)>,
-    /// The peer certificates, by member ID. Empty if no member is cut off.
+    /// The peer certificates, by member ID. Fetched only if a member is unreachable or has no leader.
     pub peer_certificates: Vec<(u64, Summary)>,
     /// The client certificate of the user, if there is one.
     pub own_certificate: Option<String>,
@@ -278,8 +278,8 @@ impl Cluster {
         !alive.any(|(node, status)| node.id() == Some(member.id) && status.leader != 0)
     }
 
-    /// Fetches the members' peer certificates, but only if a member is cut off: a member logs the connection if it
-    /// rejects the user's certificate.
+    /// Fetches the members' peer certificates, but only if a member is unreachable or has no leader. Needless fetches
+    /// would add warnings to the logs of members that reject the user's certificate.
     async fn peer_certificates(&self, config: &Config) -> Vec<(u64, Summary)> {
         if !self.members.iter().any(|member| self.is_cut_off(member)) {
             return Vec::new();
@@ -456,7 +456,7 @@ async fn auth_enabled(config: &Config) -> client::Result<bool> {
     Ok(auth.status(AuthStatusRequest {}).await?.enabled)
 }
 
-/// With fewer keys, their distribution does not matter, and prefixes are not counted.
+/// Minimum number of keys for counting them by prefix. With fewer keys, their distribution does not matter.
 const MIN_KEYS_TO_COUNT: i64 = 10_000;
 
 /// Maximum number of prefixes whose keys are counted per level.

@@ -67,8 +67,8 @@ struct Report {
 }
 
 impl Report {
-    /// Breaks lines that are too long for the terminal, and indents all but the first one. A command at the end of a long
-    /// line, behind two blanks, gets a line of its own.
+    /// Wraps lines that are too long for the terminal, and indents all lines but the first. If a long line ends with a
+    /// command after a colon and two spaces, the command gets its own line.
     fn fit(&self, text: &str, indent: usize) -> String {
         let text = match self.terminal {
             Some(terminal) => {

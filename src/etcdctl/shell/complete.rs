@@ -62,8 +62,8 @@ impl Completer<'_> {
     }
 }
 
-/// Quotes the candidates so that each is parsed as one word. If one needs quotes, all are quoted, because the editor
-/// inserts their common prefix.
+/// Quotes the candidates so that each is parsed as one word. If one candidate needs quotes, all get them, because the
+/// line editor inserts their common prefix.
 fn replacements(candidates: Vec<Candidate>) -> Vec<Pair> {
     let is_special = |letter: char| letter.is_whitespace() || matches!(letter, '"' | '\'' | '\\');
     let needs_quotes = candidates

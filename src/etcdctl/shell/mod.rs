@@ -65,7 +65,7 @@ impl Shell {
         let mut editor = editor(completer).map_err(Failure::error)?;
         let file = history_file();
         if let Some(file) = &file {
-            // The file may not exist yet.
+            // Ignore errors: the history file may not exist yet.
             let _ = editor.load_history(file);
         }
         cli::say(
@@ -105,7 +105,8 @@ fn editor(completer: Completer<'_>) -> rustyline::Result<Editor<Completer<'_>, F
     Ok(editor)
 }
 
-/// Returns the path of the history file. rustyline makes it readable only by its owner; values may be secret.
+/// Returns the path of the history file. The history may contain secrets, so rustyline makes the file readable only by
+/// its owner.
 fn history_file() -> Option<PathBuf> {
     let set = |name| {
         std::env::var_os(name)

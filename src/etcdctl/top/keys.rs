@@ -77,8 +77,8 @@ fn byte(input: &mut impl Read) -> io::Result<Option<u8>> {
     Ok((input.read(&mut byte)? > 0).then_some(byte[0]))
 }
 
-/// Switches the terminal to raw mode, in which reading returns after each key, or after a tenth of a second without one.
-/// Restores its settings when dropped.
+/// Switches the terminal to raw mode until dropped. A read then returns after each key press, or after 100 ms without
+/// input.
 pub struct RawMode {
     saved: Termios,
 }
@@ -99,7 +99,7 @@ impl RawMode {
 
 impl Drop for RawMode {
     fn drop(&mut self) {
-        // The terminal may be gone.
+        // Ignore errors: the terminal may be gone.
         let _ = termios::tcsetattr(io::stdin(), OptionalActions::Drain, &self.saved);
     }
 }

@@ -65,7 +65,7 @@ pub enum Error {
 #[derive(Clone, Debug)]
 pub struct HttpRequest {
     pub method: Method,
-    /// Includes the query string.
+    /// The path, including the query string.
     pub path: String,
     pub kind: &'static str,
     pub body: String,
@@ -249,7 +249,8 @@ impl Client {
         Err(Error::Unreachable(reasons))
     }
 
-    /// Sets `may_have_come` once connected, because the member may receive the request from then on.
+    /// Sends a request to one member. Sets `maybe_sent` once connected, because the member may receive the request from
+    /// then on.
     async fn send(
         &self,
         url: &str,

@@ -114,7 +114,7 @@ pub fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-/// Checks the peer certificates. They are fetched only if a member is cut off.
+/// Checks the peer certificates. They are fetched only if a member is unreachable or has no leader.
 pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
     let certificates = cluster.peer_certificates.iter();
     let invalid = certificates.clone().filter(|(_, it)| !it.is_valid_now());

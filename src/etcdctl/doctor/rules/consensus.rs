@@ -24,7 +24,7 @@ fn quorum(cluster: &Cluster) -> (usize, usize, usize) {
 
 fn has_quorum(cluster: &Cluster) -> bool {
     let (alive, all, needed) = quorum(cluster);
-    // A successful linearizable read proves a quorum, even if this client cannot reach those members.
+    // A successful linearizable read proves a quorum, even if this client cannot reach a majority itself.
     all == 0 || alive >= needed || matches!(cluster.read, Some(Ok(_)))
 }
 

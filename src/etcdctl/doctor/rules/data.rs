@@ -62,7 +62,7 @@ pub fn data_differs(cluster: &Cluster) -> Vec<Finding> {
     let hashes: Vec<(u64, &HashKvResponse)> = hashes
         .filter_map(|(id, hash)| Some((*id, hash.as_ref().ok()?)))
         .collect();
-    // A compaction changes the hash, and does not reach all members at the same moment.
+    // Hashes are comparable only after the same compaction, and members do not all compact at the same moment.
     let compactions: BTreeSet<i64> = hashes.iter().map(|(_, it)| it.compact_revision).collect();
     let clusters = cluster.alive().filter_map(|(_, status)| status.header);
     let clusters: BTreeSet<u64> = clusters.map(|header| header.cluster_id).collect();
@@ -161,7 +161,8 @@ pub fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
         let is_much = kept > REVISIONS_KEPT || is_half_full;
         let last = last.unwrap_or_default();
         let is_first = last == 0.0 && compacted <= 0.0;
-        // Regular compactions run at least once a day. A restarted member no longer knows the last one.
+        // Regular compactions run at least once a day. A restarted member has forgotten its last compaction, so count
+        // from its start.
         let start = node.metrics.get("process_start_time_seconds").unwrap_or_default();
         let since = age(last.max(start));
         let is_late = kept > REVISIONS_KEPT && last.max(start) > 0.0 && since > LONGEST_INTERVAL;

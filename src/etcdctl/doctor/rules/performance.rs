@@ -8,13 +8,14 @@ use super::rounded_duration;
 use crate::etcdctl::doctor::cluster::Cluster;
 use crate::etcdctl::doctor::cluster::age;
 
-/// With fewer samples, one outlier, such as the first operation after startup, can dominate the 99th percentile.
+/// Minimum number of samples for the 99th percentile. With fewer, one outlier such as the first operation after startup
+/// can dominate it.
 const MIN_SAMPLES_FOR_P99: f64 = 1000.0;
 
-/// With fewer samples, the median is unreliable too.
+/// Minimum number of samples for a reliable median.
 const MIN_SAMPLES_FOR_MEDIAN: f64 = 20.0;
 
-/// Finds members where the histogram `figure` exceeds `limit` seconds. Uses the samples of the last second, or all
+/// Finds members where the histogram `metric` exceeds `limit` seconds. Uses the samples of the last second, or all
 /// samples since startup if the last second had too few.
 fn slow(cluster: &Cluster, metric: &str, limit: f64, what: &str, fix: &str) -> Vec<Finding> {
     each(cluster, |node, _, name| {
