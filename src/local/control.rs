@@ -1,4 +1,5 @@
-//! The control socket through which other commands reach the running `up`. Request and reply are one JSON line each.
+//! The control socket through which other commands reach the running `kv local up`. Request and reply are one JSON line
+//! each.
 
 use std::fs;
 use std::fs::File;

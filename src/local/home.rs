@@ -89,7 +89,7 @@ impl Options {
 /// The cluster directory, locked by this process.
 pub struct ClusterDir {
     path: PathBuf,
-    /// Holds the lock for as long as it is open.
+    /// The open directory, which holds the lock until it is closed.
     pub dir: File,
 }
 

@@ -109,7 +109,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let done = match runtime {
         Ok(runtime) => {
             let done = runtime.block_on(local.run());
-            // Do not wait for a write to a blocked terminal.
+            // Do not wait for threads: one may be blocked on a write to the terminal.
             runtime.shutdown_background();
             done
         }

@@ -31,7 +31,7 @@ impl Screen {
         let writer = tokio::spawn(async move {
             let mut out = tokio::io::stdout();
             while let Some(line) = queue.recv().await {
-                // The cluster keeps running if standard output is closed.
+                // Ignore write errors, so that the cluster keeps running if standard output is closed.
                 let _ = out.write_all(line.as_bytes()).await;
                 let _ = out.flush().await;
             }

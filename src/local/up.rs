@@ -90,13 +90,13 @@ struct Process {
     state: State,
     child: Option<Child>,
     log: File,
-    /// The last warning, if `--log-level` hid it. If the process now exits, this may be the reason.
+    /// The last warning, if `--log-level` hid it. It is shown as the likely reason if the process then exits.
     unshown: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Until every running member has answered.
+    /// Some running member has not answered a request yet.
     Starting,
     Ready,
     Stopping,
@@ -268,7 +268,7 @@ impl Cluster {
             Event::Printed(at, raw) => self.show(at, &raw),
             Event::Answered(at) => self.mark_running(at),
             Event::Ended(at) => self.reap(at),
-            // The client may have disconnected.
+            // Ignore a send error: the client may have disconnected.
             Event::Control(request, reply) => drop(reply.send(self.handle_request(request))),
             Event::Interrupted => {}
         }
