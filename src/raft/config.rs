@@ -40,23 +40,24 @@ impl Timing {
     }
 }
 
-/// The settings openraft runs with. `keep` entries stay in the log below a snapshot.
+/// Returns openraft's settings. `keep` is the number of entries that stay in the log before a snapshot.
 pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
     let (election, heartbeat) = timing.millis();
     let config = Config {
         cluster_name: "kv".into(),
-        // openraft also uses this as the timeout of a heartbeat. A round trip may take longer than the flag's interval,
-        // and a leader whose heartbeats all time out accepts no writes.
+        // openraft also uses this interval as the timeout of a heartbeat. A round trip may take longer than
+        // `--heartbeat-interval`, and a leader whose heartbeats all time out accepts no writes.
         heartbeat_interval: heartbeat.max(election * 2 / 5),
-        // `Leaders::send_heartbeats` sends them, at the interval of the flag.
+        // `Leaders::send_heartbeats` sends the heartbeats instead, every `--heartbeat-interval`.
         enable_heartbeat: false,
-        // A follower campaigns in [max + min, 2 * max), etcd's in [max, 2 * max).
+        // A follower campaigns after a silence of between `max + min` and `2 * max`. In etcd, the range is `max` to
+        // `2 * max`.
         election_timeout_min: (election / 2).max(2 * heartbeat),
         election_timeout_max: election,
         enable_pre_vote: Some(timing.pre_vote),
         // A restarted leader that continued in its old term could serve reads that miss acknowledged writes.
         enable_leader_restore: Some(false),
-        // Bytes are bounded by the log reader.
+        // These limits count entries. The log reader limits the bytes.
         max_payload_entries: 1024,
         max_append_entries: Some(4096),
         // `Purger` triggers the snapshots.
@@ -86,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_must_not_be_left_at_their_defaults() {
+    fn unsuitable_openraft_defaults_are_overridden() {
         let config = config(&Timing::default(), 5000).expect("etcd's defaults");
         assert_eq!(config.heartbeat_interval, 400);
         assert_eq!(config.election_timeout_min, 500);
@@ -108,7 +109,7 @@ mod tests {
     #[test]
     fn elections_follow_the_flags() {
         let cases = [
-            // heartbeat, election, min; None: refused
+            // Columns, in ms: heartbeat interval, election timeout, expected `election_timeout_min` (`None`: rejected).
             (100, 1000, Some(500)),
             (10, 50, Some(25)),
             (100, 500, Some(250)),
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_may_take_five_seconds_and_two_elections() {
+    fn a_request_may_take_five_seconds_plus_two_election_timeouts() {
         assert_eq!(Timing::default().request(), Duration::from_secs(7));
     }
 }

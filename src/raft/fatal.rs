@@ -48,7 +48,7 @@ mod tests {
     use parking_lot::Mutex;
 
     #[test]
-    fn the_first_reason_is_the_one_reported() {
+    fn only_the_first_fault_is_reported() {
         let reported = Arc::new(Mutex::new(Vec::new()));
         let fatal = {
             let reported = reported.clone();

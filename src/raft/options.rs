@@ -36,9 +36,9 @@ pub struct Options {
     pub snapshot_catchup_entries: u64,
     /// The log may keep this many bytes, or as many as the data has if that is more.
     pub kept_log_bytes: u64,
-    /// No index checkpoint is written for fewer new records than this, because a start reads them quickly.
+    /// An index checkpoint is written only after this many new records. Fewer records are quick to read at startup.
     pub checkpoint_records: u64,
-    /// Largest encoded request.
+    /// The size limit of an encoded request.
     pub max_request_bytes: usize,
     pub machine: machine::Options,
     pub tables: buffer::Options,
@@ -68,7 +68,7 @@ impl Default for Options {
             snapshot_count: 10_000,
             snapshot_catchup_entries: 5000,
             kept_log_bytes: 256 << 20,
-            // A start reads this many records in about 0.1 s.
+            // At startup, reading this many records takes about 0.1 s.
             checkpoint_records: 50_000,
             max_request_bytes: 1_572_864,
             machine: machine::Options::default(),

@@ -1,7 +1,8 @@
 //! Decides on which thread the tasks of openraft run.
 //!
-//! With other members, they run on the consensus thread, so that no client and no long entry delays a heartbeat. The only
-//! exception is the task that applies entries: it needs the store's lock, and stays on the main thread.
+//! In a cluster with several members, the tasks run on the consensus thread, so that no client and no long entry delays
+//! a heartbeat. The only exception is the task that applies entries: it needs the store's lock, and stays on the main
+//! thread.
 //!
 //! A cluster of one has no heartbeats, and each change of thread would add about 15 µs to a write. Its tasks therefore
 //! start on the main thread. They move when a second member is added, and never move back.
@@ -24,7 +25,8 @@ use crate::runtime::threads::Threads;
 use crate::runtime::threads::run_on;
 
 tokio::task_local! {
-    /// Set while code of openraft runs on the main thread. Its `spawn` has no argument that names the member.
+    /// The member's placement, set while openraft's code runs on the main thread. A task-local is needed because
+    /// openraft's `spawn` has no argument that identifies the member.
     static CURRENT: Arc<Placement>;
 }
 
@@ -69,7 +71,8 @@ impl Placement {
             let mut isolated = pin!(self.isolated.notified());
             let mut is_registered = false;
             let here = poll_fn(|context| {
-                // Once is enough, because the waker of a task does not change. A write polls about ten of these tasks.
+                // Register the waker only once: a task's waker does not change, and each write polls about ten of these
+                // tasks.
                 if !std::mem::replace(&mut is_registered, true) {
                     let _ = isolated.as_mut().poll(context);
                 }
@@ -97,7 +100,7 @@ pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) 
                 false => task::spawn(placement.run_movable(task)),
             }
         }
-        // The task that applies entries, or a task whose parent is on its final thread.
+        // Stay on this thread: the task either applies entries, or its parent already runs on its final thread.
         _ => tokio::spawn(task),
     }
 }

@@ -8,12 +8,12 @@
 //! * was removed, and the cluster has another member at its address. That happens if it was started while its disk was
 //!   not mounted, and was replaced.
 //!
-//! In all three cases it joins as a [`Newcomer`], and receives all data from the others. Old files are moved to a
-//! subdirectory, but only after the others have agreed.
+//! In all three cases the member joins as a [`Newcomer`], and receives all data from the other members. Old files are
+//! moved to a subdirectory, but only after the other members have agreed.
 //!
-//! Damage must be found twice before a member gives up its identity: after the first sign it restarts and reads all
-//! data from the disk. Each sign ends the process, and the next start acts on the note in the data directory. A repair
-//! can be interrupted at any point, and continues at the next start:
+//! Damage must be found twice before a member gives up its identity. Each finding is recorded in a file in the data
+//! directory, the *note*, and ends the process. After the first finding, the next start reads all data from disk again.
+//! A repair can be interrupted at any point, because the next start acts on the note:
 //!
 //! | note               | the next start                                                                           |
 //! |--------------------|------------------------------------------------------------------------------------------|
@@ -63,19 +63,19 @@ const NOTE: &str = "damaged";
 /// File in the data directory with the times at which damaged data was replaced, in milliseconds, one per line.
 const REPLACED: &str = "replaced";
 
-/// Damaged data is replaced at most this often in a day. After that, the disk itself is probably failing.
+/// Damaged data is replaced at most this many times a day. With more damage, the disk itself is probably failing.
 const REPLACEMENTS_PER_DAY: usize = 5;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// Prefix of the directories that old files are moved to. They are in the same directory as the files, because that may
-/// be a file system of its own.
+/// Prefix of the subdirectories that old files are moved to. The files stay below their own directory, because it may
+/// be a separate file system.
 const OLD_PREFIX: &str = "old.";
 
 /// How long to try to reach another member, and the pause between two attempts.
 const FIND_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// How often to ask again whether the cluster has replaced a removed member: the member that answers may lag.
+/// How many times to ask whether the cluster has replaced a removed member. The member that answers may lag.
 const LAG_ATTEMPTS: usize = 10;
 
 /// The outcome of a newcomer's negotiation with the other members.
@@ -91,12 +91,12 @@ fn identity(owner: wal::Owner) -> Identity {
     }
 }
 
-/// What the next start has to know about the data.
+/// The state of the data, saved in a file for the next start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Note {
-    /// There was one sign of damage.
+    /// Damage was found once.
     Suspected(String),
-    /// There were two signs of damage.
+    /// Damage was found twice.
     Damaged(String),
     /// The data was replaced by an older copy, or lost. Reading it again would find no error, so this note stays until
     /// the other members have replaced the data.
@@ -135,7 +135,7 @@ pub struct Repair {
     snap: PathBuf,
 }
 
-/// Starts a member whose [`InitialState`] is what [`Repair::identify`] returned.
+/// Starts a member. The [`InitialState`] in `options` must be the result of [`Repair::identify`].
 ///
 /// If its data turns out to be damaged, now or later, call [`Repair::report_damage`] and start the process again.
 pub async fn start(options: Options, environment: Environment) -> Result<Node, Fault> {
@@ -143,7 +143,7 @@ pub async fn start(options: Options, environment: Environment) -> Result<Node, F
     let repair = Repair::new(disk, &options.data_dir, options.wal_dir.as_deref());
     match (repair.note()?, options.initial.state) {
         (Some(_), _) if options.force_new_cluster => {
-            // The other members are abandoned, so this data is the only copy.
+            // `--force-new-cluster` abandons the other members, so this data is the only copy and must be used.
             let node = Node::start(options, environment).await?;
             repair.clear()?;
             Ok(node)
@@ -184,8 +184,8 @@ impl Repair {
     /// Determines how this member starts: with its data, as a founder, or under an identity from the other members.
     /// Changes nothing in the data directory except the note.
     ///
-    /// `find` asks the others how they know this member. Waits for `wait` before the member is replaced, because its
-    /// disk may be mounted late, over an empty directory or an older copy. `now` is the wall clock in milliseconds.
+    /// `find` asks the other members under which identity they know this member. `wait` is the delay before the member
+    /// is replaced, because its disk may be mounted late. `now` is the wall clock time in milliseconds.
     pub async fn identify<'a>(
         &self,
         initial: &Initial,
@@ -220,8 +220,8 @@ impl Repair {
                     }
                 };
                 let joined = joined.await;
-                // This may be the last copy, so the next start reads it again. Without a log, the files may have been
-                // moved already. Then the next start continues the repair.
+                // The repair failed, and this data may be the last copy, so the next start reads it again. If there is
+                // no log, the files may have been moved already, and the next start continues the repair instead.
                 if joined.is_err() && is_damaged && data_dir::has_log(&*self.disk, &self.wal)? {
                     self.write(&Note::Suspected(reason.clone()))?;
                 }
@@ -279,12 +279,12 @@ impl Repair {
         joined.map_err(Fault::Misconfigured)
     }
 
-    /// Returns the identity of a member that was admitted but has not received any data yet. It would never notice a
-    /// removal, because its log does not list the other members.
+    /// Returns this member's identity if it was admitted but has not received any data yet. Such a member would never
+    /// notice its removal, because its log does not list the other members.
     fn waiting_member(&self, initial: &Initial) -> Option<Identity> {
         let owner = wal::owner(&*self.disk, &self.wal).filter(|owner| owner.is_empty)?;
         let own = identity(owner);
-        // A founder that has not voted yet founds the cluster.
+        // An initial member that has not voted yet is not waiting for data: it still founds the cluster.
         let founds = !owner.has_voted && initial.plan().is_ok_and(|plan| plan.identity == own);
         let has_data = successor::is_ahead(&*self.disk, &self.snap);
         (!founds && !has_data).then_some(own)
@@ -319,8 +319,8 @@ impl Repair {
         Ok(files)
     }
 
-    /// Records a sign of damage. If a second one comes before all data was verified, the next start asks for a new
-    /// identity. For outdated data one sign is enough, because reading it again would show nothing.
+    /// Records damage in the note. If damage is found again before all data was verified, the next start asks for a new
+    /// identity. For outdated data, one finding is enough, because reading it again would show no error.
     pub fn report_damage(&self, fault: &Fault) -> storage::Result<()> {
         let reason = fault.to_string();
         let note = match self.note()? {
@@ -350,7 +350,7 @@ impl Repair {
         disk::replace_text(&*self.disk, &self.data_dir, name, text)
     }
 
-    /// Fails if the data of this member was damaged too often.
+    /// Fails if damaged data was already replaced [`REPLACEMENTS_PER_DAY`] times within a day.
     fn check_rate(&self, now: i64) -> Result<(), String> {
         let replaced = self.replaced(now).map_err(|fault| fault.to_string())?;
         match replaced.len() < REPLACEMENTS_PER_DAY {
@@ -364,7 +364,8 @@ impl Repair {
         }
     }
 
-    /// The times at which damaged data was replaced, within a day before or after `now`: the clock may have been wrong.
+    /// Returns the times within a day of `now` at which damaged data was replaced. Times in the future count too,
+    /// because the clock may have been wrong.
     fn replaced(&self, now: i64) -> storage::Result<Vec<i64>> {
         let text = self.read(REPLACED)?.unwrap_or_default();
         let times = text.lines().filter_map(|line| line.parse().ok());
@@ -382,7 +383,7 @@ impl Repair {
         self.disk.sync_dir(&self.data_dir)
     }
 
-    /// Deletes the "suspected" note once the log has been applied. The start has already verified all other data.
+    /// Deletes the "suspected" note once the log has been applied. All other data was already verified at startup.
     async fn clear_suspicion(self, node: Node, suspicion: String) {
         let last = node.status().last_index;
         let mut applied = node.applied();
@@ -448,8 +449,8 @@ impl Repair {
         for path in found {
             let name = path.file_name().unwrap_or_default();
             let target = old_dir.join(name);
-            // Delete the files of an earlier repair. Also delete a file whose name is taken: it was created before a
-            // crash for the new member, which has not started yet.
+            // Delete the files of an earlier repair. Also delete a file whose name already exists in `old_dir`: it was
+            // created for the new member before a crash, and that member has not started yet.
             match is_old_dir(name) || there.contains(&target) {
                 true => disk.remove(&path)?,
                 false => disk.rename(&path, &target)?,
@@ -468,7 +469,7 @@ impl Repair {
             member_id: identity.member_id,
             ..wal::Options::default()
         };
-        // `close` returns the same fault.
+        // Ignore the fault here, because `close` returns it too.
         let fatal = Box::new(|_: &Fault| {});
         let (log, _) = Wal::open(self.disk.clone(), &self.wal, options, fatal)?;
         log.close()
@@ -487,8 +488,8 @@ async fn leads_here(node: &Node, known: &KnownMember) -> bool {
     there.is_none_or(|there| there == own)
 }
 
-/// Returns true if `own` was removed. It is not enough that another member, or none, is `known` at its address: the
-/// member that responded may not know `own` yet.
+/// Returns true if member `own` was removed. `known` alone cannot prove a removal, even if it shows another member or
+/// no member at this address: the member that responded may not know `own` yet.
 async fn is_gone(
     own: Identity,
     known: &Result<KnownMember, String>,

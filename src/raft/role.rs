@@ -15,7 +15,7 @@ use crate::runtime::clock::Uptime;
 /// Whether this member leads, and in which term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// True once an entry of this member's term is applied, and while it has a quorum.
+    /// True once this member leads and has applied an entry of its term, for as long as it has a quorum.
     pub leader: bool,
     pub term: u64,
 }
@@ -68,14 +68,14 @@ impl Report {
         match self.leader {
             _ if self.leads => Route::Here { term },
             0 => Route::Nowhere,
-            // Elected, and not yet leading.
+            // This member is elected, but openraft does not report it as the leader yet.
             leader if leader == member_id => Route::Nowhere,
             leader => Route::To { leader, term },
         }
     }
 }
 
-/// What a report means for the leases.
+/// How a report changes this member's leadership. The lessor is promoted or demoted accordingly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transition {
     None,
@@ -113,7 +113,7 @@ impl Role {
         self.leader.load(Ordering::Acquire)
     }
 
-    /// Returns true while this member leads according to openraft, established or not.
+    /// Returns true while this member leads according to openraft, even if [`Role::is_established`] is false.
     pub fn leads(&self) -> bool {
         self.leads.load(Ordering::Acquire)
     }
@@ -221,7 +221,7 @@ mod tests {
         let here = |term| Here { term };
         let there = To { leader: 8, term: 3 };
         let steps = [
-            // report, expected transition, announced leadership and term, route of proposals
+            // Columns: report, expected transition, announced leadership and term, route of proposals.
             (
                 report(1, 0, false, 1),
                 Transition::None,

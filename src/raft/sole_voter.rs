@@ -2,8 +2,8 @@
 //!
 //! openraft syncs an entry, counts the replicas and applies the entry in separate tasks. For a single write to a
 //! cluster with one voter, these task switches take longer than the write. So the task that appends such an entry may
-//! also write it to disk, apply it, and let the response be sent. Only then does openraft continue. When openraft later
-//! delivers the entry for applying, it is skipped.
+//! also write it to disk, apply it, and let the response be sent. Only then does openraft continue. The entry is
+//! skipped when openraft later delivers it for applying.
 //!
 //! Why no entry is lost or applied twice:
 //!
@@ -15,7 +15,8 @@
 //!    proposals and never a membership, so openraft always knows the correct voters.
 //! 4. **A crash changes nothing.** As always, the next start applies the entries that the engine lacks.
 //!
-//! With more than one request in flight, all take the normal path, where sharing entries and syncs is faster.
+//! With more than one request in flight, all requests take the normal path, which is then faster because they share
+//! entries and syncs.
 //!
 //! The fast path applies entries from openraft's core task, so that task must be on the main thread, like the one that
 //! applies all other entries. The path therefore ends before the core task moves: see `placement.rs`.
@@ -45,12 +46,12 @@ pub struct SoleVoter {
     applied_below: AtomicU64,
 }
 
-/// The position of this member in a membership.
+/// Whether this member is alone in a membership.
 #[derive(Clone, Copy, Default)]
 struct VoterStatus {
-    /// It is the only voter.
+    /// This member is the only voter.
     votes_alone: bool,
-    /// It is the only member.
+    /// There is no other member, not even a learner.
     is_alone: bool,
 }
 
@@ -133,7 +134,7 @@ impl SoleVoter {
         InFlight(self)
     }
 
-    /// Returns true if the cluster has had no other member since this one started.
+    /// Returns true if the cluster has had no other member since this process started.
     pub fn has_fast_path(&self) -> bool {
         self.has_fast_path.load(Ordering::Acquire)
     }
@@ -143,7 +144,7 @@ impl SoleVoter {
         self.has_fast_path.store(false, Ordering::Release);
     }
 
-    /// Returns true if the core task may write and sync a lone entry itself, and apply it at once.
+    /// Returns true if openraft's core task may itself write, sync and apply an entry that has a single proposal.
     pub fn commits_by_writing(&self) -> bool {
         self.has_fast_path() && self.in_flight.load(Ordering::Relaxed) <= 1 && self.votes_alone()
     }
@@ -177,10 +178,10 @@ pub fn is_lone(entry: &Entry) -> bool {
 
 /// Yields, so that the response is sent before openraft continues with the entry.
 ///
-/// The append runs in openraft's core task, at the end of `RaftCore::run_append_entries`. The sync callback,
-/// `IOFlushed::io_completed`, has already woken that task. So after the first yield, tokio polls it again right after
-/// the tasks that were ready. The second yield lasts until no other task on this thread is ready, and by then the
-/// response is sent.
+/// Two yields are needed. The append runs in openraft's core task, at the end of `RaftCore::run_append_entries`. The
+/// sync callback, `IOFlushed::io_completed`, has already woken that task, so the first yield ends right after the tasks
+/// that were ready. The second yield lasts until no other task on this thread is ready, and by then the response is
+/// sent.
 pub async fn yield_for_response() {
     tokio::task::yield_now().await;
     tokio::task::yield_now().await;

@@ -16,7 +16,7 @@ use crate::runtime::blocking::blocking;
 
 pub struct Tail {
     state: Arc<State>,
-    /// Everything up to here has been read or skipped.
+    /// All changes up to this cursor have been read or skipped.
     cursor: Cursor,
 }
 
@@ -68,8 +68,8 @@ impl Tail {
             let machine = self.state.machine.read();
             (machine.store.past(from, upto), machine.store.compacted())
         };
-        // Changes in memory outlive a compaction. Of the compacted revision itself only live keys are reported, whether
-        // it is in memory or not.
+        // Try the in-memory history first, even for compacted revisions. The exception is the revision of the
+        // compaction itself: for that revision, only live keys are reported.
         if from != compacted
             && let Some((events, next)) = self.recent(from, upto, revisions, bytes)
         {

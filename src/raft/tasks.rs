@@ -9,11 +9,11 @@ use tokio_util::task::TaskTracker;
 use crate::runtime::task::boxed;
 use crate::runtime::threads::Threads;
 
-/// Clones share the same tasks.
+/// Spawns and stops the background tasks of a member. Clones share the same tasks.
 #[derive(Clone)]
 pub struct Tasks {
     pub threads: Threads,
-    /// Waited for at shutdown.
+    /// Shutdown waits for the tasks in this tracker.
     pub tracker: TaskTracker,
     pub stop: CancellationToken,
 }

@@ -180,7 +180,7 @@ fn put_op(key: &str, value: &str) -> RequestOp {
     }
 }
 
-/// A transaction that does `then` if `key` has this value.
+/// A transaction that runs `then` if `key` has this value.
 fn txn_if(key: &str, value: &str, then: RequestOp) -> Command {
     let compare = Compare {
         key: key.into(),
@@ -195,7 +195,7 @@ fn txn_if(key: &str, value: &str, then: RequestOp) -> Command {
     })
 }
 
-/// Puts and returns the revision.
+/// Puts a key, and returns the revision.
 async fn put_at(node: &Node, key: &str, value: &str) -> i64 {
     match node.propose(put(key, value), Caller::default()).await {
         Ok(Reply::Put(reply)) => reply.header.expect("a header").revision,
@@ -364,7 +364,8 @@ async fn slow_engine_blocks_writes_but_not_other_tasks() {
         ..Held::default()
     });
     let mut options = scratch.options(Kind::Memory);
-    // The puts start together, so the last one needs a long timeout: it waits for all others.
+    // A long election timeout lengthens the request timeout. The last put needs that, because it waits for all other
+    // puts.
     options.timing.election = Duration::from_secs(10);
     let node = Node::start(options, environment).await;
     let node = node.expect("the member starts");
@@ -396,7 +397,7 @@ async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&Node)) {
     };
     environment.disk = Arc::new(disk.clone());
     let mut options = scratch.options(Kind::Memory);
-    // This also lengthens the request timeout for the puts that fill the write buffer.
+    // A long election timeout also lengthens the request timeout for the puts that fill the write buffer.
     options.timing.election = Duration::from_secs(2);
     let node = Node::start(options, environment).await;
     let node = node.expect("the member starts");
@@ -499,7 +500,7 @@ async fn the_log_is_purged_behind_snapshots() {
     for number in 0..800 {
         put_at(&node, "k", &number.to_string()).await;
     }
-    // The catch-up entries, the entries between two snapshots, and those that openraft collects before it purges.
+    // The bound adds up the catch-up entries, the entries between two snapshots, and openraft's purge batch.
     let bound = 20 + 50 + 256 + 50;
     until("purged", || {
         let (last, purged) = purged(&node);
@@ -553,7 +554,8 @@ async fn linearizable_read_on_a_sole_voter_waits_for_committed_entries() {
     let scratch = Scratch::new();
     let node = start(scratch.options(Kind::Memory)).await;
     node.read_index().await.expect("a sole voter elects itself");
-    // This happens just after another voter was removed: it may have acknowledged writes that are not applied here yet.
+    // Simulate the moment after another voter was removed: that voter may have acknowledged writes that are not applied
+    // here.
     let next = entry::log_id(node.term(), node.status().applied + 1);
     let mut log = LogStore {
         log: node.log().clone(),
@@ -581,7 +583,7 @@ async fn sole_voter_replies_before_openraft_continues() {
         let known = known.map_or(0, |last| last.index());
         quick += u32::from(known < node.status().applied);
     }
-    // Not every write is fast: after a few slow syncs, the log's thread writes instead of the caller.
+    // Not every write takes the fast path: after a few slow syncs, the log's thread writes instead of the caller.
     assert!(quick > 0, "no write took the fast path");
     node.shutdown().await;
 }
@@ -919,7 +921,7 @@ impl Connect for Net {
     }
 }
 
-/// The thread of the test is the main thread of all its members. All tests share the other threads.
+/// Returns real threads. The test's thread is the main thread of all its members. All tests share the other threads.
 fn real_threads() -> Threads {
     static SHARED: OnceLock<Threads> = OnceLock::new();
     let start = || Threads::start(Handle::current(), 1).expect("threads");
@@ -1019,7 +1021,7 @@ async fn until_equal(nodes: &[Node]) {
     );
 }
 
-/// The engine cannot be read until another task has run.
+/// Reads from the engine block until another task has run.
 #[tokio::test]
 async fn other_tasks_run_while_values_are_loaded() {
     let scratch = Scratch::new();
@@ -1057,7 +1059,8 @@ async fn other_tasks_run_while_values_are_loaded() {
     };
     assert_eq!(reply.prev_kv.expect("it existed").value, "old");
 
-    // Applying the transaction needs the value. It is not preloaded, like in an entry proposed by another member.
+    // Applying the transaction needs the value. The value is not preloaded, as if another member had proposed the
+    // entry.
     hold().await;
     let txn = txn_if("k", "new", put_op("done", "yes"));
     let committed = async {

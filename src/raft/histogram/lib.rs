@@ -1,8 +1,8 @@
-//! openraft's histograms, in 2 KiB each.
+//! Histograms for openraft that take 2 KiB of memory each.
 //!
-//! This replaces the histogram crate that openraft depends on. That crate computes tables for sixteen precisions, uses
-//! one, and keeps all: 28 MB, two thirds of the memory of an idle member. This crate has only the API that openraft
-//! uses, and no tables. It has four buckets for each power of two.
+//! This crate replaces the histogram crate that openraft depends on. The original computes tables for sixteen
+//! precisions and uses only one. The tables take 28 MB, two thirds of the memory of an idle member. The replacement has
+//! no tables, and only the API that openraft uses. It has four buckets for each power of two.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_those_of_the_values() {
+    fn percentiles_match_the_recorded_values() {
         let mut histogram = Histogram::<()>::new();
         (1..=1000).for_each(|value| histogram.record(value));
         let stats = histogram.percentile_stats();

@@ -68,13 +68,14 @@ pub type StoredMembership = StoredMembershipOf<Types>;
 pub type SnapshotMeta = SnapshotMetaOf<Types>;
 pub type Snapshot<D> = SnapshotOf<Types, D>;
 
-/// The data of a member in the Raft membership. Its other attributes are in the state machine.
+/// What the Raft membership stores about a member. The member's other attributes are in the state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
     pub peer_urls: Vec<String>,
-    /// Set for the initial members. A member that is added later publishes its name.
+    /// The name of an initial member. A member that is added later publishes its name instead.
     pub name: String,
-    /// The member was added as a voter. It is promoted once it has caught up, but the API shows it as a voter at once.
+    /// True if the member was added as a voter. It is a Raft learner until it has caught up, but the API shows it as a
+    /// voter at once.
     pub joins: bool,
 }
 
@@ -87,7 +88,7 @@ pub struct Batch(Arc<Shared>);
 
 struct Shared {
     proposals: Vec<kvpb::Proposal>,
-    /// One for each proposal, or none at all.
+    /// One element for each proposal. Empty if the batch has no waiters.
     waiters: Mutex<Vec<Option<Waiter>>>,
     /// The encoded proposals, shared by the log record and the messages to all followers.
     encoded: OnceLock<Bytes>,
@@ -115,7 +116,7 @@ impl Batch {
         self.0.encoded.get_or_init(encode)
     }
 
-    /// Caches the encoding of the batch: encodes the proposals before `first`, and appends `rest`, which is encoded already.
+    /// Caches the encoding of the batch. `rest` is the existing encoding of the proposals from index `first` on.
     pub fn keep_encoded_from(&self, first: usize, rest: &[u8]) {
         let mut data = encode_proposals(&self.proposals()[..first]);
         data.extend_from_slice(rest);
@@ -137,7 +138,8 @@ impl Batch {
         waiters.iter().flatten().any(|waiter| !waiter.is_closed())
     }
 
-    /// Removes the waiters, so that each gets only one response. Returns one element for each proposal, or none at all.
+    /// Takes the waiters, so that each gets only one response. The result is empty, or has one element for each
+    /// proposal.
     pub fn take_waiters(&self) -> Vec<Option<Waiter>> {
         mem::take(&mut *self.0.waiters.lock())
     }
@@ -180,8 +182,8 @@ impl fmt::Display for Batch {
 pub struct Payload {
     pub batch: Option<Batch>,
     pub membership: Option<Membership>,
-    /// A random number, or 0. The first entry of each leader has one, and the first of these in the log becomes the
-    /// [incarnation](crate::cluster::Cluster::incarnation) of the cluster. It precedes all writes of clients.
+    /// A random number in the first entry of each leader, otherwise 0. The first such number in the log becomes the
+    /// cluster's [incarnation](crate::cluster::Cluster::incarnation), before any client writes.
     pub incarnation: u64,
 }
 
@@ -475,7 +477,7 @@ mod tests {
         assert_eq!(decode_log_id(&encode_log_id(&id)).expect("our own"), id);
     }
 
-    /// Takes a transaction through all stages, with less than half of the stack of the smallest thread.
+    /// Decodes, logs and applies the most deeply nested transaction, on less than half of the smallest thread stack.
     #[test]
     fn the_deepest_transaction_overflows_no_stack() {
         let operation = |request| RequestOp {

@@ -1,11 +1,11 @@
 //! The log: openraft's entries on the write-ahead log.
 //!
-//! The newest entries stay decoded in memory until they are durable here; older ones are read from the disk. Applied
-//! entries take `tail_bytes` of memory at most. Entries still to be applied may take eight times that. One whose client
-//! waits here for the answer stays until it is applied. A member without others keeps only a few applied entries.
+//! The newest entries stay decoded in memory at least until they are durable. Older entries are read from disk. Applied
+//! entries take at most `tail_bytes` of memory, and unapplied entries eight times as much. An entry that a local client
+//! waits for stays in memory until it is applied. A cluster of one keeps only a few applied entries.
 //!
-//! Entries are readable before `append` returns; the callback runs once they are durable. Votes are durable on return;
-//! the commit mark, truncations and purges are only queued.
+//! Entries are readable before `append` returns, and its callback runs once they are durable. Saving a vote waits until
+//! the vote is durable. The commit index, truncations and purges are only queued.
 
 pub mod entry;
 pub mod retention;
@@ -47,12 +47,12 @@ use crate::storage::wal::Wal;
 /// Unapplied entries may take this many times `tail_bytes` of memory.
 const UNAPPLIED_TIMES: usize = 8;
 
-/// Applied entries that stay in memory on a member without others. No follower needs them, but openraft may still read
-/// the last few: see `sole_voter.rs`.
+/// The number of applied entries that a cluster of one keeps in memory. No follower needs them, but openraft may still
+/// read the last few: see `sole_voter.rs`.
 const KEPT_ALONE: u64 = 64;
 
-/// How often an entry is looked up before it counts as lost. A lookup fails only if the entry moves to disk at that
-/// moment, which never happens a hundred times in a row.
+/// How many times an entry is looked up before it counts as lost. A lookup fails only if the entry is evicted from
+/// memory at that moment, which never happens a hundred times in a row.
 const LOOKUP_ATTEMPTS: usize = 100;
 
 /// The log of this member, shared by openraft's core, its readers and the node.
@@ -64,7 +64,7 @@ pub struct Log {
     state: Mutex<State>,
     last: AtomicU64,
     committed: AtomicU64,
-    /// Bytes of the entries appended since the start.
+    /// Bytes of the entries appended since startup.
     appended: AtomicU64,
     /// Entries below this index are applied and need not stay in memory.
     unapplied: AtomicU64,
@@ -75,7 +75,7 @@ pub struct Log {
 struct State {
     /// The index of the first entry that was appended to the empty log.
     start: u64,
-    /// The newest entries, each with its size, without a gap up to `last`.
+    /// The newest entries, each with its size in bytes. They are consecutive and end at `last`.
     tail: VecDeque<(Entry, usize)>,
     bytes: usize,
     vote: Option<Vote>,
@@ -122,7 +122,7 @@ impl Log {
         self.last.load(Ordering::Acquire)
     }
 
-    /// Bytes of the entries appended since the start.
+    /// Bytes of the entries appended since startup.
     pub fn appended(&self) -> u64 {
         self.appended.load(Ordering::Relaxed)
     }
@@ -166,7 +166,7 @@ impl Log {
     }
 
     /// Sets the membership that is in effect until the next one is appended. Must not run concurrently with an append:
-    /// call it on openraft's core task, or while that waits for a snapshot.
+    /// call it on openraft's core task, or while that task waits for a snapshot.
     pub fn set_membership(&self, effective: &Membership) {
         let _nothing_is_appended = self.state.lock();
         self.sole_voter.begin(effective);
@@ -181,8 +181,9 @@ impl Log {
         Ok(())
     }
 
-    /// Purges the log up to `applied` if it ends before that, as after a crash during a snapshot installation. openraft
-    /// does this at startup, but not if the remaining entries have a later term. Returns true if it purged.
+    /// Purges the log up to `applied` if the log ends earlier, as after a crash during a snapshot installation.
+    /// openraft does the same at startup, but not if the remaining entries have a later term. Returns true if the log
+    /// was purged.
     pub fn advance_to(&self, applied: LogId) -> bool {
         let ends_before = index_of(&self.bounds().0) < applied.index();
         if ends_before {
@@ -201,7 +202,7 @@ impl Log {
         entry::log_id(term, index)
     }
 
-    /// Appends a membership of one, durably, before openraft has seen the log. Blocks.
+    /// Appends a membership with only member `id`, and blocks until it is durable. Call before openraft starts.
     ///
     /// `at` is the result of [`Log::next_after`].
     pub fn force_membership(&self, at: LogId, id: u64, peer: Peer) -> Result<(), Fault> {
@@ -304,7 +305,7 @@ impl Log {
         self.committed.fetch_max(index, Ordering::AcqRel);
     }
 
-    /// Drops the oldest entries over the byte limit, never one that is not on disk.
+    /// Evicts the oldest entries from memory while the byte limit is exceeded. Evicts only durable entries.
     fn evict(&self, state: &mut State) {
         // A durable index of 0 can also mean that no entry is durable yet.
         let durable = self.wal.durable();

@@ -1,9 +1,9 @@
 //! Decides which log entries are kept for followers that receive a snapshot.
 //!
-//! The log grows during a snapshot transfer. With normal purging, the entries after the snapshot would be gone when it
-//! arrives, and the follower would need another snapshot, again and again. So purging waits during the transfer, and
-//! until the follower has the entries to be purged. It does not wait for a follower that makes no progress. A restarted
-//! transfer counts as progress only once it gets further than the earlier attempts.
+//! The log grows during a snapshot transfer. With normal purging, the entries after the snapshot would be gone when the
+//! snapshot arrives, and the follower would need one snapshot after another. So purging waits during the transfer, and
+//! until the follower has the entries to be purged. Purging does not wait for a follower that makes no progress. A
+//! restarted transfer counts as progress only once it gets further than the earlier attempts.
 //!
 //! Purging never waits once the log is larger than the data, because a snapshot is then cheaper to send.
 
@@ -32,7 +32,8 @@ pub struct Retention {
     given_up: AtomicU64,
     /// The members that were sent a snapshot and have not yet caught up.
     receivers: Mutex<BTreeMap<u64, Receiver>>,
-    /// The members whose last snapshot was canceled for a compaction. Their next one is not, so that they do catch up.
+    /// The members whose last snapshot transfer was canceled for a compaction. Their next transfer is never canceled,
+    /// so that they eventually catch up.
     pub canceled: Mutex<BTreeSet<u64>>,
 }
 
@@ -44,7 +45,7 @@ struct Receiver {
     taken: u64,
     /// How long the follower may make no progress.
     timeout: Duration,
-    /// The highest match index and `taken` seen so far. `since` is when they last grew.
+    /// The highest match index and the highest `taken` seen so far. `since` is the time at which either last grew.
     seen: Option<(u64, u64)>,
     since: Uptime,
 }
@@ -88,7 +89,8 @@ impl Retention {
         held
     }
 
-    /// Sets the index up to which entries are purged even if a follower needs them. A snapshot must cover them.
+    /// Sets the index up to which entries are purged even if a follower needs them. A snapshot must cover these
+    /// entries.
     pub fn give_up(&self, upto: u64) {
         self.given_up.store(upto, Ordering::Relaxed);
     }
@@ -124,7 +126,8 @@ impl Sending<'_> {
         self.change(|receiver| receiver.taken = receiver.taken.max(bytes));
     }
 
-    /// Records that the transfer is complete. The installation may take as long as the transfer did.
+    /// Records that the transfer is complete. Purging then waits at least `took` for the follower to install the
+    /// snapshot.
     pub fn arrived(&self, took: Duration) {
         self.change(|receiver| receiver.timeout = took.max(PROGRESS_TIMEOUT));
     }

@@ -27,7 +27,7 @@ use crate::error::Fault;
 use crate::metrics;
 use crate::raft::sole_voter;
 
-/// Bytes of one message to a peer, and of one step of the apply loop through old entries.
+/// The maximum number of bytes of entries in one message to a peer, and in one read of old entries for the apply loop.
 const MESSAGE_BYTES: usize = 512 * 1024;
 
 /// Applies an entry on the fast path, before openraft knows that it is committed.
@@ -36,7 +36,7 @@ pub type ApplyNow = Arc<dyn Fn(Entry) + Send + Sync>;
 #[derive(Clone)]
 pub struct LogStore {
     pub log: Arc<Log>,
-    /// See `sole_voter.rs`.
+    /// Applies entries on the fast path of a cluster of one: see `sole_voter.rs`.
     pub apply_now: ApplyNow,
 }
 
@@ -52,7 +52,7 @@ impl RaftLogReader<Types> for LogStore {
         self.log.entries(start..end, MESSAGE_BYTES)
     }
 
-    /// Reads in steps, so that applying a long tail does not hold all of it in memory.
+    /// Reads the entries in steps, so that a long range of unapplied entries is never in memory at once.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,

@@ -158,7 +158,7 @@ impl StoreBuilder<Types, LogStore, Reference, Scratch> for Builder {
 }
 
 #[tokio::test]
-async fn openraft_s_own_suite_passes() {
+async fn log_passes_the_openraft_test_suite() {
     Suite::test_all(Builder).await.expect("the whole suite");
 }
 
@@ -310,7 +310,10 @@ async fn a_file_that_cannot_be_opened_is_not_damaged() {
     for path in disk.list(dir).expect("a log") {
         disk.remove(&path).expect("a file");
     }
-    let fault = store.log.term_at(9).expect_err("it is not there");
+    let fault = store
+        .log
+        .term_at(9)
+        .expect_err("the segment file was removed");
     assert!(!fault.is_damage(), "{fault}");
 }
 
@@ -352,7 +355,7 @@ async fn log_continues_after_a_snapshot_that_ends_in_an_earlier_term() {
 }
 
 #[tokio::test]
-async fn a_forced_membership_comes_after_all_that_is_applied() {
+async fn forced_membership_follows_the_last_applied_entry() {
     let scratch = Scratch::new();
     let mut store = scratch.open(1 << 20);
     fill(&mut store, 0..10).await;

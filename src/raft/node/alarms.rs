@@ -31,9 +31,9 @@ impl Node {
         alarms.iter().any(|alarm| alarm.member_id == member_id)
     }
 
-    /// Raises the NOSPACE alarm for this member, unless it is already active. Returns false if `cost` bytes fit into
-    /// the quota after a flush. Space that a compaction has freed counts only after the next flush, and without this
-    /// check an operator would have to disarm the alarm twice.
+    /// Raises the NOSPACE alarm for this member, unless it is already active. Returns false, and raises no alarm, if
+    /// `cost` bytes fit into the quota after a flush. The flush is needed because space freed by a compaction counts
+    /// only after one. Without it, an operator would have to disarm the alarm twice.
     pub async fn raise_space_alarm(&self, cost: u64) -> bool {
         let member_id = self.identity().member_id;
         if self.has_alarm(AlarmType::Nospace, member_id) {
@@ -51,8 +51,8 @@ impl Node {
         true
     }
 
-    /// Raises the alarm each time that an applied proposal finds this member over its quota. The response to that
-    /// proposal is sent after the alarm is raised. It is `NoSpace`, although the proposal was applied.
+    /// Raises the NOSPACE alarm whenever an applied proposal finds this member over its quota. The client then gets the
+    /// error `NoSpace`, although its proposal was applied.
     pub(super) async fn raise_space_alarms(
         self,
         mut answers: mpsc::UnboundedReceiver<Option<Answer>>,

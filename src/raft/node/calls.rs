@@ -44,7 +44,7 @@ impl Node {
         self.propose_for(command, caller, &mut memory).await
     }
 
-    /// Like [`Node::propose`], for a client. `memory` then covers the reply.
+    /// Like [`Node::propose`], for a client. The size of the reply is charged to `memory`.
     pub async fn propose_for(
         &self,
         command: Command,
@@ -74,7 +74,8 @@ impl Node {
         Ok(reply)
     }
 
-    /// Submits a command that is applied even if the client cancels the call. Until then, it keeps `permit`.
+    /// Submits a command that is applied even if the client cancels the call. Holds `permit` until the command is
+    /// applied.
     async fn submit_with(
         &self,
         permit: Permit,
@@ -98,7 +99,7 @@ impl Node {
             return Err(ApiError::Stopped.into());
         }
         let applied = inner.state.index();
-        // Revoking a lease frees resources, so it has a higher limit.
+        // Revoking a lease frees resources, so revocations have a higher backlog limit.
         let most = match command {
             Command::LeaseRevoke(_) => 2 * MAX_BACKLOG,
             _ => MAX_BACKLOG,
@@ -180,9 +181,9 @@ impl Node {
         if self.misses_entries() {
             return Err(Unlisted::DiskFull.into());
         }
-        // Every acknowledged write is committed, and a sole voter has committed it itself. It raises `committed` before it
-        // applies the entry, and before it sends the commit to a learner (`peers/network.rs`). It stops being the sole
-        // voter before another leader can exist. So the order of these two lines makes `committed` cover all such writes.
+        // On a sole voter, `committed` covers every acknowledged write. The voter raises `committed` before it applies
+        // an entry, and before it sends the commit index to a learner (`peers/network.rs`). It also stops being the
+        // sole voter before another leader can exist. So check for a sole voter first, and load `committed` second.
         let alone = self.leads_alone();
         let committed = inner.log.committed();
         if alone && inner.state.index() >= committed {
@@ -209,10 +210,12 @@ impl Node {
         }
     }
 
-    /// Returns true if this member is certainly still the leader: a quorum acknowledged it recently, by a clock that
-    /// also runs while the process is suspended. There are two exceptions. The leader may give up leadership, as
-    /// openraft does after its removal. Or the followers consider it dead and replace it at once, in which case their
-    /// connections are closed.
+    /// Returns true if a quorum has recently acknowledged this member as the leader. The time is measured by a clock
+    /// that also runs while the process is suspended.
+    ///
+    /// A recent acknowledgement is not enough in two cases, which are checked too:
+    /// - The leader gives up its leadership, in a transfer or after its removal.
+    /// - The followers consider the leader dead and replace it at once. Their connections are then closed.
     pub(in crate::raft) fn has_recent_quorum(&self) -> bool {
         let own = self.0.identity.member_id;
         let voters: Vec<u64> = self.0.raft.voter_ids().collect();
@@ -224,7 +227,7 @@ impl Node {
     }
 
     /// Confirms that this member is the leader, and returns the index that it must apply to be up to date. Contacts a
-    /// quorum unless one has acknowledged it recently.
+    /// quorum, unless `has_recent_quorum` is true.
     pub(super) async fn confirm_leadership(&self) -> Result<u64, Error> {
         if self.has_recent_quorum() {
             return Ok(self.0.log.committed());
@@ -266,7 +269,7 @@ impl Node {
     }
 
     /// Like `apply_until`, but waits at most for `limit`. `missed` is the highest index for which a wait timed out.
-    /// Until it is applied, other requests do not wait, because the waits of the requests on one stream would add up.
+    /// Until that index is applied, no request waits, because the delays of the requests on one stream would add up.
     pub(super) async fn apply_within(&self, limit: Duration, index: u64, missed: &AtomicU64) {
         if self.0.state.index() < missed.load(Ordering::Relaxed) {
             return;

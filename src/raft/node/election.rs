@@ -1,9 +1,9 @@
 //! Early elections and leadership transfers.
 //!
-//! A leader whose process has died is replaced at once. It counts as dead if its connections have closed, its address
-//! refuses new ones, and no other voter is connected to it. The voter with the longest log then campaigns. Silence
-//! alone is not enough: in that case the election timeout applies. A wrong guess only costs an election, because reads
-//! and writes need a quorum.
+//! A leader whose process has died is replaced at once. The leader counts as dead if its connections have closed, its
+//! address refuses new ones, and no other voter is connected to it. The voter with the longest log then campaigns. If
+//! the leader is only silent, the election timeout applies. Mistaking a live leader for dead only costs an election,
+//! because reads and writes need a quorum.
 //!
 //! If there is no leader and a majority is reachable, the voter with the longest log also campaigns without waiting for
 //! openraft's timer. This happens when a cluster starts, and after a leader has become silent.
@@ -137,8 +137,8 @@ impl Node {
 
     /// Begins a leadership transfer, without waiting for it.
     pub(in crate::raft) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
-        // `to` must not be removed meanwhile: openraft would wait for it forever, and accept no writes. A stalled member
-        // may never release the lock, but it begins no change either.
+        // Block membership changes: if `to` were removed now, openraft would wait for it forever and accept no writes.
+        // If this member is stalled, continue without the lock: it may never be released, but no change begins either.
         let no_change = tokio::time::timeout(self.timing().election, self.changing().lock()).await;
         if no_change.is_err() && self.stall().is_none() || !self.has_vote(to) {
             return Err(ApiError::BadLeaderTransferee);
@@ -176,15 +176,15 @@ impl Node {
         }
     }
 
-    /// Returns true if another leader has contacted this member since `start`, a time at which this member led. While
-    /// the disk hangs, openraft does not report the new leader, because it must save the vote first.
+    /// Returns true if another leader has contacted this member since `start`, a time at which this member led.
+    /// openraft's reports are not enough: it saves the vote before it reports a new leader, and the disk may hang.
     pub(super) fn is_replaced_since(&self, start: Uptime) -> bool {
         self.0.role.last_contact_of_any_leader() > Some(start)
     }
 
     /// Campaigns if a majority responds and this member has the highest rank. Called while there is no live leader.
-    /// Attempts are half an election timeout apart, or a whole one for a candidate. `campaigned` is the time of the
-    /// last.
+    /// `campaigned` is the time of the last attempt. Attempts are half an election timeout apart, or a whole timeout if
+    /// this member is already a candidate.
     pub(in crate::raft) async fn campaign(&self, campaigned: &mut Option<Uptime>) {
         if self.is_given_up() {
             return;
@@ -214,7 +214,7 @@ impl Node {
         reachable.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
         let mine = rank(own, self.log_end());
         let first = reachable.iter().all(|(id, last)| rank(*id, *last) < mine);
-        // Ping every voter first: one of them may know that this cluster was given up.
+        // Ping every voter first: a voter may know that `--force-new-cluster` has replaced this cluster.
         let are_pinged = voters
             .iter()
             .all(|id| *id == own || self.peers().was_pinged(*id));
@@ -255,12 +255,13 @@ impl Node {
             leader = format!("{gone:x}"),
             "the leader process has stopped; starting an election"
         );
-        // Normally only the leader sends this request. Voters then vote despite recent contact with the leader. This is
-        // safe because reads ask a quorum (`ReadPolicy::ReadIndex`) and do not rely on the leader's time. A new leader also
-        // extends the leases of clients by one election timeout, which covers renewals by the old leader.
+        // Normally only the leader sends a transfer request. It makes voters vote despite recent contact with the
+        // leader. Reads stay safe, because they ask a quorum (`ReadPolicy::ReadIndex`) and do not rely on the leader's
+        // clock. Leases stay safe, because a new leader extends them by one election timeout, which covers renewals by
+        // the old leader.
         let own = self.identity().member_id;
         let request = TransferLeaderRequest::new(vote, own, None);
-        // Rejected if the vote has changed meanwhile, which means that another election has begun.
+        // openraft rejects the request if the vote has changed meanwhile, because another election has then begun.
         let _ = self.raft().handle_transfer_leader(request).await;
     }
 

@@ -1,8 +1,8 @@
 //! Records that this member's cluster was given up: another member was restarted with `--force-new-cluster`.
 //!
 //! Former members that return with their old data could form a majority, and clients would get different responses from
-//! two clusters. So they take no part in elections, even after a restart while the new cluster is down. A message from
-//! a leader clears the mark, because it shows that the old cluster still works.
+//! two clusters. So such a member writes a marker file, and takes no part in elections while the file exists, even
+//! after a restart. A message from a leader removes the file, because it shows that the old cluster still works.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -87,7 +87,8 @@ impl Leaders {
         }
     }
 
-    /// Sends heartbeats while this member leads others. Runs on the consensus thread, and depends on no other.
+    /// Sends heartbeats while this member is a leader with followers. Runs on the consensus thread, and waits for no
+    /// other thread.
     pub async fn send_heartbeats(self: Arc<Self>) {
         let mut reports = self.raft.server_metrics();
         loop {
@@ -145,8 +146,9 @@ impl Leaders {
     }
 
     fn process_report(&self, reports: &Reports) {
-        // In openraft, a leader without a quorum remains the leader, but clients cannot renew their leases. The leases
-        // must not all expire when the quorum returns. So their TTLs restart, as they do under a new leader in etcd.
+        // Restart the TTLs of all leases when the quorum returns, as a new leader does in etcd. In openraft, a leader
+        // without a quorum remains the leader, but clients cannot renew their leases. Without the restart, the leases
+        // would all expire at once.
         let no_quorum = self.lacks_quorum();
         let report = {
             let seen = reports.borrow_watched();
@@ -214,8 +216,8 @@ impl Leaders {
         if fresh { self.member_id } else { 0 }
     }
 
-    /// The leader as clients see it. Unlike [`Leaders::live`], this includes a leader that was just elected, and from
-    /// which no majority has acknowledged an entry yet.
+    /// Returns the leader that is reported to clients. Unlike [`Leaders::live`], it includes a newly elected leader
+    /// that no majority has acknowledged yet.
     pub fn shown(&self) -> u64 {
         let now = self.clock.uptime();
         let elected = self.role.elected().filter(|_| self.role.leads());
@@ -265,7 +267,8 @@ mod tests {
         let at = |seconds| Uptime(Duration::from_secs(seconds));
         let election = Duration::from_secs(1);
         let cases = [
-            // started, present leader elected, any leader since the start, text
+            // Columns: start of the proposal, election of the current leader, whether there was a leader, expected
+            // error.
             (10, None, false, "context deadline exceeded"),
             (10, Some(5), false, "context deadline exceeded"),
             (10, None, true, "etcdserver: request timed out"),

@@ -22,7 +22,7 @@ use crate::raft::peers::link::Ask;
 use crate::raft::peers::wire::Lane;
 use crate::raft::role::Route;
 
-/// The pause before a retry, if there is no leader or it has not handled the request. A leader change ends it early.
+/// The pause before a lease request is retried, because no leader has handled it. A leader change ends the pause early.
 const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often to check whether an expired lease was revoked, in case no applied entry wakes the waiter.
@@ -115,23 +115,23 @@ impl Node {
         let mut confirmed = false;
         loop {
             let outcome = {
-                // Time and leadership can change while this thread waits for the lock, so both are read under it. An
-                // earlier time could renew a lease whose revocation is proposed.
+                // Read the time and the leadership under the lock, because both can change while this thread waits for
+                // it. With an outdated time, a lease could be renewed although its revocation is already proposed.
                 let mut machine = self.machine_mut();
                 confirmed = confirmed || self.has_recent_quorum() && !self.is_behind();
                 machine.lessor.renew(id, self.clock().uptime())
             };
             match outcome {
-                // A leader that was paused may have been deposed. Unapplied entries may revoke the lease, or the
-                // permission to renew it. The lease is renewed before these checks, and the wait is short, so that a
-                // lease never expires because this member is busy. As a result, a user who has just lost the permission
-                // may renew once more.
+                // Check the renewal: this leader may have been deposed during a pause, and unapplied entries may revoke
+                // the lease or the permission. Renewing first and waiting only briefly ensures that no lease expires
+                // because this member is busy. As a result, a user who has just lost the permission may renew once
+                // more.
                 Renewal::Renewed { .. } if !confirmed => {
                     let committed = self.confirm_leadership().await?;
                     self.apply_soon(committed).await;
                     confirmed = true;
                 }
-                // Another member may have acknowledged the grant before this one has applied it.
+                // Another member may have acknowledged the lease grant before this member has applied it.
                 Renewal::NotFound if !confirmed => {
                     let committed = self.confirm_leadership().await?;
                     self.apply_until(committed).await;
@@ -146,8 +146,8 @@ impl Node {
                         metrics::LEASES_RENEWED.inc();
                         return Ok(renewed(ttl));
                     }
-                    // A leader elected meanwhile, possibly this member again, has taken the remaining TTL from the old
-                    // checkpoint. So the loop renews the lease again. If this member no longer leads, the caller
+                    // The loop renews the lease again afterwards: a leader elected meanwhile, possibly this member, has
+                    // taken the remaining TTL from the old checkpoint. If this member no longer leads, the caller
                     // retries.
                     self.clear_checkpoint(id).await?;
                 }
@@ -174,7 +174,7 @@ impl Node {
         if !self.is_leader() {
             return Err(ApiError::NoLeader.into());
         }
-        // Another member may have acknowledged the grant before this one has applied it.
+        // Another member may have acknowledged the lease grant before this member has applied it.
         let committed = self.confirm_leadership().await?;
         self.apply_until(committed).await;
         let (mut response, mut has_more) = {

@@ -35,11 +35,11 @@ use crate::raft::peers::link::Ask;
 use crate::raft::role::Route;
 use crate::runtime::clock::Uptime;
 
-/// The pause before a change is retried because another one was in progress or there was no leader. Both conditions end
-/// within a few round trips.
+/// The pause before a membership change is retried, because another change was in progress or there was no leader. Both
+/// conditions end within a few round trips.
 const CHANGE_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Why a change did not become an entry, or is not known to have become one.
+/// Why a membership change was not appended to the log, or why its outcome is unknown.
 enum Failure {
     Refused(Error),
     /// Nothing was appended, so the change can be retried.
@@ -48,9 +48,9 @@ enum Failure {
     Unknown,
 }
 
-/// The current catch-up round of each joining member: the leader's last index when the round began, and that time.
-/// Under load, a member may never have the whole log. It counts as caught up once a round takes little more than an
-/// election timeout.
+/// The current catch-up round of each joining member: the leader's last index at the start of the round, and the start
+/// time. A round ends when the member has reached that index. Under load, a member may never have the whole log, so it
+/// counts as caught up once a round takes little more than an election timeout.
 #[derive(Debug, Default)]
 pub struct Rounds(BTreeMap<u64, (u64, Uptime)>);
 
@@ -212,13 +212,13 @@ impl Node {
         }
     }
 
-    /// Runs etcd's checks in etcd's order: those of `--strict-reconfig-check` first, then the others. As in etcd, the
-    /// flag of the member that received the request applies. For a promotion, the leader's flag applies, because etcd
-    /// forwards promotions to the leader.
+    /// Validates a membership change in etcd's order: the checks of `--strict-reconfig-check` come first. As in etcd,
+    /// the flag of the member that received the request applies. For a promotion, the leader's flag applies, because
+    /// etcd forwards promotions to the leader.
     fn check_change(&self, change: &MemberChange) -> Result<(), Error> {
         let (rules, is_strict) = (self.rules(), !change.skip_strict_check);
         let own = format!("{:x}", self.identity().member_id);
-        // Called first, because it locks the machine too.
+        // Call `connected` before taking the machine's lock, because it takes the same lock.
         let connected = self.connected();
         let machine = self.machine();
         let cluster = &machine.cluster;
@@ -394,7 +394,8 @@ impl Node {
             Some(Change::Begin(id)) => {
                 let joins = nodes.get(id).is_some_and(|peer| peer.joins);
                 if voters.remove(id) && !joins {
-                    // One openraft change updates either a node's data or the set of voters, so this takes two.
+                    // An openraft membership change updates either a node's data or the set of voters. Update the data
+                    // now, and the voters in the retry.
                     let mut peer = nodes[id].clone();
                     peer.joins = true;
                     self.set_peer(*id, peer).await?;

@@ -110,7 +110,7 @@ struct Inner {
     leaders: Arc<Leaders>,
     links: Arc<Links>,
     peers: Arc<Peers>,
-    /// See [`starts`](super::start::starts). Distinguishes this process from another one with the same data.
+    /// The [start number](super::start::starts). Distinguishes this process from another process with the same data.
     start: u64,
     /// This member started without a log, and the cluster admitted it.
     is_new: bool,
@@ -127,7 +127,7 @@ struct Inner {
     handed_over_in: AtomicU64,
     progress: watch::Sender<stalls::Progress>,
     free_space: Arc<FreeSpace>,
-    /// The members for which there is an alarm about a full disk.
+    /// The members that have an alarm for a full disk.
     without_space: RwLock<Vec<u64>>,
     /// Highest log index for which a wait timed out. Until it is applied, other requests do not wait.
     missed: AtomicU64,
@@ -146,14 +146,14 @@ struct Inner {
     lock: Mutex<Option<Arc<DirLock>>>,
 }
 
-/// The senders of the queues that the tasks of a member read.
+/// The senders of the queues that this member's background tasks read.
 struct Queues {
     proposals: mpsc::Sender<Pending>,
     forwarded: mpsc::Sender<Forwarded>,
     reads: mpsc::Sender<oneshot::Sender<()>>,
 }
 
-/// The receivers of the same queues.
+/// The receivers of the [`Queues`].
 struct QueueReceivers {
     proposals: mpsc::Receiver<Pending>,
     forwarded: mpsc::Receiver<Forwarded>,
@@ -283,11 +283,11 @@ impl Node {
         node.run(opened.plan, &placement).await?;
         node.spawn_tasks(components, receivers);
         if is_forced {
-            // Once this entry is applied, the former members are rejected. Until then, a former leader could append
-            // after it.
+            // Wait for the forced membership: once it is applied, the former members are rejected. Until then, a former
+            // leader could append entries after it.
             node.apply_until(node.0.log.last_index()).await;
         }
-        // Started only now: with `--force-new-cluster`, the membership contained the former members until here.
+        // Start these tasks last: with `--force-new-cluster`, the membership contained the former members until now.
         let tasks = &node.0.tasks;
         tasks.spawn_consensus(node.clone().watch_peers());
         tasks.spawn_consensus(node.clone().transfer_when_unfit());
@@ -299,7 +299,8 @@ impl Node {
     /// Starts openraft. `plan` is the initial membership of a new cluster.
     async fn run(&self, plan: Option<Plan>, placement: &Arc<Placement>) -> Result<(), Fault> {
         let Inner { raft, log, .. } = &*self.0;
-        // With ticks, openraft would start a second election in another term. `Leaders::follow` enables them.
+        // Disable openraft's timer, which would start a second election in another term. `Leaders::follow` enables it
+        // later.
         raft.runtime_config().tick(false);
         placement.start(|| raft.run());
         if let Some(plan) = plan.filter(|plan| !plan.members.is_empty()) {
@@ -400,7 +401,7 @@ impl Node {
     }
 
     /// Stops the member: rejects new requests, flushes all writes, and unlocks the data directory. If a thread is still
-    /// working on a snapshot, the directory stays locked until it is done. This function does not wait for that.
+    /// working on a snapshot, this function returns anyway, and the directory stays locked until that thread is done.
     pub async fn shutdown(&self) {
         let inner = &self.0;
         inner.tasks.stop.cancel();

@@ -1,5 +1,6 @@
-//! Pings the other members, whether or not the log has entries for them. The responses show which members are
-//! reachable, and whether this one was removed. Runs on the consensus thread, because this member needs the results to vote.
+//! Pings the other members, even while there are no entries to replicate. The responses show which members are
+//! reachable, and whether this member was removed. Runs on the consensus thread, because this member needs the results
+//! to vote.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,11 +26,11 @@ use crate::raft::state::hashes;
 use crate::telemetry::raw;
 use crate::text;
 
-/// The ping interval, and the shorter one without a leader, when each interval delays the election.
+/// The ping interval. It is shorter while there is no leader, because each interval then delays the election.
 pub const INTERVAL: Duration = Duration::from_millis(500);
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// This process stops if another one has responded at its peer address for this many election timeouts.
+/// This process stops if another process has responded at its peer address for this many election timeouts.
 const DUPLICATE_ELECTIONS: u32 = 5;
 
 impl Node {
@@ -154,8 +155,9 @@ impl Node {
         self.peers().foreign.note(id, self.clock().uptime());
     }
 
-    /// Stops this process if another one with the same data responds at its peer address, because both would vote as
-    /// one member. There is a delay, because right after a restart the peers may still report the previous process.
+    /// Stops this process if another process with the same data responds at its peer address, because both would vote
+    /// as one member. Stops only after a delay, because right after a restart the peers may still report the previous
+    /// process.
     fn note_duplicate(&self, id: u64) {
         let now = self.clock().uptime();
         let since = self.peers().note_duplicate(id, now);
@@ -169,7 +171,8 @@ impl Node {
         }
     }
 
-    /// Logs the members of other clusters that were refused, or have refused this one, and what to do.
+    /// Logs the members of other clusters that this member has rejected or was rejected by, with advice for the
+    /// operator.
     fn log_foreign(&self) {
         let now = self.clock().uptime();
         let Some(foreign) = self.peers().foreign.take_due(now) else {
@@ -239,7 +242,7 @@ impl Node {
                 let now = self.clock().uptime();
                 if self.peers().answered(id, &pong, now) {
                     info!("peer-id" = peer, "peer became active");
-                    // openraft may be backing off from this member.
+                    // The member is reachable again, so end openraft's retry backoff for it.
                     let raft = self.raft().clone();
                     self.0.tasks.spawn_consensus(async move {
                         raft.trigger().reset_backoff([id]).await.ok();

@@ -1,8 +1,8 @@
 //! Reads keys for clients: waits for the read index, checks permissions, and reserves memory for the response.
 //!
-//! A range is read in steps, so that neither a writer nor another task waits for a long one. After each step and before
-//! each value that is loaded, the read reserves memory for its expected size. If the budget has none, the read frees
-//! what it has, waits, and restarts.
+//! A range is read in steps, so that a long range delays neither writers nor other tasks. The read reserves memory for
+//! its expected size after each step, and before it loads each value. If the memory budget is exhausted, the read frees
+//! its memory, waits, and restarts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,35 +43,35 @@ use crate::runtime::blocking::Permit;
 use crate::runtime::blocking::blocking;
 use crate::runtime::blocking::blocking_if;
 
-/// The response to a write waits for memory if it may have this many keys.
+/// The response to a write first waits for memory if it may contain at least this many keys.
 const LONG_REPLY_KEYS: usize = 64;
 
 /// The response to a write fails if it exceeds this size and has another range to read.
 const MAX_REPLY_BYTES: usize = 256 << 20;
 
-/// Memory of a range that is not read yet, and the overhead per key in a response.
+/// Bytes of memory for a range that is not read yet, and the overhead in bytes per key of a response.
 const SCAN_BYTES: usize = 1 << 10;
 const KEY_BYTES: usize = 128;
 
-/// Keys of a lease that are counted in one step, which takes well under a millisecond.
+/// How many keys of a lease are counted in one step. A step then takes well under a millisecond.
 const COUNTED_KEYS: usize = 4096;
 
 /// With this many keys or more, a large result is decoded on a blocking thread.
 const DECODED_INLINE: usize = 4096;
 
-/// A stream reads ahead by at most this fraction of the memory for responses.
+/// A range stream reads ahead by at most `1 / STREAM_FRACTION` of the memory budget for responses.
 const STREAM_FRACTION: usize = 16;
 
 /// Concurrency and memory limits for expensive requests.
 pub struct Limits {
-    /// Charged for proposals, which can outlive their connection, and for the member's own requests.
+    /// The account for proposals, which can outlive their connection, and for the member's own requests.
     pub memory: Arc<Account>,
-    /// For [heavy](crate::mvcc::Store::is_heavy) transactions of clients, until they are applied or read. Only one
-    /// may write at a time, because every other write waits for those before it in the log.
+    /// Permits for [heavy](crate::mvcc::Store::is_heavy) transactions of clients, held until the transaction is applied
+    /// or read. Only one heavy write runs at a time, because it delays all writes after it in the log.
     pub heavy_writes: Arc<Semaphore>,
     pub heavy_reads: Arc<Semaphore>,
-    /// For loads on blocking threads. The limit is half of tokio's blocking threads, so that a thread is always free to
-    /// load the values that a log entry needs.
+    /// Permits for loading values on blocking threads. There are half as many as tokio has blocking threads, so that a
+    /// thread is always free to load the values that a log entry needs.
     pub loads: Arc<Semaphore>,
 }
 
@@ -87,8 +87,8 @@ impl Default for Limits {
     }
 }
 
-/// Returns the memory needed to build a response. Its bytes are copied once: when they are encoded, sorted or
-/// compressed.
+/// Returns the memory needed to build a response. `bytes` counts twice, because encoding, sorting or compressing makes
+/// one copy.
 pub fn response_memory(keys: usize, bytes: usize) -> usize {
     let keys = keys.saturating_mul(KEY_BYTES);
     keys.saturating_add(bytes.saturating_mul(2))
@@ -99,7 +99,7 @@ fn extrapolate(bytes: usize, done: usize, all: usize) -> usize {
     bytes.div_ceil(done.max(1)).saturating_mul(all)
 }
 
-/// Decides whether a read restarts after `error`. Nothing was sent yet, so it may read a newer revision.
+/// Returns `Ok` if a read should restart after `error`. Nothing was sent yet, so the read may use a newer revision.
 async fn restart(error: Error, memory: &mut Charge) -> Result<(), Error> {
     match error {
         // A snapshot has replaced the data during the read.
@@ -115,12 +115,13 @@ pub struct RangeStream {
     chunks: Chunks,
     /// Memory needed to build one chunk.
     most: usize,
-    /// Between two chunks, covers the keys that were read ahead.
+    /// Between two chunks, this charge covers the keys that were read ahead.
     memory: Charge,
 }
 
 impl RangeStream {
-    /// The next chunk, its memory, and the rest of the stream. The last chunk gets the `header` for its revision.
+    /// Returns the next chunk, its memory charge, and the rest of the stream. `header` builds the header of the last
+    /// chunk.
     pub async fn next(
         mut self,
         header: impl FnOnce(i64) -> ResponseHeader,
@@ -149,8 +150,8 @@ impl Node {
         &self.0.limits
     }
 
-    /// Runs a linearizable query: it sees every write that was acknowledged before. It holds the store's lock, so it must
-    /// be short. The queries in `machine/read.rs` check permissions.
+    /// Runs a linearizable query, which sees every write that was acknowledged before the call. `query` runs under the
+    /// store's lock, so it must be short. The queries in `machine/read.rs` check permissions.
     pub async fn query<T>(&self, query: impl FnOnce(&Machine) -> T) -> Result<T, Error> {
         self.read_index().await?;
         Ok(self.query_local(query))
@@ -161,8 +162,8 @@ impl Node {
         query(&self.machine())
     }
 
-    /// Answers a Range. `memory` then covers the response. `observe` gets the time of the read without its waits, and the
-    /// number of keys unless the read was rejected.
+    /// Answers a Range request, and charges the response to `memory`. `observe` receives the duration of the read
+    /// without waiting time, and the number of keys (`None` if the read was rejected).
     pub async fn range(
         &self,
         who: &Who,
@@ -193,7 +194,7 @@ impl Node {
         }
     }
 
-    /// Answers a transaction that only reads. `memory` then covers the response.
+    /// Answers a read-only transaction, and charges the response to `memory`.
     pub async fn read_txn(
         &self,
         who: &Who,
@@ -230,7 +231,8 @@ impl Node {
         }
     }
 
-    /// Starts a RangeStream in key order. Its limit must not be negative: that would be a single chunk of any size.
+    /// Starts a RangeStream in key order. The request's limit must not be negative: the result would be one unbounded
+    /// chunk.
     pub async fn range_stream(
         &self,
         who: &Who,
@@ -251,7 +253,8 @@ impl Node {
         })
     }
 
-    /// Memory for a response with the keys of a lease. They are counted in steps, because there may be millions.
+    /// Returns the memory needed for a response with the keys of a lease. Counts in steps, because there may be
+    /// millions.
     pub async fn lease_keys_memory(&self, id: LeaseId) -> usize {
         let (mut memory, mut from) = (0, Vec::new());
         loop {
@@ -269,7 +272,7 @@ impl Node {
         }
     }
 
-    /// Waits until a transaction can run. Only heavy ones need one of `permits`.
+    /// Waits for one of `permits` if the transaction is heavy. Other transactions need no permit.
     pub async fn acquire_heavy_permit(
         &self,
         request: &TxnRequest,
@@ -287,7 +290,7 @@ impl Node {
     /// Reads the rest of a range. The first `used` bytes of `memory` are for other parts of the response.
     ///
     /// Fails with `TooManyRequests` if `memory` cannot grow. Fails with `Compacted` if a snapshot has replaced the data
-    /// meanwhile, and the revision is compacted there.
+    /// meanwhile, and the revision is compacted in that snapshot.
     async fn read_range(
         &self,
         mut scan: RangeScan,
@@ -309,7 +312,7 @@ impl Node {
         if missing == 0 {
             return scan.finish(&**tables);
         }
-        // The charge moves with the work, which continues if the call is cancelled.
+        // Move the charge into the closure, which keeps running if the call is cancelled.
         let (tables, mut charge) = (tables.clone(), memory.take());
         let finish = move || {
             let mut values = 0;
@@ -361,8 +364,8 @@ impl Node {
         Ok(found)
     }
 
-    /// Like `read_ranges`, for the response to a write. It cannot restart, so a large one first waits for its estimated
-    /// memory.
+    /// Like `read_ranges`, for the response to a write. This read cannot restart, so a large response first waits for
+    /// its estimated memory.
     pub(super) async fn read_reply(
         &self,
         scans: Vec<RangeScan>,
@@ -385,15 +388,15 @@ impl Node {
             self.read_ranges(scans, MAX_REPLY_BYTES, memory).await
         };
         read.await.map_err(|error| match error {
-            // After `TooManyRequests`, a client would repeat the write.
+            // Do not return `TooManyRequests`: the client would repeat a write that is already applied.
             Error::Api(ApiError::TooManyRequests) => Unlisted::ResponseTooLarge.into(),
             error => Error::reply_lost(error),
         })
     }
 
-    /// Loads the stored values on which the outcome of a command depends. Most of them are then in the cache when it is
-    /// applied, so that other commands do not wait for them. Fails if one is damaged, because this member could not apply the
-    /// command.
+    /// Preloads the stored values on which the outcome of a command depends. Most are then in the cache when the
+    /// command is applied, so later commands do not wait for the disk. Fails if a value is damaged, because this member
+    /// could not apply the command.
     pub(super) async fn load_stored(&self, command: &Command) -> Result<(), Error> {
         let stored = command::stored(command);
         if stored.is_empty() {

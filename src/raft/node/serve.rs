@@ -1,5 +1,5 @@
-//! Answers the requests of other members. Runs on the consensus thread, and passes what needs the store to the main
-//! thread.
+//! Answers the requests of other members. Runs on the consensus thread, and passes work that needs the store to the
+//! main thread.
 
 use std::io;
 use std::sync::Arc;
@@ -56,15 +56,15 @@ use crate::raft::state::snapshot::Content;
 use crate::runtime::blocking::blocking;
 use crate::runtime::threads::run_on;
 
-/// Requests in progress on one connection; further ones are not read. This exceeds the 128 appends that a leader
-/// pipelines, so that appends never wait.
+/// The maximum number of requests in progress on one connection. At this limit, no further requests are read. The limit
+/// exceeds the 128 appends that a leader pipelines, so that appends never wait.
 const MAX_PENDING_REQUESTS: usize = 256;
 
 /// One connection from another member.
 struct Connection {
     node: Node,
     from: u64,
-    /// Comes with the first request. A member without a log sends none.
+    /// Sent with the first request of the connection. A member without a log sends no introduction.
     introduction: OnceLock<Introduction>,
     /// The number of the last snapshot transfer that began on this connection.
     snapshot: AtomicU64,
@@ -82,7 +82,7 @@ impl Node {
     }
 
     /// Like [`Node::serve`], but does not record `from` as connected. Used for connections that only ask which member
-    /// runs here: the sender may be left over from an earlier cluster, and says nothing about the state of `from`.
+    /// runs here. Their sender may belong to an earlier cluster, so they do not show that member `from` is alive.
     pub async fn answer_all(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
         let connection = Arc::new(Connection {
             node: self.clone(),
@@ -172,7 +172,7 @@ impl Node {
             // to a running cluster.
             bootstrapped: self.log_end().is_none_or(|last| last.term > 0),
             known: cluster.has_started(from),
-            // With pre-vote, even a vote for itself shows that this member has reached a quorum.
+            // With pre-vote, even a member's vote for itself shows that it has reached a quorum.
             voted: vote.term() > 0
                 && (self.timing().pre_vote || *vote.node_id() != self.identity().member_id),
             members: cluster.members().cloned().collect(),
@@ -182,8 +182,8 @@ impl Node {
         }
     }
 
-    /// Returns true if this member knows no other members, and has never known `from`. It would know any member that
-    /// was added to its cluster, because the sole voter must commit the addition.
+    /// Returns true if this member knows no other members, and has never known `from`. A sole voter knows every member
+    /// that was ever added to its cluster, because it must commit each addition.
     fn is_alone_and_never_knew(&self, from: u64) -> bool {
         if !self.log().is_sole_voter() {
             return false;
@@ -234,13 +234,14 @@ impl Connection {
         }
     }
 
-    /// A member that was removed cannot come back, and must not disturb the others.
+    /// Returns true if the sender was removed from the cluster. It cannot come back, and must not disturb the other
+    /// members.
     fn is_removed(&self) -> bool {
         self.node.state().cluster().is_removed(self.from)
     }
 
     /// Returns a refusal if the sender, which has this `incarnation`, belongs to another cluster. Also stops this
-    /// member if the sender shows that its data is outdated.
+    /// member if the request shows that this member's data is outdated.
     fn objection(&self, incarnation: u64) -> Option<Refusal> {
         let introduction = self.introduction.get()?;
         let (node, from) = (&self.node, self.from);
@@ -263,7 +264,7 @@ impl Connection {
                     ..Refusal::default()
                 })
             }
-            // A removed member may run with old data itself, and must not end this one.
+            // A removed member may itself run with old data, so its claim must not stop this member.
             Rejection::Outdated if self.is_removed() => None,
             Rejection::Outdated => {
                 let reason = match receiver.is_alone {
@@ -297,7 +298,7 @@ impl Connection {
     }
 
     /// Returns true if the sender is the process that last responded at the peer address of its member. Only that
-    /// process may get votes or change anything. Any other one runs with a copy of the data.
+    /// process may get votes or change anything. Any other process runs with a copy of the data.
     async fn is_at_address(&self) -> bool {
         let Some(introduction) = self.introduction.get() else {
             return false;
@@ -370,8 +371,8 @@ impl Connection {
         run_on(&self.node.threads().main, work(self.node.clone())).await
     }
 
-    /// Fails shortly before the sender's timeout. The sender will retry, and abandoned requests would count towards
-    /// [`MAX_PENDING_REQUESTS`].
+    /// Awaits `answer`, but fails shortly before the sender's timeout. The sender will retry, and abandoned requests
+    /// would count towards [`MAX_PENDING_REQUESTS`].
     async fn with_timeout<T>(
         &self,
         answer: impl Future<Output = Result<T, Error>>,
@@ -384,12 +385,13 @@ impl Connection {
 
     async fn append(&self, append: Append) -> Result<Answer, Error> {
         let request = message::read_append(append).map_err(damaged)?;
-        // Recorded before openraft reports the leader, so that a known leader always counts as alive.
+        // Record the contact before openraft reports the leader, so that a known leader always counts as alive.
         if self.node.vote() <= request.vote {
             self.node
                 .record_leader_contact(*request.vote.leader_id().node_id());
         }
-        // openraft may be blocked while it saves a vote. It would then queue every retransmission in memory.
+        // Reject entries while the disk hangs. openraft may be blocked saving a vote, and would queue every
+        // retransmission in memory.
         if !request.entries.is_empty() && self.node.disk_hangs() {
             return Ok(refuse("disk writes of this member hang"));
         }
@@ -437,8 +439,8 @@ impl Connection {
     /// Appends another member's proposals, if this member still leads in their term. Responds when they are applied
     /// here, or when their append has failed.
     async fn forward(&self, forward: Forward) -> Result<Answer, Error> {
-        // A copy of the member would publish its own start number, and the original would then consider itself
-        // outdated.
+        // Reject proposals from a process with a copy of a member's data. It would publish its own start number, and
+        // the original process would then consider itself outdated.
         if !self.is_at_address().await {
             return Ok(Answer::Forwarded(Forwarded { taken: false }));
         }
@@ -463,7 +465,8 @@ impl Connection {
                     let _ = node.load_stored(command).await;
                 }
             });
-            // Applying loads any values that are still missing. The sender times out after an election timeout.
+            // Wait only briefly, because the sender times out after an election timeout. Applying loads any remaining
+            // values.
             let _ = tokio::time::timeout(self.node.timing().election / 2, load).await;
         }
         let (taken, result) = oneshot::channel();

@@ -1,7 +1,8 @@
 //! Handles full disks: the leadership moves to another member, or the cluster rejects writes.
 //!
-//! The alarm NOSPACE for a full disk is not in the log, unlike the one for the quota. Each member derives it from the
-//! free space that the voters report. So it needs no write to a full disk, and ends when there is space again.
+//! The NOSPACE alarm for a full disk is not stored in the log, unlike the alarm for the quota. Each member derives the
+//! alarm from the free space that the voters report. So the alarm needs no write to a full disk, and ends when there is
+//! space again.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::runtime::blocking::blocking;
 use crate::storage::free_space::FreeSpace;
 use crate::telemetry::raw;
 
-/// A fast disk writes 20 MB in this time, which is less than the threshold for low space.
+/// How often free disk space is measured. A fast disk writes 20 MB in this time, less than the threshold for low space.
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
 
 impl Node {
@@ -55,11 +56,11 @@ impl Node {
         }
     }
 
-    /// Returns the voters with little disk space, if the running voters are a majority only with them.
+    /// Returns the voters that are low on disk space, but only if the running voters need them for a majority.
     fn blocking_voters(&self) -> Vec<u64> {
         let (own, peers) = (self.identity().member_id, self.peers());
         let voters: Vec<u64> = self.raft().voter_ids().collect();
-        // A member that restarts is not missing yet.
+        // A silent voter counts as running for one request timeout, because it may only be restarting.
         let (now, timeout) = (self.clock().uptime(), self.timing().request());
         let runs = |id: &u64| *id == own || !peers.is_silent_for(*id, timeout, now);
         let is_low = |id: &u64| match *id == own {
@@ -80,8 +81,7 @@ impl Node {
         !self.0.without_space.read().is_empty()
     }
 
-    /// Returns true if this member misses log entries because its disk is full. It would respond to most requests only
-    /// after their timeout.
+    /// Returns true if this member lacks log entries because its disk is full. Most requests to it would then time out.
     pub fn misses_entries(&self) -> bool {
         let own = self.log_end().map(|it| it.index);
         let is_longer = |(_, last): &(u64, Option<LogId>)| last.map(|it| it.index) > own;

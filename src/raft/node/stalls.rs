@@ -1,6 +1,6 @@
 //! Detects that this member makes no progress, reports it, and transfers the leadership away from it.
 //!
-//! The consensus thread sends heartbeats whatever the rest of the process does. Without this file, a leader with a
+//! The consensus thread sends heartbeats whatever the rest of the process does. Without these checks, a leader with a
 //! hanging disk would stay the leader, and the whole cluster would wait for it. The checks run on the monitor thread,
 //! and continue during a shutdown.
 
@@ -19,14 +19,16 @@ use crate::metrics;
 use crate::runtime::clock::Uptime;
 use crate::runtime::task;
 
-/// The interval between two checks. Waits are counted in checks, so that a pause of the whole process is no stall.
+/// The interval between two checks. Waiting time is counted in checks, so that a pause of the whole process does not
+/// count as a stall.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Work is stalled if it makes no progress for this long, and for this many election timeouts.
+/// Work is stalled if it makes no progress for this long, or for this many election timeouts if that is longer.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 const STALLED_AFTER_ELECTIONS: u32 = 3;
 
-/// A flush of the storage engine may take this many times as long. It is large, and no request waits for it.
+/// The stall limit is this many times longer for a flush of the storage engine: a flush is large, and no request waits
+/// for it.
 const FLUSH_FACTOR: u32 = 6;
 
 /// The kind of work that is stalled. If several are, the one listed first is the most likely cause.
@@ -46,7 +48,8 @@ pub enum Stall {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     pub stall: Option<Stall>,
-    /// Some work has waited for half of the stall limit. A long entry causes this on all members at the same time.
+    /// True if some work has waited for half of the stall limit. Applying a long entry causes this on all members at
+    /// once.
     pub is_slow: bool,
 }
 
@@ -85,7 +88,7 @@ impl Watchdog {
             let threads = node.threads().serving().chain([&node.threads().consensus]);
             self.probes = threads.map(|it| it.spawn(task::boxed(async {}))).collect();
         }
-        // A shutdown leaves entries for the next start, which is no stall.
+        // A shutdown leaves unapplied entries for the next start. They do not count as a stall.
         let is_running = !node.0.tasks.stop.is_cancelled();
         let is_behind = node.is_behind() && (is_running || node.stall() == Some(Stall::Apply));
         let (log, tables) = (node.log(), node.tables());
@@ -108,7 +111,7 @@ impl Watchdog {
 }
 
 impl Node {
-    /// Starts the checks. They end when the node is dropped.
+    /// Starts the periodic stall checks. They end when the node is dropped.
     pub(super) fn watch_stalls(&self) {
         let node = Arc::downgrade(&self.0);
         self.threads().monitor.spawn(task::boxed(async move {
@@ -133,7 +136,7 @@ impl Node {
         }
     }
 
-    /// Returns what has made no progress for several seconds.
+    /// Returns the kind of work that has made no progress for several seconds, if any.
     pub fn stall(&self) -> Option<Stall> {
         self.0.progress.borrow().stall
     }
@@ -160,7 +163,7 @@ impl Node {
         self.stall() == Some(Stall::Log) && self.log().is_writing()
     }
 
-    /// Returns why writes would wait for as long as this member is the leader.
+    /// Returns the reason why this member, as the leader, would block writes. `None` if it is fit to lead.
     fn unfit_reason(&self) -> Option<&'static str> {
         let voters: BTreeSet<u64> = self.raft().voter_ids().collect();
         if self.peers().is_unreachable_for_majority(voters.into_iter()) {
@@ -173,7 +176,7 @@ impl Node {
             return Some("this leader's data is damaged");
         }
         match self.stall()? {
-            // A member that cannot write to disk cannot vote, so the others need a quorum without it.
+            // A member that cannot write to disk cannot vote, so the other voters must form a quorum without it.
             Stall::Log => self
                 .has_quorum_without_self()
                 .then_some("disk writes of this leader hang"),
@@ -181,12 +184,13 @@ impl Node {
         }
     }
 
-    /// Transfers the leadership whenever this member is unfit for it, and another one is fit.
+    /// Transfers the leadership whenever this member is unfit to lead, and another member is ready to lead.
     pub(super) async fn transfer_when_unfit(self) {
         let mut transferred: Option<Uptime> = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            // The successor may have the same problem, unless it is a stall: `is_prepared` excludes that.
+            // Pause between transfers, because the successor may have the same problem. A stall needs no pause:
+            // `is_prepared` rejects a stalled successor.
             let now = self.clock().uptime();
             let is_recent = |last| now.saturating_sub(last) < 2 * self.timing().request();
             let pauses = transferred.is_some_and(is_recent) && self.stall().is_none();

@@ -60,8 +60,8 @@ impl Node {
         self.0.state.machine.read()
     }
 
-    /// Locks the state machine for changes that are not in the log: lease renewals and compaction steps. A step must
-    /// write its changes to the tables before it drops the guard.
+    /// Locks the state machine for changes that are not in the log: lease renewals and compaction steps. A compaction
+    /// step must write its changes to the tables before it drops the guard.
     pub fn machine_mut(&self) -> RwLockWriteGuard<'_, Machine> {
         self.0.state.machine.write()
     }
@@ -84,8 +84,8 @@ impl Node {
         &self.0.state.tables
     }
 
-    /// From now on, a read that finds damaged data stops the process, and the next start repairs the member. This
-    /// applies only while the other members have a quorum without this one. Otherwise only that read fails.
+    /// From now on, a read that finds damaged data stops the process, and the next start repairs the member. If the
+    /// other members have no quorum without this member, only the read fails.
     pub fn stop_on_damage(&self) {
         let node = Arc::downgrade(&self.0);
         let may = move || {
@@ -107,13 +107,14 @@ impl Node {
         self.0.identity
     }
 
-    /// Returns once this member knows the incarnation of its cluster, and will know it after a crash. Before that it
-    /// must not publish its URLs: see [`Cluster::has_started`](crate::cluster::Cluster::has_started).
+    /// Returns once this member knows the incarnation of its cluster durably. Until then, the member must not publish
+    /// its URLs: see [`Cluster::has_started`](crate::cluster::Cluster::has_started).
     pub async fn founded(&self) {
         let mut applied = self.applied();
         let known = applied.wait_for(|_| self.state().incarnation() != 0);
         if known.await.is_ok() {
-            // The commit mark for this entry was queued before the entry was applied. An error stops the member.
+            // The commit index for this entry was queued before the entry was applied, so `settle` makes it durable. A
+            // write error stops the member anyway.
             let _ = self.log().wait_durable().await;
         }
     }
@@ -146,7 +147,7 @@ impl Node {
         self.0.state.is_learner()
     }
 
-    /// Returns true if the member is a voter in the newest membership known here. An added member is none at first.
+    /// Returns true if the member is a voter in the newest membership known here. An added member must catch up first.
     pub fn has_vote(&self, id: u64) -> bool {
         self.0.raft.voter_ids().any(|voter| voter == id)
     }
@@ -168,7 +169,7 @@ impl Node {
         self.0.role.is_established()
     }
 
-    /// How long the present leader has led, as far as this member knows.
+    /// How long the current leader has led, as far as this member knows.
     pub fn leader_age(&self) -> Duration {
         let now = self.0.clock.uptime();
         let elected = self.0.role.elected();
@@ -182,7 +183,7 @@ impl Node {
         (count(&appends.sent), count(&appends.received))
     }
 
-    /// The number of this start, which the member has to publish.
+    /// The start number of this process, which the member must publish: see `start/starts.rs`.
     pub fn start_number(&self) -> u64 {
         self.0.start
     }

@@ -1,17 +1,17 @@
 //! Chooses the start revision of a watch whose request has none.
 //!
-//! The watch reports changes after the higher of two revisions: the one that this member had applied when the request
-//! arrived, and the one that the leader had applied shortly before that.
+//! The watch reports changes after the higher of two revisions:
+//! - the revision that this member had applied when the request arrived,
+//! - the revision that the leader had applied shortly before the request arrived.
 //!
-//! *No event is lost.* No member had applied a write that was committed after the request arrived, so its revision is
-//! higher than both.
+//! *No event is lost.* A write that is committed after the request arrived has a higher revision than both.
 //!
-//! *No old event is reported*, not even by a member that lags: writes that were acknowledged earlier than "shortly
-//! before" are covered by the leader's revision. Without a leader, only this member's own revision counts.
+//! *No old event is reported*, not even by a member that lags. The leader's revision covers all writes that were
+//! acknowledged more than "shortly" before the request. Without a leader, only this member's own revision counts.
 //!
-//! "Shortly" is half a heartbeat interval, which is longer than most round trips. The margin has two reasons. The
-//! leader cannot know when the request arrived here, only that it arrived before the leader was asked. And the request
-//! may have waited for this process to be scheduled, while a later write was committed on other members.
+//! "Shortly" is half a heartbeat interval, which is longer than most round trips. This margin has two reasons. First,
+//! the leader cannot know exactly when the request arrived here. Second, the request may have waited for this process
+//! to be scheduled, while other members committed a later write.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ pub(super) struct LeaderAnswer {
 }
 
 impl Node {
-    /// Must be called as soon as a request has been read.
+    /// Captures this member's state for a watch request. Must be called as soon as the request has been read.
     pub fn arrival(&self) -> Arrival {
         Arrival {
             at: self.clock().uptime(),
@@ -57,11 +57,13 @@ impl Node {
         }
     }
 
-    /// Returns the revision after which a watch reports changes if its request names none. This member has applied it.
+    /// Returns the revision after which a watch without a start revision reports changes. This member has applied that
+    /// revision.
     pub async fn watch_start(&self, request: Arrival) -> i64 {
         let (limit, missed) = (self.timing().request(), &self.0.missed);
         let newest = if self.is_leader() && self.has_recent_quorum() {
-            // The leader knows what was committed when the request arrived. Followers may have applied it first.
+            // Wait for the entries that were committed when the request arrived. Followers may have applied them before
+            // the leader.
             self.apply_within(limit, request.committed, missed).await;
             let history = &self.0.state.history;
             let last = history.last(|change| change.index <= request.committed);
@@ -105,7 +107,7 @@ impl Node {
         applied.unwrap_or_default()
     }
 
-    /// Asks the leader what it had applied at a time before `at`: at most `margin` before, which doubles on each retry.
+    /// Asks the leader what it had applied at most `margin` before `at`. The margin doubles on each retry.
     async fn ask_applied_before(
         &self,
         at: Uptime,

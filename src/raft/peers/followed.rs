@@ -1,9 +1,9 @@
 //! Tracks which requests of this leader each member has accepted. A linearizable read may be served once a quorum has
 //! accepted a request that was sent after the read arrived.
 //!
-//! openraft tracks this too, but counts a success for every request that ends with the same entry, including later
-//! requests. So a leader that was paused and deposed could count old responses as a quorum, and serve stale data. Here
-//! a response counts only for its own request.
+//! openraft tracks this too, but counts a response for every request that ends with the same entry, including later
+//! requests. So a leader that was paused and deposed could count old responses as a quorum, and serve stale data. In
+//! this module, a response counts only for its own request.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -91,10 +91,16 @@ mod tests {
         }
         assert!((&mut majority).now_or_never().is_none());
         followed.accepted(2, 7, after);
-        assert!((&mut majority).now_or_never().is_none(), "in both sets");
+        assert!(
+            (&mut majority).now_or_never().is_none(),
+            "both voter sets need a majority"
+        );
         followed.accepted(4, 7, after);
         assert!(majority.now_or_never().is_some());
         followed.accepted(4, 7, before);
-        assert!(followed.is_majority(1, &voters, 7, since), "it is late");
+        assert!(
+            followed.is_majority(1, &voters, 7, since),
+            "a late response changes nothing"
+        );
     }
 }

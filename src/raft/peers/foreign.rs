@@ -1,5 +1,5 @@
 //! Rate-limits the log messages about members of other clusters that use the addresses or IDs of this cluster, such as
-//! an old member after a restore. They are rejected many times a second, and logged once a minute.
+//! an old member after a restore. Such members are rejected many times a second, but logged once a minute.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::runtime::clock::Uptime;
 
-/// How long to collect members after the first one, so that one log line names all of them.
+/// How long to wait after the first foreign member is seen, so that one log line names all such members.
 const COLLECT_FOR: Duration = Duration::from_secs(1);
 
 /// The shortest interval between two log lines.
@@ -21,7 +21,7 @@ pub struct Foreign(Mutex<ForeignMembers>);
 #[derive(Default)]
 struct ForeignMembers {
     ids: BTreeSet<u64>,
-    /// When to log them.
+    /// When the next log line is due.
     due: Uptime,
 }
 
@@ -34,7 +34,7 @@ impl Foreign {
         met.ids.insert(id);
     }
 
-    /// Returns the members to log, if it is time to.
+    /// Returns the members to log, if a log line is due.
     pub fn take_due(&self, now: Uptime) -> Option<BTreeSet<u64>> {
         let mut met = self.0.lock();
         if met.ids.is_empty() || now < met.due {

@@ -2,11 +2,11 @@
 //!
 //! Cluster and member IDs are derived from flags, and after a restore also from the restored data. So two clusters have
 //! the same IDs if they were founded with the same flags, or one backup was restored twice. Their members would accept
-//! each other. Each cluster therefore has an [incarnation](crate::cluster::Cluster::incarnation), and each request
-//! carries the sender's.
+//! each other. Each cluster therefore has a random [incarnation](crate::cluster::Cluster::incarnation), which its
+//! members send with every request.
 //!
 //! A new member does not know the incarnation yet. It accepts any cluster that contacts it, unless that cluster knows
-//! of an earlier start of this member. In that case, its data was replaced by older data.
+//! of an earlier start of this member. In that case, this member's data was replaced by older data.
 //!
 //! Data can also be outdated within one incarnation, for example if yesterday's disk image is restored. The member has
 //! then lost votes and acknowledged entries. Its peers remember its applied index and its last [start](starts), and
@@ -21,11 +21,11 @@ use crate::raft::start::starts;
 pub struct Receiver {
     pub incarnation: u64,
     pub last_index: u64,
-    /// The number of its current [start](starts).
+    /// The receiver's current [start number](starts).
     pub start: u64,
-    /// It started without a log, and the cluster admitted it.
+    /// The receiver started without a log, and the cluster admitted it.
     pub is_new: bool,
-    /// It is the only member of its cluster, and has never known the sender.
+    /// The receiver is the only member of its cluster, and has never known the sender.
     pub is_alone: bool,
 }
 
@@ -71,11 +71,12 @@ mod tests {
 
     #[test]
     fn members_of_two_clusters_with_the_same_ids_refuse_each_other() {
-        // Incarnations of sender and receiver; whether the side with an incarnation knows of a start of the other side.
+        // Columns: the sender's incarnation, the receiver's incarnation, whether the side with an incarnation knows of
+        // a start of the other side, expected objection.
         let cases = [
-            // Both are new.
+            // Both members are new.
             (0, 0, false, None),
-            // One of them has applied the first entry.
+            // At least one member has applied the first entry.
             (7, 0, false, None),
             (0, 7, false, None),
             (7, 7, true, None),
@@ -92,7 +93,7 @@ mod tests {
             };
             let receiver = Receiver {
                 incarnation: receiver,
-                // The receiver has published its present start.
+                // The receiver has published its current start number.
                 start: introduction.start,
                 ..Receiver::default()
             };
@@ -104,10 +105,11 @@ mod tests {
     #[test]
     fn sole_member_is_outdated_if_an_unknown_peer_has_its_incarnation() {
         let cases = [
-            // incarnation of the sender, applied index that it remembers for the receiver, objection
+            // Columns: the sender's incarnation, the applied index that it remembers for the receiver, expected
+            // objection.
             // The sender was added after the receiver's data was copied.
             (7, 0, Rejection::Outdated),
-            // The sender is left from an older cluster, which had a member with this ID. That is no reason to stop.
+            // The sender belongs to an older cluster that had a member with this ID. The receiver must not stop for it.
             (8, 5, Rejection::Foreign),
             (8, 0, Rejection::Foreign),
             (0, 0, Rejection::Foreign),
@@ -132,13 +134,13 @@ mod tests {
     fn a_member_notices_that_its_data_is_older_than_what_others_remember() {
         let start = |count: u64, random| count << 32 | random;
         let cases = [
-            // applied index and start that the sender remembers, `is_new`, objection
+            // Columns: the applied index and the start number that the sender remembers, `is_new`, expected objection.
             (9, start(2, 7), false, None),
             (10, start(2, 7), false, None),
             (11, start(2, 7), false, Some(Rejection::Outdated)),
-            // It has published its present start already.
+            // The receiver has already published its current start number.
             (10, start(3, 5), false, None),
-            // After the copy was made, the member was started once, or more often.
+            // The receiver runs from a copy, and the original was started at least once after the copy was made.
             (10, start(3, 9), false, Some(Rejection::Outdated)),
             (10, start(4, 1), false, Some(Rejection::Outdated)),
             // A member that was admitted without a log is not expected to have its former data.

@@ -51,7 +51,7 @@ const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
 pub struct LinkError {
     pub to: u64,
     pub reason: String,
-    /// The request may have arrived. If this is false, it never will.
+    /// True if the request may have arrived. False if it never will.
     pub sent: bool,
     /// The member belongs to another cluster.
     pub foreign: bool,
@@ -70,7 +70,7 @@ impl LinkError {
 }
 
 /// Adds the sender's incarnation to a request, and an introduction to the first request of a connection. The arguments
-/// are the receiver's ID and whether the request is the first.
+/// are the receiver's ID, whether the request is the first, and the request.
 pub type Introducer = Arc<dyn Fn(u64, bool, &mut PeerRequest) + Send + Sync>;
 
 type Waiter = oneshot::Sender<Result<Answer, LinkError>>;
@@ -127,7 +127,7 @@ pub struct Links {
     tasks: Tasks,
 }
 
-/// The response to the last chunk of a snapshot comes only after the whole snapshot is installed.
+/// A long timeout, because the response to a snapshot's last chunk comes only after the whole snapshot is installed.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Links {
@@ -163,8 +163,8 @@ impl Links {
             .clone()
     }
 
-    /// Returns a link for a request whose response may take long. On a shared link, it would time out after one
-    /// election timeout and fail all other requests. The connection is closed when the link is dropped.
+    /// Returns a dedicated link for a request whose response may take long. On a shared link, the request would time
+    /// out after one election timeout and fail all other requests. The connection is closed when the link is dropped.
     pub fn separate(&self, id: u64) -> Link {
         self.create(id, Lane::Control, SNAPSHOT_TIMEOUT)
     }
@@ -184,9 +184,9 @@ impl Links {
         self.connect.open(self.own, to, Lane::Control)
     }
 
-    /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `asker`, an ID
-    /// that no founder knows. With this member's ID, a waiting founder would count it as a co-founder and start a
-    /// cluster.
+    /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `asker`, which
+    /// must be an ID that no founding member knows. Otherwise a waiting founder would count the sender as a co-founder,
+    /// and start a cluster.
     pub async fn member_at_address(&self, id: u64, asker: u64) -> Option<u64> {
         let asker = Identity {
             member_id: asker,
@@ -244,9 +244,9 @@ type Waiting = Mutex<PendingRequests>;
 
 #[derive(Default)]
 struct PendingRequests {
-    /// By number: the size, the latest expected arrival at the peer, and the waiter.
+    /// By request number: the size in bytes, the latest expected arrival at the peer, and the waiter.
     requests: BTreeMap<u64, (u64, Instant, Waiter)>,
-    /// The total size. Requests are transmitted in sequence, so each waits for the earlier ones.
+    /// The total size of the pending requests. They are transmitted in sequence, so each waits for the earlier ones.
     bytes: u64,
 }
 
@@ -329,7 +329,8 @@ impl LinkTask {
                 if !waiter.is_closed() {
                     self.number += 1;
                     let before = out.len();
-                    // The leader responds to forwarded proposals only after it has replicated them, which takes longer.
+                    // Count forwarded proposals three times for the timeout: the leader responds only after it has
+                    // replicated them.
                     let ways = if matches!(ask, Ask::Forward(_)) { 3 } else { 1 };
                     let mut request = PeerRequest {
                         ask: Some(ask),
@@ -414,7 +415,7 @@ mod tests {
     use crate::proto::kvpb::EntryRecord;
     use crate::runtime::threads::Threads;
 
-    /// Connects once, to the test.
+    /// A `Connect` that returns one in-memory connection, whose other end the test holds.
     struct Once(Mutex<Option<DuplexStream>>);
 
     impl Connect for Once {
@@ -519,7 +520,9 @@ mod tests {
             far.read_u8().await.expect("a request");
             answer(&mut far, 1).await;
         };
-        tokio::join!(asked, answering).0.expect("it is kept");
+        tokio::join!(asked, answering)
+            .0
+            .expect("the link stays open");
         links.retain(|id| id != 2);
         let mut rest = Vec::new();
         let closed = tokio::time::timeout(10 * TIMEOUT, far.read_to_end(&mut rest)).await;
@@ -561,7 +564,9 @@ mod tests {
             assert!(answer.is_ok(), "{answer:?}");
         }
         let start = Instant::now();
-        link.ask(append(1)).await.expect_err("it is dead");
+        link.ask(append(1))
+            .await
+            .expect_err("the peer does not respond");
         assert!(start.elapsed() <= 3 * TIMEOUT);
     }
 }

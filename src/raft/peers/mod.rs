@@ -1,6 +1,7 @@
 //! The state of the other members, and the transport between members.
 //!
-//! This member believes a report of its own removal only if the voters that might contradict it are not a majority.
+//! This member believes a report of its own removal only if the voters that might contradict the report are not a
+//! majority.
 
 pub mod followed;
 pub mod foreign;
@@ -37,7 +38,7 @@ const LOG_SILENCE_EVERY: Duration = Duration::from_secs(5);
 const LOG_REFUSED_VOTE_EVERY: Duration = Duration::from_secs(60);
 
 /// How long a silent voter might still contradict a report that this member was removed. The time is shorter for a
-/// voter that has never responded, because it has most likely been gone for long.
+/// voter that has never responded, because that voter most likely stopped long ago.
 const NEVER_SEEN_TIMEOUT: Duration = Duration::from_secs(10);
 const SILENT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -53,34 +54,34 @@ pub struct Peers {
 
 #[derive(Clone, Debug, Default)]
 struct Peer {
-    /// Since when it has responded to every ping.
+    /// Since when the peer has responded to every ping.
     active_since: Option<Uptime>,
-    /// The version that it runs; empty if it has never responded.
+    /// The version that the peer runs; empty if it has never responded.
     version: String,
     marks: Vec<StateMark>,
-    /// The ID of its last log entry.
+    /// The ID of the peer's last log entry.
     last: Option<LogId>,
-    /// How many connections from it are open.
+    /// The number of open connections from the peer.
     connections: usize,
     /// Consecutive pings that have failed.
     missed: u32,
-    /// When the first of these pings failed.
+    /// When the first of the consecutive failed pings occurred.
     silent_since: Option<Uptime>,
-    /// When its silence was last logged.
+    /// When the peer's silence was last logged.
     silence_logged: Option<Uptime>,
-    /// It reports that its pings to this member fail.
+    /// The peer reports that its pings to this member fail.
     unanswered: bool,
-    /// Its disk is nearly full.
+    /// The peer's disk is nearly full.
     is_disk_low: bool,
-    /// It reports that this member was removed.
+    /// The peer reports that this member was removed.
     has_reported_removal: bool,
-    /// The process that last responded at its address; 0 if none has.
+    /// The start number of the process that last responded at the peer's address; 0 if none has.
     process: u64,
-    /// The last entry that it has reported as applied and synced.
+    /// The index of the last entry that the peer has reported as applied and synced.
     applied: u64,
-    /// When a refusal to vote for it was last logged.
+    /// When a refusal to vote for the peer was last logged.
     refused_vote_logged: Option<Uptime>,
-    /// Since when it reports that another process responds at the address of this member.
+    /// Since when the peer reports that another process responds at the address of this member.
     duplicate_since: Option<Uptime>,
     trips: RoundTrips,
 }
@@ -148,7 +149,7 @@ impl Peers {
         peer.connections == 0
     }
 
-    /// Returns true if the member is known, and `fact` is true of it.
+    /// Returns true if the member is known, and the predicate `fact` holds for it.
     fn is(&self, id: u64, fact: impl FnOnce(&Peer) -> bool) -> bool {
         self.known.lock().get(&id).is_some_and(fact)
     }
@@ -237,8 +238,9 @@ impl Peers {
         *peer.duplicate_since.get_or_insert(now)
     }
 
-    /// Records that the member reports this member as removed. Returns true once the voters that might contradict are
-    /// not a majority. Voters that have been silent for long do not count, because they may have been removed too.
+    /// Records that member `id` reports this member as removed. Returns true once the voters that might contradict the
+    /// report are not a majority. Voters that have long been silent do not count, because they may have been removed
+    /// too.
     pub(super) fn reports_removal(&self, id: u64, voters: &BTreeSet<u64>, now: Uptime) -> bool {
         let mut peers = self.known.lock();
         peers.entry(id).or_default().has_reported_removal = true;
@@ -325,7 +327,7 @@ mod tests {
     #[test]
     fn removal_is_believed_once_no_majority_can_contradict_it() {
         let cases: [(&[u64], &[u64]); 6] = [
-            // voters, and the members whose reports are needed
+            // Columns: the voters, and the members whose reports are needed.
             (&[1, 2], &[2]),
             (&[1, 2, 3], &[2, 3]),
             (&[1, 2, 3, 4], &[2, 3]),

@@ -1,4 +1,4 @@
-//! openraft's clients for the other members.
+//! The network clients through which openraft reaches the other members.
 //!
 //! A client knows only the ID of its member. The address is resolved for each connection, because openraft keeps its
 //! clients across membership changes. Appends are pipelined, up to a limit.
@@ -246,8 +246,8 @@ struct InFlight {
 
 impl InFlight {
     fn send(link: &Link, log: &Log, request: &AppendEntriesRequest<Types>) -> InFlight {
-        // The receiver may acknowledge these writes before openraft reports the commit here. A read on another thread
-        // would then miss them: see `Node::read_index`.
+        // Raise the commit index before it is sent. The receiver may acknowledge these writes to clients before
+        // openraft reports the commit here, and a read on another thread would miss them: see `Node::read_index`.
         log.raise_committed(request.leader_commit.map_or(0, |id| id.index()));
         let append = message::append(request);
         let last = request.entries.last().map(|entry| entry.log_id);
@@ -287,7 +287,7 @@ async fn read_answer(to: u64, answer: impl Future<Output = Result<Answer, LinkEr
 }
 
 /// Pipelines appends, and yields the responses in order. Ends at the first failure. Also ends if the follower lags so
-/// far that the log should not be kept for it, because openraft does not purge entries while it sends them.
+/// far that the entries it needs should be purged, because openraft does not purge entries while it sends them.
 struct Appends<S> {
     link: Link,
     log: Arc<Log>,
@@ -354,7 +354,8 @@ where
             self.input = None;
             self.in_flight.clear();
         } else {
-            // The response has freed capacity, and no waker is registered for the input while the pipeline is full.
+            // Send more appends now that the response has freed capacity. A full pipeline registers no waker for the
+            // input.
             self.send(context);
         }
         Poll::Ready(Some(result))

@@ -36,7 +36,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a leader waits after the member has reported a full disk: the member rejects all snapshots for a while.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 
-/// How often a leader checks whether a compaction has finished, after it has canceled a snapshot for that.
+/// How often a leader checks whether a compaction has finished, after it has canceled a snapshot for that compaction.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The size of a chunk. It is limited because the consensus thread copies and checksums each chunk.
@@ -56,8 +56,9 @@ pub struct Sender {
     compaction: Option<i64>,
 }
 
-/// Returns the revision of a compaction that must not wait for a snapshot any longer. `before` is the size of the data
-/// when the snapshot began. The limit is three quarters of the quota that was free then.
+/// Returns the revision of a compaction that must no longer wait for a snapshot transfer. A compaction is urgent once
+/// the data has grown by three quarters of the quota that was free when the transfer began. `before` is the size of the
+/// data at that time.
 fn urgent_compaction(state: &State, before: u64) -> Option<i64> {
     let (live, machine) = (state.tables.live(), state.machine.read());
     let is_urgent = machine.is_over_quota(live.saturating_sub(before) / 3, live);
@@ -83,9 +84,11 @@ impl Sender {
         }
     }
 
-    /// Sends the snapshot, and returns the follower's vote. If that is higher than the leader's, nothing was installed.
+    /// Sends the snapshot, and returns the follower's vote. If that vote is higher than the leader's, nothing was
+    /// installed.
     pub async fn send(mut self, link: &Link) -> Result<Vote, LinkError> {
-        // openraft tries again every second. A member that is down must not stop the purging of the log each time.
+        // Ping first, so that a member that is down does not pause log purging. openraft retries the snapshot every
+        // second.
         link.ask_within(Ask::Ping(Ping {}), PING_TIMEOUT).await?;
         let to = format!("{:x}", self.to);
         let start = Instant::now();
@@ -124,7 +127,7 @@ impl Sender {
         sent.map(|(vote, _)| vote)
     }
 
-    /// The next attempt would stop the compaction again, so it has to wait.
+    /// Waits until the compaction of `revision` has finished, because the next transfer would pause it again.
     async fn wait_for_compaction(&self, revision: i64) {
         loop {
             let state = self.state.clone();

@@ -21,12 +21,12 @@ use tokio::time::Instant;
 
 use crate::raft::identity::Identity;
 
-/// Selects one of the connections to a member. Heartbeats and small requests never wait behind entries or proposals,
-/// and those never wait behind a snapshot.
+/// Selects one of the connections to a member. With separate connections, heartbeats and small requests never wait
+/// behind entries or proposals, and entries and proposals never wait behind a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     Control,
-    /// For requests on behalf of clients, such as lease renewals. However many there are, they delay no ping or vote.
+    /// For requests on behalf of clients, such as lease renewals, so that many of them cannot delay a ping or a vote.
     Clients,
     Append,
     Snapshot,
@@ -60,7 +60,7 @@ pub trait Connect: Send + Sync + 'static {
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>>;
 }
 
-/// For a member without others: every connection fails.
+/// A `Connect` for a cluster of one: every connection fails.
 #[cfg(test)]
 pub struct Alone;
 
@@ -81,8 +81,8 @@ const MAX_FRAME_BYTES: usize = 1 << 30;
 // The length field has four bytes.
 const _: () = assert!(MAX_FRAME_BYTES <= u32::MAX as usize);
 
-/// The read timeout inside a frame. It exceeds TCP's retransmission delay after a short outage. It detects a damaged
-/// length field, which could otherwise block a snapshot connection for minutes.
+/// The read timeout in the middle of a frame. It detects a damaged length field, which could otherwise block a snapshot
+/// connection for minutes. It is longer than TCP's retransmission delay after a short outage.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Bytes reserved before each read. The buffer grows with the received data, not with the length field.

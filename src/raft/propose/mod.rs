@@ -4,10 +4,10 @@
 //! the next entry. Cancelled proposals are left out.
 //!
 //! A proposal is applied at most once, even if leaders or connections fail. Each entry is addressed to the leader of
-//! one term. Once an entry of a later term is applied here, unapplied proposals of the earlier term never will be.
-//! Only then, or if the leader certainly did not append them, are they proposed again.
+//! one term. Once an entry of a later term is applied here, the unapplied proposals of the earlier term can never be
+//! applied. A proposal is repeated only then, or if the leader certainly did not append it.
 //!
-//! While this member leads, the proposals that other members forward go into the same entries.
+//! While this member leads, its own proposals and those forwarded by other members share the same entries.
 
 pub mod queue;
 pub mod request;
@@ -49,8 +49,8 @@ use crate::proto::kvpb;
 /// to the memory budget.
 pub const QUEUED_PROPOSALS: usize = 8192;
 
-/// Entries in flight at a time. A higher limit would give smaller entries, not more throughput. With other voters, each
-/// entry costs a sync and several messages on every member.
+/// The maximum number of entries in flight, for a sole voter and with other voters. A higher limit would give smaller
+/// entries, not more throughput. With other voters, each entry costs a sync and several messages on every member.
 const ENTRIES_IN_FLIGHT: usize = 4;
 const ENTRIES_IN_FLIGHT_TO_OTHERS: usize = 2;
 const _: () = assert!(ENTRIES_IN_FLIGHT_TO_OTHERS <= ENTRIES_IN_FLIGHT);
@@ -164,8 +164,8 @@ impl Proposer {
         // No other member can truncate the log of a sole voter, so the waiters stay with the batch.
         let alone = self.log.is_sole_voter();
         if !alone {
-            // Register first: the entry may be applied before `write` returns. Waiters registered after that would get
-            // no response, and their proposals would be repeated in the next term.
+            // Register the waiters first, because the entry may be applied before `write` returns. A waiter registered
+            // too late would get no response, and its proposal would be repeated in the next term.
             waiters.add(&batch, term);
         }
         let (responder, result) = OneshotResponder::new_pair();
@@ -201,7 +201,7 @@ impl Proposer {
             term,
             entry: batch.encoded().clone(),
         });
-        // This lane is otherwise idle, because a follower sends no entries to the leader.
+        // A follower's append lane is free for proposals, because a follower sends no entries to the leader.
         let link = self.links.to(leader, Lane::Append);
         let mut leadership = self.role.leadership();
         let submission = async move {
@@ -215,7 +215,8 @@ impl Proposer {
                     Submission::Refused(refused(&waiters, &batch, term))
                 }
                 Err(error) if !error.sent => Submission::Refused(refused(&waiters, &batch, term)),
-                // The entry may be in the log, even if the leader has stopped. If it is not, the next term shows that.
+                // The entry may be in the log, even if the leader has stopped. Otherwise its proposals are requeued in
+                // the next term.
                 Ok(_) | Err(_) => Submission::Sent,
             }
         };

@@ -29,7 +29,8 @@ pub const MAX_FORWARDED: usize = 64;
 pub struct Pending {
     pub proposal: kvpb::Proposal,
     pub waiter: Waiter,
-    /// Held here until the proposal is in an entry, and by the caller until the response.
+    /// The proposal's memory charge. The queue holds it until the proposal is in an entry, and the caller until the
+    /// response.
     pub memory: Option<Arc<Charge>>,
 }
 
@@ -55,7 +56,7 @@ impl Pending {
     }
 }
 
-/// Receives false if forwarded proposals were certainly not appended, else true.
+/// Reports the outcome of forwarded proposals: false if they were certainly not appended, else true.
 pub type Taken = oneshot::Sender<bool>;
 
 /// Proposals that another member has forwarded to the leader of `term`. Their waiters stay on that member.
@@ -291,7 +292,7 @@ mod tests {
         assert_eq!(entries, [vec![0, 1], vec![2], vec![3], vec![4]]);
     }
 
-    /// Such a put is small, but writes the whole stored value again.
+    /// A put with `ignore_value` is a small request, but writes the whole stored value again.
     #[test]
     fn puts_that_keep_a_value_are_spread_over_entries() {
         let keep = |id: u64| {
@@ -317,7 +318,7 @@ mod tests {
         assert_eq!(entries, [128 + 100, 72 + 100]);
     }
 
-    /// Every range of a transaction is started while the state machine is locked.
+    /// Ranges are limited per entry, because every range of a transaction starts under the state machine's lock.
     #[test]
     fn transactions_with_many_ranges_are_spread_over_entries() {
         let find = |ranges: usize| {

@@ -13,9 +13,9 @@ use crate::raft::config::Timing;
 use crate::runtime::clock::Clock;
 
 pub struct Requests {
-    /// The ID of the next proposal. The first one is random, because the ID alone matches a proposal to its waiter,
-    /// among the proposals of all members and earlier runs. etcd builds IDs from two bytes of the member ID and the
-    /// start time, which can be equal on two members.
+    /// The ID of the next proposal. The first ID is random, because IDs must be unique across all members and restarts:
+    /// the ID alone matches a proposal to its waiter. etcd's scheme (two bytes of the member ID, and the start time)
+    /// can give two members the same IDs.
     next: AtomicU64,
     /// The minimum TTL of a lease, in seconds.
     min_lease_ttl: i64,

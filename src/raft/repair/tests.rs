@@ -31,9 +31,9 @@ const LEADER: u64 = 4;
 /// The member that the cluster has at this process's address.
 struct Registered {
     id: u64,
-    /// True if it has run.
+    /// True if the member has started before.
     has_run: bool,
-    /// When it was replaced.
+    /// The times at which the member was replaced.
     replaced: Vec<Instant>,
 }
 
@@ -71,7 +71,7 @@ impl Others {
         })
     }
 
-    /// The leader's decision about a request to start as, or to replace, that member.
+    /// Simulates the leader's decision on a request to start as the registered member, or to replace it.
     fn change(&self, change: &Change, new_id: u64) -> Result<(), ApiError> {
         let registered = &mut *self.registered.lock();
         match change {
@@ -213,7 +213,7 @@ async fn identify<'a>(
     }
 }
 
-/// Has the others replace damaged data at `now`.
+/// Asks the other members to replace damaged data, at wall clock time `now`.
 async fn replace(disk: &SimDisk, others: &Others, now: i64) -> Result<Identity, Fault> {
     let find = || async { others.find() }.boxed();
     let existing = InitialState::Existing(None);
@@ -316,7 +316,7 @@ async fn files_are_kept_if_the_others_cannot_replace_them() {
     assert!(others.registered.lock().replaced.is_empty());
 }
 
-/// The power fails after the old files were moved. Then this member starts before the others.
+/// The power fails after the old files were moved. Then this member starts before the other members.
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_repair_continues_once_the_others_answer() {
     let (disk, others) = (damaged(), Others::new());
@@ -332,7 +332,7 @@ async fn an_interrupted_repair_continues_once_the_others_answer() {
     assert_eq!(repair(&disk).note().expect("readable"), Some(damage()));
 }
 
-/// This holds for both `new` and `existing`, because the others know this member.
+/// Applies to both values of `--initial-cluster-state`, because the other members know this member.
 #[tokio::test(start_paused = true)]
 async fn member_without_data_waits_for_its_disk_before_it_is_replaced() {
     for state in [InitialState::New, InitialState::Existing(None)] {
@@ -366,7 +366,9 @@ async fn data_is_replaced_only_a_few_times_a_day() {
     for number in 0..REPLACEMENTS_PER_DAY as i64 {
         replaced(number * hour).await.expect("replaced");
     }
-    let reason = replaced(23 * hour).await.expect_err("it is the disk");
+    let reason = replaced(23 * hour)
+        .await
+        .expect_err("too many replacements in one day");
     assert!(reason.contains("its disk may be failing"), "{reason}");
     replaced(24 * hour).await.expect("the first was a day ago");
 }

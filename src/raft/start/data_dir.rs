@@ -1,7 +1,7 @@
 //! The data directory: its layout, its lock, and checks of its contents.
 //!
-//! A directory that another program wrote is rejected before anything in it is changed. The error names the file that
-//! shows this. An engine and a log that cannot belong together are reported as damage.
+//! A directory that another program wrote is rejected before anything in it is changed. The error names the foreign
+//! file. An engine and a log that cannot belong together are reported as damage.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -34,8 +34,8 @@ pub struct DataDir {
     pub lock: Arc<DirLock>,
 }
 
-/// A file in the engine's directory with the cluster ID and member ID. It shows that kv wrote the directory, without
-/// reading the log.
+/// A file in the engine's directory with the cluster ID and member ID. It shows that kv wrote the directory, so the log
+/// need not be read for that check.
 const OWNER: &str = "owner";
 
 /// The magic number of etcd's database file, and its offset.
@@ -69,7 +69,7 @@ impl DataDir {
     }
 }
 
-/// Writes the [`OWNER`] file in `snap`. If that fails, for example on a full disk, removes the file: it is rarely
+/// Writes the [`OWNER`] file in `snap`. If the write fails, for example on a full disk, removes the file: it is rarely
 /// needed, and a missing file is better than a wrong one.
 pub fn note_owner(disk: &dyn Disk, snap: &Path, identity: Identity) {
     let text = format!("{:x} {:x}", identity.cluster_id, identity.member_id);
@@ -120,11 +120,12 @@ pub fn has_log(disk: &dyn Disk, wal: &Path) -> storage::Result<bool> {
 
 fn has_data(disk: &dyn Disk, snap: &Path) -> storage::Result<bool> {
     let names = names(disk, snap)?;
-    // The directory may be a file system of its own.
+    // Ignore `lost+found`, because the directory may be the root of a file system.
     Ok(names.iter().any(|name| name != LOST_AND_FOUND))
 }
 
-/// Returns true if there is neither a log nor an engine. Only the other members can then know this member's past.
+/// Returns true if there is neither a log nor an engine. Only the other members can then know whether this member has
+/// run before.
 pub fn is_blank(disk: &dyn Disk, path: &Path, wal: Option<&Path>) -> Result<bool, Fault> {
     let (_, wal, snap) = member_dirs(path, wal);
     Ok(!has_log(disk, &wal)? && !has_data(disk, &snap)?)
@@ -192,7 +193,8 @@ fn refuse_foreign(disk: &dyn Disk, snap: &Path) -> Result<(), Fault> {
     Ok(())
 }
 
-/// The name `db` is not enough to detect etcd: kv's engines use it too.
+/// Returns true if the file has the magic number of etcd's database. The name `db` is not enough: kv's engines use it
+/// too.
 fn starts_like_bbolt(disk: &dyn Disk, path: &Path) -> bool {
     let (magic, offset) = BBOLT_MAGIC;
     let mut found = [0; 4];
@@ -290,7 +292,7 @@ mod tests {
     fn an_engine_and_a_log_that_do_not_belong_together_are_damage() {
         let id = |index| Some(log_id(2, index));
         let cases = [
-            // applied, last, purged, term of the entry in the log, expected error
+            // Columns: applied, last, purged, term of the entry in the log, expected error.
             (None, None, None, 0, ""),
             (None, id(9), None, 0, ""),
             (id(5), id(9), None, 2, ""),

@@ -10,10 +10,11 @@ use crate::storage;
 use crate::storage::disk;
 use crate::storage::disk::Disk;
 
-/// The file, in the member's directory.
+/// The name of the file with the initial members, in the member's directory.
 const NAME: &str = "founders";
 
-/// Returns the initial configuration to use. Saves a discovered one if there is no log yet, and loads it otherwise.
+/// Returns the initial configuration to use. A configuration from discovery is saved if there is no log yet. If there
+/// is a log, the saved configuration is loaded.
 pub fn load_or_save(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> storage::Result<Initial> {
     if !initial.is_found {
         return Ok(initial.clone());

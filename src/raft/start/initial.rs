@@ -20,7 +20,7 @@ pub enum InitialState {
     Existing(Option<Identity>),
 }
 
-/// The flags that matter once, when the data directory is new.
+/// The flags that are used only when the data directory is new.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Initial {
     pub name: String,
@@ -28,9 +28,10 @@ pub struct Initial {
     pub cluster: String,
     pub token: String,
     pub state: InitialState,
-    /// The server has already compared these with `cluster`, including names that resolve to the same address.
+    /// The server has already compared these URLs with `cluster`. Names that resolve to the same address count as
+    /// equal.
     pub advertise_peer_urls: Vec<String>,
-    /// `cluster` and `token` come from discovery, so the flags of the next start do not contain them.
+    /// True if `cluster` and `token` come from discovery. The flags of the next start then do not contain them.
     pub is_found: bool,
 }
 
@@ -128,7 +129,7 @@ impl Initial {
         })
     }
 
-    /// This member must be listed, and no two members may share a URL.
+    /// Fails unless this member is listed, and no two members share a URL.
     fn check(&self, members: &Members) -> Result<(), Fault> {
         let refuse = |text: String| Err(Fault::Misconfigured(text));
         if !members.contains_key(&self.name) {
@@ -147,7 +148,7 @@ impl Initial {
         Ok(())
     }
 
-    /// This member's URLs in `--initial-cluster` and `--initial-advertise-peer-urls` must match exactly.
+    /// Fails unless this member's URLs in `--initial-cluster` and `--initial-advertise-peer-urls` match exactly.
     pub fn check_advertised(&self) -> Result<(), Fault> {
         let refuse = |text: String| Err(Fault::Misconfigured(text));
         let members = parse_initial_cluster(&self.cluster)?;

@@ -2,19 +2,20 @@
 //!
 //! A member's log holds its promises: its votes, and the entries that it acknowledged. The other members may still rely
 //! on the promises of a member that lost its log. So a member without a log is a [`Newcomer`]: openraft does not run,
-//! and it neither votes nor acknowledges anything. It asks the other members first:
+//! and the member neither votes nor acknowledges entries. It first asks the other members. A *founder* is a member that
+//! is listed in `--initial-cluster`.
 //!
 //! * If any member has an entry that a leader wrote, the cluster exists. Then the leader decides, and
-//!   `--initial-cluster-state` makes no difference. The leader first removes the newcomer's vote, with a log entry that
+//!   `--initial-cluster-state` makes no difference. The leader first makes the newcomer a learner, in a log entry that
 //!   needs a quorum without the newcomer. That quorum overlaps every quorum that the member was part of before. So
 //!   every member that can still win an election has all acknowledged entries, whatever the newcomer promises later.
-//!   The newcomer gets its vote back when it has caught up, like every added member.
-//! * This is enough for a member that has never contacted the leader. Any other member needs a new identity, because
+//!   The newcomer becomes a voter again when it has caught up, like every added member.
+//! * A member that has never contacted the leader keeps its identity. Any other member needs a new identity, because
 //!   the leader still counts the entries that it had before. The leader replaces it with a new member at the same
 //!   address, after checking that this address leads to the newcomer.
 //! * The member's disk may just be mounted late. So the newcomer waits before it asks to be replaced. If the data
 //!   appears, the server starts with it.
-//! * If no member knows of an entry from a leader, `new` founds the cluster. This happens immediately if all founders
+//! * If no member knows of an entry from a leader, state `new` founds the cluster: immediately if all founders
 //!   respond. A majority is enough after a few seconds, if the other addresses accept no connection: no write can have
 //!   been acknowledged if a majority has not started. Founders that have voted count only if all founders respond,
 //!   because the missing one may know of a running cluster.
@@ -27,12 +28,12 @@
 //!   counts only if that is the expected one. A founder stops if it finds its own ID at another member's address, or
 //!   another process at its own address: two processes would vote as one member.
 //!
-//! One case cannot be detected: founders that no leader ever reached look the same as founders that lost their
-//! disks. Assume that two of three founded a cluster, one of them loses its disk, the other one is down, and the third
-//! is started for the first time. Then only the member that is down knows that there was a cluster.
+//! One case cannot be detected: founders that no leader ever reached look the same as founders that lost their disks.
+//! Assume that A and B founded a cluster of three. A loses its disk, B is down, and C starts for the first time. Then A
+//! and C found a new cluster, because only B knows of the old one.
 //!
-//! The log is created after the member has been admitted, and contains its identity. A member whose log has no promise
-//! yet does not need to be admitted again.
+//! The log is created after the member has been admitted, and contains its identity. A member whose log is still empty
+//! does not need to be admitted again.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -84,19 +85,20 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// The timeout for a founder's check of its own address. It is longer than the response time of a process there that
-/// has just decided to start. Failed connections are retried only for the second, shorter duration.
+/// The timeout for a founder's check of its own address. It is long enough for a response from another process there
+/// that is just starting. Failed connections are retried only for `SELF_CHECK_RETRY_TIME`.
 const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const SELF_CHECK_RETRY_TIME: Duration = Duration::from_secs(1);
 
-/// How long a majority of founders waits for the rest. It waits longer for a process that accepts connections but does
-/// not respond: that process is still starting, and may have the cluster's data.
+/// How long a majority of the founders waits for the remaining founders. The wait is longer for a process that accepts
+/// connections but does not respond: that process is still starting, and may have the cluster's data.
 ///
-/// A sole founder waits this long for connections. If its cluster exists and it has lost its data, the other members
-/// connect. They try twice a second, but an attempt that began before this host was up takes two seconds.
+/// A sole founder also waits this long, because it may have lost its data and the other members will then connect. They
+/// try twice a second, but an attempt that began before this host was up takes two seconds.
 const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// After an unknown member has connected, how long a founder waits for the other founders to say if they know it.
+/// After an unknown member has connected, how long a founder waits for the other founders to report whether they know
+/// that member.
 const STRANGER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval between log messages while waiting.
@@ -119,9 +121,9 @@ pub struct Newcomer {
     /// The peer URLs of each member, for messages.
     urls: BTreeMap<u64, String>,
     connect: Arc<dyn Connect>,
-    /// Founders that have not started either.
+    /// The other founders that are also waiting to start.
     waiting: Mutex<BTreeSet<u64>>,
-    /// A member that is not a founder has connected to this or another founder, so the cluster exists.
+    /// True once a *stranger*, a member that is not a founder, has connected to any founder. The cluster then exists.
     met_non_founder: AtomicBool,
     /// Notified when `waiting` or `met_stranger` changes.
     changed: Notify,
@@ -129,17 +131,17 @@ pub struct Newcomer {
     decided: CancellationToken,
 }
 
-/// A member as the others know it.
+/// This member's identity and the membership, as reported by the other members.
 #[derive(Clone, Debug)]
 pub struct KnownMember {
     pub own: Identity,
     /// The IDs and peer URLs of all members, including this one.
     pub members: Vec<(u64, Vec<String>)>,
-    /// True if the others are a majority of the voters without this member.
+    /// True if the other voters are a majority without this member.
     pub dispensable: bool,
 }
 
-/// Asks the others how they know this member.
+/// Asks the other members under which identity they know this member.
 pub type Find<'a> = dyn Fn() -> BoxFuture<'a, Result<KnownMember, String>> + Send + Sync + 'a;
 
 /// The cluster's response to a member that asks to start.
@@ -151,12 +153,12 @@ pub enum Verdict {
     Gone,
     /// No member could decide.
     Open(String),
-    /// No member could decide, and there is a sign that the cluster exists. A mere majority must not found it.
+    /// No member could decide, and there is a sign that the cluster exists. Founding it then needs all founders.
     Doubt(String),
 }
 
 impl Newcomer {
-    /// A founder, as the flags describe it.
+    /// Creates a founder from the `--initial-*` flags.
     pub fn founder(initial: &Initial, connect: Arc<dyn Connect>) -> Result<Newcomer, Fault> {
         let plan = initial.plan()?;
         let others = plan.members.into_iter();
@@ -164,8 +166,8 @@ impl Newcomer {
         Ok(Newcomer::new(plan.identity, others, connect))
     }
 
-    /// A member that joins a running cluster. It responds under a random ID, and keeps that ID if the member that the
-    /// others know at its address has run before.
+    /// Creates a member that joins a running cluster. It responds under a random ID. It keeps that ID if it must
+    /// replace the member that the cluster knows at its address.
     pub fn joiner(known: &KnownMember, connect: Arc<dyn Connect>) -> Newcomer {
         let own = Identity {
             member_id: fastrand::u64(1..),
@@ -219,7 +221,7 @@ impl Newcomer {
     }
 
     async fn answer(&self, from: u64, wire: Box<dyn Wire>) -> io::Result<()> {
-        // This member's own ID is no stranger: the sender is this process, or one with the same flags.
+        // A sender with this member's own ID is not an unknown member: it is this process, or one with the same flags.
         self.note_non_founder(from != self.own.member_id && !self.others.contains(&from));
         let (read, mut write) = tokio::io::split(wire);
         let mut frames = Frames::new(read);
@@ -255,9 +257,9 @@ impl Newcomer {
         Ok(())
     }
 
-    /// Called when a running cluster has another member at this one's address. With `has_id`, that cluster has this
-    /// member's cluster ID, so it has replaced this member. Otherwise, if this member is a sole founder, it is probably
-    /// also the same cluster, restored from a backup.
+    /// Called when a running cluster has another member at this member's address. Prevents founding in two cases:
+    /// - `has_id`: that cluster has this member's cluster ID, so it has replaced this member.
+    /// - This member is a sole founder. That cluster is then probably its own, restored from a backup.
     pub fn meet_running_cluster(&self, has_id: bool) {
         self.note_non_founder(has_id || self.is_alone());
     }
@@ -275,7 +277,8 @@ impl Newcomer {
         }
     }
 
-    /// Founds the cluster with the others, or starts as a member of the one that runs. Waits while neither is certain.
+    /// Founds the cluster with the other founders, or starts as a member of the running cluster. Waits until it is
+    /// certain which of the two applies.
     ///
     /// Returns `Existing(None)` if the cluster runs and this member needs a new identity: see [`Newcomer::join`].
     pub async fn found(&self, find: &Find<'_>) -> Result<InitialState, String> {
@@ -298,8 +301,8 @@ impl Newcomer {
             let waited = start.elapsed();
             let is_majority = missing.len() * 2 < self.others.len() + 1;
             let is_enough = is_majority && missing.is_subset(&absent) && doubts.is_empty();
-            // A stranger may also mean that this founder is just late: an added member can connect before the other
-            // founders have responded. So wait for them before giving up this identity.
+            // If an unknown member has connected, wait for the other founders before giving up this identity. This
+            // founder may just be late: an added member can connect before the other founders have responded.
             match self.met_non_founder.load(Ordering::Relaxed) {
                 true if missing.is_empty() || waited >= STRANGER_TIMEOUT => {
                     return Ok(InitialState::Existing(None));
@@ -308,7 +311,7 @@ impl Newcomer {
                 false if self.is_alone() && waited < FOUNDERS_TIMEOUT => {}
                 false if missing.is_empty() || is_enough => {
                     self.check_own_address().await?;
-                    // A stranger may have connected during the check.
+                    // An unknown member may have connected during the check.
                     if !self.met_non_founder.load(Ordering::Relaxed) {
                         return Ok(InitialState::New);
                     }
@@ -342,7 +345,7 @@ impl Newcomer {
                 () = sleep_until(start + STRANGER_TIMEOUT), if waited < STRANGER_TIMEOUT => {}
                 () = sleep_until(log_at) => {
                     log_at += LOG_INTERVAL;
-                    // A restored cluster does not have the ID that follows from the flags.
+                    // Look for a restored cluster, whose ID differs from the ID that is derived from the flags.
                     if met_other_cluster && find().await.is_ok() {
                         return Ok(InitialState::Existing(None));
                     }
@@ -382,7 +385,7 @@ impl Newcomer {
         checked.unwrap_or(Ok(()))
     }
 
-    /// Fails if the process at founder `id`'s address has this member's ID, unless it is this process at its own
+    /// Fails if the process at founder `id`'s address has this member's ID, unless that is this process at its own
     /// address.
     fn check_unique(&self, id: u64, answer: &io::Result<Answer>) -> Result<(), String> {
         let own = self.own.member_id;
@@ -413,7 +416,8 @@ impl Newcomer {
             }
             Ok(Answer::Greeting(greeting)) => {
                 self.note_non_founder(greeting.non_founder);
-                // A founder that was waiting together with this one may have started first and voted. That is no doubt.
+                // A vote is no sign of an older cluster if its founder was seen waiting: that founder has just started
+                // first.
                 let ahead = self.waiting.lock().contains(&id);
                 let there = greeting.member_id;
                 let why = if there == id {
@@ -450,10 +454,10 @@ impl Newcomer {
         answered.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Joins the running cluster as the member that has this one's address, or as its replacement.
+    /// Joins the running cluster as the member that has this member's address, or as its replacement.
     ///
-    /// `known` is what `find` returned. It may be outdated, so `find` is called again before each further attempt.
-    /// Waits for `wait` before another member is replaced.
+    /// `known` is the result of `find`. It may be outdated, so `find` is called again before each further attempt.
+    /// `wait` is the delay before an existing member is replaced.
     pub async fn join(
         &self,
         known: KnownMember,
@@ -522,15 +526,15 @@ impl Newcomer {
         }
     }
 
-    /// Asks to start as the member that has this one's address. Fails if that address leads to another process.
+    /// Asks to start as the member that has this member's address. Fails if that address leads to another process.
     async fn begin_as(&self, former: &Newcomer) -> Result<Verdict, String> {
         let id = former.own.member_id;
         let verdict = former
             .request_admission(former.own, Change::Begin(id))
             .await;
         let found = match verdict {
-            // The member at that address may be the leader, which was not asked. Greet it under its own ID: a founder
-            // that waits there would treat any other ID as a sign of a running cluster.
+            // The member at that address may be the leader, which was not asked. Greet it under its own ID, because a
+            // waiting founder would treat any other ID as a sign of a running cluster.
             Verdict::Open(_) | Verdict::Doubt(_) => {
                 let (_, answer) = former.greet(id, Duration::ZERO).await;
                 matches!(answer, Ok(Answer::Greeting(there)) if there.member_id == id)
@@ -570,7 +574,8 @@ impl Newcomer {
         self.ask_leader(own, change, false).await
     }
 
-    /// With `at_address`, the leader also checks that this process is at the address of the member that it replaces.
+    /// Sends `change` to all other members, and returns the leader's verdict. With `at_address`, the leader also checks
+    /// that this process is at the address of the member that it replaces.
     async fn ask_leader(&self, own: Identity, change: Change, at_address: bool) -> Verdict {
         let change = MemberChange {
             change: Some(change),
@@ -623,7 +628,7 @@ impl Newcomer {
         false
     }
 
-    /// Returns true if one of the others is the leader, and a majority without this member follows it.
+    /// Returns true if another member is the leader, and has a quorum without this member.
     pub async fn have_leader(&self) -> bool {
         let asked = self.others.iter().map(|id| {
             let read = Ask::ReadIndex(ReadIndex {});

@@ -38,13 +38,13 @@ use crate::storage::wal::Wal;
 /// The storage of a member, opened and checked.
 pub struct Opened {
     pub identity: Identity,
-    /// The number of this start.
+    /// The start number of this process: see `starts.rs`.
     pub start: u64,
     /// Set if this member must found the cluster.
     pub plan: Option<Plan>,
     pub log: Arc<Log>,
     pub state: Arc<State>,
-    /// Absent if the engine does not outlive the process.
+    /// `None` if the engine is not persistent.
     pub checkpoint: Option<CheckpointConfig>,
     /// If a snapshot replaced the engine and the log has not caught up, the engine's last applied index; otherwise 0.
     pub ahead_of_log: u64,
@@ -54,7 +54,7 @@ pub struct Opened {
 }
 
 impl Opened {
-    /// Blocks for as long as it takes to read the data.
+    /// Opens and checks the storage. Blocks while it reads the data.
     pub fn open(options: &Options, environment: &Environment) -> Result<Opened, Fault> {
         let disk = &environment.disk;
         let dir = DataDir::open(&**disk, &options.data_dir, options.wal_dir.as_deref())?;
@@ -83,7 +83,7 @@ impl Opened {
         }
         let was_replaced = successor::recover(&**disk, &dir.snap)?;
         let free_space = Arc::new(FreeSpace::new(disk.clone(), &dir.member, &dir.wal, true));
-        // Allocate the reserve before anything else takes disk space.
+        // Allocate the reserve of disk space before anything else takes that space.
         free_space.measure(0);
         let tables = open_tables(options, environment, &dir, &log, &free_space)?;
         let checkpoint = (options.engine != engine::Kind::Memory).then(|| CheckpointConfig {
@@ -207,7 +207,7 @@ fn open_tables(
     free_space: &Arc<FreeSpace>,
 ) -> Result<Arc<Tables>, Fault> {
     let disk = &environment.disk;
-    // A checkpoint lists the pairs that must exist, so the engine can skip its own full check.
+    // With a checkpoint, the engine can skip its own full check. The checkpoint lists the pairs that must exist, and
     // `CheckpointConfig::restore` and the audit verify them.
     let verify_engine = !storage::checkpoint::exists(&**disk, &dir.snap)?;
     let engine = disk.open_engine(options.engine, &dir.snap, verify_engine)?;
@@ -266,8 +266,8 @@ fn check_complete_flush(
     }
 }
 
-/// The error for data without a log. If the `pair` file is still in the log's directory, the log is lost. Otherwise,
-/// its disk may just not be mounted yet.
+/// Returns the error for data without a log. If the `pair` file is still in the log's directory, the log is lost.
+/// Otherwise, the log's disk may just not be mounted yet.
 fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
     let place = dir.wal.display();
     let left = disk.list(&dir.wal).unwrap_or_default();
@@ -292,9 +292,9 @@ fn lost_data(options: &Options, dir: &DataDir) -> Fault {
     ))
 }
 
-/// Decides whether this member founds the cluster. That requires an empty log, which is new or left from a start that
-/// stopped early, and flags or a saved list of founders that still describe this member. An added or replacement member
-/// waits for the others instead. So does a member that has voted, because a cluster then exists.
+/// Decides whether this member founds the cluster. Founding requires an empty log, and flags or a saved list of
+/// founders that still describe this member. An added or replacement member waits for the other members instead. So
+/// does a member that has voted, because a cluster then exists.
 fn plan_for(
     options: &Options,
     recovered: &Recovered,

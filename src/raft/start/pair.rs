@@ -1,8 +1,8 @@
 //! Checks that a log and an engine belong together.
 //!
-//! Clusters created with the same flags have the same IDs, and entries with the same terms and indexes. If disks or
-//! copies are mixed up, nothing else would show that a log belongs to another engine. So both directories store the
-//! same random number. If one of them has no number, it gets that of the other.
+//! Both directories store the same random number. If one directory has no number, it gets the number of the other.
+//! Nothing else would reveal mixed-up disks or copies: clusters created with the same flags have the same IDs, and
+//! entries with the same terms and indexes.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::storage::disk::Disk;
 use crate::storage::disk::is_missing;
 use crate::storage::wal::PAIR;
 
-/// The length of the file: the number and its checksum, in hexadecimal digits.
+/// The length of the file in bytes: the number (16 hex digits), a separator, its checksum (8 hex digits), a line break.
 const BYTES: usize = 16 + 1 + 8 + 1;
 
 /// Rejects a log and an engine with different numbers. Writes the number where it is missing.
@@ -82,7 +82,7 @@ mod tests {
         let open = |name: &str| DataDir::open(&*disk, Path::new(name), None).expect("a directory");
         let (one, other) = (open("/one"), open("/other"));
         for dir in [&one, &other, &one] {
-            check(&*disk, dir).expect("they began together");
+            check(&*disk, dir).expect("the log and the engine belong together");
         }
         let corrupt = |dir: &Path| {
             let file = disk.open(&dir.join(PAIR), false).expect("it is there");
@@ -93,14 +93,16 @@ mod tests {
                 .expect("read")
                 .or(read(&*disk, &one.snap).expect("read"));
             corrupt(place);
-            check(&*disk, &one).expect("the other one is whole");
+            check(&*disk, &one).expect("the other file is intact");
             assert_eq!(read(&*disk, place).expect("read"), before);
         }
         let mixed = DataDir {
             snap: other.snap.clone(),
             ..one
         };
-        let refused = check(&*disk, &mixed).expect_err("a mistake").to_string();
+        let refused = check(&*disk, &mixed)
+            .expect_err("the numbers differ")
+            .to_string();
         assert!(
             refused.contains("does not belong to the data in /other"),
             "{refused}"

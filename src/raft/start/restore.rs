@@ -3,8 +3,8 @@
 //! The member looks as if it had applied its initial membership entries and then purged its log. All members are
 //! restored from the same snapshot, so they have the same tables. They elect a leader and continue from there.
 //!
-//! The ID of the new cluster depends on the restored data. It differs from that of the snapshot's source cluster, and
-//! from that of members restored from other data. So those members reject each other's connections.
+//! The ID of the new cluster depends on the restored data. So the new members reject the members of the snapshot's
+//! source cluster, and members that were restored from other data.
 //!
 //! The log is written first and the applied index last, so a server rejects a directory from an interrupted restore.
 
@@ -185,7 +185,7 @@ impl Planned {
             engine::open(self.restore.engine, &dir.snap)?,
             buffer::Options::default(),
             Box::new(|| u64::MAX),
-            // The next flush returns the same fault.
+            // Ignore the fault here, because the next flush returns it too.
             Box::new(|_| {}),
         )?;
         info!("Trimming membership information from the backend...");
@@ -221,7 +221,7 @@ impl Planned {
         Ok(())
     }
 
-    /// The member's ID is the one that follows from the flags. That of the cluster also depends on the restored data.
+    /// Returns the identity. The member ID is derived from the flags; the cluster ID also depends on the restored data.
     fn identity(&self, status: &Status) -> Identity {
         let ids: Vec<u64> = self.plan.members.keys().copied().collect();
         let data = [status.state_hash, self.restore.skipped];
@@ -238,7 +238,7 @@ impl Planned {
             member_id: identity.member_id,
             ..wal::Options::default()
         };
-        // `close` returns the same fault.
+        // Ignore the fault here, because `close` returns it too.
         let (log, _) = Wal::open(Arc::new(RealDisk), dir, options, Box::new(|_| {}))?;
         log.purge(start);
         // Save a vote for an arbitrary member, so that no election can succeed in this term.

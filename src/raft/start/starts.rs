@@ -2,7 +2,7 @@
 //!
 //! A member may start with an older copy of its data, such as yesterday's disk image or the files below a mount point.
 //! It has then forgotten votes and acknowledged entries. So each start gets a higher number, which is saved before the
-//! member sends anything and is published to the cluster. A copy from before the last start reuses a number.
+//! member sends anything, and then published to the cluster. An older copy is detected because it reuses a count.
 //!
 //! The count is saved in the log's directory, because it protects the log. The data directory may be on another disk.
 //!
@@ -30,7 +30,7 @@ pub fn count(disk: &dyn Disk, wal: &Path) -> storage::Result<u64> {
     Ok(u64::from(next) << 32 | u64::from(fastrand::u32(..)))
 }
 
-/// Returns true if start `own` has older data than the `published` one.
+/// Returns true if start number `own` comes from older data than the `published` start number.
 pub fn is_outdated(own: u64, published: u64) -> bool {
     own != published && own >> 32 <= published >> 32
 }

@@ -75,9 +75,11 @@ impl Adapter {
         self.has_started.clone()
     }
 
-    /// Describes the state as a snapshot at `last`. The state may be ahead of `last`, but has the same membership,
-    /// because the fast path applies only proposals. That is harmless: the receiver takes its log position from the
-    /// data itself, and the sender, which relies on `last`, at worst sends entries that the receiver already has.
+    /// Describes the state as a snapshot at `last`.
+    ///
+    /// The state may be ahead of `last` because of the fast path, which never changes the membership. That is harmless.
+    /// The receiver takes its log position from the data itself. The sender relies on `last`, so at worst it sends
+    /// entries that the receiver already has.
     fn capture(&self) -> io::Result<Snapshot<Content>> {
         let mut meta = snapshot::meta(&self.applier.state.machine.read())?;
         debug_assert!(self.last <= meta.last_log_id, "not applied yet");
@@ -134,7 +136,7 @@ impl RaftStateMachine<Types> for Adapter {
                     Some(Pause::Yield) => tokio::task::yield_now().await,
                 }
                 if state.tables.has_ended() {
-                    // The entries are in the log. A failure of the engine was logged already.
+                    // Nothing is lost: the entries are in the log. If the engine has failed, that was already logged.
                     return Err(io::Error::other("the storage engine is closed"));
                 }
             }
@@ -163,8 +165,8 @@ impl RaftStateMachine<Types> for Adapter {
         installed.map_err(|fault| self.stop(fault))
     }
 
-    /// During startup, openraft may purge the log up to the returned snapshot. The state is flushed first in that case,
-    /// because it includes entries that were just replayed from the log.
+    /// Returns a snapshot of the current state. During startup, flushes the state first: openraft may then purge the
+    /// log up to the snapshot, which includes entries that were just replayed from the log.
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot<Content>>> {
         let snapshot = self.capture()?;
         if !self.has_started.load(Ordering::Acquire) {

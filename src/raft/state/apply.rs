@@ -1,18 +1,19 @@
 //! Applies committed entries.
 //!
-//! Entries are applied in runs, each under one write lock. The changes of a run are visible, and in the history, before
-//! responses are sent. Watchers are notified last.
+//! Entries are applied in *runs*: several entries under one acquisition of the write lock. The changes of a run are
+//! visible, and in the history, before responses are sent. Watchers are notified last.
 //!
-//! Under this lock, nothing is read from disk. If an entry depends on stored values that are not in memory, the run
-//! ends before it, and the next one begins when they are loaded.
+//! Nothing is read from disk under this lock. If an entry depends on stored values that are not in memory, the run ends
+//! before that entry. The next run begins when the values are loaded.
 //!
 //! A fault stops the process, because a member must not skip an entry. The exception is damage to a record that an
 //! entry depends on:
 //!
 //! - If only the reply needs the record, the entry is applied, and the reply is an error.
-//! - A member without others refuses the command. Members that a later entry of the log removes do not count.
-//! - If the other members have a majority without this one, it stops and is replaced: see `raft/repair.rs`.
-//! - Otherwise it stops applying entries. It still appends them and votes, so that the cluster keeps its quorum.
+//! - In a cluster of one, the command is rejected. Members that a later log entry removes do not count.
+//! - If the other members have a majority without this member, it stops and is replaced: see `raft/repair.rs`.
+//! - Otherwise the member stops applying entries. It still appends them and votes, so that the cluster keeps its
+//!   quorum.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -116,8 +117,8 @@ impl Applier {
         }
     }
 
-    /// Applies entries, and removes them from `items`. Returns why it has to pause, unless all are applied. `values`
-    /// are those for the first entry, if they were loaded.
+    /// Applies entries, and removes them from `items`. Returns the reason for a pause, or `None` if all are applied.
+    /// `values` are the preloaded values for the first entry.
     pub(super) fn run(
         &self,
         items: &mut VecDeque<Item>,
@@ -215,8 +216,8 @@ impl Applier {
             now: self.clock.uptime(),
             size: self.state.size(),
         };
-        // By the newest membership in the log, which may be a later entry: after --force-new-cluster, the former
-        // members apply nothing any more. A learner counts, because it applies the same entries.
+        // Use the newest membership in the log, even if it follows this entry: after --force-new-cluster, the former
+        // members apply nothing any more. A learner counts as another member, because it applies the same entries.
         machine.is_alone = self.log.sole_voter.is_alone();
         let payload = &entry.payload;
         let writes = match (&payload.batch, &payload.membership) {
@@ -274,7 +275,7 @@ impl Applier {
                     "rejected a request: it depends on a damaged record. If it was acknowledged before the last restart, \
                      its changes are lost"
                 );
-                // The snapshot replaces this entry in the log, so that no member applies it that is added later.
+                // Take a snapshot that replaces this entry in the log, so that no later member applies the entry.
                 self.schedule.due.notify_one();
             }
         }
@@ -370,7 +371,7 @@ impl Applier {
     }
 }
 
-/// A command as etcd's metrics name it.
+/// Returns the name of a command in etcd's metrics.
 fn operation(command: &Command) -> &'static str {
     match command {
         Command::Put(_) => "Put",

@@ -1,5 +1,5 @@
-//! Maintains the index checkpoint: loads it at startup, and rewrites it when enough has changed. Records that the start
-//! did not read are verified in the background.
+//! Maintains the index checkpoint: loads it at startup, and rewrites it when enough has changed. Records that were not
+//! read at startup are verified in the background.
 //!
 //! A checkpoint is never ahead of the engine: it is published only after the engine has flushed all entries that it
 //! covers. An unusable checkpoint is logged and deleted at once, and the start reads all records instead.
@@ -37,13 +37,13 @@ use crate::storage::checkpoint::Writer;
 use crate::storage::disk::Disk;
 use crate::text;
 
-// A checkpoint saves the next start from reading older records, but costs a scan of the whole index. It is due when a
-// third of all records is new, or after a time proportional to their number. That is 100 s for a million records, so
-// that the timed checkpoints write less than 1 MB per second at any size.
+// A checkpoint speeds up the next start, but costs a scan of the whole index. It is due when a third of all records are
+// new, or after a time proportional to the number of records. That time is 100 s for a million records, so that timed
+// checkpoints write less than 1 MB per second at any size.
 const ALL_PER_NEW: u64 = 3;
 const WAIT_PER_RECORD: Duration = Duration::from_micros(100);
 
-/// An idle store waits only a tenth of that time, because the checkpoint delays no writes.
+/// An idle store waits only a tenth of the time given by `WAIT_PER_RECORD`, because its checkpoint delays no writes.
 const IDLE_WAIT_SHARE: u32 = 10;
 
 /// At shutdown, a checkpoint is written if a tenth of all records is new.
@@ -52,17 +52,20 @@ const ALL_PER_NEW_AT_STOP: u64 = 10;
 /// How often to check whether a checkpoint is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An immediate retry would not help on a full disk, and a missing checkpoint only slows down the next start.
+/// The delay after a failed checkpoint. An immediate retry would not help on a full disk, and a missing checkpoint only
+/// slows down the next start.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
 /// Damaged records are read again after a pause, which doubles up to this limit.
 const LONGEST_AUDIT_PAUSE: Duration = Duration::from_secs(60);
 
-/// A checkpoint blocks compaction. A running compaction gets five times the checkpoint's duration before the next one.
+/// While a compaction runs, the next checkpoint waits this many times as long as the last one took, because a
+/// checkpoint blocks compaction.
 const RECLAIM_PER_CHECKPOINT: u32 = 5;
 
-// Writing and verifying pause after each slice, for four times as long as it took. The pause is only as long as the
-// slice if a compaction is waiting, or if so much is written that the checkpoint would be outdated when it is done.
+// Writing a checkpoint and verifying records pause after each slice, for this many times the slice's duration. The
+// urgent factor applies if a compaction is waiting, or if heavy writes would make the checkpoint outdated before it is
+// done.
 const PAUSE_PER_SLICE: u32 = 4;
 const URGENT_PAUSE_PER_SLICE: u32 = 1;
 
@@ -97,7 +100,8 @@ impl CheckpointConfig {
                     error = %fault,
                     "cannot use the index checkpoint; reading all records instead"
                 );
-                // Delete it, so that no later start uses it: the store no longer keeps the tombstones that it needs.
+                // Delete the checkpoint, so that no later start uses it: the store no longer keeps the tombstones that
+                // it needs.
                 checkpoint::discard(&*self.disk, &self.dir)?;
                 None
             }
@@ -165,7 +169,7 @@ fn check_others(tables: &Tables, expected: u64) -> Result<(), Fault> {
     }
 }
 
-/// The figures of the store that the schedule depends on.
+/// The store's statistics that decide when a checkpoint is due.
 struct StoreStats {
     revision: i64,
     /// Records since the last checkpoint.
@@ -202,9 +206,10 @@ struct Schedule {
     again: Instant,
     /// The earliest next checkpoint while a compaction is in progress.
     rested: Instant,
-    /// The next checkpoint is cancelled for a compaction. Never two in a row, because compactions may never stop.
+    /// True if a compaction may cancel the next checkpoint. Never true twice in a row, because compactions may never
+    /// stop.
     yields: bool,
-    /// The last checkpoint was written after damage was found, so that the next start need not read those records.
+    /// True if the last checkpoint was written after damage was found. The next start then skips the damaged records.
     covers_damage: bool,
 }
 
@@ -245,9 +250,9 @@ impl Schedule {
 /// Records that are not verified yet.
 #[derive(Clone, Copy)]
 struct Unread {
-    /// The engine that holds them: see [`Tables::id`].
+    /// The ID of the engine that holds the records: see [`Tables::id`].
     engine: u64,
-    /// Their revisions.
+    /// The first and last revision of the records.
     from: i64,
     last: i64,
 }
@@ -429,7 +434,7 @@ impl Checkpointer {
         audit.feed(&machine.store)
     }
 
-    /// A failure is only logged, because it only slows down the next start.
+    /// Writes a checkpoint. A failure is only logged, because it only slows down the next start.
     fn write_or_warn(&self, pause: u32, schedule: &mut Schedule) {
         let (start, is_damaged) = (Instant::now(), self.is_damaged());
         match self.write(pause, schedule.yields) {
@@ -506,8 +511,8 @@ impl Checkpointer {
                 return Err(fault);
             }
         };
-        // Compaction has waited until now. A tombstone removed from the index earlier would remain in the tables and
-        // in the checkpoint, but on no list of tombstones to delete.
+        // Let compaction continue only now. If it removed a tombstone from the index earlier, that tombstone would
+        // remain in the tables and in the checkpoint, and would never be deleted.
         store(Store::checkpoint_published);
         Ok(Some((revision, bytes)))
     }
@@ -565,7 +570,7 @@ mod tests {
         let begin = Instant::now();
         let at = |seconds: u64| begin + Duration::from_secs(seconds);
         let cases = [
-            // seconds, busy, reclaims, records since, of all, due
+            // Columns: seconds elapsed, store is busy, compaction runs, new records, all records, checkpoint is due.
             (0, true, false, 49_999, 49_999, false),
             (0, true, false, 50_000, 150_000, true),
             (0, true, false, 50_000, 150_001, false),

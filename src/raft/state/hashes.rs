@@ -10,20 +10,21 @@ use crate::proto::kvpb::StateMark;
 /// Only the hash after every 64th entry is kept, so that busy members have indexes in common.
 const ENTRIES_PER_HASH: u64 = 64;
 
-/// Members are rarely further apart than this many hashes.
+/// How many hashes are kept. They cover about 16,000 entries, and members are rarely further apart.
 const HASHES_KEPT: usize = 256;
 
-/// Sixteen hashes cover about a thousand entries, so members that far apart still have an index in common.
+/// How many hashes a ping response carries. They cover about 1,000 entries, so members that far apart still have an
+/// index in common.
 const HASHES_PER_PONG: usize = 16;
 const _: () = assert!(HASHES_PER_PONG <= HASHES_KEPT);
 
-/// The newest hashes, in order. The last one belongs to the last applied entry, whatever its index, because idle
-/// members all have that index.
+/// The newest hashes, in order. The hash of the last applied entry is always included, because idle members all have
+/// that index in common.
 #[derive(Default)]
 pub struct StateHashes(Mutex<VecDeque<StateMark>>);
 
 impl StateHashes {
-    /// Forgets all marks but that of `machine`.
+    /// Discards all hashes, and records the current hash of `machine`.
     pub fn restart(&self, machine: &Machine) {
         self.0.lock().clear();
         if let Some(last) = machine.applied() {
@@ -92,7 +93,7 @@ mod tests {
         };
         let own = hashes(0..100_000, u64::MAX);
         let cases = [
-            // the other member's entries, its first wrong index, expected difference
+            // Columns: the other member's entries, its first wrong index, expected difference.
             (0..100_000, u64::MAX, None),
             (0..99_500, 99_000, Some(99_008)),
             (0..100_000, 99_999, Some(99_999)),
@@ -110,7 +111,7 @@ mod tests {
     #[test]
     fn members_that_differ_from_the_majority_are_corrupt() {
         let cases = [
-            // hashes of members 1, 2, ...; cluster size; expected offenders
+            // Columns: hashes of members 1, 2, ...; cluster size; expected corrupt members.
             (vec![7, 7, 8], 3, vec![3]),
             (vec![8, 7, 7], 3, vec![1]),
             (vec![7, 8, 9], 3, vec![0]),

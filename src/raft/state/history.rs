@@ -1,9 +1,9 @@
 //! The in-memory history of recent changes, shared by all watchers.
 //!
-//! The applier appends changes to a linked list, and readers follow it with cursors, without a lock. A cursor is a weak
-//! reference, so a slow reader keeps no memory alive. If its link is gone, the reader is behind and reads from the
-//! store. The list is limited in bytes. The two newest changes always stay, so that one large change does not put an
-//! up-to-date reader behind.
+//! The applier appends changes to a linked list, and readers follow the list with cursors, without a lock. A cursor is
+//! a weak reference, so a slow reader keeps no memory alive. If the cursor's link was evicted, the reader is behind and
+//! reads from the store. The list is limited in bytes. The two newest changes always stay, so that one large change
+//! does not put an up-to-date reader behind.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -23,11 +23,11 @@ const EVENT_BYTES: usize = 168;
 /// What one proposal changed.
 #[derive(Debug)]
 pub struct Change {
-    /// Log index of the entry it was in.
+    /// The index of the log entry with the proposal.
     pub index: u64,
-    /// Store revision after it.
+    /// The store's revision after the change.
     pub revision: i64,
-    /// When this member applied it.
+    /// When this member applied the change.
     pub at: Uptime,
     pub events: Vec<Arc<Event>>,
 }
@@ -43,7 +43,7 @@ impl Change {
 }
 
 struct Link {
-    /// In the first link of a history: the state that it begins with, without events.
+    /// In the first link of a history, this change has no events and only marks the starting revision.
     change: Arc<Change>,
     bytes: usize,
     next: OnceLock<Arc<Link>>,
@@ -93,7 +93,7 @@ impl Chain {
     }
 }
 
-/// A position in the history. All changes up to it have been read.
+/// A position in the history. All changes up to this position have been read.
 #[derive(Clone)]
 pub struct Cursor(Weak<Link>);
 
@@ -102,7 +102,7 @@ pub struct Cursor(Weak<Link>);
 pub struct Behind;
 
 impl History {
-    /// An empty history that begins after `start`, a change without events, and keeps about `limit` bytes.
+    /// Creates an empty history that keeps about `limit` bytes. It begins after `start`, a change without events.
     pub fn new(start: Change, limit: usize) -> History {
         History {
             limit,
@@ -111,10 +111,10 @@ impl History {
         }
     }
 
-    /// Begins again after `start`: the changes in between are not known, so every reader is behind.
+    /// Restarts the history after `start`. The skipped changes are unknown, so every reader is then behind.
     pub fn restart(&self, start: Change) {
         let old = std::mem::replace(&mut *self.chain.lock(), Chain::new(start));
-        // Before the wake-up: a reader learns that it is behind only from its link being gone.
+        // Drop the old links before waking the readers: only a dropped link shows a reader that it is behind.
         drop(old);
         self.more.notify_waiters();
     }
@@ -165,7 +165,7 @@ impl History {
         Some(Cursor(Arc::downgrade(&position)))
     }
 
-    /// The last change for which `is_past` is true. `None` if that one is not kept any more.
+    /// Returns the last change for which `is_past` is true. `None` if that change was evicted.
     pub fn last(&self, is_past: impl Fn(&Change) -> bool) -> Option<Arc<Change>> {
         Some(self.last_link(is_past)?.change.clone())
     }
@@ -190,7 +190,7 @@ impl History {
         Ok(changes)
     }
 
-    /// Returns once there is something after `cursor`, or it is behind.
+    /// Returns once there is a change after `cursor`, or the cursor is behind the history.
     pub fn wait(&self, cursor: &Cursor) -> impl Future<Output = ()> + Send + use<'_> {
         let position = cursor.0.clone();
         async move {

@@ -28,7 +28,7 @@ pub struct Installer {
     pub applier: Arc<Applier>,
     /// Creates the engine for an incoming snapshot.
     pub space: Arc<Space>,
-    /// Gone once the member has stopped.
+    /// The lock of the data directory. It cannot be upgraded once the member has stopped.
     pub lock: Weak<DirLock>,
     pub machine: machine::Options,
     pub incoming: Incoming,
@@ -62,7 +62,8 @@ impl Installer {
         state.tables.wait_idle();
         let (now, replaced) = {
             let mut machine = state.machine.write();
-            // Must precede any read of the new tables: a reader without the lock checks its pin after it has read.
+            // Invalidate the pins before the new tables become readable: a reader without the lock checks its pin after
+            // reading.
             machine.store.void_pins();
             let files = state.tables.replace(received.ready)?;
             let flushed = state.tables.flushed();
@@ -93,13 +94,13 @@ impl Installer {
             took = %text::format_duration(clock.uptime().saturating_sub(start)),
             "applied snapshot"
         );
-        // Freeing much data takes seconds, so it happens when readers can continue.
+        // Free the old data only after the lock is released, because that can take seconds.
         drop(replaced);
         Ok(())
     }
 
-    /// Removes the marker of an installed snapshot once the log has durably reached it. From then on, a start that
-    /// finds the log behind the engine knows that entries were lost.
+    /// Removes the marker file of an installed snapshot once the durable log has reached the snapshot's index. From
+    /// then on, a start that finds the log behind the engine knows that entries were lost.
     pub fn follow_log(&self) -> Result<(), Fault> {
         let Applier { state, log, .. } = &*self.applier;
         // The lock prevents another installation meanwhile.

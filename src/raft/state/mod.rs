@@ -51,7 +51,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// Returns the change without events with which a history starts.
+    /// Returns a change without events, as the starting point of a history.
     fn as_change(self, at: Uptime) -> Change {
         Change {
             index: self.index,
@@ -80,7 +80,8 @@ pub struct State {
     /// The version of the users and roles. It is updated before any later event becomes visible.
     pub auth: watch::Sender<u64>,
     is_learner: AtomicBool,
-    /// The next entry depends on a damaged record, and other members may apply it.
+    /// True while applying is blocked: the next entry depends on a damaged record. Other members may be able to apply
+    /// it.
     pub is_blocked: AtomicBool,
     /// Bytes of the tables on disk, as last measured.
     pub measured: AtomicU64,
@@ -192,11 +193,12 @@ impl State {
         }
     }
 
-    /// Publishes what can be read without the lock. The caller holds the write lock, so a thread that has seen a change
-    /// in `machine` also finds it here.
+    /// Publishes the state that can be read without the lock. The caller holds the write lock, so a thread that has
+    /// seen a change in `machine` also sees it in the published state.
     ///
-    /// The order matters. Permissions precede the events, which `extend_history` adds: the hub checks permissions after
-    /// it has read events. `applied` comes last, because a thread that waits for it then reads the rest.
+    /// The order matters. Permissions are published before the events (`extend_history`), because the watch hub checks
+    /// permissions after it has read events. `applied` comes last, because a thread that waits for it then reads the
+    /// rest.
     pub fn publish<T>(&self, machine: &Machine, extend_history: impl FnOnce(&History) -> T) -> T {
         if !Arc::ptr_eq(&self.cluster.load(), &machine.cluster) {
             let is_learner = is_learner(&machine.cluster, self.member_id);

@@ -39,7 +39,7 @@ impl Purger {
     }
 
     async fn take_next(&self) -> Result<(), Ended<Types>> {
-        // openraft delays a purge while it sends those entries, and forgets it when it takes a snapshot. So retry.
+        // Retry a purge, because openraft delays it while sending those entries, and forgets it when taking a snapshot.
         let timeout = match self.purge().await? {
             true => PURGE_AGAIN_AFTER,
             false => Duration::MAX,
@@ -80,8 +80,8 @@ impl Purger {
         Ok(true)
     }
 
-    /// Returns the index up to which the log is purged regardless of openraft's settings: all of it without other
-    /// members, else the part above the size limit.
+    /// Returns the index up to which the log is purged regardless of openraft's settings. In a cluster of one, that is
+    /// the whole log. Otherwise it is the part above the size limit.
     fn surplus(&self) -> Option<u64> {
         if self.is_only_member() {
             return Some(u64::MAX);
@@ -89,7 +89,8 @@ impl Purger {
         let upto = self
             .log
             .surplus(self.retention.max_bytes(self.state.size()));
-        // The index can decrease when the data grows. Entries that are kept after all are then replicated again.
+        // The index can decrease when the data grows. Entries that are no longer due for purging are then replicated
+        // again.
         self.retention
             .give_up(upto.min(self.snapshot()).unwrap_or(0));
         upto
@@ -102,7 +103,7 @@ impl Purger {
         snapshot.map(|id| id.index())
     }
 
-    /// True while a member that was sent a snapshot needs what is purged next.
+    /// Returns true while a member that was sent a snapshot needs the entries that would be purged next.
     fn is_held(&self) -> bool {
         let keep = self.raft.config().max_in_snapshot_log_to_keep;
         let upto = self.state.index().saturating_sub(keep);

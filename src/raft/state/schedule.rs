@@ -57,7 +57,7 @@ mod tests {
     async fn a_snapshot_is_due_every_so_many_entries_or_bytes() {
         let schedule = SnapshotSchedule::new(10, 1000, 5);
         let cases = [
-            // applied, appended, due
+            // Columns: applied index, appended bytes, snapshot is due.
             (14, 999, false),
             (15, 999, true),
             (24, 1998, false),

@@ -31,7 +31,7 @@ const SYNC_BYTES: u64 = 2 << 20;
 
 /// openraft's snapshot data.
 pub enum Content {
-    /// This member's state at the time when it is sent. Nothing is copied in advance.
+    /// This member's own state, which is read only when the snapshot is sent. Nothing is copied in advance.
     Own,
     /// A snapshot received from another member.
     Received(Box<Received>),
@@ -93,7 +93,7 @@ pub struct Receiver {
     synced: u64,
     start: Instant,
     metrics: TransferMetrics,
-    /// Dropped last, because the next owner of the directory may use the same file names.
+    /// The directory lock. Dropped last, because the next owner of the directory may use the same file names.
     lock: Arc<DirLock>,
 }
 
@@ -124,7 +124,7 @@ impl Drop for TransferMetrics {
 pub struct Received {
     pub machine: Machine,
     pub ready: Ready,
-    /// As in [`Receiver`].
+    /// The directory lock. Dropped last, as in [`Receiver`].
     _lock: Arc<DirLock>,
 }
 
@@ -165,7 +165,8 @@ impl Receiver {
             let timer = metrics::SNAP_DB_FSYNC.start_timer();
             tables.flush().map_err(|fault| self.space.lose(fault))?;
             timer.observe_duration();
-            // After the flush, so that a write that has already failed is reported to `Space::lose` first.
+            // Check the space after the flush, so that a write that has already failed is reported to `Space::lose`
+            // first.
             self.space.check(self.offset)?;
             self.synced = self.offset;
         }

@@ -1,7 +1,7 @@
 //! Checks the disk space for an incoming snapshot, which is a second copy of the data.
 //!
-//! A full disk would also block the member itself. And if sled meets a full disk, its buffers stay in memory until the
-//! process exits. So a transfer is aborted while some space is left, and the next one is delayed.
+//! A transfer is aborted while some space is still left, and the next transfer is delayed. A full disk would block the
+//! member itself. Also, if sled meets a full disk, its buffers stay in memory until the process exits.
 
 use std::io;
 use std::path::PathBuf;
@@ -161,7 +161,7 @@ mod tests {
             disk.cut_power();
             for _ in 0..MAX_LOST_ENGINES {
                 assert!(faults.lock().is_empty());
-                // Only the first attempt reaches the disk. The others fall into the delay.
+                // Only the first attempt reaches the disk. The later attempts are rejected during the delay.
                 for _ in 0..10 {
                     assert!(space.begin().is_err());
                 }

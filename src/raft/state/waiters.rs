@@ -77,7 +77,8 @@ impl Waiters {
         found.map(|it| it.waiter)
     }
 
-    /// Fails the proposals that a snapshot ending in `term` may contain, because their outcome is unknown.
+    /// Fails the proposals of `term` and earlier terms after a snapshot was installed. The snapshot may or may not
+    /// contain them, so their outcome is unknown.
     pub(super) fn fail_covered(&self, term: u64) {
         let mut parked = self.parked.lock();
         let covered: Vec<_> = parked.extract_if(|_, it| it.term <= term).collect();

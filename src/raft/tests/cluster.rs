@@ -53,14 +53,14 @@ async fn three_members_agree_and_one_may_fail() {
     }
 }
 
-/// The follower that forwards the transaction has the value, and the leader has to read it.
+/// The follower that forwards the transaction has the value cached, but the leader has to read it from disk.
 #[tokio::test]
 async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
     let (scratch, net, held) = (Scratch::new(), Net::default(), Held::default());
     let mut nodes = Vec::new();
     for number in 1..=2 {
         let mut options = founder(&scratch, number, 2);
-        // The leader loads values for half of this time, and the other write must be faster.
+        // The leader waits for values for half an election timeout, and the other write must finish sooner.
         options.timing.election = Duration::from_secs(6);
         let disk: Arc<dyn Disk> = match number {
             1 => Arc::new(held.clone()),
@@ -628,7 +628,10 @@ async fn member_behind_the_purged_log_gets_a_snapshot() {
         .await;
         until_equal(&[node.clone(), second.clone()]).await;
         assert_eq!(get(&second, "99"), "599", "{engine}");
-        assert!(second.history().read(&mut seen, 9).is_err(), "it is behind");
+        assert!(
+            second.history().read(&mut seen, 9).is_err(),
+            "the reader is behind the history"
+        );
         // No other write follows, so the member must find out by itself that everything is applied.
         assert_eq!(put_at(&second, "through it", "v").await, 603, "{engine}");
 

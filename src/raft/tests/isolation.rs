@@ -44,7 +44,7 @@ async fn blocked_main_threads_cause_no_election() {
     }
 }
 
-/// The leader has a main thread of its own, so that only this one is blocked.
+/// The leader has its own main thread, so that the other members are not blocked.
 #[tokio::test]
 async fn leader_with_a_blocked_main_thread_is_replaced() {
     let (scratch, net) = (Scratch::new(), Net::default());

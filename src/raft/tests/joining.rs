@@ -18,7 +18,7 @@ impl Net {
         newcomer
     }
 
-    /// Lets a founder negotiate with the others, then starts it.
+    /// Lets a founder negotiate with the other founders, then starts it.
     async fn begin(&self, mut options: Options) -> Node {
         let newcomer = self.newcomer(&options);
         options.initial.state = newcomer
@@ -37,7 +37,8 @@ impl Net {
         }
     }
 
-    /// Lets a newcomer join. The others reach it at the member's address, but it cannot reach that address itself.
+    /// Lets a newcomer join. The other members reach it at the member's address, but it cannot reach that address
+    /// itself.
     async fn join(&self, find: &Find<'_>) -> Result<InitialState, String> {
         let known = find().await.expect("the members respond");
         let id = known.own.member_id;
@@ -50,8 +51,8 @@ impl Net {
 }
 
 impl Net {
-    /// Starts a member as the server does: determines its identity, then opens the data directory. The others can reach
-    /// it only during that negotiation, at the address of the member that `find` returns.
+    /// Starts a member as the server does: determines its identity, then opens the data directory. The member is
+    /// reachable only while it determines its identity, at the address of the member that `find` returns.
     async fn start_like_server<'a>(
         &self,
         mut options: Options,
@@ -100,7 +101,8 @@ fn known(node: &Node, own: Identity) -> KnownMember {
     }
 }
 
-/// How long `here` of `members` founders take to found the cluster; `None` if they still wait after an hour.
+/// Returns how long `here` out of `members` founders take to found the cluster. `None` if they still wait after an
+/// hour.
 async fn founded(here: usize, members: usize) -> Option<Duration> {
     let (scratch, net) = (Scratch::new(), Net::default());
     let options = (1..=here).map(|number| founder(&scratch, number, members));
@@ -189,7 +191,7 @@ async fn a_late_founder_gets_its_vote_from_the_others() {
     let planned = options.initial.plan().expect("valid flags").identity;
     let late = net.begin(options.clone()).await;
     assert_eq!(late.identity(), planned);
-    // Stop it, possibly before it has received anything, and restart it with the same flags.
+    // Stop the late founder, possibly before it has received anything, and restart it with the same flags.
     net.stop(late).await;
     nodes.push(net.start(options).await);
     until("the member is a voter", || {
@@ -259,7 +261,7 @@ async fn member_that_lost_its_log_gets_a_new_id() {
     assert_eq!(node.log_bounds().0, None);
     node.shutdown().await;
     drop(node);
-    // Starting it with a founder's flags does not restore the founder's identity.
+    // Starting the member with a founder's flags does not restore the founder's identity.
     options.initial.state = founding;
     nodes.push(net.start(options).await);
     assert_eq!(nodes[2].identity(), identity);
@@ -276,7 +278,7 @@ async fn member_that_lost_its_log_gets_a_new_id() {
     }
 }
 
-/// The members that run at first would be a quorum with the newcomer's vote.
+/// At first, the running members would be a quorum only together with the newcomer.
 #[tokio::test]
 async fn member_that_lost_its_log_needs_a_quorum_of_the_others_to_rejoin() {
     for members in [2, 5] {
@@ -323,7 +325,8 @@ async fn member_that_lost_its_log_needs_a_quorum_of_the_others_to_rejoin() {
     }
 }
 
-/// The member's flags, or its whole machine, were copied. In the latter case, its host name leads to the copy there.
+/// The member's flags, or its whole machine, were copied. On a copied machine, the member's host name leads to the
+/// copy.
 #[tokio::test]
 async fn member_is_not_replaced_by_a_process_at_another_address() {
     for finds_itself in [false, true] {
@@ -367,7 +370,7 @@ async fn member_is_not_replaced_by_a_process_at_another_address() {
     }
 }
 
-/// Otherwise it would look as if two of three founders were waiting, and a second cluster would be founded.
+/// If the check counted, two of three founders would seem to be waiting, and they would found a second cluster.
 #[tokio::test(start_paused = true)]
 async fn address_check_by_a_leader_does_not_count_as_a_waiting_founder() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -424,7 +427,7 @@ async fn no_cluster_is_founded_with_two_processes_that_share_an_id() {
     }
 }
 
-/// An unlisted machine has the flags of the second founder, and the others mistake it for that founder.
+/// An unlisted machine has the flags of the second founder, and the other founders mistake it for that founder.
 #[tokio::test(start_paused = true)]
 async fn duplicate_of_a_founder_stops_before_founding() {
     let (scratch, net) = (Scratch::new(), Net::default());

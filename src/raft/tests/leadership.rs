@@ -100,7 +100,7 @@ async fn leadership_is_not_transferred_to_a_lagging_member() {
 async fn failed_leadership_transfer_falls_back_to_another_follower() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
-    // Among members with equal logs, the smallest ID starts elections. Make that one the leader, so that none does.
+    // Make the member with the smallest ID the leader. With equal logs only that member campaigns, so no follower will.
     nodes.sort_by_key(id);
     let first = id(&nodes[0]);
     let present = &nodes[leader(&nodes).await];
@@ -153,7 +153,7 @@ impl SlowDisk {
     }
 }
 
-/// Three founders, and the disk of each.
+/// Starts three founders, and returns them with their disks.
 async fn with_disks(scratch: &Scratch, net: &Net) -> (Vec<Node>, Vec<SlowDisk>) {
     let disks = Mutex::new(Vec::new());
     let own_disk = |options: &mut Options| {
@@ -225,7 +225,7 @@ async fn member_whose_disk_hangs_rejects_entries() {
     }
 }
 
-/// The candidate saves its vote, and then the voter does. Here that takes longer than half an election timeout.
+/// The candidate saves its vote, and then the voter saves its own. Together this takes over half an election timeout.
 #[tokio::test]
 async fn members_with_slow_disks_elect_a_leader() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -244,7 +244,7 @@ async fn members_with_slow_disks_elect_a_leader() {
     for node in &nodes {
         node.raft().runtime_config().elect(false);
     }
-    // Simulate a lost machine: the others are not notified that the process has exited.
+    // Simulate a lost machine: the other members are not notified that the process has exited.
     net.1.lock().entry(id(&former)).or_default().cancel();
     former.shutdown().await;
     disk.slow_down(300);
@@ -267,7 +267,7 @@ async fn watch_on_a_deposed_leader_reports_no_stale_events() {
     former.hand_over(id(next)).await.expect("the member leads");
     until("the successor leads", || next.is_leader()).await;
     let old = put_at(next, "k", "w").await;
-    // The slower the leader responds, the older the changes that are reported.
+    // Wait first: the slower the leader responds, the further back a new watch may start.
     tokio::time::sleep(10 * former.timing().heartbeat).await;
     net.1.lock().remove(&id(&former));
     assert_eq!(former.watch_start(former.arrival()).await, old);
@@ -276,7 +276,7 @@ async fn watch_on_a_deposed_leader_reports_no_stale_events() {
     }
 }
 
-/// The others can elect a new leader immediately, before this leader's own timeout expires.
+/// The other members can elect a new leader immediately, before this leader's own timeout expires.
 #[tokio::test]
 async fn leader_without_peer_connections_does_not_assume_a_quorum() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -395,7 +395,8 @@ async fn restart_founder(scratch: &Scratch, net: &Net, number: usize, forced: bo
     persistent(&mut options);
     options.force_new_cluster = forced;
     if forced {
-        // A forced start asks the others for two election timeouts whether they have a leader.
+        // Keep the start short: `--force-new-cluster` looks for a leader among the other members for two election
+        // timeouts.
         options.timing.election = Duration::from_millis(200);
     }
     net.start(options).await
@@ -436,7 +437,7 @@ async fn force_new_cluster_is_rejected_while_the_others_have_a_leader() {
     }
 }
 
-/// Otherwise there would be two clusters, and clients that know all addresses would use both.
+/// If they elected a leader, there would be two clusters, and clients that know all addresses would use both.
 #[tokio::test]
 async fn members_abandoned_by_force_new_cluster_elect_no_leader() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -452,7 +453,7 @@ async fn members_abandoned_by_force_new_cluster_elect_no_leader() {
         .await;
         net.stop(node).await;
     }
-    // The new cluster is down when they start the next time.
+    // The new cluster is down when the abandoned members restart.
     net.stop(forced).await;
     let one = restart_founder(&scratch, &net, one, false).await;
     let other = restart_founder(&scratch, &net, other, false).await;

@@ -109,7 +109,7 @@ async fn member_that_has_voted_ignores_the_initial_flags() {
     assert!(opened.plan.is_none(), "it waits for the others");
 }
 
-/// Otherwise, the process could neither respond nor handle a shutdown signal while it reads a lot of data.
+/// On the main thread, reading a lot of data would block responses and shutdown signals.
 #[tokio::test]
 async fn storage_is_opened_on_a_blocking_thread() {
     let scratch = Scratch::new();
@@ -428,7 +428,8 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
     });
     let id = node.identity().member_id;
     net.0.lock().insert(id, node.clone());
-    // A check that stops the member is the last one, so a second check shows that the first did not stop it.
+    // The audit ends if it stops the member. So a second read of the record shows that the first did not stop the
+    // member.
     until("the record is read again", || {
         met.load(Ordering::Relaxed) > 1
     })
@@ -450,7 +451,7 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
         net.stop(node).await;
     }
 
-    // Without the other members, that entry cannot be applied with the right value.
+    // Without the other members, the entry that depends on the damaged record cannot be applied with the right value.
     let mut options = founder(&scratch, 2, 3);
     persistent(&mut options);
     options.force_new_cluster = true;

@@ -1,4 +1,4 @@
-//! Members with data from another time: restored from a snapshot, reverted to a disk image, or copied.
+//! Members with outdated or foreign data: restored from a snapshot, reverted to a disk image, or copied.
 
 use std::collections::BTreeSet;
 
@@ -90,7 +90,7 @@ async fn members_restored_from_one_snapshot_form_a_cluster() {
     }
 }
 
-/// The command with which a member publishes its client URLs and its start.
+/// The command with which a member publishes its client URLs and its start number.
 fn attributes(node: &Node) -> Command {
     let attributes = Attributes {
         name: "started".into(),
@@ -130,7 +130,7 @@ async fn two_clusters_that_were_founded_with_the_same_flags_do_not_mix() {
         nodes.push(net.start(options).await);
     }
     join_all(nodes.iter().map(publish)).await;
-    // The older cluster would win if its log were the newer one.
+    // Write to the new cluster. The older cluster would win an election if its log were the newer one.
     put_at(&nodes[0], "k", "new").await;
     let third = net.start(founder(&scratch, 3, 3)).await;
     assert_eq!(third.identity(), old);
@@ -227,7 +227,7 @@ async fn member_with_outdated_data_stops_before_it_votes() {
     }
 }
 
-/// After their restart, the others know only what is stored in their data.
+/// After their restart, the other members know only what is stored in their data.
 #[tokio::test]
 async fn member_with_outdated_data_stops_even_if_all_others_restarted() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -290,7 +290,7 @@ async fn member_with_its_log_and_an_empty_data_directory_is_not_outdated() {
     }
 }
 
-/// The second process reaches the others, but the member's address leads to the first process.
+/// The second process reaches the other members, but the member's address leads to the first process.
 #[tokio::test]
 async fn second_process_with_the_same_data_gets_no_vote_and_stops() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -323,7 +323,7 @@ async fn second_process_with_the_same_data_gets_no_vote_and_stops() {
     }
 }
 
-/// The copy reaches the others, but no process responds at the member's address.
+/// The copy reaches the other members, but no process responds at the member's address.
 #[tokio::test]
 async fn a_copy_of_a_stopped_member_gets_no_vote_and_changes_nothing() {
     let (scratch, net) = (Scratch::new(), Net::default());

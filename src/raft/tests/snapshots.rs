@@ -25,10 +25,10 @@ use crate::raft::state::snapshot::Content;
 use crate::runtime::clock::ManualClock;
 use crate::storage::disk::sim::SimDisk;
 
-/// Enough for a snapshot and a range to take several steps.
+/// Enough keys for a snapshot and a range to take several steps.
 const KEYS: usize = 1100;
 
-/// Puts every key, a hundred in one revision.
+/// Puts every key, 100 keys per revision.
 async fn fill(node: &Node, value: u8) {
     for first in (0..KEYS).step_by(100) {
         let put = |key: usize| RequestOp {
@@ -47,7 +47,7 @@ async fn fill(node: &Node, value: u8) {
     }
 }
 
-/// Compacts at the newest revision, and reclaims everything before.
+/// Compacts at the newest revision, and deletes all compacted records.
 async fn compact(node: &Node) {
     propose_compaction(node).await;
     reclaim(node).await;
@@ -372,7 +372,7 @@ async fn a_long_value_is_sent_in_several_parts() {
     node.shutdown().await;
 }
 
-/// Answers the requests of a sender like a member that takes all parts. Calls `on_part` before each answer.
+/// Answers the requests of a sender like a member that accepts all chunks. Calls `on_part` before each answer.
 async fn receive(far: DuplexStream, mut on_part: impl AsyncFnMut(&kvpb::SnapshotPart)) {
     let (read, mut write) = tokio::io::split(far);
     let mut frames = Frames::new(read);

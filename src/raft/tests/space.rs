@@ -1,4 +1,4 @@
-//! Members whose disks run full.
+//! Members whose disks become full.
 
 use super::*;
 use crate::runtime::blocking::blocking;
@@ -71,7 +71,7 @@ async fn member_starts_without_any_free_space() {
     put_at(&node, "k", "v").await;
     node.shutdown().await;
     drop(node);
-    // Other programs get the reserve too.
+    // Other programs also take the reserve of disk space.
     disk.set_others(DISK);
     let node = start_on(&disk, &Net::default(), options).await;
     assert_eq!(get(&node, "k"), "v");
