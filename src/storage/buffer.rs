@@ -1,8 +1,8 @@
 //! The tables of a member: a write buffer in front of an engine.
 //!
-//! Writes are readable immediately. A dedicated thread writes them to the engine later (`buffer/engine_thread.rs`).
-//! It takes the buffered writes as one generation, which the engine stores atomically. Reads merge the buffer and the
-//! engine. A writer that is faster than the engine blocks (back-pressure).
+//! Writes are readable immediately. A dedicated thread writes them to the engine later (`buffer/engine_thread.rs`). The
+//! thread takes all buffered writes as one *generation*, which the engine stores atomically. Reads merge the buffer and
+//! the engine. A writer that is faster than the engine blocks (back-pressure).
 //!
 //! Every value carries a checksum over table, key and value, checked on every read from the engine.
 
@@ -114,8 +114,8 @@ impl Tables {
         Ok(Tables { shared })
     }
 
-    /// Makes a read that finds damaged data fatal, like an I/O error, if `may` returns true at that moment.
-    /// Otherwise only the read fails. The reader may hold locks while `may` is called.
+    /// Makes a read that finds damaged data fatal, like an I/O error, if the callback `may` returns true at that
+    /// moment. Otherwise only the read fails. The reader may hold locks while the callback runs.
     pub fn stop_on_damage(&self, may: impl Fn() -> bool + Send + Sync + 'static) {
         self.shared.stops_on_damage.get_or_init(|| Box::new(may));
     }
@@ -130,12 +130,12 @@ impl Tables {
         self.shared.note_damage(fault);
     }
 
-    /// The first damage that was found since the start and did not stop this member.
+    /// The first damage that was found since startup and did not stop this member.
     pub fn damage(&self) -> Option<&str> {
         self.shared.damage.get().map(String::as_str)
     }
 
-    /// A random ID, chosen when the tables were created, that distinguishes them from all others.
+    /// A random ID that identifies these tables. It is chosen when they are created.
     pub fn id(&self) -> u64 {
         self.shared.id.load(Ordering::Acquire)
     }
@@ -148,8 +148,8 @@ impl Tables {
         Some((live.pairs.saturating_sub(others), others))
     }
 
-    /// Makes `batch` visible. `applied` is the log index it came from; never smaller than before. Blocks
-    /// while the engine is too far behind.
+    /// Makes `batch` visible to readers. `applied` is the log index of the batch, and must never decrease. Blocks while
+    /// the engine is too far behind.
     pub fn write(&self, batch: Batch, applied: u64) {
         if batch.is_empty() {
             return;
@@ -174,8 +174,8 @@ impl Tables {
         self.shared.has_capacity() || self.shared.control.lock().check().is_err()
     }
 
-    /// Returns true while the backlog is at least half of its limit. Writes that can be delayed should be, or all
-    /// writes will soon block.
+    /// Returns true while the backlog is at least half of its limit. Callers should then delay background writes, or
+    /// all writes will soon block.
     pub fn is_behind(&self) -> bool {
         self.shared.waiting_bytes.load(Ordering::Relaxed) >= BACKLOG_BYTES / 2
     }
@@ -185,7 +185,7 @@ impl Tables {
         self.shared.engine.blocks_readers()
     }
 
-    /// Log index up to which the engine holds everything durably. Nothing beyond it may be purged.
+    /// Log index up to which the engine holds everything durably. Later log entries must not be purged.
     pub fn flushed(&self) -> u64 {
         self.shared.flushed.load(Ordering::Acquire)
     }
@@ -255,7 +255,7 @@ impl Tables {
             control.settling.push(reply);
             self.shared.wake_engine_thread(&mut control);
         }
-        // This also returns if the thread exits.
+        // `recv` also returns if the engine thread exits.
         let _ = wait.recv();
     }
 
@@ -364,7 +364,7 @@ struct Shared {
     waiting_bytes: AtomicUsize,
     flushed: AtomicU64,
     is_flushing: AtomicBool,
-    /// As of the last flush.
+    /// The number and size of the live pairs, as of the last flush.
     live: Mutex<Live>,
     /// Requests to the engine thread, and its progress.
     control: Mutex<Control>,
@@ -417,7 +417,7 @@ struct Control {
     flush_upto: u64,
     /// Number of batches that are durable in the engine.
     persisted: u64,
-    /// Why the last flush did not write.
+    /// The "disk full" fault of the last flush, if it could not write.
     no_space: Option<Fault>,
     no_space_logged: Option<Instant>,
     compactions: Vec<mpsc::Sender<Result<()>>>,
@@ -487,7 +487,8 @@ impl Shared {
         }
     }
 
-    /// Wakes the engine thread before the caller waits for it. In a simulation, does its work on the calling thread.
+    /// Wakes the engine thread before the caller waits for it. In a simulation, the calling thread does the work
+    /// instead.
     fn wake_engine_thread(self: &Arc<Self>, control: &mut MutexGuard<'_, Control>) {
         self.worker.call(&self.work, |_| {
             while control.is_awaited() && !control.ended && !control.busy {
@@ -528,7 +529,7 @@ impl Shared {
         if let Some((last, _)) = sealed.last()
             && wanted.is_spent_by(&sealed)
         {
-            // The engine may have more pairs after this one, so later buffered changes are left for the next call.
+            // The engine may have more pairs after `last`, so later buffered changes are left for the next call.
             buffered.retain(|(key, _)| key <= last);
             next = Some([&last[..], &[0]].concat().into());
         }
@@ -569,7 +570,7 @@ impl Shared {
     }
 }
 
-/// Merges two sorted runs as far as `budget` allows. `buffered` wins, and a value of `None` hides the key.
+/// Merges two sorted lists as far as `budget` allows. For equal keys `buffered` wins, and its `None` hides the key.
 pub(super) fn overlay(
     buffered: Vec<(Bytes, Option<Bytes>)>,
     stored: Vec<Pair>,

@@ -27,7 +27,7 @@ const MAGIC: &[u8; 8] = b"kv-index";
 const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 48;
 
-/// Longer blocks are never written, so a greater length in the file is corruption.
+/// The size limit of a block. A greater length in the file means corruption.
 const MAX_BLOCK_BYTES: usize = 64 << 20;
 
 /// Bytes written between two syncs.
@@ -95,7 +95,7 @@ impl Writer {
     pub fn append(&mut self, block: &[u8]) -> Result<()> {
         assert!(
             (1..=MAX_BLOCK_BYTES).contains(&block.len()),
-            "a block's size"
+            "a block is empty or too large"
         );
         self.frame(block)
     }
@@ -106,7 +106,7 @@ impl Writer {
         let frame = [&length[..], block, &self.chain.to_le_bytes()].concat();
         self.file.write_at(&frame, self.offset)?;
         self.offset += frame.len() as u64;
-        // One large sync at the end would delay the log's syncs.
+        // Sync regularly, because one large sync at the end would delay the log's syncs.
         if self.offset - self.synced >= SYNC_BYTES {
             self.file.sync()?;
             self.synced = self.offset;
@@ -267,7 +267,7 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool> {
 
 /// Durably removes the checkpoint in `dir`, so that no later start uses it.
 pub fn discard(disk: &dyn Disk, dir: &Path) -> Result<()> {
-    // The order matters: the unfinished file may be renamed to `FILE` concurrently.
+    // Remove the unfinished file first, because it may be renamed to `FILE` concurrently.
     for name in [UNFINISHED, FILE] {
         remove_if_there(disk, &dir.join(name))?;
     }
@@ -340,7 +340,7 @@ mod tests {
                 for _ in 0..1000 {
                     disk.open(&unfinished, true).expect("made");
                     std::thread::sleep(Duration::from_micros(20));
-                    // `discard` may have removed it already.
+                    // `discard` may have removed the unfinished file already.
                     disk.rename(&unfinished, &finished).ok();
                     std::thread::sleep(Duration::from_micros(20));
                 }

@@ -196,7 +196,7 @@ impl Disk for RealDisk {
         } else if found.is_file()
             && let Ok(file) = fs::File::open(path)
         {
-            // Dirty pages cannot be evicted.
+            // Sync first, because dirty pages cannot be evicted.
             file.sync_data().ok();
             rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).ok();
         }
@@ -231,7 +231,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// Unlocks the file when dropped. Closing it is not enough: a child process shares it between `fork` and `exec`.
+/// Unlocks the file when dropped. Closing is not enough: a child process shares the file between `fork` and `exec`.
 struct Locked(fs::File);
 
 impl Drop for Locked {

@@ -5,8 +5,8 @@
 //! | low: less than 64 MiB, or an eighth of a small disk | another member becomes leader. If there is none with enough space, the cluster rejects writes (alarm NOSPACE) |
 //! | full: less than a quarter of that | the member accepts no log entries from the leader, and does not write to its storage engine |
 //!
-//! Deletions, compactions, defragmentations and restarts need some space before they free any. The file `.reserve` in
-//! the data directory keeps it for them, even if another program fills the disk.
+//! Deletions, compactions, defragmentations and restarts need some space before they free any. The *reserve*, the file
+//! `.reserve` in the data directory, holds that space, even if another program fills the disk.
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -19,17 +19,17 @@ use super::disk::Disk;
 use super::disk::File;
 use crate::metrics;
 
-/// Hidden, so that a listing of the directory looks like etcd's.
+/// The name of the reserve file. It is hidden, so that a listing of the directory looks like etcd's.
 const RESERVE: &str = ".reserve";
 
 /// A temporary file, see [`can_allocate`]. No other program uses this name.
 const PROBE: &str = ".kv-probe";
 
-/// Enough for a few log segments and for one flush of the storage engine.
+/// The threshold for low space: enough for a few log segments and for one flush of the storage engine.
 const LOW_BYTES: u64 = 64 << 20;
 
-/// Buffered changes count for this many bytes at most. They take more memory than disk space, and a single request can
-/// delete millions of keys.
+/// The maximum disk space that buffered changes are assumed to need. They take more memory than disk space, and a
+/// single request can delete millions of keys.
 const MAX_BUFFERED_BYTES: u64 = 64 << 20;
 
 /// The free bytes below which a disk of `size` bytes counts as low on space.
@@ -53,17 +53,17 @@ pub const WARNING: &str = "the disk of this member is nearly full";
 pub struct FreeSpace {
     disk: Arc<dyn Disk>,
     data: PathBuf,
-    /// May be on another disk.
+    /// The log's directory, which may be on another disk.
     log: PathBuf,
     /// False if the file system does not report its free space.
     is_known: bool,
-    /// `None` if the file is missing or cannot be opened.
+    /// The reserve file. `None` if it is missing or cannot be opened.
     reserve: Option<Arc<dyn File>>,
     /// Free bytes for the data, when last measured.
     free: AtomicU64,
     is_low: AtomicBool,
     is_full: AtomicBool,
-    /// False until the reserve was allocated in this process. In a copy of a data directory, it may take no disk space.
+    /// False until this process has allocated the reserve. In a copy of a data directory, the file may be sparse.
     is_allocated: AtomicBool,
 }
 
@@ -89,8 +89,8 @@ impl FreeSpace {
         }
     }
 
-    /// Measures the free space, and returns the directory whose disk is full. `buffered` bytes are not yet written.
-    /// Frees the reserve if the data needs it, and restores it later. Blocks.
+    /// Measures the free space, and returns the directory whose disk is full. `buffered` is the number of bytes that
+    /// are not yet written. Frees the reserve if the data needs the space, and restores it later. Blocks.
     pub fn measure(&self, buffered: u64) -> Option<&Path> {
         // Leaving the low state takes extra space (hysteresis). Otherwise, the next few writes would enter it again.
         let was_low = self.is_low();
@@ -101,7 +101,7 @@ impl FreeSpace {
             let before = self.free.swap(free, Ordering::Relaxed);
             let is_shrinking = free < before;
             let mut free = free.saturating_sub(buffered.min(MAX_BUFFERED_BYTES));
-            // While another program is still filling the disk, it would take the reserve too.
+            // Keep the reserve while free space still shrinks: a program that is filling the disk would take it too.
             if free < full(size) && !is_shrinking {
                 free += self.release();
             }
@@ -183,8 +183,8 @@ impl FreeSpace {
         }
     }
 
-    /// Returns true if the storage engine can write this many bytes. An engine cannot continue after a failed write.
-    /// Frees the reserve if an urgent write needs it. Blocks.
+    /// Returns true if the storage engine can write this many bytes. This is checked in advance, because an engine
+    /// cannot continue after a failed write. Frees the reserve if an urgent write needs it. Blocks.
     pub fn can_write(&self, bytes: u64, is_urgent: bool) -> bool {
         let free = self.free_in(&self.data);
         free.is_none_or(|(free, size)| {
@@ -266,11 +266,11 @@ mod tests {
         let disk = empty_disk();
         let space = space_on(&disk);
         let cases = [
-            // free, then low, full, and the reserve after measuring
+            // Columns: free bytes; then, after measuring: is low, is full, size of the reserve.
             (LOW_BYTES + RESERVED, false, false, RESERVED),
             (LOW_BYTES - 1, true, false, RESERVED),
             (LOW_BYTES / 4 - 1, true, true, RESERVED),
-            // Nothing else fills the disk any more.
+            // The free space has stopped shrinking, so the reserve is freed.
             (LOW_BYTES / 4 - 1, true, false, 0),
             (LOW_BYTES / 4 - 1, true, true, 0),
             (LOW_BYTES + RESERVED, true, false, 0),

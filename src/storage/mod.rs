@@ -1,9 +1,9 @@
 //! Persistent storage: the write-ahead log and the tables.
 //!
 //! This module handles bytes and tables, not revisions. The write-ahead log ([`wal`]) is the source of truth. An
-//! [`Engine`] is a cache of it with one guarantee: after a crash it reopens exactly at some earlier flushed batch.
-//! [`buffer::Tables`] is a write buffer in front of the engine. It makes writes readable immediately, adds checksums,
-//! and commits and flushes on a background thread.
+//! [`Engine`] stores the result of applying the log, with one guarantee: after a crash it reopens exactly at some
+//! earlier flushed batch. [`buffer::Tables`] is a write buffer in front of the engine. It makes writes readable
+//! immediately, adds checksums, and commits and flushes on a background thread.
 
 pub mod buffer;
 pub mod checkpoint;
@@ -257,8 +257,8 @@ pub trait Engine: View + Send + Sync + 'static {
         false
     }
 
-    /// Returns true while reads block for a long time. It turns true shortly before they do, so that a short read can
-    /// finish if it started while this was false.
+    /// Returns true while reads may block for a long time. Turns true shortly before the blocking begins, so that a
+    /// short read that started while this was false can still finish.
     fn blocks_readers(&self) -> bool {
         false
     }

@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::thread;
 
-/// The caller reads this many items itself. For so few, starting a thread takes longer than reading them.
+/// The caller reads the first items itself, up to this number. For so few, starting a thread takes longer than reading.
 const READ_INLINE: usize = 16;
 
 /// Items that the thread may read ahead: enough to keep both threads busy.

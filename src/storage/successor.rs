@@ -59,7 +59,8 @@ impl TempPath {
 
 impl Drop for TempPath {
     fn drop(&mut self) {
-        // A failed engine keeps its files open, and an open file keeps its disk space after it is removed.
+        // Truncate first: a failed engine keeps its files open, and an open file keeps its disk space after it is
+        // removed.
         truncate_all(&*self.disk, &self.path);
         if let Err(fault) = remove_if_there(&*self.disk, &self.path) {
             tracing::warn!(error = %fault, "cannot remove the files of an unused storage engine");
@@ -90,7 +91,7 @@ impl Successor {
             buffer::Options::default(),
             // The data comes from a snapshot, so there is no log to wait for.
             Box::new(|| u64::MAX),
-            // The writer gets the error from its next flush.
+            // Only log the fault: the writer gets it from its next flush.
             Box::new(
                 |fault| tracing::warn!(error = %fault, "cannot write the received snapshot to a new storage engine"),
             ),
@@ -108,7 +109,7 @@ impl Successor {
         &self.tables
     }
 
-    /// Makes everything durable.
+    /// Flushes and closes the new tables, so that they can replace the current ones.
     pub fn finish(self) -> Result<Ready> {
         self.tables.flush()?;
         self.tables.close()?;
@@ -128,7 +129,7 @@ pub enum Ready {
     Files(Kind, TempPath, PathBuf),
 }
 
-/// The files of an engine that was replaced. They are deleted when this is dropped, which takes long if they are large.
+/// The files of a replaced engine. Dropping this value deletes them, which takes long if they are large.
 pub type Replaced = Vec<TempPath>;
 
 impl Ready {
@@ -157,7 +158,8 @@ impl Ready {
     }
 }
 
-/// Renames the files in `dir` that those in `ready` replace. After a crash, the next start deletes them.
+/// Gives temporary names to the files in `dir` that the files in `ready` will replace. After a crash, the next start
+/// deletes the renamed files.
 fn rename_old_files(disk: &Arc<dyn Disk>, dir: &Path, ready: &Path) -> Result<Replaced> {
     let mut replaced = Vec::new();
     for file in disk.list(ready)? {
@@ -297,7 +299,7 @@ mod tests {
             drop(replaced);
             assert_eq!(left(), 0, "{kind}");
             assert_eq!(old.flushed(), 90);
-            assert_ne!(old.id(), id, "other data, other number");
+            assert_ne!(old.id(), id, "new data has a new ID");
             put(&old, "newer", 91);
             old.flush().expect("flushed");
             old.close().expect("closed");
@@ -337,7 +339,7 @@ mod tests {
         let Ready::Files(_, staging, _) = successor.finish().expect("durable") else {
             panic!("redb has files");
         };
-        // As if the process had ended after the first file was moved.
+        // Simulate a crash after the first file was moved.
         fs::rename(&staging.path, dir.join("ready")).expect("there");
         fs::remove_file(dir.join("db")).expect("there");
         fs::rename(dir.join("ready/db"), dir.join("db")).expect("there");

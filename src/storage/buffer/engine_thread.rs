@@ -1,8 +1,8 @@
 //! The engine thread, which is the only writer to the engine.
 //!
-//! It freezes the buffered writes as one generation and waits until the log entries that caused them are durable.
-//! Then it commits and flushes the generation. So the engine is never ahead of the log, and after a crash it is at the
-//! end of some generation. Between generations, the thread lets the engine free memory that reads have used.
+//! The thread freezes the buffered writes as one generation, and waits until their log entries are durable. Then it
+//! commits and flushes the generation. So the engine is never ahead of the log, and after a crash it is at the end of
+//! some generation. Between generations, the thread lets the engine free memory that reads have used.
 //!
 //! When the thread exits, all waiting callers are woken and get the reason, so none blocks forever.
 //!
@@ -51,7 +51,7 @@ struct Step {
 }
 
 impl Control {
-    /// When the engine thread has to act; `None` if nothing is waiting.
+    /// Returns when the engine thread must next run. `None` if there is no work.
     fn due(&self, interval: Duration) -> Option<Instant> {
         match self.full || self.is_awaited() {
             true => Some(Instant::now()),
@@ -74,7 +74,7 @@ impl Control {
 
 /// The thread's main loop. Runs until a stop is requested or the engine fails.
 pub(super) fn run(shared: &Shared) {
-    /// Releases the waiters should the engine panic.
+    /// Wakes the waiting callers if the engine panics.
     struct PanicGuard<'a>(&'a Shared);
 
     impl Drop for PanicGuard<'_> {
@@ -199,7 +199,7 @@ impl Shared {
         metrics::BACKEND_COMMIT.observe(start.elapsed().as_secs_f64());
 
         {
-            // Update both under the buffer's lock, so that `Tables::live` does not count the generation twice.
+            // Update the counts and drop the generation under one lock, so that `Tables::live` does not count it twice.
             let mut buffer = self.buffer.write();
             *self.live.lock() = live;
             buffer.frozen = None;
@@ -250,7 +250,7 @@ impl Shared {
         if let Some(space) = self.free_space.get()
             && !space.can_write(buffered, is_urgent)
         {
-            // Otherwise, scans would fill the memory. The engine needs some space for this.
+            // Even on a full disk, free the memory that scans have used, if there is enough space for a refresh.
             if space.can_write(0, false) {
                 self.engine.refresh()?;
             }
@@ -272,11 +272,11 @@ impl Shared {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Writes nothing, because the disk is full. The changes stay in memory, and in the log.
+    /// Rejects the requests of a step, because the disk is full. The buffered changes stay in memory and in the log.
     fn refuse(&self, step: Step) -> ControlFlow<()> {
         let fault = || Fault::io("write to", self.engine.path(), Errno::NOSPC.into());
         for reply in step.compactions {
-            // The caller may have given up.
+            // The caller may have stopped waiting.
             let _ = reply.send(Err(fault()));
         }
         for reply in step.settling {
@@ -301,8 +301,8 @@ impl Shared {
         ControlFlow::Continue(())
     }
 
-    /// Reports the fault, then wakes the waiters. The order matters: Raft stops when its flush fails, and only the
-    /// first report counts. The member restarts itself after a "disk full" report, but not after "Raft has stopped".
+    /// Reports the fault, then wakes the waiters. The order matters, because only the first reported fault counts. A
+    /// woken Raft would report "Raft has stopped", and the member restarts itself only after a "disk full" report.
     fn finish(&self, fault: Option<Fault>) {
         if let Some(fault) = &fault {
             (self.fatal)(fault.duplicate());

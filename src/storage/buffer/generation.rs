@@ -91,7 +91,7 @@ impl Generation {
     }
 }
 
-/// Merges two runs in key order; `newer` wins where both have a key. At most `limit` changes.
+/// Merges two sorted sequences into at most `limit` changes. `newer` wins if both have a key.
 pub(super) fn merge<'a>(
     newer: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,
     older: impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)>,

@@ -15,10 +15,10 @@ use crate::storage::Removed;
 use crate::storage::Result;
 use crate::storage::Table;
 
-/// CRC32C, little endian, after the value.
+/// The length of the checksum that follows each value: CRC32C, little endian.
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
-/// The size of one commit, and the bytes charged for each change in addition to its key and value.
+/// The size of one commit in bytes, and the overhead that is counted for each change besides its key and value.
 const COMMIT_BYTES: usize = 1 << 20;
 const CHANGE_BYTES: usize = 64;
 
@@ -31,7 +31,7 @@ const OTHERS: &[u8] = b"others";
 /// Key of the random ID of this engine's data in [`Table::Storage`].
 const ID: &[u8] = b"id";
 
-/// Covers table, key and value, so that a value under the wrong key or in the wrong table is detected.
+/// The checksum covers table, key and value, so that a value under the wrong key or in the wrong table is detected.
 fn checksum(table: Table, key: &[u8], value: &[u8]) -> u32 {
     let mut head = [table as u8; 5];
     head[1..].copy_from_slice(&(key.len() as u32).to_le_bytes());
@@ -72,12 +72,12 @@ pub(super) fn unseal(path: &Path, table: Table, key: &[u8], mut sealed: Bytes) -
 /// Counts of the engine's contents. They are stored with every flush, so that opening needs no scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Live {
-    /// Pairs, and bytes of their keys and values.
+    /// The number of pairs, and the bytes of their keys and values.
     pub pairs: u64,
     pub bytes: u64,
     /// Log index of the newest write in the engine.
     pub applied: u64,
-    /// The pairs outside [`Table::Revisions`]; `None` for older data, in which they were not counted.
+    /// The number of pairs outside [`Table::Revisions`]. `None` for older data, in which they were not counted.
     pub others: Option<u64>,
     /// The greatest key ever written to [`Table::Revisions`]. A greater key is new, so counting it needs no lookup.
     newest: Bytes,
@@ -230,7 +230,7 @@ pub(super) fn id(engine: &dyn Engine, live: &Live) -> Result<u64> {
     let mut batch = Batch::default();
     let sealed = seal(Table::Storage, ID, &id.to_le_bytes());
     batch.put(Table::Storage, ID, sealed);
-    // `Live::read` reports data without a count record as damage.
+    // Also write the count record, because `Live::read` reports data without it as damage.
     live.put(&mut batch);
     engine.commit(&batch)?;
     Ok(id)

@@ -55,7 +55,7 @@ fn put(key: &str, value: &str) -> Batch {
 }
 
 #[test]
-fn reads_see_active_frozen_and_engine_as_one() {
+fn reads_merge_both_generations_and_the_engine() {
     for options in [eager(), lazy()] {
         let seed = fastrand::u64(..);
         println!("seed {seed}");
@@ -269,14 +269,14 @@ fn a_failing_engine_is_reported_once() {
     for reply in [tables.flush(), tables.compact(), tables.close()] {
         assert_eq!(reply.unwrap_err().to_string(), full);
     }
-    // Nothing is durable any more, yet what was written still reads.
+    // No later write becomes durable, but all writes are still readable.
     assert_eq!(tables.flushed(), 1);
     assert_eq!(tables.get(Table::Meta, b"a").unwrap().unwrap(), "2");
     assert_eq!(tables.get(Table::Meta, b"b").unwrap().unwrap(), "3");
     assert_eq!(*reports.0.lock(), [full]);
 }
 
-/// Raft stops when its flush fails, and would otherwise report that as the cause.
+/// Raft stops when its flush fails. If the engine reported its fault later, Raft's stop would be logged as the cause.
 #[test]
 fn a_failing_engine_is_reported_before_a_flush_fails() {
     let engine = Arc::new(Faulty::new(Memory::new(), 1));
@@ -295,7 +295,7 @@ fn a_failing_engine_is_reported_before_a_flush_fails() {
         Box::new(fatal),
     )
     .unwrap();
-    // Dropped before the tables, which wait for the engine's thread.
+    // Move the sender here, so that it is dropped before the tables, which wait for the engine thread.
     let allow = allow;
     engine.fill_up_at(0);
     tables.write(put("a", "1"), 1);

@@ -67,7 +67,7 @@ struct State {
     /// Files and directories as readers see them.
     names: BTreeMap<PathBuf, Name>,
     durable: BTreeMap<PathBuf, Name>,
-    /// Changes of names that are not synced, in order.
+    /// Directory changes that are not synced, in order.
     pending: Vec<Rename>,
     operations: u64,
     cut_at: Option<u64>,
@@ -565,7 +565,7 @@ impl File for SimFile {
     }
 
     fn sync(&self) -> Result<()> {
-        // After a failed sync the pages count as clean: no later sync will write them, whatever a reader sees.
+        // After a failed sync the pages count as clean: no later sync writes them, although reads still return them.
         let lose = |state: &mut State| {
             let mut rng = state.rng.clone();
             state.nodes[self.node].sync_in_part(&mut CrashOutcome::new(&mut rng));

@@ -66,13 +66,13 @@ impl<E: Engine> Faulty<E> {
         state.fail_in = None;
     }
 
-    /// Lets one of the next `within` commits and flushes fail, and all after it.
+    /// Makes one of the next `within` commits and flushes fail, and all later ones too.
     pub fn fail_within(&self, within: u64) {
         let mut state = self.state.lock();
         state.fail_in = Some(state.random.u64(..within));
     }
 
-    /// Lets the commit or flush after `count` good ones fail, and all after it.
+    /// Makes all commits and flushes fail after the next `count`.
     pub fn fail_after(&self, count: u64) {
         self.state.lock().fail_in = Some(count);
     }

@@ -46,12 +46,12 @@ pub(super) struct Marker {
     last: Flush,
 }
 
-/// A flush that is complete.
+/// A completed flush of the engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Flush {
     /// Flushes are numbered from 1; 0 means that there was none yet.
     pub sequence: u64,
-    /// The log that the engine appended to, and its length after that; zero where there is no such file.
+    /// The number of the engine's own log file, and its length after the flush. Zero if the engine has no such file.
     pub log: u64,
     pub log_bytes: u64,
 }
@@ -110,8 +110,8 @@ impl EngineFiles {
     }
 }
 
-/// How long to retry the lock. Opening an engine starts child processes, which share their parent's locks between
-/// `fork` and `exec`.
+/// How long to retry locking the marker. Opening an engine starts child processes, which briefly share their parent's
+/// locks between `fork` and `exec`.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn lock(file: &fs::File) -> bool {
@@ -145,12 +145,13 @@ impl Marker {
             return Err(damaged(&path, "no flush number has a valid checksum"));
         };
         if last.sequence == 0 && slots.flatten().count() < SLOTS as usize {
-            // The invalid slot may have recorded a flush. Ignoring it would delete the data as an interrupted creation.
+            // The invalid slot may have recorded the only flush. If it were ignored, the data would look like an
+            // interrupted creation and be deleted.
             return Err(damaged(&path, "a flush number has an invalid checksum"));
         }
         if last.sequence > 0 {
-            // The previous process may have exited before this slot was synced. If a power cut reverted it to zero, the
-            // next open would delete the engine.
+            // Write and sync the slot again, because the previous process may have exited before its sync. If a power
+            // cut reverted the slot to zero, the next open would delete the engine.
             file.write_all_at(&slot(last), slot_offset(last))
                 .and_then(|()| file.sync_all())
                 .map_err(|error| Fault::io("write", &path, error))?;
@@ -171,8 +172,8 @@ impl Marker {
 
     /// Remembers that `flush` is complete.
     ///
-    /// Only the first flush is synced, because zero allows deleting the engine. Later, a number that is too low after a
-    /// power loss only weakens the check.
+    /// Only the first flush is synced, because an engine with flush number 0 is deleted at the next open. After that, a
+    /// number that is too low after a power loss only weakens the check for lost flushes.
     pub fn record(&mut self, flush: Flush) -> Result<()> {
         assert!(
             flush.sequence > self.last.sequence,
@@ -202,7 +203,7 @@ impl Drop for Marker {
     }
 }
 
-/// The engine whose marker is in `dir`.
+/// Returns the kind of the engine whose marker is in `dir`.
 pub(super) fn owner(dir: &Path) -> Result<Option<Kind>> {
     let (db, path) = (dir.join(ENGINE), dir.join(FILE));
     if !exists(&path)? {
@@ -219,7 +220,7 @@ pub(super) fn owner(dir: &Path) -> Result<Option<Kind>> {
     owner
 }
 
-/// Paths of the engines that are open, unless the list is being changed at this moment.
+/// Returns the paths of the open engines. Returns none if the list is locked at this moment.
 pub(super) fn open_engines() -> Vec<PathBuf> {
     OPEN.try_lock().map_or_else(Vec::new, |open| open.clone())
 }
@@ -321,8 +322,7 @@ fn create(kind: Kind, dir: &Path, path: &Path) -> Result<()> {
 pub const BBOLT: &str = "is an etcd database (bbolt), which kv cannot read: run etcd with this data, and copy the keys with \
      `kv ctl make-mirror`";
 
-/// Returns true if a file that begins like this is a database of etcd: a page's header, then the magic number
-/// of a meta page.
+/// Returns true if `head` is the start of an etcd database: a page header, then the magic number of a meta page.
 pub fn is_bbolt(head: &[u8]) -> bool {
     head.get(16..20) == Some(&0xED0C_DAED_u32.to_le_bytes())
 }

@@ -20,7 +20,7 @@ use crate::storage::Write;
 
 #[derive(Default)]
 pub struct Memory {
-    /// By full key. A commit holds the lock until it is done, so readers see all of the commit or none of it.
+    /// The pairs, by key with table prefix. A commit holds the lock throughout, so readers see all of it or none of it.
     pairs: RwLock<BTreeMap<Bytes, Bytes>>,
 }
 

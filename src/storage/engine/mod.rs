@@ -162,7 +162,7 @@ fn sync_parent(path: &Path) -> std::io::Result<()> {
 fn disk_bytes(path: &Path) -> Result<u64> {
     fn count(path: &Path) -> std::io::Result<u64> {
         let metadata = match path.symlink_metadata() {
-            // Removed since its directory was read.
+            // The file was removed after its directory was listed.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),
             metadata => metadata?,
         };

@@ -1,12 +1,12 @@
 //! Packs the records of neighbouring revisions into one pair of the underlying engine.
 //!
-//! An engine's cost per pair hardly depends on its length while the pair is short, and every revision of every key
-//! is a record. So records share blocks. A block holds either the first changes of 16 consecutive transactions, or 16
-//! further changes of one transaction. The block's key is computed from the record's key, so one lookup finds it.
-//! Long records are stored externally, under their own keys, so that rewriting a block does not copy them. The block
-//! holds a marker for each of them.
+//! Every revision of every key is a record, and an engine's cost per pair is almost the same for all short pairs. So
+//! short records share blocks. A block holds either the first changes of 16 consecutive transactions, or 16 further
+//! changes of one transaction. The block's key is computed from the record's key, so one lookup finds it. Long records
+//! are stored externally, under their own keys, so that rewriting a block does not copy them. The block holds a marker
+//! for each long record.
 //!
-//! Only keys of [`Table::Revisions`] with the length of a revision are packed. All others are passed through.
+//! Only keys of [`Table::Revisions`] with the length of a revision are packed. All other keys are passed through.
 //!
 //! A block stores its slot bitmap and record lengths three times, and each bit is decided by majority. So a
 //! flipped bit damages one record at most. A block with more damage can still be read and changed: its damaged records
@@ -260,7 +260,8 @@ impl<E: Engine> View for Packed<E> {
         let (main, sub) = revision(from);
         let mut next = from.to_vec();
         if !main.is_multiple_of(SLOTS as u64) || sub > 0 {
-            // The block of first changes begins before `from`, and so may one of further changes.
+            // Two blocks can begin before `from` and still hold records in the range: the block with the first change
+            // of this transaction, and a block with its further changes.
             let (first, _) = BlockId::of(main, 0);
             if let Some(block) = self.block(first)? {
                 merge.unpack(first, &block);
@@ -269,7 +270,8 @@ impl<E: Engine> View for Packed<E> {
                 next = BlockId::of(main, sub).0.key()[..RECORD_KEY].to_vec();
             }
         }
-        // A block's key sorts after its first record's key. Extend a longer bound so that it includes that block.
+        // A block's key sorts after its first record's key. Extend a bound that is longer than a record key, so that it
+        // includes that block.
         let end = to.map(|to| match to.len() {
             ..=RECORD_KEY => to.to_vec(),
             _ => [&to[..RECORD_KEY], &[BLOCK_TAG, 0]].concat(),
@@ -479,7 +481,7 @@ mod tests {
     use super::super::memory::Memory;
     use super::*;
 
-    /// Half of the transactions have one change, the others up to forty.
+    /// Returns a random record key. Half of the transactions have one change, the others up to forty.
     fn any_key(random: &mut fastrand::Rng) -> Bytes {
         let main = random.u64(..100);
         let most = if main.is_multiple_of(2) { 1 } else { 40 };

@@ -28,7 +28,7 @@ use crate::storage::disk::File;
 /// The file is rewritten when it exceeds three times the live data by this many bytes.
 const WASTE_BYTES: u64 = 64 << 10;
 
-/// Length and checksum in front of a record.
+/// The bytes before each record: its length and checksum.
 const HEAD: usize = 8;
 
 pub struct Plain {
@@ -102,7 +102,7 @@ impl Plain {
     }
 }
 
-/// Encodes a batch as a record that follows one with the checksum `before`. Also returns the new checksum.
+/// Encodes a batch as a record, and returns it with its checksum. `before` is the checksum of the previous record.
 fn write(batch: &Batch, before: u32) -> (Vec<u8>, u32) {
     let mut record = vec![0; HEAD];
     for write in &batch.writes {

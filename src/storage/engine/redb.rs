@@ -42,7 +42,7 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::Write;
 
-/// Pages kept for reads and for writes that are not flushed.
+/// The size of redb's cache, for reads and for unflushed writes.
 const CACHE_BYTES: usize = 32 << 20;
 
 /// Bytes copied in one transaction during compaction.
@@ -62,7 +62,7 @@ const SEQUENCE: &[u8] = &[0, 0];
 
 pub struct Redb {
     db: PathBuf,
-    /// Replaced by each compaction.
+    /// The open database. Each compaction replaces it.
     handle: RwLock<Arc<Database>>,
     /// Serializes commits, flushes and compactions.
     writer: Mutex<Writer>,
@@ -157,7 +157,7 @@ impl Redb {
         }
         commit_durably(&copy, sequence)?;
         copy.compact(CompactionMode::Balanced)?;
-        // Compaction leaves no allocator state in the file.
+        // Commit once more, because redb's compaction leaves no allocator state in the file.
         commit_durably(&copy, sequence)?;
         Ok(copy)
     }
@@ -198,7 +198,7 @@ impl View for Redb {
                 left.spend(key, value);
                 found.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
             }
-            // A corrupt key in a branch page can make a paged scan loop forever.
+            // Check the key order: a corrupt key in a branch page can make a paged scan loop forever.
             let first = found
                 .first()
                 .is_none_or(|(key, _)| key[..] >= from[PREFIX..]);

@@ -54,10 +54,10 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::Write;
 
-/// Pairs in a leaf. A cold read decompresses one leaf.
+/// The number of pairs in a leaf. It is small, because an uncached read decompresses a whole leaf.
 const FANOUT: usize = 8;
 
-/// Leaves kept decompressed for reads.
+/// The size of the cache of decompressed leaves.
 const CACHE_BYTES: usize = 32 << 20;
 
 /// After writing this many bytes, the handle is reopened to free their memory.
@@ -68,7 +68,7 @@ const REOPEN_READ_BYTES: usize = 64 << 20;
 
 /// The next reopen waits this many times the duration of the last one, which grows with the size of the data.
 const REOPEN_PAUSE_FACTOR: u32 = 4;
-/// At this multiple of the byte limit, the handle is reopened without that wait.
+/// At this multiple of the byte limit, the handle is reopened without the wait of `REOPEN_PAUSE_FACTOR`.
 const REOPEN_MAX_FACTOR: usize = 8;
 
 /// How long before a reopen [`Engine::blocks_readers`] turns true.
@@ -77,7 +77,7 @@ const REOPEN_NOTICE: Duration = Duration::from_millis(5);
 /// How long a reopen waits for sled's threads to unlock the directory.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Handles for readers; a handle serves one thread at a time.
+/// The number of sled handles for readers. A handle serves one thread at a time.
 const READERS: usize = 4;
 
 /// The longest value that is stored without chunks. With [`FANOUT`], this bounds the size of a leaf.
@@ -103,7 +103,7 @@ type Db = sled::Db<FANOUT>;
 
 pub struct Sled {
     db: PathBuf,
-    /// `None` after a reopening that failed.
+    /// `None` after a failed reopen.
     handles: RwLock<Option<Handles>>,
     /// Set while a reopen holds the lock on `handles`, and for [`REOPEN_NOTICE`] before that.
     reopens: AtomicBool,
@@ -150,7 +150,8 @@ impl Opened {
         }
     }
 
-    /// Whether a handle of this `age` should be reopened after `bytes`, given the normal limit `limit`.
+    /// Returns true if a handle of this `age` should be reopened after it has written or read `bytes`. `limit` is the
+    /// normal byte limit.
     fn is_old(self, age: Duration, bytes: usize, limit: usize) -> bool {
         match age >= self.took * REOPEN_PAUSE_FACTOR {
             true => bytes >= limit,
@@ -206,7 +207,8 @@ impl Sled {
         read.map_err(|error| self.broken(error))
     }
 
-    /// Whether the handle should be reopened now after `bytes`, given the normal limit `limit`.
+    /// Returns true if the handle should be reopened now, after it has written or read `bytes`. `limit` is the normal
+    /// byte limit.
     fn is_due(&self, bytes: usize, limit: usize) -> bool {
         if bytes < limit {
             return false;
@@ -220,7 +222,7 @@ impl Sled {
         fault(&self.db, error)
     }
 
-    /// The changes of `batch` as keys of the tree.
+    /// Converts `batch` to puts and removals in sled's tree.
     fn plan(&self, batch: &Batch) -> Result<Plan> {
         let mut changes = Vec::with_capacity(batch.writes.len());
         for write in &batch.writes {
@@ -364,7 +366,7 @@ impl View for Sled {
         let (found, leaves) = self.read(|db| {
             let mut found = Vec::new();
             let before = db.stats().cache.cache_misses;
-            // With an upper bound, sled would read all leaves after that bound.
+            // Give sled no upper bound: with one, it would read all leaves after that bound.
             for pair in db.range(from..) {
                 let (key, stored) = pair?;
                 if key[..] >= to[..] {
@@ -412,7 +414,8 @@ impl Engine for Sled {
             let db = handles.as_ref().ok_or_else(|| closed(&self.db))?;
             db.writer.lock().apply_batch(plan.puts)
         } else {
-            // This takes several steps, so block readers. Between groups of removals, release the lock for them.
+            // Block readers, because removals and chunks take several steps. Release the lock between groups of
+            // removals.
             let mut removals = plan.removals.chunks(REMOVAL_BATCH);
             let mut puts = Some(plan.puts);
             loop {
@@ -446,7 +449,7 @@ impl Engine for Sled {
             return Err(closed(&self.db));
         }
         let due = self.is_due(writer.written, REOPEN_BYTES) || self.is_bloated();
-        // A reopening would make durable what was committed since the last flush.
+        // Reopen only if everything is flushed: a reopen would make unflushed commits durable.
         match due && !writer.dirty {
             true => self.reopen(&mut writer),
             false => Ok(()),
@@ -525,7 +528,7 @@ impl Handles {
     }
 }
 
-/// The part number has a fixed length, so the chunks of different keys cannot collide.
+/// Returns the key of a chunk. The part number has a fixed length, so the chunks of different keys cannot collide.
 fn chunk_key(key: &[u8], part: usize) -> Vec<u8> {
     let mut chunk = Vec::with_capacity(key.len() + 5);
     chunk.push(CHUNK_TAG);
@@ -534,7 +537,7 @@ fn chunk_key(key: &[u8], part: usize) -> Vec<u8> {
     chunk
 }
 
-/// Removes a key, and counts it unless it is a chunk of another one's value.
+/// Removes a key, and counts it in `removed` unless it is the key of a chunk.
 fn remove(db: &Db, key: &[u8], removed: &mut Removed) -> std::io::Result<()> {
     if let Some(stored) = db.remove(key)?
         && key[0] != CHUNK_TAG
@@ -592,7 +595,7 @@ fn sync_previous_writes(db: &Path) {
 
 /// Syncs the file system that contains `db`, and no other.
 fn sync_file_system(db: &Path) {
-    // An error may concern another program's files. sled syncs its own files individually and reports failures.
+    // Ignore errors, which may concern another program's files. sled syncs its own files and reports their failures.
     let _ = std::fs::File::open(db).map(rustix::fs::syncfs);
 }
 
@@ -610,7 +613,7 @@ fn limit_threads() {
 }
 
 fn open(db: &Path) -> Result<Db> {
-    /// A century, in milliseconds.
+    /// The interval of sled's own flush thread, which must never run: a century, in milliseconds.
     const NEVER: usize = 100 * 365 * 24 * 3600 * 1000;
 
     files::prepare(db)?;

@@ -18,7 +18,7 @@ use crate::storage::View;
 
 pub struct EngineSlot {
     path: PathBuf,
-    /// `None` once it is closed, or after a replacement that failed.
+    /// `None` once the engine is closed, or after a failed replacement.
     current: RwLock<Option<Box<dyn Engine>>>,
 }
 

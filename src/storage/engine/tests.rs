@@ -159,7 +159,7 @@ fn scans_respect_bounds_and_limit() {
 fn a_scan_ends_with_the_pair_that_spends_its_budget() {
     const SHORT: usize = 100;
     const LONG: usize = 50_000;
-    // Revisions, some of which are packed.
+    // Use keys of revisions, so that the short values are packed.
     let key = |main: u8| [0, 0, 0, 0, 0, 0, 0, main, 0, 0, 0, 0];
     let all_short = 20 * (12 + SHORT);
     each(|engine| {

@@ -295,7 +295,7 @@ fn survive_kill(run: &Run, seed: u64) -> std::result::Result<(), String> {
     let (writer, recovered) = open(&cut, &run.options).map_err(explain)?;
     match contents(&writer, &recovered) == found {
         true => Ok(()),
-        false => Err("a power cut took what was found after a kill".into()),
+        false => Err("a power cut lost records that were recovered after a kill".into()),
     }
 }
 

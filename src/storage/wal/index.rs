@@ -106,7 +106,7 @@ impl Slot {
 pub(super) struct SegmentFile {
     pub(super) sequence: u64,
     pub(super) path: PathBuf,
-    /// The highest index of an entry ever written to it.
+    /// The highest index of any entry that was ever written to this segment.
     pub(super) highest: Option<u64>,
     /// Size on disk.
     bytes: u64,
@@ -259,7 +259,7 @@ impl Published {
         }
     }
 
-    /// The durable index. A truncation lowers it as soon as it is queued. This cannot block a waiter forever: only
+    /// Returns the durable index. Queuing a truncation lowers it at once. That cannot block a waiter forever: only
     /// uncommitted entries are truncated, and waiters wait for entries that are already applied.
     pub(super) fn durable(&self) -> u64 {
         let watermark = self.watermark.lock();

@@ -1,20 +1,21 @@
 //! The write-ahead log, the source of truth of a member.
 //!
-//! Entries, votes, the commit mark, truncations and purges are records of one ordered stream in segments of 4 MiB.
-//! One thread writes with group commit: all records that were queued during the last sync take one write and one
-//! fdatasync, and then their callbacks run in order. There is no timer. Recovery truncates a torn tail. Damage anywhere
-//! else fails the open, with the file and offset (`recover.rs`). After a failed write or sync, the log stays failed.
+//! Entries, votes, the commit index, truncations and purges are records of one ordered stream, in segments of 4 MiB.
+//! One thread writes with group commit: all records that were queued during the last sync share one write and one
+//! fdatasync. Then their callbacks run in order. There is no batching timer. Recovery truncates a torn tail. Damage
+//! anywhere else fails the open, with the file and offset (`recover.rs`). After a failed write or sync, the log stays
+//! failed.
 //!
 //! If the queue is empty and no write is in progress, an append may be written and synced inline, on the calling
-//! thread. That saves two wake-ups. It happens only if the caller allows it and syncs are fast (three of four within a
-//! millisecond).
+//! thread. That saves two wake-ups. Inline writes happen only if the caller allows them, and three of four syncs take
+//! at most a millisecond.
 //!
 //! Callbacks run on the thread that did the write. They must not block or wait for the log.
 //!
 //! Only the active segment stays open; the others are open only while they are read. So the number of open files does
 //! not grow with the log.
 //!
-//! In a simulation there is no such thread: see [`Worker`].
+//! A simulation has no writer thread: see [`Worker`].
 
 mod index;
 mod queue;
@@ -79,7 +80,7 @@ pub struct Options {
     pub removal_pause: Duration,
     /// Skips every sync. For tests and throw-away data only.
     pub no_sync: bool,
-    /// Written to each segment; opening with another identity is refused. Zero matches any.
+    /// The identity that is written to each segment. Opening a log with another identity fails. Zero matches any.
     pub cluster_id: u64,
     pub member_id: u64,
 }
@@ -238,7 +239,7 @@ impl Wal {
         self.shared.submit(queue, request, false);
     }
 
-    /// Queues the commit mark. It becomes durable with the next sync.
+    /// Queues the commit index. It becomes durable with the next sync.
     pub fn save_committed(&self, committed: Bytes) {
         let mut queue = self.shared.queue.lock();
         if queue.failed.is_none() {
@@ -295,7 +296,7 @@ impl Wal {
         self.shared.published.index.read().surplus(bytes)
     }
 
-    /// What was written since the log was opened.
+    /// Returns statistics of the writes since the log was opened.
     pub fn counters(&self) -> Counters {
         self.shared.writer.lock().counters()
     }

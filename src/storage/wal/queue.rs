@@ -39,7 +39,7 @@ impl Request {
 pub(super) struct Queue {
     pub(super) requests: Vec<Request>,
     pub(super) bytes: usize,
-    /// The newest commit mark. It is added to the next write.
+    /// The newest commit index. It is added to the next write.
     pub(super) committed: Option<Bytes>,
     /// Index that the next entry must have.
     pub(super) next: Option<u64>,
@@ -63,7 +63,7 @@ impl Queue {
         self.requests.is_empty() && !(self.closing && self.committed.is_some())
     }
 
-    /// Takes all queued requests, followed by the commit mark.
+    /// Takes all queued requests, followed by the commit index.
     fn take(&mut self) -> Vec<Request> {
         self.bytes = 0;
         let mut requests = std::mem::take(&mut self.requests);
@@ -184,7 +184,7 @@ impl Shared {
         self.write(batch);
     }
 
-    /// Writes a batch. The caller has set `busy`; it is cleared on return.
+    /// Writes a batch. The caller must have set `busy`, and this function clears it.
     fn write(&self, batch: Vec<Request>) {
         let mut writer = self.writer.lock();
         let mut batch = batch.into_iter();
@@ -219,7 +219,7 @@ impl Shared {
         // Remove no segments after a failure: removal flushes, which would write the failed group again.
         queue.removal = removal.filter(|_| queue.failed.is_none());
         let was_busy = std::mem::replace(&mut queue.busy, false);
-        assert!(was_busy, "two wrote at once");
+        assert!(was_busy, "two threads wrote the log at the same time");
     }
 
     /// Fails all queued and future requests. The first fault is the one that is reported.

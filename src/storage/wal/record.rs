@@ -1,7 +1,7 @@
 //! The on-disk format of the log: records in frames, frames in sectors, sectors in groups.
 //!
-//! A *group* is what one write and one sync put on disk: whole sectors, numbered without a gap over the life
-//! of the log. A sector of 512 bytes carries 496 bytes of the group's body and a trailer:
+//! A *group* is the sectors that one write and one sync put on disk. Groups are numbered without a gap over the life of
+//! the log. A sector of 512 bytes carries 496 bytes of the group's body, and a trailer:
 //!
 //! ```text
 //! body 496 | group u64 | sectors of the group that follow u32 | crc32c u32
@@ -10,7 +10,7 @@
 //! The checksum is seeded with the sector's number in its file. So each sector can be classified on its own: blank,
 //! written by a certain group, or corrupt. Recovery uses this to tell a torn write from damage (see `recover.rs`).
 //!
-//! The body is a sequence of *frames*, the rest of it zero:
+//! The body is a sequence of *frames*, padded with zeros:
 //!
 //! ```text
 //! payload length u32 | kind u8 | flags u8 | 0 u16 | crc32c u32 | payload, padded to 8
@@ -134,7 +134,7 @@ pub struct Location {
     pub offset: u64,
     /// Length of its payload.
     pub len: u32,
-    /// Checksum of the frame before it.
+    /// The checksum of the previous frame.
     pub chain: u32,
 }
 
@@ -143,7 +143,7 @@ pub fn frame_len(payload: usize) -> usize {
     (HEAD + payload).next_multiple_of(8)
 }
 
-/// Bytes in the file from `offset`, the start of a frame, to its end, trailers in between included.
+/// Returns the bytes that the frame at `offset` takes in the file, including the sector trailers inside it.
 pub fn span(offset: u64, payload: usize) -> usize {
     let before = offset as usize % SECTOR;
     let body = before + frame_len(payload);
@@ -184,12 +184,12 @@ impl Group {
         self.frames == 0
     }
 
-    /// Bytes on disk if it were sealed now.
+    /// The group's size on disk if it were sealed now.
     pub fn len(&self) -> usize {
         self.bytes.len().next_multiple_of(SECTOR)
     }
 
-    /// Bytes on disk if it were sealed after `record`.
+    /// The group's size on disk if `record` were added.
     pub fn len_with(&self, record: &Record) -> usize {
         let body = self.bytes.len() - self.bytes.len() / SECTOR * TRAILER;
         (body + frame_len(record.payload_len())).div_ceil(BODY) * SECTOR
@@ -252,7 +252,7 @@ impl Group {
     }
 }
 
-/// Capacity a group's buffer keeps between writes.
+/// The maximum capacity that a group's buffer keeps between writes.
 const KEEP_BYTES: usize = 1 << 20;
 
 /// Fills in the trailer of a sector.
@@ -276,7 +276,7 @@ pub enum Sector {
     Blank,
     /// Valid: the group that wrote it, and how many sectors of that group follow.
     Written { group: u64, following: u32 },
-    /// Anything else.
+    /// Neither blank nor valid.
     Corrupt,
 }
 
@@ -300,8 +300,8 @@ pub fn classify(sector: &[u8], index: u64) -> Sector {
     }
 }
 
-/// For a corrupt sector: true if `group` or a later group wrote it and it was damaged afterwards. False if the trailer
-/// belongs to an earlier group, which means that at most the front of a new sector reached the disk.
+/// Returns true if `group` or a later group wrote this corrupt sector, so that it was damaged afterwards. Returns false
+/// if the trailer belongs to an earlier group: at most the front of a new sector has then reached the disk.
 pub fn was_written(sector: &[u8], index: u64, group: u64) -> bool {
     sector.len() == SECTOR
         && (trailer_group(sector) >= group

@@ -17,9 +17,9 @@
 //! written again, so that two attempts at one group never mix. A truncated file is treated as blank after its end. A
 //! segment that has a successor must contain all groups before the successor's header.
 //!
-//! So a power cut never makes the open fail, and a synced group is never dropped if a later one was synced. Every bit
-//! flip is also detected in the last group. There, damage looks like a torn write only if a whole sector was zeroed or
-//! reverted to earlier contents.
+//! So a power cut never makes the open fail, and a synced group is never dropped if a later one was synced. Bit flips
+//! are detected even in the last group. Damage to that group looks like a torn write only if a whole sector was zeroed
+//! or reverted to earlier contents.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -109,7 +109,7 @@ impl Listing {
                 let (found, end) = replay(disk, &files, options)?;
                 repair_tail(&*found.active.file, &end, options)?;
                 if !options.no_sync {
-                    // The previous process may have run with `no_sync`.
+                    // Sync the earlier segments too, because the previous process may have run with `no_sync`.
                     for before in &files[..files.len() - 1] {
                         disk.open(&before.path, false)?.sync()?;
                     }
@@ -186,7 +186,8 @@ fn check_identity(path: &Path, what: &str, found: u64, expected: u64) -> Result<
     )))
 }
 
-/// Counts the segments before the last gap in the sequence. They were purged, but a power cut undid their removal.
+/// Counts the segments before the last gap in the sequence numbers. These segments were purged, but a power cut undid
+/// their removal.
 fn stale_front(files: &[Segment]) -> usize {
     let gap = files
         .windows(2)
@@ -277,7 +278,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Every entry between the purge point and the last one must be there.
+    /// Fails unless the log has every entry between the purge point and the last entry.
     fn check_complete(&self, first: &Segment) -> Result<()> {
         let Some(last) = self.state.last else {
             return Ok(());
@@ -435,7 +436,7 @@ struct Window<'a> {
     bytes: Vec<u8>,
 }
 
-/// A segment of the usual size takes four reads.
+/// The size of one read. A segment of the usual size takes four reads.
 const WINDOW_BYTES: usize = 1 << 20;
 
 impl<'a> Window<'a> {

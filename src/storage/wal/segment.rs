@@ -1,8 +1,8 @@
 //! Segment files: their names, their header, and their creation and reuse.
 //!
 //! A segment is named `%016x-%016x.wal`, after its sequence number and the next entry index at its creation. Its first
-//! sector is the header. A group with the vote, the commit mark and the purge point follows, so that older segments can
-//! be removed. Both are synced under a temporary name before the file is renamed, so a file with a segment's name
+//! sector is the header. A group with the vote, the commit index and the purge point follows, so that older segments
+//! can be removed. Both are synced under a temporary name before the file is renamed, so a file with a segment's name
 //! always has a valid header.
 //!
 //! A purged segment is renamed to `0.tmp` or `1.tmp` and reused as the next segment. In steady state the log therefore
@@ -197,7 +197,7 @@ pub struct Active {
     pub start: u64,
     /// Blocks up to this offset are already written, so overwriting them is cheap.
     pub filled: u64,
-    /// Number and last checksum of the last group.
+    /// The number of the last group, and the checksum of its last frame.
     pub group: u64,
     pub chain: u32,
 }
@@ -248,7 +248,7 @@ enum Slot {
     Free,
     /// The file is being prepared or renamed.
     Taken,
-    /// Full size, every block written.
+    /// The file is ready for reuse: it has the full size, and every block is written.
     Ready,
 }
 
@@ -320,9 +320,10 @@ impl Spares {
         slots.iter().filter(|slot| **slot == Slot::Free).count()
     }
 
-    /// Retires purged segments, oldest first. Those of the standard size fill the free slots; the others are removed.
+    /// Turns purged segments into spares, oldest first. A segment is removed instead if it has a non-standard size, or
+    /// no slot is free.
     ///
-    /// The renames are durable on return. A spare must not be overwritten earlier, or a power cut could leave new
+    /// The renames are durable on return. A spare must not be overwritten before that, or a power cut could leave new
     /// contents under the old name. Removals need no sync, because recovery handles a removed file that reappears.
     pub fn retire(&self, segments: &[PathBuf]) -> Result<()> {
         let mut kept = Vec::new();

@@ -256,7 +256,7 @@ fn a_long_log_takes_no_more_open_files_than_a_short_one() {
 
     let wal = open();
     assert_eq!(wal.read(1..101, usize::MAX).unwrap(), expected);
-    // The active segment, the next one under both its names, and one that is being read.
+    // At most four files are open: the active segment, the next one under both its names, and one that is being read.
     let peak = gate.references.load(Ordering::Relaxed) - 2;
     assert!(peak <= 4, "{peak} open files");
 }

@@ -32,10 +32,10 @@ use crate::text;
 
 /// A group is written out at this size, so that the buffer and the time of one write stay bounded.
 const GROUP_BYTES: usize = 4 << 20;
-/// How far ahead of the log a segment without written blocks is filled with zeros.
+/// A newly allocated segment is filled with zeros this far ahead of the log, so that most syncs update no metadata.
 const AHEAD_BYTES: u64 = 128 << 10;
-/// Zeros are written ahead only of groups up to this size. For larger groups, the file system's metadata updates cost
-/// less than writing the zeros.
+/// Zeros are written ahead only for groups of up to this many bytes. For larger groups, the file system's metadata
+/// updates cost less than writing the zeros.
 const FILLED_GROUP: usize = 4 << 10;
 const _: () = assert!(FILLED_GROUP < GROUP_BYTES);
 /// Inline writes stop when more than this many of the last 128 syncs were slow. A busy machine always delays some.
@@ -51,7 +51,7 @@ pub struct Counters {
     /// Groups written.
     pub writes: u64,
     pub syncs: u64,
-    /// Bytes of those groups.
+    /// Bytes written.
     pub bytes: u64,
     /// Segments created.
     pub segments: u64,
@@ -280,8 +280,9 @@ impl Writer {
         let before = std::mem::replace(&mut self.active, next);
         let has_space = before.end + SECTOR as u64 <= self.options.segment_bytes;
         if has_space && !self.options.no_sync {
-            // Mark the old segment's end with a sector of the group after next. If the later segments are lost,
-            // recovery then reports damage instead of accepting a shorter log. The new segment is already durable.
+            // Mark the old segment's end with a sector whose group number follows the new segment's header. If the
+            // later segments are lost, recovery then reports damage instead of accepting a shorter log. The new segment
+            // is already durable.
             let mut sector = [0; SECTOR];
             seal_sector(&mut sector, before.end / SECTOR as u64, header.group + 1, 0);
             before.file.write_at(&sector, before.end)?;

@@ -44,7 +44,7 @@ impl Rename {
 pub struct Node {
     pub bytes: Vec<u8>,
     pub durable: Vec<u8>,
-    /// What each sector was set to since the last sync, oldest first.
+    /// The versions of each sector since the last sync, oldest first.
     dirty: BTreeMap<usize, Vec<Vec<u8>>>,
     /// Lengths that the file had since the last sync.
     lengths: Vec<usize>,
@@ -77,7 +77,7 @@ impl Node {
     pub fn resize(&mut self, len: usize) {
         self.bytes.resize(len, 0);
         self.lengths.push(len);
-        // Cut off and grown again, it reads as zero whatever was there before.
+        // Discard the truncated sectors: if the file grows again, they must read as zeros.
         self.dirty.retain(|sector, _| sector * SECTOR < len);
     }
 

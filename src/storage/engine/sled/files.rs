@@ -18,7 +18,7 @@ use super::super::marker::Flush;
 use crate::error::Fault;
 use crate::storage::Result;
 
-/// Where sled keeps its fanout.
+/// The file in which sled stores its fanout.
 const SETTINGS: &str = "durability_cookie";
 
 /// The bytes before and after a frame's content: the length with its checksum, and a checksum of the whole frame.
@@ -33,7 +33,7 @@ pub(super) fn verify(db: &Path, flush: Flush) -> Result<()> {
         return Err(damaged(&dir, "no snapshot file"));
     };
     read_snapshot(&dir, snapshot)?;
-    // The name of a log that is still empty need not be durable.
+    // An empty log may be missing after a crash, because its directory entry may not be durable yet.
     let recorded = if flush.log_bytes > 0 { flush.log } else { 0 };
     let newest = logs.last().copied().unwrap_or(0).max(recorded);
     // A snapshot holds every log up to its own number.
@@ -117,7 +117,8 @@ pub(super) fn sync(db: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The log must be valid up to offset `whole`, or entirely if that is `None`. After that, only its end may be torn.
+/// Verifies a log. It must be valid up to offset `whole`, or entirely if that is `None`. After that offset, only the
+/// end of the log may be torn.
 fn verify_log(path: &Path, whole: Option<u64>) -> Result<()> {
     let bytes = read(path)?;
     let mut offset = 0;
@@ -180,7 +181,7 @@ fn list(dir: &Path) -> Result<(BTreeSet<u64>, BTreeSet<u64>)> {
             Some(("log", number)) => (&mut logs, number),
             _ => continue,
         };
-        // sled panics on a name like this.
+        // Reject a file name without a valid number, because sled would panic on it.
         match u64::from_str_radix(number, 16) {
             Ok(value) if number.len() == 16 => numbers.insert(value),
             _ => return Err(damaged(&dir.join(&*name), "it is not a sled file")),

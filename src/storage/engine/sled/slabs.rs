@@ -1,5 +1,5 @@
-//! Truncates sled's slab files. sled stores its leaves in one file per size class. It never shortens a file whose
-//! leaves all moved to other classes before the directory was opened.
+//! Truncates sled's slab files. sled stores its leaves in one file per size class. sled itself never shortens a file
+//! whose leaves all moved to other classes before the directory was opened.
 //!
 //! A snapshot of sled's metadata lists every leaf: `id u64 | tree u64 | location u64 | length u64 | lowest key`, all
 //! little-endian. The highest byte of the location is the class plus one, the rest is the slot. Classes are numbered

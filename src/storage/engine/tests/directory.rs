@@ -147,7 +147,7 @@ fn engine_older_than_its_marker_is_rejected() {
         let marker = "db.format";
         std::fs::copy(dir.path().join(marker), older.path().join(marker)).unwrap();
         let expected = match kind {
-            // Its log is shorter than the marker says.
+            // sled's log is shorter than the marker says.
             Kind::Sled => "<dir>/db/metadata/log_0000000000000001: invalid frame at offset ",
             _ => "<dir>/db: its last flush is 2, but flush 3 was completed; later writes are lost",
         };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::*;
 use crate::storage::Write;
 
-/// In blocks of the shell's `ulimit`, which have 512 or 1,024 bytes.
+/// The file size limit, in blocks of the shell's `ulimit`, which have 512 or 1,024 bytes.
 const LIMIT: &str = "8192";
 
 /// A batch without deletions.

@@ -9,7 +9,7 @@ const WRITES: u64 = 200_000;
 const FILLED: u64 = 120_000;
 const HOT_KEYS: u64 = 1000;
 const VALUE_BYTES: usize = 256;
-/// Writes between two compactions, and deletions in one slice of them.
+/// The number of writes between two compactions, and of deletions in one slice of a compaction.
 const COMPACT_EVERY: u64 = 5000;
 const SLICE: usize = 1000;
 
@@ -91,7 +91,7 @@ fn grow() {
         .scan(Table::Revisions, b"", None, usize::MAX)
         .unwrap();
     assert_eq!(found.len() as u64, HOT_KEYS);
-    // The data written is 80 MiB; what is live is 300 KiB.
+    // The test writes 80 MiB, of which 300 KiB stay live.
     assert!(peak_memory - base < 200, "RSS grew");
     assert!(peak_disk < 64 << 20, "the disk fills up");
     assert!(compacted < 4 << 20, "space is not given back");

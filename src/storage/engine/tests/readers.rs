@@ -15,7 +15,7 @@ const READERS: u32 = 2;
 const KEYS: u32 = 2400;
 const VALUE_BYTES: usize = 30_000;
 
-/// Values of one generation: more than go into one commit.
+/// The number and size of the values in one generation. Together they need more than one commit.
 const PARTS: u8 = 5;
 const PART_BYTES: usize = 300_000;
 
@@ -86,7 +86,7 @@ fn until(condition: impl Fn() -> bool) {
     }
 }
 
-/// Fills the engine in `dir` with what will be read.
+/// Fills the engine in `dir` with the data for the readers.
 fn fill(kind: Kind, dir: &Path) {
     let tables = tables(kind, dir, buffer::Options::default());
     let keys = match kind {
