@@ -12,7 +12,8 @@ use crate::error::Fault;
 use crate::storage;
 use crate::storage::View;
 
-/// Records of one audit, unless a block of 1024 revisions has more. Reclaiming waits for the audit.
+/// The maximum number of records in one audit, unless a single block of 1024 revisions has more. The limit exists
+/// because compaction waits for a running audit.
 const MAX_RECORDS: u64 = 16_384;
 
 /// A running audit. Alternate between [`read`](Audit::read) without a lock and [`feed`](Audit::feed).
@@ -29,14 +30,14 @@ pub struct Audit {
 /// The result of [`Audit::start`].
 pub enum Next {
     OpenSpan(Audit),
-    /// A compaction is being reclaimed; try again later.
+    /// A compaction is still deleting records; try again later.
     Later,
     /// All records were audited.
     Done,
 }
 
 impl Audit {
-    /// Begins with the records from revision `from` on, unless `from` is after `last`.
+    /// Starts an audit of the records from revision `from` on. Returns `Done` if `from` is after `last`.
     pub fn start(store: &Store, from: i64, last: i64) -> Next {
         if from > last {
             return Next::Done;

@@ -28,16 +28,16 @@ use crate::proto::mvccpb::KeyValue;
 use crate::storage;
 use crate::storage::View;
 
-/// Chunks are this large, or an eighth of a small budget.
+/// The size of a chunk. With a small budget, a chunk is an eighth of the budget.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Smaller chunks would hold too few values to be useful.
+/// The minimum size of a chunk. Smaller chunks would hold too few values to be useful.
 const SMALLEST_CHUNK: usize = 1 << 10;
 const _: () = assert!(SMALLEST_CHUNK < CHUNK_BYTES);
 
 /// Set in the handle of a version that may have a lease. The lease ID is in the cached value or in the record.
 const LEASED: u64 = 1 << 63;
 
-/// [`Reread`] may use the budget divided by this.
+/// [`Reread`] may use `1 / REREAD_SHARE` of the budget.
 const REREAD_SHARE: usize = 4;
 
 pub struct Cache {
@@ -46,7 +46,7 @@ pub struct Cache {
     first: u64,
     chunk_bits: u32,
     budget: usize,
-    /// Less than the budget while memory is short.
+    /// The current size limit in bytes. It is less than the budget while memory is short.
     limit: usize,
     reread: Arc<Reread>,
 }
@@ -103,12 +103,12 @@ impl Cache {
         rest.get(..length).map(|value| (lease, value))
     }
 
-    /// Returns true if the value of the version written at `at` is kept at `handle`, or was loaded before.
+    /// Returns true if the value of the version written at `at` is cached: at `handle`, or from an earlier read.
     pub fn has(&self, at: Revision, handle: Handle) -> bool {
         self.get(handle).is_some() || self.reread.kept.lock().kvs.contains_key(&at)
     }
 
-    /// Returns the version written at `at`, if it was loaded before.
+    /// Returns the version written at `at`, if an earlier read has cached it.
     pub fn loaded(&self, at: Revision) -> Option<KeyValue> {
         let kv = self.reread.kept.lock().kvs.get(&at).cloned()?;
         record::decode(at, kv).ok()
@@ -186,18 +186,21 @@ struct CacheEntry {
 }
 
 impl CacheEntry {
-    /// Evicts random records until the others have at most `bytes`.
+    /// Evicts random records until the remaining records take at most `bytes`.
     fn shrink(&mut self, bytes: usize) {
         while self.bytes > bytes {
             let any = self.random.usize(..self.revisions.len());
             let evicted = self.revisions.swap_remove(any);
-            let kv = self.kvs.remove(&evicted).expect("both name the same");
+            let kv = self
+                .kvs
+                .remove(&evicted)
+                .expect("`revisions` and `kvs` have the same keys");
             self.bytes -= kv.len() + KEPT_OVERHEAD;
         }
     }
 }
 
-/// Bytes that a cached record takes in addition to its own.
+/// The memory overhead of a cached record, in bytes.
 const KEPT_OVERHEAD: usize = 120;
 
 impl Reread {
@@ -208,7 +211,7 @@ impl Reread {
                 kvs: HashMap::default(),
                 revisions: Vec::new(),
                 bytes: 0,
-                // The seed is no secret, and a fixed one keeps simulations deterministic.
+                // A fixed seed keeps simulations deterministic. Eviction need not be unpredictable.
                 random: fastrand::Rng::with_seed(0),
             }),
         }
@@ -219,7 +222,7 @@ impl Reread {
     }
 
     fn keep(&self, at: Revision, kv: &Bytes) {
-        // A slice would keep its whole buffer alive.
+        // Copy the record, because a slice would keep its whole buffer alive.
         let kv = Bytes::copy_from_slice(kv);
         let size = kv.len() + KEPT_OVERHEAD;
         let mut kept = self.kept.lock();

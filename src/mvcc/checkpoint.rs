@@ -1,8 +1,8 @@
 //! Writes the index as a stream of blocks and reads it again, so that startup need not read every record.
 //!
 //! A [`Checkpoint`] has the versions of each key up to one revision, and the key's lease. It is written in slices.
-//! Writes continue meanwhile, and reclaiming waits. The lease of a key that changes meanwhile may be wrong. This is
-//! harmless: a restore then reads the records after the revision, and they include every such key.
+//! Writes continue meanwhile, but compaction deletes no records. The lease of a key that changes meanwhile may be
+//! wrong. That is harmless: a restore reads the records after the checkpoint's revision, which include every such key.
 //!
 //! ```text
 //! head     H, revision, records and bytes of the last size block
@@ -13,7 +13,8 @@
 //! end      E, keys and versions
 //! ```
 //!
-//! All numbers are varints. A key with many versions has several pieces. `storage/checkpoint.rs` adds the checksums.
+//! All numbers are varints. A key with many versions is split into several pieces. `storage/checkpoint.rs` adds the
+//! checksums.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -41,10 +42,10 @@ use crate::storage::View;
 const BLOCK_BYTES: usize = 64 << 10;
 const BLOCK_KEYS: usize = 2048;
 
-/// Versions of one key in one piece.
+/// The maximum number of versions of a key in one piece.
 const VERSIONS_PER_PIECE: usize = 1024;
 
-/// Size blocks or held tombstones in one block.
+/// The maximum number of items in one checkpoint block of sizes or of held tombstones.
 const ITEMS_PER_LIST: usize = 4096;
 
 const HEAD: u8 = b'H';
@@ -56,7 +57,7 @@ const END: u8 = b'E';
 /// The next block to write.
 enum Stage {
     Head,
-    /// From this block number on.
+    /// Write the blocks of [`Sizes`] from this block number on.
     Sizes(i64),
     Held,
     Keys(Cursor),
@@ -74,7 +75,7 @@ struct Cursor {
 /// A checkpoint that is being written.
 pub struct Checkpoint {
     revision: i64,
-    /// The newest size block when the checkpoint began. Earlier blocks do not change while reclaiming waits.
+    /// The newest block of [`Sizes`] when the checkpoint began. Earlier blocks do not change, because compaction waits.
     last_block: Block,
     unindexed: Vec<Revision>,
     stage: Stage,
@@ -86,7 +87,7 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Begins a checkpoint of the current revision. Reclaiming waits until it is dropped.
+    /// Begins a checkpoint of the current revision. Compaction deletes no records until the checkpoint is dropped.
     pub fn start(store: &Store) -> Checkpoint {
         let number = Sizes::number(store.revision);
         let mut last = store.sizes.blocks(number, 1);
@@ -241,13 +242,15 @@ fn put_versions(out: &mut Vec<u8>, versions: &[Version]) {
 }
 
 impl Store {
-    /// Call before the checkpoint's file is put in place. A restart may then find this checkpoint or the previous one.
+    /// Call before the checkpoint's file gets its final name. A restart may then find this checkpoint or the previous
+    /// one.
     pub fn publish_checkpoint(&mut self, checkpoint: &Checkpoint) {
         let revision = checkpoint.revision();
         self.compactor.checkpoint.get_or_insert(revision);
     }
 
-    /// Call when the file is in place. Tombstones that were held back for the previous checkpoint can then be deleted.
+    /// Call after the checkpoint's file has its final name. Tombstones that were kept for the previous checkpoint can
+    /// then be deleted.
     pub fn checkpoint_published(&mut self, checkpoint: &Checkpoint) {
         self.compactor.checkpoint = Some(checkpoint.revision());
         self.since_checkpoint -= checkpoint.covers;
@@ -307,7 +310,7 @@ impl Loaded {
         self.revision
     }
 
-    /// Marks the keys that have a lease in the index. Their lease has to be read from their record.
+    /// Marks the keys that have a lease in the index, so that their lease is read from their record.
     pub(super) fn mark_leased(&mut self) {
         for (key, _) in &self.leases {
             if let Some((newest, _)) = self.index.get(key) {
@@ -316,7 +319,7 @@ impl Loaded {
         }
     }
 
-    /// The keys that had a lease. Later records take precedence.
+    /// The keys that had a lease at the checkpoint. Later records take precedence.
     pub fn leases(&self) -> impl Iterator<Item = (&[u8], i64)> {
         self.leases.iter().map(|(key, lease)| (&key[..], *lease))
     }
@@ -388,7 +391,7 @@ impl Reading {
         (block.records > 0).then_some(())
     }
 
-    /// One piece of one key. `last` is the key before it in this block.
+    /// Reads one piece of a key's versions. `last` is the previous key in this block.
     fn key(&mut self, rest: &mut &[u8], last: &mut Vec<u8>) -> Option<()> {
         let shared = usize::try_from(number(rest)?).ok()?;
         let more = usize::try_from(number(rest)?).ok()?;

@@ -1,8 +1,9 @@
 //! Compaction: takes effect at once for reads, and frees disk space in small steps.
 //!
 //! A compaction first raises the revision below which reads are rejected. Later, the versions that are no longer
-//! visible are reclaimed in slices: they are removed from the index and the tables. A reader that began earlier holds a
-//! [`Pin`], and reclaiming stays below it. The start and the end are stored, so a compaction continues after a restart.
+//! visible are *reclaimed* in slices: they are removed from the index and the tables. A reader that began earlier holds
+//! a [`Pin`], and reclaiming stops at the pinned revision. The start and the end of a compaction are stored, so it
+//! continues after a restart.
 //!
 //! A restart from a checkpoint of the index reads only the records after it. Tombstones after the last checkpoint are
 //! therefore held back: only they show that their keys were deleted. A restart without a checkpoint reads all records,
@@ -32,33 +33,33 @@ use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
 
-/// The revision below which reads are rejected.
+/// The key that stores the revision below which reads are rejected.
 const COMPACTED: &[u8] = b"mvcc/compacted";
-/// The last compaction whose records are all gone.
+/// The key that stores the revision of the last compaction whose records are all deleted.
 const FINISHED: &[u8] = b"mvcc/compaction finished";
 
-/// Tombstones that were held back and are dropped in one slice.
+/// The maximum number of held-back tombstones that one slice deletes.
 const SLICE_HELD: usize = 512;
 
-/// Index leaves cleaned in one slice: about 30 µs.
+/// Index leaves that one slice compacts, which takes about 30 µs.
 const SLICE_LEAVES: usize = 16;
 
-/// Records dropped in one slice.
+/// Records that one slice deletes.
 const SLICE_RECORDS: usize = 1024;
 
-/// The factor by which a slice may grow under write load. A slice then drops twice as many records as large
-/// transactions write while they hold the lock once.
+/// The largest factor by which a slice grows under write load. Such a slice deletes twice as many records as large
+/// transactions can write during one acquisition of the lock.
 const MAX_SLICE_FACTOR: usize = 128;
 
-/// As many hashes of finished compactions as etcd remembers.
+/// How many hashes of finished compactions are kept, as in etcd.
 const REMEMBERED_HASHES: usize = 10;
 
 /// The result of one slice of reclaiming.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// There is more to do at once.
+    /// More records can be reclaimed immediately.
     More,
-    /// A pin holds back the rest; try again later.
+    /// A running read has pinned the remaining records; try again later.
     Held,
     /// Everything that was compacted is reclaimed.
     Done,
@@ -68,7 +69,7 @@ pub enum Progress {
 #[derive(Clone, Copy, Debug)]
 struct Job {
     revision: i64,
-    /// The compaction before it.
+    /// The revision of the previous compaction.
     previous: i64,
     hash: Option<HashKv>,
     /// A restart has interrupted the job. Some records may be gone, so its hash cannot be computed.
@@ -81,7 +82,8 @@ pub(super) struct Compactor {
     finished: i64,
     /// The index has been compacted up to this revision.
     reclaimed: i64,
-    /// Records that were removed from the index, but not yet from the tables. They take less memory here.
+    /// Records that were removed from the index, but not yet from the tables. They take less memory here than in the
+    /// index.
     pending_deletes: PendingDeletes,
     /// Records written since the last slice.
     pub(super) written: usize,
@@ -139,7 +141,7 @@ impl Compactor {
         self.finished
     }
 
-    /// Holds back all reclaiming until the pin is dropped.
+    /// Pauses all reclaiming until the returned pin is dropped.
     pub(super) fn pause(&self) -> Pin {
         self.pins.pin(self.reclaimed.max(0))
     }
@@ -153,7 +155,7 @@ impl Compactor {
             .collect()
     }
 
-    /// Returns true if the index and the tables may differ in what is reclaimed.
+    /// Returns true while reclaiming is unfinished, so that the tables may have records that the index no longer has.
     pub(super) fn is_behind(&self) -> bool {
         let released = self.held.first().is_some_and(|at| self.is_released(*at));
         released || !self.jobs.is_empty()
@@ -188,7 +190,7 @@ impl Store {
         self.compactor.compacted
     }
 
-    /// The last compaction that is reclaimed completely.
+    /// The revision of the last compaction whose records are all deleted.
     pub fn compaction_finished(&self) -> i64 {
         self.compactor.finished
     }
@@ -206,12 +208,13 @@ impl Store {
         self.compaction_finished() < self.compacted()
     }
 
-    /// Holds back reclaiming below `revision` until the pin is dropped.
+    /// Keeps the records that a read at `revision` needs, until the pin is dropped.
     pub fn pin(&self, revision: i64) -> Pin {
         self.compactor.pins.pin(revision)
     }
 
-    /// Call before a snapshot replaces this store and its tables. Running reads notice it through their pins.
+    /// Invalidates all pins, so that running reads notice that a snapshot replaces the store. Call before the
+    /// replacement.
     pub fn void_pins(&self) {
         self.compactor.pins.give_up();
     }
@@ -235,13 +238,14 @@ impl Store {
         Ok(())
     }
 
-    /// A scan for the hash of the next compaction, which etcd also stores.
+    /// Returns a scan that computes the hash of the next compaction. etcd stores this hash too.
     ///
-    /// It must run before the compaction is reclaimed, and delays that. A caller that needs no hash can call
-    /// [`Store::compact_slice`] at once.
+    /// The scan must run before the compaction is reclaimed, so it delays reclaiming. A caller that needs no hash can
+    /// call [`Store::compact_slice`] at once.
     pub fn compaction_hash(&self) -> Option<HashScan> {
         let job = self.compactor.jobs.front()?;
-        // With more compactions queued, this hash would be evicted before a client could request it.
+        // Skip the hash if more compactions are queued than hashes are kept: it would be evicted before any client
+        // asks.
         let timely = self.compactor.jobs.len() <= REMEMBERED_HASHES;
         let wanted = job.hash.is_none() && !job.begun && timely;
         wanted.then(|| HashScan::of_compaction(self, job.revision, job.previous))
@@ -255,13 +259,13 @@ impl Store {
         }
     }
 
-    /// The hashes that are remembered of finished compactions, the newest last.
+    /// The stored hashes of finished compactions, the newest last.
     pub fn compaction_hashes(&self) -> impl DoubleEndedIterator<Item = HashKv> {
         self.compactor.hashes.iter().flatten().copied()
     }
 
-    /// Stores a result of HashKV. A compaction at that revision must not change the result, even if the hash of the
-    /// compaction is not computed.
+    /// Stores a result of HashKV, so that a later compaction at that revision reports the same hash, even if its own
+    /// hash is not computed.
     pub fn hash_answered(&mut self, hash: HashKv) {
         if !self.compactor.answers.contains(&hash) {
             remember(&mut self.compactor.answers, hash);
@@ -284,10 +288,11 @@ impl Store {
             return (batch, Progress::Held);
         }
         let target = job.revision.min(lowest);
-        // Reclaims twice as many records as were written since the last slice, so that it finishes under any load.
+        // Reclaim twice as many records as were written since the last slice, so that the compaction finishes under any
+        // load.
         let share = (2 * std::mem::take(&mut self.compactor.written)).div_ceil(SLICE_RECORDS);
         let share = share.clamp(1, MAX_SLICE_FACTOR);
-        // If compactions follow each other without a pause, held tombstones would otherwise never be dropped.
+        // Delete held-back tombstones first. With back-to-back compactions, they would otherwise never be deleted.
         let held = self.release(records.min(share * SLICE_RECORDS));
         if !held.is_empty() {
             return (held, Progress::More);
@@ -317,8 +322,8 @@ impl Store {
         (batch, progress)
     }
 
-    /// Removes the versions that are invisible at `target` from some leaves of the index. Their records are deleted
-    /// after the last leaf.
+    /// Removes the versions that are invisible at `target` from up to `leaves` leaves of the index. Their records are
+    /// deleted after the last leaf is done.
     fn free(&mut self, target: i64, leaves: usize) {
         let mut freed = Vec::new();
         let done =
@@ -356,15 +361,15 @@ fn read(view: &dyn View, key: &'static [u8]) -> storage::Result<Option<i64>> {
 }
 
 impl Store {
-    /// Drops some tombstones that need not be held back any more. An empty batch means that none can be dropped now.
+    /// Deletes some tombstones that no checkpoint needs any more. An empty batch means that none can be deleted now.
     pub fn release_held(&mut self) -> Batch {
         self.release(SLICE_HELD)
     }
 
-    /// Drops up to `most` such tombstones, unless the versions that they delete may still be stored.
+    /// Deletes up to `most` tombstones that no checkpoint needs, but only after the versions that they delete are gone.
     fn release(&mut self, most: usize) -> Batch {
         let mut batch = Batch::default();
-        // A reader of all records must not see a version and then miss its tombstone.
+        // Wait for pinned readers: a reader of all records must not see a version and then miss its tombstone.
         if self.compactor.is_pinned() {
             return batch;
         }
@@ -385,7 +390,7 @@ impl Store {
     }
 }
 
-/// The total size of the stored records, without the size of each.
+/// Tracks the total size of the stored records, without storing the size of each record.
 ///
 /// Sizes are summed over blocks of revisions. Freeing a record subtracts the mean size of its block. The sum is exact
 /// again once the block is empty.

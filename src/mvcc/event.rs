@@ -19,14 +19,14 @@ pub use crate::proto::mvccpb::event::EventType;
 pub struct Event {
     pub kv: KeyValue,
     pub kind: EventType,
-    /// The handle that the key had before. Its value may have left the cache since.
+    /// The cache handle of the key's previous value. That value may have been evicted since.
     pub before: Handle,
     encoded: OnceLock<Bytes>,
 }
 
-/// `WatchResponse.events`, length-delimited.
+/// The protobuf tag of `WatchResponse.events`, length-delimited.
 const EVENTS_TAG: u8 = 11 << 3 | 2;
-/// `Event.kv` and `Event.prev_kv`, length-delimited.
+/// The protobuf tags of `Event.kv` and `Event.prev_kv`, length-delimited.
 const KV_TAG: u8 = 2 << 3 | 2;
 const PREV_KV_TAG: u8 = 3 << 3 | 2;
 /// The encoded field `Event.type = DELETE`. A put is the default and takes no bytes.
@@ -51,7 +51,7 @@ impl Event {
         }
     }
 
-    /// Sets the handle that the key had before.
+    /// Sets the cache handle of the key's previous value.
     pub fn after(self, before: Handle) -> Event {
         Event { before, ..self }
     }
@@ -60,8 +60,8 @@ impl Event {
         self.kv.mod_revision
     }
 
-    /// Returns true if the event creates the key. It has no previous value then, even if its transaction deleted the
-    /// key.
+    /// Returns true if the event creates the key. Such an event has no previous value, even if the same transaction
+    /// deleted the key before.
     pub fn is_creation(&self) -> bool {
         self.kv.create_revision == self.revision()
     }

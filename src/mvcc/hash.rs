@@ -1,11 +1,11 @@
 //! HashKV: a hash that is equal on members with the same history, and equal to etcd's.
 //!
-//! It is the CRC-32C of the word `key` and of the stored revisions in order, without those that a compaction at the
-//! hashed revision drops. The hash must not depend on how far reclaiming has come, so old records are checked against
-//! the index.
+//! The hash is the CRC-32C of the word `key` and of the stored revisions in order. It omits the revisions that a
+//! compaction at the hashed revision would drop. Old records are checked against the index, because the hash must not
+//! depend on how many of them are already deleted.
 //!
-//! The hash of a compaction covers all records since the previous compaction. They need not be read, because their
-//! checksums are computed when they are written. The tables detect damaged records by themselves.
+//! The hash of a compaction covers all records since the previous compaction. These records need not be read, because
+//! their checksums are computed when they are written. The tables detect damaged records by themselves.
 
 use std::collections::BTreeMap;
 use std::collections::VecDeque;
@@ -36,12 +36,12 @@ pub struct HashScan {
     hash: u32,
     revision: i64,
     compacted: i64,
-    /// Revisions up to `compacted` count only if they are live here.
+    /// Records up to `compacted` are hashed only if they are live at this revision.
     kept_at: i64,
     /// The parts that remain to be hashed, in order.
     parts: VecDeque<Part>,
     page: Option<Vec<Record>>,
-    /// The stored hash of a compaction, if the request is for that.
+    /// The stored hash of a compaction, if the requested revision is that of a compaction.
     known: Option<HashKv>,
     pin: Pin,
 }
@@ -69,7 +69,7 @@ pub(super) struct Checksums {
 const BLOCK_BITS: u32 = 12;
 
 impl Checksums {
-    /// For a store whose records up to `revision` are written.
+    /// Starts collecting checksums, for a store that already has the records up to `revision`.
     pub fn after(revision: i64) -> Checksums {
         Checksums {
             blocks: BTreeMap::new(),
@@ -118,7 +118,7 @@ impl HashScan {
         }
     }
 
-    /// The hash at `revision`; 0 is the current one.
+    /// Starts a scan for the hash at `revision`; 0 means the current revision.
     pub fn start(store: &Store, revision: i64) -> Result<HashScan, ApiError> {
         let compacted = store.compacted();
         let known = store.compactor.remembered(revision);
@@ -152,7 +152,7 @@ impl HashScan {
         })
     }
 
-    /// The hash of the compaction at `revision`.
+    /// Starts a scan for the hash of the compaction at `revision`.
     pub(super) fn of_compaction(store: &Store, revision: i64, previous: i64) -> HashScan {
         HashScan {
             parts: store.checksums.parts(previous, revision),
@@ -216,8 +216,8 @@ impl HashScan {
 }
 
 impl Store {
-    /// Returns true if any key existed at `revision`. If not, members with the same history may have different hashes,
-    /// as in etcd: before a compaction at that revision all records count, and after it none.
+    /// Returns true if any key existed at `revision`. If none did, members with the same history may have different
+    /// hashes, as in etcd: all records are hashed before a compaction at that revision, and none after it.
     pub fn any_live(&self, revision: i64) -> bool {
         let all = KeyRange::new(b"\0", b"\0");
         let mut any = false;

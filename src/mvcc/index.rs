@@ -1,9 +1,9 @@
 //! The in-memory index from keys to versions: which keys are live at a revision, and what compaction may free.
 //!
-//! It is a counted B+tree. A leaf holds keys and all their versions since the last compaction. For each child, an inner
-//! node holds the number of live keys and the last revision that created or deleted one. It also has a log of the
-//! number of live keys at each revision. So a count follows two paths from the root at any uncompacted revision, a page
-//! costs only its own keys, and compaction finds its garbage without a queue.
+//! The index is a counted B+tree. A leaf holds keys and all their versions since the last compaction. For each child,
+//! an inner node holds the number of live keys, and the last revision that created or deleted a key. An inner node also
+//! has a *log*: its number of live keys at each revision. So counting a range follows two paths from the root, at any
+//! uncompacted revision. Reading a page visits only its own keys, and compaction finds its garbage without a queue.
 //!
 //! A deleted key stays as a tombstone until it is compacted. The index does not store values. It only keeps an opaque
 //! [`Handle`] for the value cache.
@@ -40,7 +40,7 @@ pub type Visit<'a> = dyn FnMut(&[u8], Version, Handle) -> ControlFlow<()> + 'a;
 /// What an export calls for each key.
 pub type Export<'a> = dyn FnMut(&[u8], Versions<'_>) -> ControlFlow<()> + 'a;
 
-/// A version that left the index.
+/// A version that a compaction has removed from the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Freed {
     pub at: Revision,
@@ -89,7 +89,7 @@ impl Handle {
     }
 }
 
-/// Every version of every key since the last compaction, in nodes of up to `N`.
+/// Every version of every key since the last compaction. A node has up to `N` keys or children.
 #[derive(Debug)]
 pub struct Index<const N: usize = 64> {
     root: Node<N>,
@@ -152,8 +152,8 @@ impl<const N: usize> Index<N> {
 
     /// Replays a stored version. Revisions of one key must come in ascending order.
     ///
-    /// After a [`compact`](Index::compact) of the still empty index, revisions before the compacted
-    /// one take no memory in the logs.
+    /// Compact the empty index first with [`compact`](Index::compact). Revisions before the compacted one then take no
+    /// memory in the logs of the inner nodes.
     pub fn restore(&mut self, key: &[u8], version: Version) {
         self.write(key, Change::Restore(version));
     }
@@ -219,7 +219,7 @@ impl<const N: usize> Index<N> {
         self.root.garbage() > revision
     }
 
-    /// Declares that revisions before `revision` will not be read, so that restoring needs no log entries for them.
+    /// Declares that revisions before `revision` will not be read, so that the logs of the inner nodes can omit them.
     pub fn begin_at(&mut self, revision: i64) {
         self.compacted = self.compacted.max(revision);
     }
@@ -229,8 +229,8 @@ impl<const N: usize> Index<N> {
         self.root.entry(key).is_some_and(|entry| entry.holds(at))
     }
 
-    /// Visits the keys from `from` on in ascending order, each with its versions up to `revision`, of
-    /// which there may be none.
+    /// Visits the keys from `from` on in ascending order, each with its versions up to `revision`. A key may have no
+    /// such version.
     pub fn export(&self, from: &[u8], revision: i64, visit: &mut Export<'_>) {
         let range = Span {
             from: Some(from),
@@ -240,7 +240,7 @@ impl<const N: usize> Index<N> {
         let _ = self.root.export(range, revision, &mut Vec::new(), visit);
     }
 
-    /// Visits what a compaction at `revision` would keep of each key live at `revision`.
+    /// Visits the version of each key that is live at `revision`, which a compaction at that revision keeps.
     pub fn retained(&self, revision: i64, visit: &mut dyn FnMut(Revision)) {
         self.root.retained(revision, visit);
     }

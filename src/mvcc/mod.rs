@@ -59,7 +59,7 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// The first change of the transaction after `revision`.
+    /// The position of the first change after `revision`.
     fn after(revision: i64) -> Revision {
         Revision {
             main: revision + 1,

@@ -45,7 +45,7 @@ pub(super) struct Page {
     loaded: usize,
 }
 
-/// A key that is not in `bytes`.
+/// A key whose value was not cached, and that is therefore not in `bytes`.
 struct Gap {
     item: usize,
     at: Revision,
@@ -54,7 +54,7 @@ struct Gap {
 }
 
 impl Page {
-    /// Adds a key with its lease and value. Without them, the key is a gap.
+    /// Adds a key with its lease and value. If `found` is `None`, adds a gap that is loaded later.
     pub fn push(&mut self, key: &[u8], version: Version, found: Option<(i64, &[u8])>) {
         if let Some((lease, value)) = found {
             let length = record::kv_len(key, version, value, lease);
@@ -77,7 +77,7 @@ impl Page {
     /// Leaves [`HEADROOM_BYTES`] before the first key, which has `length` bytes.
     fn reserve_headroom(&mut self, length: usize) {
         if self.bytes.is_empty() {
-            // Most responses have one key, and fit into this.
+            // Reserve exactly enough for one key, because most responses have only one.
             self.bytes
                 .reserve_exact(HEADROOM_BYTES + length + 6 + Tail::LONGEST);
             self.bytes.resize(HEADROOM_BYTES, 0);
@@ -89,7 +89,7 @@ impl Page {
     pub fn expect(&mut self, keys: usize) {
         let more = keys.saturating_sub(self.len());
         let average = self.bytes.len().div_ceil(self.len().max(1));
-        // This is only an estimate. If it fails, the buffers grow on demand.
+        // Ignore a failed reservation: it is only an estimate, and the buffers grow on demand.
         let _ = self.bytes.try_reserve_exact(more.saturating_mul(average));
         let _ = self.ends.try_reserve_exact(more);
     }
@@ -155,7 +155,7 @@ impl Page {
         self.gaps.iter_mut().for_each(|gap| gap.item -= count);
     }
 
-    /// Loads the gaps among `items`, until `is_enough` returns true for the bytes that are loaded. It is called
+    /// Loads the gaps among `items`, until `is_enough` returns true for the bytes loaded so far. `is_enough` is called
     /// before each value, and after the last one.
     pub fn load(
         &mut self,
@@ -194,7 +194,7 @@ impl Page {
         view: &dyn View,
         reader: &mut Reader,
     ) -> storage::Result<usize> {
-        // Usually all items fit, and they load faster in revision order.
+        // Try to load all items at once: usually they all fit, and they load faster in revision order.
         self.load(items.clone(), |bytes| bytes > most, view, reader)?;
         let (start, mut gap) = (self.start(items.start), self.gaps_in(&items).start);
         let mut loaded = 0;

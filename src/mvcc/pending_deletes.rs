@@ -1,7 +1,8 @@
 //! Records that a compaction has removed from the index, and still has to delete from the tables.
 //!
-//! They are found in key order, and deleted in revision order. The tables have that order too, so the storage engine
-//! rewrites each page once. To keep each step short, they are sorted in small runs that are then merged.
+//! The records are found in key order, and deleted in revision order. The tables are in revision order too, so the
+//! storage engine rewrites each page once. To keep each step short, the records are sorted in small runs that are then
+//! merged.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -51,7 +52,7 @@ impl PendingDeletes {
         self.next = self.runs.iter().enumerate().filter_map(last).collect();
     }
 
-    /// Returns true between [`PendingDeletes::seal`] and the last record.
+    /// Returns true from [`PendingDeletes::seal`] until the last record is popped.
     pub fn is_sealed(&self) -> bool {
         !self.next.is_empty()
     }

@@ -46,7 +46,10 @@ impl Pin {
 impl Drop for Pin {
     fn drop(&mut self) {
         let mut held = self.pins.held.lock();
-        debug_assert!(held.contains_key(&self.revision), "let go of twice");
+        debug_assert!(
+            held.contains_key(&self.revision),
+            "a pin was released twice"
+        );
         if let Some(count) = held.get_mut(&self.revision) {
             *count -= 1;
             if *count == 0 {

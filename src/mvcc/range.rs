@@ -37,8 +37,9 @@ use crate::storage::View;
 pub(super) const STEP_KEYS: usize = 512;
 pub(super) const STEP_BYTES: usize = 1 << 20;
 
-/// Bytes of single values that a log entry copies for its responses while the store is locked. They are copied because
-/// the cache does not find a value once it is replaced. Further values are loaded after the entry is applied.
+/// The maximum number of bytes of single values that one log entry copies for its responses while the store is locked.
+/// Values are copied because the cache cannot find them once they are overwritten. Further values are loaded after the
+/// entry is applied.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
 /// Sorting this many keys takes less time than loading one value.
@@ -52,7 +53,7 @@ pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
     })
 }
 
-/// The checks that need no state, done before anything else.
+/// Validates a Range request. Needs no state, and runs before all other checks.
 pub fn check(request: &RangeRequest) -> Result<(), ApiError> {
     if request.key.is_empty() {
         return Err(ApiError::EmptyKey);
@@ -63,7 +64,7 @@ pub fn check(request: &RangeRequest) -> Result<(), ApiError> {
     }
 }
 
-/// The further checks of a RangeStream, whose pages are in key order.
+/// Validates a RangeStream request. Its pages are in key order, so it allows no sorting and no revision filters.
 pub fn check_stream(request: &RangeRequest) -> Result<(), Error> {
     check(request)?;
     if is_custom(request) {
@@ -91,7 +92,7 @@ fn is_custom(request: &RangeRequest) -> bool {
     }
 }
 
-/// The revisions a kv must lie between; zero is no bound.
+/// The request's limits on the mod and create revisions of a key. Zero means no limit.
 struct Bounds {
     min_mod: i64,
     max_mod: i64,
@@ -127,12 +128,12 @@ impl Bounds {
 /// The state of a running Range.
 pub struct RangeScan {
     range: KeyRange,
-    /// The revision that is read, and the store's when the read began.
+    /// The revision that is read, and the store's revision when the read began.
     revision: i64,
     current: i64,
-    /// Set after the first change of a transaction: the range sees the changes before this one, and none after it.
+    /// Set if the range follows a change in its transaction. The range then sees only the changes before this position.
     before: Option<Revision>,
-    /// The number of keys. At an old revision, it takes long to count them, so that is done in the first step.
+    /// The number of keys. At an old revision, counting is slow and is left to the first step.
     count: Option<u64>,
     /// The maximum number of keys in the response, and the maximum number to find.
     limit: usize,
@@ -163,7 +164,7 @@ enum CopyValues {
 }
 
 impl RangeScan {
-    /// Starts a Range on `store`. `request` has passed [`check`]. What it reads stays readable from now on,
+    /// Starts a Range on `store`. `request` has passed [`check`]. The requested data stays readable from now on,
     /// whatever is written or compacted before the next step.
     pub fn start(store: &Store, request: &RangeRequest) -> Result<RangeScan, ApiError> {
         RangeScan::start_before(store, request, Revision::after(store.revision()))
@@ -196,7 +197,7 @@ impl RangeScan {
                 _ if request.count_only => 0,
                 (None, None) => limit,
                 (Some(_), None) => limit.saturating_add(1),
-                // Any key may be among the first ones.
+                // Sorting needs all keys, because any key may sort among the first ones.
                 (_, Some(_)) => usize::MAX,
             },
             bounds,
@@ -219,7 +220,7 @@ impl RangeScan {
         if request.range_end.is_empty() {
             scan.find_single(store);
         } else {
-            // Later changes of the same transaction must not be counted.
+            // Count now, so that later changes of the same transaction are not counted.
             let count = || store.index.count(&scan.range, revision);
             scan.count = (revision == current).then(count);
             scan.next = (scan.max_keys() != Some(0)).then(|| scan.range.start.clone());
@@ -351,7 +352,8 @@ impl RangeScan {
         self.finish_within(view, |_| Ok(()))
     }
 
-    /// The same, but fails if `reserve` does. It gets the bytes loaded so far, before each value and after the last.
+    /// Like [`RangeScan::finish`], but also fails if `reserve` fails. `reserve` gets the bytes loaded so far, before
+    /// each value and after the last one.
     pub fn finish_within(
         mut self,
         view: &dyn View,

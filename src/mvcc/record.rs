@@ -26,7 +26,7 @@ use crate::storage::prefetch;
 
 const KEY_BYTES: usize = 12;
 
-/// The length of etcd's key for a revision. That of a tombstone is one byte longer.
+/// The length of etcd's key for a revision. The key of a tombstone is one byte longer.
 pub const ETCD_KEY_BYTES: usize = 17;
 
 /// With this many records or more, load them on a blocking thread: it takes several milliseconds.
@@ -98,7 +98,7 @@ impl Record {
     }
 }
 
-/// Continues a hash with a revision as etcd stores it: its key there, and the encoded `KeyValue`.
+/// Continues a hash with a revision in etcd's format: etcd's key for the revision, then the encoded `KeyValue`.
 pub fn hash(hash: u32, at: Revision, is_tombstone: bool, encoded: &[u8]) -> u32 {
     let mut key = [0; ETCD_KEY_BYTES + 1];
     key[..8].copy_from_slice(&at.main.to_be_bytes());
@@ -180,7 +180,7 @@ pub struct Encoder {
     tombstones: BytesMut,
 }
 
-/// The buffers for tombstones double in size up to this.
+/// The buffers for tombstones double in size, up to this many bytes.
 const TOMBSTONE_BUFFER_BYTES: usize = 64 << 10;
 
 impl Encoder {
@@ -387,7 +387,7 @@ mod tests {
 
     #[test]
     fn pages_read_ahead_come_in_order_and_damage_ends_them() {
-        // More than the pages that are read without a thread.
+        // Enough records to need the prefetch thread.
         const LAST: i64 = 20_000;
         let (tables, mut batch) = (Memory::new(), Batch::default());
         let mut encoder = Encoder::new(&Origin::default());

@@ -21,7 +21,8 @@ pub(super) struct Sort {
 }
 
 impl Sort {
-    /// `None` means ascending keys, the order of the index. A target without an order is ascending.
+    /// Returns the requested order. `None` means ascending keys, the order of the index. A sort target without a sort
+    /// order is ascending.
     pub fn of(request: &RangeRequest) -> Option<Sort> {
         let sort = Sort {
             target: request.sort_target(),
@@ -68,7 +69,7 @@ pub(super) struct Rows {
 }
 
 impl Rows {
-    /// Adds a key with its lease and value. Without them, they are to be loaded.
+    /// Adds a key with its lease and value. If `found` is `None`, they are loaded later.
     pub fn push(&mut self, key: &[u8], version: Version, found: Option<(i64, &[u8])>) {
         let (lease, value) = found.unwrap_or_default();
         self.bytes += key.len() + value.len();
@@ -96,8 +97,8 @@ impl Rows {
         self.missing
     }
 
-    /// The first `limit` keys in the requested order. The sort is stable. If they have more than `longest` bytes, some
-    /// stay unloaded. Loading also stops if `admit` rejects the bytes loaded so far.
+    /// Returns the first `limit` keys in the requested order. The sort is stable. Loading of values stops after
+    /// `longest` bytes, or when `admit` rejects the bytes loaded so far.
     pub fn into_page(
         mut self,
         sort: Sort,
@@ -159,7 +160,7 @@ impl Rows {
                 row.value = kv.value;
             }
         }
-        // The last value counts too. The caller remembers a rejection.
+        // Report the last value to `admit` too. The result is ignored here, because the caller records a rejection.
         admit(held - cached);
         Ok(())
     }

@@ -39,7 +39,7 @@ use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
 
-/// Keys of a range that are found and then deleted together, while their index leaves are in the CPU cache.
+/// How many keys of a range are found and then deleted in one step, while their index leaves are in the CPU cache.
 const DELETE_STEP_KEYS: usize = 512;
 
 /// Returns true if a lease exists.
@@ -70,14 +70,14 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), ApiError> {
 /// Every key and its history since the last compaction.
 pub struct Store {
     pub(super) revision: i64,
-    /// The revision at which the store was restored. Handles of earlier events belong to the cache of another store.
+    /// The revision at which the store was restored. The cache handles in earlier events belong to the previous store.
     restored: i64,
     pub(super) index: Index,
     pub(super) cache: Cache,
     pub(super) compactor: Compactor,
     pub(super) sizes: Sizes,
     pub(super) checksums: Checksums,
-    /// Records after the last checkpoint.
+    /// The number of records since the last checkpoint.
     pub(super) since_checkpoint: u64,
     pub(super) events: Vec<Arc<Event>>,
     /// See [`Store::take_ranges`].
@@ -106,8 +106,8 @@ impl Store {
         Store::restore_from(None, view, cache_bytes, &mut |_| {})
     }
 
-    /// Starts from a checkpoint, if there is one, and reads the records after it. Passes each of them to `visit`, in
-    /// revision order.
+    /// Restores the store from a checkpoint, if there is one, and from the records after it. Passes each of these
+    /// records to `visit`, in revision order.
     pub fn restore_from(
         loaded: Option<Loaded>,
         view: &(dyn View + Sync),
@@ -124,7 +124,8 @@ impl Store {
         }
         index.begin_at(compactor.compacted);
         let mut store = Store {
-            // The newest revision always has a record: reclaiming leaves a tombstone at the compacted one.
+            // Compaction never deletes the record of the newest revision: it keeps a tombstone at the compacted
+            // revision.
             revision: compactor.compacted.max(upto).max(1),
             restored: 0,
             index,
@@ -157,7 +158,7 @@ impl Store {
     }
 
     /// Removes the versions of finished compactions from the index. Up to the checkpoint at `upto`, their records are
-    /// already deleted. Later records were just read, so they still exist and are held.
+    /// already deleted. Later records still exist, and are marked as held back.
     fn forget_reclaimed(&mut self, upto: i64) {
         let finished = self.compactor.finished();
         let (mut freed, mut done) = (Vec::new(), finished <= 0);
@@ -264,15 +265,15 @@ impl Store {
         &self.events
     }
 
-    /// Removes and returns those events. Call it after each log entry, and not earlier: a command needs the events of
-    /// the earlier commands of its entry, and shares their budget for copied values.
+    /// Takes the events of the current log entry. Call it after each entry, and not earlier: a command needs the events
+    /// of the earlier commands of its entry, and shares their budget for copied values.
     pub fn end_entry(&mut self) -> Vec<Arc<Event>> {
         self.copied = 0;
         std::mem::take(&mut self.events)
     }
 
-    /// The ranges whose results belong to the response to the last command, in order. They return what the command has
-    /// seen, even if they are read later. [`Fill`](super::txn::Fill) puts the results into the response.
+    /// Takes the ranges for the response to the last command, in order. Each range returns the data that the command
+    /// saw, even if it is read later. [`Fill`](super::txn::Fill) puts the results into the response.
     pub fn take_ranges(&mut self) -> Vec<RangeScan> {
         std::mem::take(&mut self.ranges)
     }
@@ -446,7 +447,7 @@ impl Store {
         })
     }
 
-    /// Finds the version that the key of an event had before it. The caller holds a pin, or checks for a compaction.
+    /// Finds the previous version of an event's key. The caller must hold a pin, or check for a compaction.
     pub fn find_previous(&self, event: &Event) -> Option<Lookup> {
         let (key, before) = (&event.kv.key, event.revision() - 1);
         let (version, _) = self.index.get_at(key, before)?;
@@ -463,7 +464,8 @@ impl Store {
         cached.map_or(Lookup::Stored(version.modified), Lookup::Cached)
     }
 
-    /// The state of `key` at `revision`; `None` if it did not exist, or if that is no longer known.
+    /// The state of `key` at `revision`. `None` if the key did not exist, or the revision is compacted or in the
+    /// future.
     pub fn kv_at(
         &self,
         view: &dyn View,
@@ -531,7 +533,7 @@ impl Lookup {
     }
 }
 
-/// A range of revisions to read. They are pinned until this is dropped.
+/// A range of revisions to read. They stay pinned until this value is dropped.
 pub struct Past {
     from: i64,
     to: i64,
@@ -549,7 +551,7 @@ impl Past {
     ) -> storage::Result<Option<(Vec<Arc<Event>>, i64)>> {
         let events = loop {
             match self.events(view, max_revisions, max_bytes) {
-                // A damaged record fails the whole read, so read only the first half.
+                // A damaged record fails the whole read, so retry with the first half of the revisions.
                 Err(fault) if fault.is_damage() && self.from < self.to => {
                     self.to = self.from.midpoint(self.to);
                 }

@@ -1,8 +1,8 @@
 //! RangeStream: the response of a Range, in chunks.
 //!
-//! Keys are found in steps under the lock, and values that are not cached are loaded without it. The values of adjacent
-//! keys are scattered over the tables. If values are missing, those of many chunks are therefore read ahead together,
-//! in revision order.
+//! Keys are found in steps under the store's lock. Values that are not cached are loaded without the lock. The values
+//! of adjacent keys are scattered over the tables, so the missing values of many chunks are read ahead together, in
+//! revision order.
 
 use std::ops::ControlFlow;
 use std::ops::Range;
@@ -41,11 +41,11 @@ pub struct Chunks {
     remaining: usize,
     /// Where the next step begins; `None` once everything is found.
     next: Option<Vec<u8>>,
-    /// The keys that were found last, and how many of them are sent.
+    /// The keys that were found last, and how many of them were already sent.
     found: Page,
     sent: usize,
     done: bool,
-    /// The limit of keys in the next chunk, and of bytes in any chunk. A single key may exceed the second.
+    /// The maximum number of keys in the next chunk, and of bytes in any chunk. A single key may exceed the byte limit.
     chunk_keys: usize,
     chunk_bytes: usize,
     ahead_bytes: usize,
@@ -82,7 +82,7 @@ impl Chunks {
             found: Page::default(),
             sent: 0,
             done: false,
-            // A negative limit is unlimited and comes as one message.
+            // A negative limit means no limit, and the whole response is sent as one message.
             chunk_keys: if request.limit < 0 {
                 usize::MAX
             } else {
@@ -173,7 +173,7 @@ impl Chunks {
         Ok(more)
     }
 
-    /// Pins the values that are not loaded yet. Fails if they may be reclaimed already.
+    /// Pins the revision while values remain to be loaded. Fails if the revision is already compacted.
     fn hold(&mut self, store: &Store) -> Result<(), ApiError> {
         // If a snapshot has replaced the store, the new one needs its own pin.
         self.pin.take_if(|pin| pin.is_void());
@@ -184,8 +184,8 @@ impl Chunks {
         Ok(())
     }
 
-    /// The number of keys to find before the next chunk is sent. If values are missing, this is as many as were sent so
-    /// far, limited by `ahead_bytes`.
+    /// The number of keys to find before the next chunk is sent. If values are missing, it is the number of keys sent
+    /// so far, limited by `ahead_bytes`.
     fn wanted(&self) -> usize {
         if self.found.missing() == 0 {
             return self.chunk_keys;
@@ -231,7 +231,7 @@ impl Chunks {
             let status = message::too_long(self.ahead_bytes + 1);
             return Err(Error::Status(Box::new(status)));
         }
-        // A client may take as long as it likes to read this chunk, and reclaiming must not wait for that.
+        // Release the pin: a client may read this chunk arbitrarily slowly, and compaction must not wait for it.
         self.pin = None;
         let more = self.next.is_some();
         self.done = end == all && (!more || self.remaining == 0);
@@ -266,7 +266,7 @@ impl Chunks {
     }
 
     /// Loads the missing values of the next chunk. For the first chunk of the found keys, it also reads ahead. Returns
-    /// the end of the chunk: that of `aim`, or an earlier one if the chunk would be too large.
+    /// the end of the chunk: `aim.end`, or less if the chunk would be too large.
     fn load(&mut self, aim: Range<usize>, view: &dyn View) -> storage::Result<usize> {
         let (all, is_whole) = (self.found.len(), self.is_whole());
         let (found, reader) = (&mut self.found, &mut self.reader);
@@ -442,7 +442,7 @@ mod tests {
         let chunks = Chunks::start(&bench.store, &everything(), CHUNK_BYTES);
         let mut chunks = chunks.expect("a stream");
         chunks.ahead_bytes = 10_000;
-        // Values that are longer than those before them do not all fit.
+        // Read until the read-ahead misses values, which happens when they are longer than the earlier ones.
         while chunks.missing() == 0 {
             assert!(!chunks.is_done(), "everything was read ahead");
             next(&mut chunks, &bench.store, &bench.tables);

@@ -59,11 +59,11 @@ use crate::proto::ranges::first_within;
 use crate::proto::txn::MAX_DEPTH;
 use crate::storage::Batch;
 
-/// How many keys one transaction may compare: 3 ms with the state machine locked. All members must refuse the same
-/// transactions, so never change this number.
+/// How many keys one transaction may compare. That many lock the state machine for 3 ms. All members must reject the
+/// same transactions, so never change this number.
 const MAX_COMPARED_KEYS: usize = 100_000;
 
-/// The highest sum of [`weight`]s in a log entry: ranges that begin in 2 ms with the state machine locked.
+/// The highest sum of [`weight`]s in a log entry. Starting that many ranges locks the state machine for 2 ms.
 pub const ENTRY_WEIGHT: usize = 1024;
 
 /// The weight of a stored value that has to be in memory; a range weighs 1. A value can be as long as a request.
@@ -81,8 +81,8 @@ pub fn check(request: &TxnRequest, max_ops: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// A nested transaction may have as many operations as the outer ones leave unused. The depth is limited as well,
-/// because a deeper transaction could not be decoded from the log.
+/// Checks the number and depth of operations. A nested transaction may have as many operations as the outer ones leave
+/// unused. The depth is limited because a deeper transaction could not be decoded from the log.
 fn check_ops(request: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApiError> {
     if depth > MAX_DEPTH {
         return Err(ApiError::TooManyOps);
@@ -134,7 +134,8 @@ impl<'a> Written<'a> {
         few.iter().any(|key| many.contains(key)) || self.deletes.meet(puts)
     }
 
-    /// Adds the smaller set to the larger, so that a deeply nested key is moved only a few times.
+    /// Merges `other` into this set. Adds the smaller set to the larger, so that a deeply nested key moves only a few
+    /// times.
     fn join(&mut self, mut other: Written<'a>) {
         if self.puts.len() < other.puts.len() {
             mem::swap(&mut self.puts, &mut other.puts);
@@ -146,13 +147,14 @@ impl<'a> Written<'a> {
 
 /// Rejects a list in which one key is put twice, or put and deleted.
 ///
-/// The branches of one nested transaction exclude each other and may put the same key. A nested put is checked against
-/// earlier nested writes and this list's own operations. Deletions in later nested transactions pass, and run in order.
+/// The two branches of a nested transaction exclude each other, so they may put the same key. A nested put is checked
+/// against earlier nested writes and this list's own operations. It is not checked against deletions in later nested
+/// transactions, which simply run after it.
 fn check_writes(ops: &[RequestOp]) -> Result<Written<'_>, ApiError> {
     let mut written = Written::default();
     for op in ops {
-        // A deletion up to the end of the key space is compared like any other interval, and so covers
-        // nothing, because its end `"\0"` lies before its start. Clients of etcd depend on it.
+        // As in etcd, a deletion with `range_end` `"\0"` conflicts with no put: etcd compares it like any other
+        // interval, and that interval is empty. etcd's clients depend on this.
         if let Some(Request::RequestDeleteRange(delete)) = &op.request
             && delete.range_end != [0]
         {
@@ -182,7 +184,7 @@ fn branches(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }
 
-/// Returns true if the transaction can be answered without the log. A nested one never is.
+/// Returns true if the transaction can be answered without the log. Always false if it contains a nested transaction.
 pub fn is_read_only(request: &TxnRequest) -> bool {
     branches(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
@@ -207,7 +209,7 @@ pub fn kept(request: &TxnRequest) -> u64 {
     sum_puts(request, |put| u64::from(put.ignore_value))
 }
 
-/// Adds up the puts of the branch where the sum is higher.
+/// Sums `each` over the puts of each branch, and returns the higher sum.
 fn sum_puts(request: &TxnRequest, each: fn(&PutRequest) -> u64) -> u64 {
     let sum = |ops: &[RequestOp]| -> u64 {
         ops.iter()
@@ -221,7 +223,8 @@ fn sum_puts(request: &TxnRequest, each: fn(&PutRequest) -> u64) -> u64 {
     sum(&request.success).max(sum(&request.failure))
 }
 
-/// The share of a log entry that a transaction takes. Comparing the values of a range takes a whole entry.
+/// The share of a log entry's [`ENTRY_WEIGHT`] that a transaction takes. Comparing the values of a range takes all of
+/// it.
 pub fn weight(request: &TxnRequest) -> usize {
     let compare = |it: &Compare| match (compares_stored(it), it.range_end.is_empty()) {
         (true, false) => ENTRY_WEIGHT,
@@ -236,14 +239,14 @@ pub fn weight(request: &TxnRequest) -> usize {
     request.compare.iter().map(compare).chain(ops).sum()
 }
 
-/// The same for a put.
+/// Like [`weight`], for a put.
 pub fn put_weight(request: &PutRequest) -> usize {
     let values = stored_by_put(request).into_iter().count();
     usize::from(request.prev_kv) + values * VALUE_WEIGHT
 }
 
-/// The keys on whose stored values the outcome of a transaction may depend, as keys and ends of ranges. An earlier
-/// command of the same log entry may change which branches are taken, so this includes all of them.
+/// Returns the key ranges whose stored values may affect the outcome of a transaction, as `(key, range_end)`. Includes
+/// all branches, because an earlier command of the same log entry may change which branches are taken.
 pub fn stored(request: &TxnRequest) -> Vec<(&[u8], &[u8])> {
     let compared = request.compare.iter().filter(|it| compares_stored(it));
     let mut ranges: Vec<_> = compared
@@ -259,7 +262,7 @@ pub fn stored(request: &TxnRequest) -> Vec<(&[u8], &[u8])> {
     ranges
 }
 
-/// The same for a put.
+/// Like [`stored`], for a put.
 pub fn stored_by_put(request: &PutRequest) -> Option<(&[u8], &[u8])> {
     let reuses = request.ignore_value || request.ignore_lease;
     reuses.then_some((&request.key, &[]))
@@ -309,7 +312,7 @@ impl Fill for TxnResponse {
     }
 }
 
-/// Which branch a transaction takes, and the same for each transaction nested in that branch.
+/// The branch that a transaction takes, and the branches of the transactions nested in it.
 struct Path {
     succeeded: bool,
     nested: Vec<Path>,
@@ -390,7 +393,7 @@ impl<'a> Decision<'a> {
         self.store.may_put(request, self.leases)?;
         if self.deleted.contains(&request.key) {
             let is_missing = self.restored.insert(&request.key);
-            // etcd does not check this, and crashes on the missing value.
+            // An earlier operation of this transaction has deleted the key. etcd does not check this, and crashes.
             if is_missing && (request.ignore_value || request.ignore_lease) {
                 return Err(ApiError::KeyNotFound);
             }
@@ -440,7 +443,7 @@ impl Store {
         weight(request) >= HEAVY_WEIGHT || self.take_compared(request, LIGHT_KEYS).is_none()
     }
 
-    /// Subtracts the number of keys that a transaction compares from `left`. Returns `None` if they are more.
+    /// Subtracts the number of keys that a transaction compares from `left`. Returns `None` if they exceed `left`.
     fn take_compared(&self, request: &TxnRequest, mut left: u64) -> Option<u64> {
         for Compare { key, range_end, .. } in &request.compare {
             let keys = match &range_end[..] {
@@ -459,8 +462,8 @@ impl Store {
         Some(left)
     }
 
-    /// Begins a transaction that only reads, at the revision of `values`. The response lacks the results of its ranges.
-    /// Returns `None` if a snapshot has replaced the store since then.
+    /// Begins a read-only transaction at the revision of `values`. The response still lacks the results of its ranges.
+    /// Returns `None` if a snapshot has replaced the store since `values` were collected.
     pub fn read_txn(
         &self,
         request: &TxnRequest,
@@ -516,7 +519,7 @@ impl Store {
         decision.path(request)
     }
 
-    /// Changes the store. Nothing fails any more, and nothing is read from disk.
+    /// Runs the operations on `path`. They are already checked, so nothing fails, and nothing is read from disk.
     fn change(
         &mut self,
         batch: &mut Batch,
@@ -565,8 +568,8 @@ impl Store {
     }
 }
 
-/// An operand of another kind than the target counts as zero; an unknown target compares equal, and an
-/// unknown operator is always satisfied.
+/// Returns true if `kv` satisfies the comparison. An operand of another kind than the target counts as zero. An unknown
+/// target compares equal, and an unknown operator is always satisfied.
 fn satisfies(kv: &KeyValue, compare: &Compare) -> bool {
     use TargetUnion as Operand;
     let target = CompareTarget::try_from(compare.target).ok();

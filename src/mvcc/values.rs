@@ -1,6 +1,6 @@
-//! The stored values on which the outcome of commands depends: those that they compare or write again.
+//! The stored values that commands need in order to be applied: the values that they compare or write again.
 //!
-//! They are loaded before the commands are decided, so that nothing is read from disk while the store is locked.
+//! These values are loaded in advance, so that nothing is read from disk while the store is locked.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -28,10 +28,10 @@ pub const MAX_BYTES: usize = 64 << 20;
 
 /// The values for the commands of a log entry, or for one command.
 pub struct Values {
-    /// The revision of the store at which they were the newest.
+    /// The store's revision when the values were collected.
     pub(super) revision: i64,
     pub(super) pin: Pin,
-    /// The store assigns the revisions, so clients cannot choose them to collide.
+    /// A fixed hash seed is safe: the store assigns the revisions, so clients cannot cause collisions.
     kvs: HashMap<Revision, KeyValue, FixedState>,
     /// Commands that depend on values which are not in memory yet, each with all versions on which it depends.
     incomplete: Vec<(usize, Vec<Revision>)>,
@@ -40,19 +40,19 @@ pub struct Values {
 }
 
 impl Values {
-    /// The number of values that are still to be loaded, or a few more.
+    /// The number of values that are still to be loaded. May be slightly too high.
     pub fn missing(&self) -> usize {
         let versions = self.incomplete.iter().map(|(_, versions)| versions.len());
         versions.sum()
     }
 
-    /// Commands that depend on too many values, or on a damaged one.
+    /// Takes the errors of the commands that depend on too many values, or on a damaged value.
     pub fn take_refused(&mut self) -> BTreeMap<usize, Error> {
         mem::take(&mut self.refused)
     }
 
-    /// Adds the newest values for a command, as far as they are in memory. Each element of `ranges` is a key and the
-    /// end of its range, as in a request.
+    /// Adds the current values that a command needs, and records those that are not in memory. Each element of `ranges`
+    /// is a `(key, range_end)`, as in a request.
     pub fn add(&mut self, store: &Store, command: usize, ranges: &[(&[u8], &[u8])]) {
         let (mut versions, mut bytes, mut is_complete) = (Vec::new(), 0, true);
         for (key, range_end) in ranges {
@@ -135,7 +135,7 @@ impl Store {
             self.index.walk(&range, self.revision(), &mut visit);
         }
         let mut values = self.values(&[]);
-        // With more of them, the command is refused.
+        // A command that needs more than `MAX_VALUES` values is rejected, so nothing is loaded for it.
         if visited <= MAX_VALUES && !missing.is_empty() {
             values.incomplete.push((0, missing));
         }

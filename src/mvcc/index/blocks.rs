@@ -1,4 +1,4 @@
-//! A sequence that grows at the end and shrinks at the front, without ever moving as a whole.
+//! A sequence that grows at the end and shrinks at the front, and is never copied as a whole.
 //!
 //! Growing a single array would stall the writer while it is copied (26 ms at a million elements). Blocks of 256
 //! elements bound every pause, and a search still takes only two binary searches.

@@ -14,12 +14,12 @@ pub(super) fn strip<'a>(key: &'a [u8], prefix: &[u8]) -> Result<&'a [u8], Orderi
     let (start, rest) = key.split_at(prefix.len().min(key.len()));
     match start.cmp(prefix) {
         Ordering::Equal => Ok(rest),
-        // A proper prefix of the prefix comes out as `Less`, which is where it sorts.
+        // A key that is shorter than `prefix` and matches its start compares as `Less`, which is the correct order.
         other => Err(other),
     }
 }
 
-/// The first `W` bytes, padded with zeros. Different heads decide the order of their strings; equal ones do not.
+/// Returns the first `W` bytes, padded with zeros. If two heads differ, their strings have the same order as the heads.
 #[inline]
 pub(super) fn head<const W: usize>(suffix: &[u8]) -> [u8; W] {
     let mut head = [0; W];

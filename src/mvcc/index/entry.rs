@@ -9,7 +9,7 @@ use crate::mvcc::Revision;
 
 /// The versions of a key that were superseded, oldest first. Never empty.
 ///
-/// The newest of them is stored inline, because most keys have only that one.
+/// The newest superseded version is stored inline, because most keys have only one.
 #[derive(Debug)]
 struct History {
     last: Stamp,
@@ -191,7 +191,8 @@ impl Entry {
             }
             let created = stamp.created();
             let mut first = super::bytes::bisect(0..last, |i| self.get(i).main() < created);
-            // An earlier generation may have ended in the revision that created this one.
+            // Skip versions of an earlier generation that ended in the same revision in which this generation was
+            // created.
             while self.get(first).created() != created {
                 first += 1;
             }
@@ -235,9 +236,9 @@ impl Entry {
         gone
     }
 
-    /// How many versions of the history a compaction at `revision` frees: all before it, except one that is still
-    /// visible at `revision`. All changes of that revision itself are kept, because a watch may start there, and one
-    /// transaction can delete a key and put it again.
+    /// Returns how many superseded versions a compaction at `revision` frees. These are all versions before `revision`,
+    /// except one that is still visible there. All changes at `revision` itself are kept, because a watch may start
+    /// there, and one transaction can delete a key and put it again.
     fn superseded(&self, revision: i64) -> usize {
         let Some(history) = &self.history else {
             return 0;
@@ -304,7 +305,7 @@ impl Iterator for Versions<'_> {
     }
 }
 
-/// True for a tombstone before `revision`. One at the compacted revision stays, like all changes of that revision.
+/// Returns true for a tombstone before `revision`. A tombstone at the compacted revision stays, like all its changes.
 fn ends_before(stamp: &Stamp, revision: i64) -> bool {
     !stamp.is_live() && stamp.main() < revision
 }

@@ -1,4 +1,4 @@
-//! Up to 64 keys in order, and their versions.
+//! A leaf of the index: up to 64 keys in order, and their versions.
 //!
 //! The keys' common prefix is stored once. The first four bytes of each suffix are in a separate array, which is
 //! searched first. Only ties compare the full suffixes, which share one heap. The heap is rebuilt whenever keys are
@@ -38,7 +38,7 @@ pub(super) struct Leaf<const N: usize> {
     prefix_len: u8,
     appends: u8,
     heap: Vec<u8>,
-    /// Whole keys, prefix included.
+    /// The keys that are longer than `INLINE_KEY`, including their prefix.
     long: Vec<Box<[u8]>>,
     entries: Vec<Entry>,
 }
@@ -213,7 +213,7 @@ impl<const N: usize> Leaf<N> {
 
     /// Inserts a new key at `index`, where [`search`](Leaf::search) said it belongs.
     ///
-    /// A full leaf keeps the lower part and returns the separator and the leaf to its right.
+    /// A full leaf splits: it keeps the lower keys, and returns the separator and the new right leaf.
     pub(super) fn insert(
         &mut self,
         index: usize,

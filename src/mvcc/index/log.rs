@@ -8,12 +8,12 @@ const SUM_LIMIT: usize = 64 * BLOCK;
 
 #[derive(Clone, Copy, Debug)]
 struct Step {
-    /// Revisions beyond the log's base.
+    /// The step's revision minus the log's `base`.
     offset: u32,
     live: u32,
 }
 
-/// Valid for every revision from `from` on. Has one step for each revision that changed the count.
+/// The number of live keys at every revision from `from` on. Has one step for each revision that changed the number.
 #[derive(Debug)]
 pub(super) struct Log {
     from: i64,
@@ -22,7 +22,7 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// A log that reaches back to the beginning, when nothing was live.
+    /// Creates a log that is valid for all revisions, and starts with no live keys.
     pub(super) fn new() -> Log {
         Log {
             from: i64::MIN,
@@ -53,14 +53,15 @@ impl Log {
             let change: i32 = of_one_revision.iter().map(|(_, turn)| turn).sum();
             live += change;
             if change != 0 {
-                let live = u32::try_from(live).expect("more deaths than births");
+                let live = u32::try_from(live).expect("more keys were deleted than created");
                 log.push(of_one_revision[0].0, live);
             }
         }
         log
     }
 
-    /// The combined log of two subtrees. If merging would take too long, it starts at their last change instead.
+    /// Returns the combined log of two subtrees. If merging would take too long, the result starts at their last
+    /// change.
     pub(super) fn sum(a: &Log, b: &Log) -> Log {
         if a.steps.len() + b.steps.len() > SUM_LIMIT {
             let now = a.changed().max(b.changed());

@@ -217,7 +217,7 @@ impl Index {
         all
     }
 
-    /// As after a restart: no value is cached.
+    /// Simulates a restart: afterwards, no value is cached.
     pub fn forget_handles(&mut self) {
         let chains = self.keys.values_mut();
         chains.for_each(|chain| chain.value = Some(Handle::BARE));

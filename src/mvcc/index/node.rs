@@ -53,7 +53,7 @@ pub(super) struct Outcome<const N: usize> {
     pub(super) before: Handle,
     /// The change in the number of live keys.
     pub(super) delta: i32,
-    /// A compaction at this revision has something new to free.
+    /// The lowest revision at which a compaction can free something that this write made obsolete.
     garbage: i64,
     pub(super) split: Option<Split<N>>,
 }
@@ -63,7 +63,7 @@ pub(super) struct Split<const N: usize> {
     pub(super) right: Node<N>,
 }
 
-/// A key range. A bound is `None` if the node lies entirely on its inner side.
+/// A key range within a node. A bound is `None` if it excludes no key of the node.
 #[derive(Clone, Copy)]
 pub(super) struct Span<'a> {
     pub(super) from: Option<&'a [u8]>,
@@ -155,7 +155,7 @@ impl<const N: usize> Node<N> {
         .unwrap_or(0)
     }
 
-    /// The lowest revision at which a compaction frees anything here, or lower.
+    /// Returns a lower bound for the revisions at which a compaction frees anything in this subtree.
     pub(super) fn garbage(&self) -> i64 {
         match self {
             Node::Leaf(leaf) => leaf.entries().iter().map(Entry::garbage).min(),
@@ -164,7 +164,7 @@ impl<const N: usize> Node<N> {
         .unwrap_or(i64::MAX)
     }
 
-    /// The number of keys below that were live at `revision`.
+    /// The number of keys in this subtree that were live at `revision`.
     fn live_at(&self, revision: i64) -> u64 {
         touch();
         match self {
@@ -228,7 +228,7 @@ impl<const N: usize> Node<N> {
         ControlFlow::Continue(())
     }
 
-    /// Visits every key of `span` and its versions up to `revision`, of which there may be none.
+    /// Visits every key of `span` and its versions up to `revision`. A key may have no such version.
     pub(super) fn export(
         &self,
         span: Span<'_>,
@@ -255,7 +255,7 @@ impl<const N: usize> Node<N> {
         ControlFlow::Continue(())
     }
 
-    /// Builds the levels above a row of nodes, each with the string that separates it from the one before.
+    /// Builds the tree above a row of nodes. Each node comes with its separator from the previous node.
     pub(super) fn over(mut row: Vec<(Vec<u8>, Node<N>)>, now: i64, compacted: i64) -> Node<N> {
         while row.len() > 1 {
             let root = row.len() <= N;
@@ -487,7 +487,7 @@ impl<const N: usize> Inner<N> {
             return None;
         }
         let (separator, mut right) = match index == N && split.right.len() == 1 {
-            // A sorted load: keep this node full.
+            // Keys arrive in sorted order, so keep this node full instead of halving it.
             true => (split.separator, Inner::new(split.right)),
             false => {
                 let cut = N / 2;
@@ -597,7 +597,7 @@ impl<const N: usize> Inner<N> {
     }
 
     /// Removes child `index` if it is empty, or merges it with a sibling if both fit in three quarters of a node.
-    /// Returns the index at which to continue. That is the same child, because it may have garbage left.
+    /// Returns the index at which to continue. A merged child is visited again, because it may have garbage left.
     fn tidy(&mut self, index: usize) -> usize {
         if self.children[index].len() == 0 {
             self.remove_child(index);
@@ -682,12 +682,23 @@ impl<const N: usize> Inner<N> {
             "{len} children"
         );
         assert_eq!(self.separators.len(), len - 1);
-        assert_eq!(self.log.is_none(), root, "who has a log");
+        assert_eq!(
+            self.log.is_none(),
+            root,
+            "every inner node but the root must have a log"
+        );
         for (index, kid) in self.children.iter().enumerate() {
             assert_eq!(kid.height(), self.children[0].height());
-            assert_eq!(self.live[index], kid.live(), "live of a child");
-            assert!(self.newest[index] >= kid.newest(), "newest of a child");
-            assert!(self.garbage[index] <= kid.garbage(), "garbage of a child");
+            assert_eq!(
+                self.live[index],
+                kid.live(),
+                "wrong number of live keys for a child"
+            );
+            assert!(self.newest[index] >= kid.newest(), "`newest` is too low");
+            assert!(
+                self.garbage[index] <= kid.garbage(),
+                "`garbage` is too high"
+            );
             let from = index.checked_sub(1).map(|i| self.separators.get(i));
             let to = (index + 1 < len).then(|| self.separators.get(index));
             let span = Span {
@@ -702,7 +713,7 @@ impl<const N: usize> Inner<N> {
     }
 
     fn check_log(&self, log: &Log, since: i64, now: i64) {
-        assert_eq!(log.last(), self.live(), "the end of a log");
+        assert_eq!(log.last(), self.live(), "the log ends with a wrong count");
         for step in 0..=4 {
             let revision = since + (now - since) * step / 4;
             let mut live = 0;

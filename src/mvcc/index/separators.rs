@@ -9,12 +9,12 @@ use super::bytes;
 #[derive(Debug)]
 pub(super) struct Separators<const N: usize> {
     len: usize,
-    /// How many leading bytes all of them share.
+    /// How many leading bytes all separators share.
     shared: usize,
-    /// The eight bytes after those.
+    /// For each separator, the eight bytes after the shared prefix.
     heads: [u64; N],
     ends: [u32; N],
-    /// All separators, in order, whole.
+    /// All separators in order, including the shared prefix.
     heap: Vec<u8>,
 }
 
@@ -85,7 +85,7 @@ impl<const N: usize> Separators<N> {
         self.refresh();
     }
 
-    /// Keeps the separators before `index`; returns that one and those after it.
+    /// Keeps the separators before `index`. Returns separator `index`, and the later separators.
     pub(super) fn split_off(&mut self, index: usize) -> (Vec<u8>, Separators<N>) {
         let middle = self.get(index).to_vec();
         let mut right = Separators::new();

@@ -4,14 +4,14 @@ use super::Freed;
 use super::Version;
 use crate::mvcc::Revision;
 
-/// Bits of the version number that are stored with the main revision. With the 32 bits in `low`, they can count 17.6
-/// trillion writes of one key since its creation.
+/// The number of high bits of the version number that are packed with the main revision. With the 32 bits in `low`,
+/// they can count 17.6 trillion writes of one key since its creation.
 const HIGH_BITS: u32 = 12;
 
-/// Revisions stay below 4.5 quadrillion: a million a second for 140 years.
+/// The upper limit for revisions: 2.25 quadrillion, enough for a million revisions a second for 70 years.
 pub const REVISION_LIMIT: i64 = 1 << (63 - HIGH_BITS);
 
-/// A [`Version`], packed: history keeps one for each version that was superseded.
+/// A packed [`Version`]. Size matters, because the index keeps one for each superseded version.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stamp {
     /// The main revision, then the high bits of the version number.

@@ -38,7 +38,7 @@ fn at(main: i64) -> Revision {
 struct Plan {
     keys: usize,
     transactions: usize,
-    /// Of 100 writes, how many delete.
+    /// The percentage of writes that are deletions.
     deletes: u32,
     /// Of 1000 transactions, how many are followed by a new compaction.
     compactions: u32,
@@ -240,7 +240,10 @@ impl<const N: usize> Pair<N> {
                 taken += 1;
                 for version in versions {
                     assert!(builder.push(key, version));
-                    assert!(!builder.push(key, version), "taken twice");
+                    assert!(
+                        !builder.push(key, version),
+                        "the builder accepted a duplicate"
+                    );
                 }
                 ControlFlow::Continue(())
             });
@@ -399,7 +402,7 @@ fn tree_of_full_width_agrees_with_the_model() {
     campaign::<64>(40..42, plan);
 }
 
-/// A tree of 64-byte keys as Kubernetes has them, written in random order, one revision each.
+/// A tree of 64-byte keys like those of Kubernetes, written in random order, one revision each.
 struct Cluster {
     random: Rng,
     tree: Index,

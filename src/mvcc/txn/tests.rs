@@ -112,7 +112,7 @@ fn ranges_of_a_log_entry_copy_few_values_before_they_are_read() {
     }
 }
 
-/// The tables are empty, so that nothing can be loaded.
+/// The tables are empty, so every load from them fails.
 #[test]
 fn cached_values_are_returned_by_the_transaction_that_replaces_them() {
     let mut bench = Bench::caching(1 << 20, 2);
@@ -228,7 +228,7 @@ fn ranges_show_what_their_transaction_has_seen() {
     assert_eq!(values.collect::<Vec<_>>(), expected);
 }
 
-/// The tables are empty, so that nothing can be loaded.
+/// The tables are empty, so every load from them fails.
 #[test]
 fn damage_that_only_the_reply_needs_fails_only_the_reply() {
     let delete = DeleteRangeRequest {
@@ -258,7 +258,7 @@ fn damage_that_only_the_reply_needs_fails_only_the_reply() {
     }
 }
 
-/// The tables are empty, so that nothing can be loaded.
+/// The tables are empty, so every load from them fails.
 #[test]
 fn damage_is_found_in_both_branches() {
     let Bench { store, .. } = Bench::new(2);
@@ -390,7 +390,7 @@ fn the_number_of_compared_keys_is_limited() {
     assert_eq!(succeeds(5), Err(ApiError::TooManyOps));
 }
 
-/// Checking each write against each other one would take a minute.
+/// Comparing every pair of writes would take a minute.
 #[test]
 fn the_check_for_duplicate_keys_is_not_quadratic() {
     const WIDE: u32 = 250;
