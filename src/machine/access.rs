@@ -1,7 +1,7 @@
 //! Permission checks for all commands.
 //!
-//! The binding check runs when a command is applied. Members run the same check before they propose a command, so that
-//! a rejected request needs no log entry.
+//! The authoritative check runs when a command is applied. Members run the same check before they propose a command, so
+//! that a rejected request needs no log entry.
 
 use std::collections::BTreeSet;
 
@@ -27,10 +27,10 @@ impl Machine {
         self.check_keys(who, command)
     }
 
-    /// The checks that do not depend on keys. They come first, then alarms, then keys.
+    /// Runs the permission checks that do not depend on keys. They come before the checks of alarms and of keys.
     pub(super) fn check_caller(&self, who: &Who, command: &Command) -> Result<(), ApiError> {
         match command {
-            // These depend only on keys, and a login needs no permission.
+            // Puts, deletions and transactions are checked only by key. A login needs no permission.
             Command::Put(_)
             | Command::DeleteRange(_)
             | Command::Txn(_)
@@ -43,7 +43,7 @@ impl Machine {
             | Command::Alarm(_)
             | Command::DowngradeInfoSet(_)
             | changes_users!() => self.auth.check_root(who),
-            // The v2 API has its own users, and checks them before it proposes.
+            // The v2 API has its own users, and checks them before it proposes a command as the member itself.
             Command::V2(_)
             | Command::V2Expire(_)
             | Command::LeaseExpire(_)
@@ -115,7 +115,8 @@ impl Machine {
         self.auth.check_keys(who, Access::Read, key, end)
     }
 
-    /// Checks both branches and all nested transactions, whichever are taken: the result would otherwise reveal that.
+    /// Checks both branches and all nested transactions, whichever are taken. Otherwise the error would reveal which
+    /// branch was taken.
     pub(super) fn check_txn(
         &self,
         who: &Who,

@@ -64,16 +64,16 @@ pub enum Reply {
     DowngradeInfoSet,
     /// The v2 API has its own errors.
     V2(Result<Arc<V2Event>, v2::Refusal>),
-    /// The number of nodes that were deleted.
+    /// The number of expired v2 nodes that were deleted.
     V2Expire(usize),
-    /// The token.
+    /// The new auth token.
     Authenticate(String),
     /// The reply to any change of users and roles.
     Auth(()),
 }
 
 /// A reply with placeholders, and the ranges whose results [replace](Reply::fill) them. The call that waits for the
-/// reply reads them.
+/// reply reads these ranges.
 pub struct Unfilled {
     pub reply: Reply,
     pub ranges: Vec<RangeScan>,
@@ -122,8 +122,8 @@ pub fn cost(command: &Command) -> u64 {
     }
 }
 
-/// The number of stored values that a command may write again: those of puts with `ignore_value`. Each may be as long
-/// as a request, however short the command is.
+/// The number of stored values that a command may write again, through puts with `ignore_value`. Each value may be as
+/// large as the request size limit, even if the command is short.
 pub fn kept(command: &Command) -> u64 {
     match command {
         Command::Put(request) => u64::from(request.ignore_value),
@@ -141,7 +141,7 @@ pub fn weight(proposal: &Proposal) -> usize {
     }
 }
 
-/// The keys on whose stored values the outcome of a command may depend, as keys and ends of ranges.
+/// Returns the key ranges whose stored values may affect the outcome of a command, as `(key, range_end)`.
 pub fn stored(command: &Command) -> Vec<(&[u8], &[u8])> {
     match command {
         Command::Put(request) => mvcc::txn::stored_by_put(request).into_iter().collect(),
@@ -172,7 +172,7 @@ pub fn changes_data(command: &Command) -> bool {
     }
 }
 
-/// Fills in what depends on the proposing member. `min_ttl` is in seconds, see [`min_lease_ttl`].
+/// Raises the TTL of a lease grant to this member's `min_ttl`, in seconds: see [`min_lease_ttl`].
 pub fn fill_defaults(command: &mut Command, min_ttl: i64) {
     if let Command::LeaseGrant(request) = command {
         request.ttl = request.ttl.max(min_ttl);
@@ -203,7 +203,7 @@ pub fn proposal(
     }
 }
 
-/// The quota in force for a `--quota-backend-bytes` value: 0 means 2 GiB, negative none.
+/// Returns the quota for a `--quota-backend-bytes` value: 0 means 2 GiB, and a negative value means no quota.
 pub fn quota(configured: i64) -> Option<u64> {
     match configured {
         0 => Some(2 << 30),
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn the_minimum_ttl_is_one_and_a_half_election_timeouts() {
         let cases = [
-            // election, heartbeat, seconds
+            // Columns: election timeout in ms, heartbeat interval in ms, expected TTL in seconds.
             (1000, 100, 2),
             (3000, 100, 5),
             (100, 10, 1),

@@ -1,6 +1,6 @@
 //! A running hash of the applied state, to detect members whose states diverge.
 //!
-//! It is not cryptographic: it detects bugs, not attacks.
+//! The hash is not cryptographic: it detects bugs, not attacks.
 
 use crate::storage::Batch;
 use crate::storage::Write;

@@ -33,10 +33,10 @@ pub fn forget_cluster(records: &mut Batch) {
     });
 }
 
-/// Returns the final writes of a restore from `snapshot`: the new members, and the applied mark for `context`.
+/// Returns the final writes of a restore from `snapshot`: the new members, and the applied index from `context`.
 ///
 /// If `skipped` is not 0, the revision is raised by that much, and all earlier revisions are compacted. Clients that
-/// know a later state of the old cluster then notice that it is gone.
+/// have seen a later revision of the old cluster then get a "compacted" error instead of wrong data.
 ///
 /// Fails if keys are missing: a cluster that starts without them would lose them permanently.
 pub fn found(

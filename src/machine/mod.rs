@@ -1,7 +1,7 @@
 //! The state machine: applies log entries to keys, leases, users and members.
 //!
 //! The same state and entry give the same result on all members. No I/O happens here: [`Machine::apply`] returns what
-//! the caller has to write, publish and reply, in this order. The applied mark, the membership and a running hash of
+//! the caller has to write, publish and reply, in this order. The applied index, the membership and a running hash of
 //! the state are in the same batch as the changes, so they are always consistent with the data.
 
 mod access;
@@ -62,10 +62,11 @@ pub use command::Unfilled;
 use drift::StateHash;
 use snapshot::SmallTables;
 
-/// Index, term and state hash of the last applied entry, 8 bytes each, in [`Table::Meta`].
+/// The key in [`Table::Meta`] of the *applied mark*: index, term and state hash of the last applied entry, 8 bytes
+/// each.
 const APPLIED: &[u8] = b"applied";
 
-/// The newest membership, in [`Table::Meta`].
+/// The key of the newest membership in [`Table::Meta`].
 const MEMBERSHIP: &[u8] = b"membership";
 
 static NO_ORIGIN: Origin = Origin {
@@ -100,7 +101,7 @@ pub struct Context {
 /// The result of applying one entry.
 #[derive(Default)]
 pub struct Effect {
-    /// All changes of the entry and its applied mark; they reach the tables in one write.
+    /// All changes of the entry, and the new applied index. They reach the tables in one write.
     pub writes: Batch,
     /// One for each proposal of the entry, in order.
     pub outcomes: Vec<Outcome>,
@@ -114,8 +115,8 @@ pub struct Outcome {
     pub ranges: Vec<RangeScan>,
     /// The store's revision after the proposal.
     pub revision: i64,
-    /// This member is over its quota, and has no alarm yet. Unless it finds space, it raises NOSPACE and returns that
-    /// error, although the command was applied. etcd does the same.
+    /// True if this member is over its quota, and has no alarm yet. Unless a flush frees space, the member raises
+    /// NOSPACE and returns that error, although the command was applied. etcd does the same.
     pub out_of_space: bool,
 }
 
@@ -127,14 +128,14 @@ pub struct Machine {
     pub cluster: Arc<Cluster>,
     pub v2: v2::Store,
     pub auth: Auth,
-    /// No other member applies the next entry. A command that may depend on a damaged record, whichever branches it
-    /// takes, is then refused with the fault. A member that is added later must not apply that entry either.
+    /// True if no other member applies the next entry. A command that may depend on a damaged record, in any branch, is
+    /// then rejected with the fault. A member that is added later must not apply that entry either.
     pub is_alone: bool,
     quota_bytes: i64,
     applied: Option<LogId>,
     membership: Option<MembershipRecord>,
     hash: StateHash,
-    /// Its copies of [`Machine::progress`] records are outdated.
+    /// A copy of the small tables, for snapshots. Its copies of the [`Machine::progress`] records are outdated.
     small: SmallTables,
 }
 
@@ -144,7 +145,7 @@ impl Machine {
         Machine::restore_from(None, view, options)
     }
 
-    /// Continues from a checkpoint of the index, if there is one, with the records after it.
+    /// Restores the state from a checkpoint of the index, if there is one, and from the records after it.
     pub fn restore_from(
         loaded: Option<Loaded>,
         view: &(dyn View + Sync),
@@ -186,8 +187,8 @@ impl Machine {
         checkpoint.block(&self.store, &lease)
     }
 
-    /// Collects the stored values on which the next entry depends; `None` if there are none. They stay the same until
-    /// it is applied.
+    /// Collects the stored values on which the next entry depends; `None` if there are none. The values cannot change
+    /// before that entry is applied.
     pub fn values(&self, proposals: &[Proposal]) -> Option<Values> {
         let mut values = None;
         for (at, command) in proposals.iter().map(command::of).enumerate() {
@@ -202,9 +203,9 @@ impl Machine {
 
     /// Applies the next entry of the log: its proposals in order, each of which sees the ones before it.
     ///
-    /// Nothing is read from disk: `values` come from [`Machine::values`], and the missing ones were loaded since. If
-    /// one of them is damaged, this fails before anything changes, and the entry can be applied again. Only a member
-    /// without others refuses the command instead. After any other fault, this member has to stop.
+    /// Nothing is read from disk: `values` come from [`Machine::values`], and the caller has loaded the missing ones.
+    /// If a value is damaged, this fails before anything changes, and the entry can be applied again. A cluster of one
+    /// rejects the command instead. After any other fault, this member has to stop.
     pub fn apply(
         &mut self,
         context: Context,
@@ -236,8 +237,8 @@ impl Machine {
 
     /// Applies an entry without proposals: the first entry of a leader, or a membership change.
     ///
-    /// Each leader proposes an `incarnation` for the cluster, and the first one is kept. If the entry also has a
-    /// membership, its incarnation replaces the former one: `--force-new-cluster` starts another cluster.
+    /// Each leader proposes an `incarnation` for the cluster, and the first one is kept. Only an entry with a
+    /// membership replaces the incarnation, because `--force-new-cluster` starts another cluster.
     pub fn skip(
         &mut self,
         context: Context,
@@ -295,8 +296,8 @@ impl Machine {
         seal(&mut self.hash, writes, context)
     }
 
-    /// The current records of the last applied entry and of the last finished compaction. They change too often to keep
-    /// them in `small`.
+    /// Returns the current records of the last applied entry and of the last finished compaction. They change too often
+    /// to be kept in `small`.
     fn progress(&self) -> Batch {
         let mut batch = Batch::default();
         if let Some(applied) = self.applied {
@@ -332,11 +333,11 @@ impl Machine {
             "a refused command left changes"
         );
         let events = self.store.events_so_far()[known..].to_vec();
-        // A revocation has detached its keys already.
+        // A lease revocation has already detached its keys.
         if !matches!(command, Command::LeaseRevoke(_) | Command::LeaseExpire(_)) {
             self.follow(&events);
         }
-        // If an alarm were raised already, the command would have been rejected.
+        // The command succeeded, so there is no NOSPACE alarm yet.
         let out_of_space =
             reply.is_ok() && self.is_over_quota(command::cost(command), context.size);
         Ok(Outcome {
@@ -348,7 +349,7 @@ impl Machine {
         })
     }
 
-    /// Attaches and detaches the keys that `events` have changed.
+    /// Attaches the keys in `events` to their leases, or detaches them.
     fn follow(&mut self, events: &[Arc<Event>]) {
         for event in events {
             match event.kind {
@@ -551,7 +552,7 @@ fn set_membership(
     record
 }
 
-/// Adds the writes of an entry to the state hash, then appends the applied mark to them.
+/// Adds the writes of an entry to the state hash. Then appends the record with the applied index and that hash.
 fn seal(hash: &mut StateHash, mut writes: Batch, context: Context) -> Batch {
     hash.number(context.index);
     hash.batch(&writes);

@@ -12,10 +12,11 @@ use crate::runtime::clock::Uptime;
 use super::Machine;
 use super::command;
 
-/// Bytes of a lease's keys that are copied while the store is locked: well under a millisecond.
+/// The maximum number of bytes of a lease's keys that are copied in one step. A step locks the store for well under a
+/// millisecond.
 const KEYS_STEP_BYTES: usize = 1 << 20;
 
-/// What copying a key costs in addition to its length, in bytes. A step has at most 4096 keys.
+/// Each copied key counts this many bytes besides its length, which limits a step to 4096 keys.
 const KEY_OVERHEAD_BYTES: usize = 256;
 
 impl Machine {
@@ -38,8 +39,8 @@ impl Machine {
 
     /// Adds the next keys of the lease to `response`, in byte order. Returns true if there may be more.
     ///
-    /// The store may change between two calls. The response has every key that was attached during all calls. If the
-    /// lease is revoked meanwhile, the response says that it does not exist.
+    /// The store may change between two calls. The response has every key that stayed attached during all calls. If the
+    /// lease is revoked meanwhile, the response reports that the lease does not exist.
     pub fn add_lease_keys(&self, response: &mut LeaseTimeToLiveResponse) -> bool {
         let after_last = response.keys.last().map(|last| [last, &[0][..]].concat());
         let from = after_last.unwrap_or_default();

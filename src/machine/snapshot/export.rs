@@ -3,7 +3,7 @@
 //! The small tables, the leases and the tree of the v2 API are cloned in memory at one applied index, in constant time.
 //! The revisions up to that index never change, so they are read from the tables later. A pin protects them from
 //! compaction. If another snapshot replaces the whole state during the export, the stream ends with an error. A
-//! complete snapshot therefore has all that its header counts.
+//! complete snapshot therefore has all keys that its header counts.
 
 use std::sync::Arc;
 use std::sync::LazyLock;
@@ -98,7 +98,7 @@ struct Sorted {
     leases: Vec<LeaseRecord>,
 }
 
-/// Sorted in the first step, because the store is locked when an export begins.
+/// Sorted lazily, in the first step, because the store is still locked when an export begins.
 type LazySorted = Arc<LazyLock<Sorted, Box<dyn FnOnce() -> Sorted + Send>>>;
 
 /// Reads all records in steps: the small tables, the leases, the tree, then the revisions.
@@ -182,7 +182,7 @@ pub struct Export {
     walk: Walk,
     /// See [`Export::held`].
     held: usize,
-    /// `None` once all records are read, or the export is given up.
+    /// `None` once all records are read, or the export is aborted.
     pin: Option<Pin>,
     measure: Option<(Walk, Layout)>,
     total: Option<u64>,
@@ -219,7 +219,7 @@ impl Export {
         let walk = Walk::new(header.revision, sorted, machine.v2.records());
         let layout = Layout::new(1 + 4 + header.encoded_len());
         Export {
-            // No record may be reclaimed between counting and sending.
+            // Pin all revisions: no record may be deleted between measuring and sending.
             pin: Some(machine.store.pin(0)),
             measure: Some((walk.clone(), layout)),
             total: None,
@@ -293,7 +293,7 @@ impl Export {
         while out.is_empty() {
             let pin = self.pin.as_ref().ok_or(Unlisted::SnapshotNotTaken)?;
             let (table, pairs) = self.walk.step(view, pin)?;
-            // Growing by doubling would copy the frames once more.
+            // Reserve the space now, because a growing buffer would copy the frames again.
             let bytes = pairs.iter().map(|(key, value)| key.len() + value.len() + 8);
             out.reserve(self.open.len() + bytes.sum::<usize>());
             for pair in pairs {
@@ -359,7 +359,8 @@ impl Export {
         payload.put_u64_le(self.records);
         payload.put_u32_le(self.checksum);
         self.write_frame(out, &payload);
-        // A record that was reclaimed just before the pin may vanish after it was counted.
+        // Pad to the announced length. A record that was reclaimed just before the pin may vanish after it was
+        // measured.
         let end = self.sent + out.len() as u64;
         let padded = self
             .total

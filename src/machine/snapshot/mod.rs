@@ -31,7 +31,7 @@ pub const BLOCK_BYTES: u64 = 512;
 
 /// The length of the SHA-256 that follows a snapshot in a file and on the wire.
 pub const DIGEST_BYTES: u64 = 32;
-// Otherwise the length of a file would not show whether it has a digest.
+// A digest must be shorter than a block, so that the length of a file shows whether it has one.
 const _: () = assert!(DIGEST_BYTES < BLOCK_BYTES);
 
 const MAGIC: &[u8; 8] = b"kvsnap\r\n";

@@ -13,7 +13,7 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::Write;
 
-/// Values by position in [`SMALL_TABLES`] and key. Clones share them until one of the clones changes.
+/// The values, by the table's position in [`SMALL_TABLES`] and by key. Clones share the map until one of them changes.
 #[derive(Clone)]
 pub struct SmallTables(Arc<BTreeMap<(usize, Bytes), Bytes>>);
 
