@@ -30,16 +30,17 @@ pub use table::Leases;
 /// How often the remaining time of a long lease is replicated to the other members.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 
-/// With this many leases or more, a new leader spreads deadlines that are close together.
+/// With this many leases or more, a new leader spreads their deadlines, so that they do not all expire at once.
 const SPREAD_FROM: usize = 1000;
 
-/// How many leases may then expire within one second.
+/// After a new leader has spread the deadlines, at most this many leases expire within one second.
 const SPREAD_PER_SECOND: usize = 750;
 
-/// Keys of the expired leases in one log entry. Deleting them locks the store for a few milliseconds.
+/// The maximum number of keys of expired leases that one log entry deletes. Deleting them locks the store for a few
+/// milliseconds.
 const KEYS_AT_ONCE: usize = 2000;
 
-/// The remaining seconds of a lease without a deadline. etcd reports the same: its longest duration.
+/// The remaining seconds that are reported for a lease without a deadline: Go's longest duration, as in etcd.
 const FOREVER: i64 = i64::MAX / 1_000_000_000;
 
 /// The ID of a lease: any int64 except 0.
@@ -58,7 +59,8 @@ pub enum Renewal {
     /// The lease has its full TTL again.
     Renewed {
         ttl: i64,
-        /// The renewal has outdated a stored or proposed checkpoint. The caller proposes one with remaining time 0.
+        /// True if the renewal makes a stored or proposed checkpoint outdated. The caller must then clear the
+        /// checkpoint, by proposing one with remaining time 0.
         stale_checkpoint: bool,
     },
     /// The lease has expired and will be revoked. The caller waits for that, then returns a TTL of 0.
@@ -79,7 +81,8 @@ struct Lease {
     checkpoint_at: Option<Uptime>,
     /// This member has proposed a checkpoint that is not applied yet.
     checkpoint_under_way: bool,
-    /// The deadline was moved after a pause. That happens once between two renewals, so that the lease does expire.
+    /// True if the deadline was extended after a pause of the leader. This happens at most once between two renewals,
+    /// so that the lease eventually expires.
     is_postponed: bool,
 }
 
@@ -98,7 +101,7 @@ impl Lease {
         }
     }
 
-    /// The remaining time according to the replicated state: that of the last checkpoint, or else the TTL.
+    /// The remaining time according to the replicated state: the time in the last checkpoint, or else the TTL.
     fn known_left(&self) -> Duration {
         let seconds = if self.remaining > 0 {
             self.remaining
@@ -117,7 +120,7 @@ pub struct Lessor {
     leases: Leases,
     /// The attached keys, ordered by lease and then by key.
     keys: BTreeSet<(LeaseId, Key)>,
-    /// The same keys, ordered by key. A hash map would stop all requests each time it grows.
+    /// The lease of each attached key. Not a hash map, which would block all requests each time it grows.
     holders: BTreeMap<Key, LeaseId>,
     primary: bool,
     /// The time of the last [`Lessor::scan`].
@@ -317,7 +320,7 @@ impl Lessor {
         Some(left - late)
     }
 
-    /// All leases as they are now. This takes microseconds, however many they are.
+    /// Returns a copy of all leases. This takes microseconds, however many leases there are.
     pub fn leases(&self) -> Leases {
         self.leases.clone()
     }
@@ -331,7 +334,7 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(id) else {
             return Renewal::NotFound;
         };
-        // The same rule as in `scan`, which may come later.
+        // After a pause of the leader, check for expiry at the time of the last scan, as `scan` does.
         let checked = paused_since.filter(|_| !lease.is_postponed).unwrap_or(now);
         if lease.deadline.is_some_and(|deadline| deadline <= checked) {
             return Renewal::Expired;
@@ -346,8 +349,8 @@ impl Lessor {
         }
     }
 
-    /// Up to `limit` leases that have expired at `now`, oldest first. Nothing is revoked here. The leases have at most
-    /// [`KEYS_AT_ONCE`] keys together, unless all keys belong to one of them.
+    /// Returns up to `limit` leases that have expired at `now`, oldest first. Revokes nothing. Together they have at
+    /// most [`KEYS_AT_ONCE`] keys, unless a single lease has more.
     pub fn expired(&self, now: Uptime, limit: usize) -> Vec<LeaseId> {
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now);
         let mut keys = 0;
@@ -360,8 +363,8 @@ impl Lessor {
         ids.take(limit).collect()
     }
 
-    /// Up to `limit` checkpoints that are due, for the leader to propose. A lease that lasts longer than another
-    /// interval is due again after that interval.
+    /// Takes up to `limit` checkpoints that are due, for the leader to propose. A lease with more than
+    /// [`CHECKPOINT_INTERVAL`] left is due again after that interval.
     pub fn take_checkpoints(&mut self, now: Uptime, limit: usize) -> Vec<LeaseCheckpoint> {
         let due = self.checkpoints.iter().take_while(|(at, _)| *at <= now);
         let ids: Vec<LeaseId> = due.take(limit).map(|(_, id)| *id).collect();
@@ -440,14 +443,15 @@ impl Lessor {
         }
     }
 
-    /// Returns the time of the last scan, if the next one is overdue: the member was busy or paused since then.
+    /// Returns the time of the last scan if the next scan is overdue, which means that this member was busy or paused.
     fn paused_since(&self, now: Uptime) -> Option<Uptime> {
         self.scanned
             .filter(|at| now.saturating_sub(*at) > 2 * Lessor::SCAN_INTERVAL)
     }
 
-    /// Records that the leader checks for expired leases at `now`. After a pause, the renewals that waited meanwhile get
-    /// `grace` to arrive. Leases that had expired at the last check stay expired, because their revocation may be in the log.
+    /// Records that the leader checks for expired leases at `now`. After a pause of the leader, extends the leases that
+    /// are due, so that delayed renewals have `grace` to arrive. Leases that had expired at the last check stay
+    /// expired, because their revocation may be in the log.
     pub fn scan(&mut self, now: Uptime, grace: Duration) {
         let paused_since = self.paused_since(now);
         self.scanned = Some(now);

@@ -12,13 +12,13 @@ use super::Lease;
 use super::LeaseId;
 use crate::proto::kvpb::LeaseRecord;
 
-/// With a million leases, a shard has 100 KB and is copied in tens of microseconds.
+/// The number of shards. With a million leases, a shard has 100 KB and is copied in tens of microseconds.
 const SHARDS: usize = 1024;
 
 #[derive(Clone, Debug)]
 pub struct Leases {
     shards: Vec<Arc<BTreeMap<LeaseId, Lease>>>,
-    /// Clients choose the IDs. With a random hash they cannot fill a single shard.
+    /// The hash is random, so that clients cannot choose lease IDs that all fall into one shard.
     hasher: RandomState,
     len: usize,
 }
@@ -46,7 +46,7 @@ impl Leases {
 
     pub(super) fn get(&self, id: LeaseId) -> Option<&Lease> {
         match id {
-            // Most puts have no lease. They need no hash.
+            // Skip the hash for ID 0, because most puts have no lease.
             LeaseId(0) => None,
             _ => self.shards[self.shard(id)].get(&id),
         }
@@ -67,7 +67,7 @@ impl Leases {
         Some(removed)
     }
 
-    /// In no particular order.
+    /// Returns all leases, in no particular order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&LeaseId, &Lease)> {
         self.shards.iter().flat_map(|shard| shard.iter())
     }

@@ -63,7 +63,7 @@ fn pause_of_the_leader_postpones_expiry_once() {
 #[test]
 fn grants_are_checked_in_etcds_order() {
     let cases = [
-        // id, ttl, answer
+        // Columns: ID, TTL, expected result.
         (0, 10, Err(ApiError::LeaseNotFound)),
         (7, Lessor::MAX_TTL + 1, Err(ApiError::LeaseTTLTooLarge)),
         (7, 10, Err(ApiError::LeaseExist)),
@@ -226,7 +226,7 @@ fn a_renewal_undoes_a_checkpoint_that_is_not_applied_yet() {
 }
 
 #[test]
-fn a_new_leader_spreads_what_would_expire_together() {
+fn new_leader_spreads_simultaneous_deadlines() {
     let few: Vec<_> = (1..1000).map(|id| (id, 10)).collect();
     let mut lessor = granted(&few);
     lessor.promote(at(0), Duration::ZERO);
