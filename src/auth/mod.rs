@@ -46,7 +46,7 @@ use tokens::Tokens;
 /// The name of the role with all permissions, and of the user that must have it while authentication is on.
 pub const ROOT: &str = "root";
 
-/// Whether authentication is on, and the revision, in [`Table::Meta`].
+/// The key in [`Table::Meta`] that stores whether authentication is on, and the auth revision.
 const AUTH: &[u8] = b"auth";
 
 /// Size limits of all users and roles together, and of a single user or role.
@@ -56,7 +56,7 @@ const _: () = assert!(MAX_RECORD_BYTES <= MAX_BYTES);
 
 struct User {
     record: UserRecord,
-    /// Built on first use, and dropped when a role changes.
+    /// The user's permissions. Built on first use, and dropped when a role changes.
     rights: OnceLock<Rights>,
 }
 
@@ -110,7 +110,7 @@ impl Auth {
         self.enabled
     }
 
-    /// Grows with every change of users and roles.
+    /// The auth revision, which grows with every change of users and roles.
     pub fn revision(&self) -> u64 {
         self.revision
     }

@@ -135,7 +135,8 @@ impl Auth {
         }
     }
 
-    /// Checks the permission for the keys of a lease. `first_from` returns the first of them at or after a key.
+    /// Checks the permission for the keys of a lease. `first_from` returns the lease's first key at or after a given
+    /// key.
     ///
     /// A lease may have very many keys, so only one key in each permitted range is visited. For `root`, neither the
     /// keys nor the revision of the token are checked.

@@ -58,7 +58,7 @@ impl Auth {
         changed
     }
 
-    /// Adds a permission, or changes the type of the one for the same range.
+    /// Adds a permission to a role. If the role has a permission for the same range, changes its type instead.
     pub fn role_grant_permission(
         &mut self,
         batch: &mut Batch,

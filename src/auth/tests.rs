@@ -324,7 +324,7 @@ fn the_kind_of_caller_decides_the_error() {
             signed: true,
         })
     };
-    // Any user, the role root, a key.
+    // Columns: the caller; then the results of `check_user`, of `check_root`, and of a key check.
     let cases = [
         (Who::Nobody, Err(UserEmpty), Err(UserEmpty), Err(UserEmpty)),
         (Who::Member, Ok(()), Ok(()), Ok(())),
@@ -443,7 +443,7 @@ fn a_password_change_invalidates_tokens() {
             assert_eq!(
                 bench.auth.bearer(&token, now),
                 None,
-                "the name is back, not the user"
+                "a new user with the same name must not get the old token"
             );
         }
     }
@@ -466,7 +466,7 @@ fn a_password_that_was_changed_meanwhile_gives_no_token() {
 }
 
 #[test]
-fn an_unknown_user_is_checked_against_another_hash() {
+fn unknown_user_is_checked_against_another_users_hash() {
     let mut bench = secured();
     bench.run_all(&["user certificate -"]);
     let secret = |name| bench.auth.secret(name);
@@ -498,7 +498,7 @@ fn one_key_of_a_lease_is_checked_for_each_permitted_range() {
     let many: Vec<String> = numbered("b").chain(numbered("f")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     let cases: [(&[&str], bool, usize); 8] = [
-        // keys, whether all may be read, how many are visited
+        // Columns: the lease's keys, whether all may be read, how many are visited.
         (&[], true, 0),
         (&["b"], true, 1),
         (&many[..1000], true, 1),

@@ -1,7 +1,7 @@
 //! Simple tokens: random strings that identify an authenticated user.
 //!
 //! A token is replicated through the log, so it is valid on all members. Tokens are kept only in memory. Each member
-//! expires a token on its own, when the token is not used on that member.
+//! expires a token independently, when the token has not been used on that member for its TTL.
 
 use std::collections::HashMap;
 use std::collections::VecDeque;
@@ -18,10 +18,12 @@ pub const LETTERS: usize = 16;
 /// The default time after its last use at which a token expires.
 const TTL: Duration = Duration::from_secs(300);
 
-/// This many tokens take 100 MB. Beyond that, old tokens are dropped, and their clients authenticate again.
+/// The maximum number of tokens in memory; they take 100 MB. Beyond that, old tokens are dropped, and their clients
+/// authenticate again.
 const MAX_TOKENS: usize = 1 << 20;
 
-/// Old tokens that are checked for expiry when one is added. With more than one, expired tokens cannot pile up.
+/// How many old tokens are checked for expiry when a token is added. More than one, so that expired tokens cannot pile
+/// up.
 const SWEPT_PER_TOKEN: usize = 4;
 
 pub struct Tokens {
@@ -36,7 +38,7 @@ pub struct Token {
     pub user: String,
     /// The auth revision at which the token was created.
     pub revision: u64,
-    /// Milliseconds of this member's uptime.
+    /// When the token expires, in milliseconds of this member's uptime.
     deadline: AtomicU64,
 }
 
@@ -97,7 +99,8 @@ impl Tokens {
     }
 }
 
-/// The log index in a token: the next entry creates the token. Returns `None` if `text` is not a simple token.
+/// Returns the log index in a token, which is the index before the entry that creates the token. Returns `None` if
+/// `text` is not a simple token.
 pub fn index(text: &str) -> Option<u64> {
     let (letters, index) = text.split_once('.')?;
     let good =

@@ -126,7 +126,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Changes a user's password, which invalidates its tokens. A user that was added without a password gets none.
+    /// Changes a user's password, which invalidates its tokens. A user that was added without a password stays without
+    /// one.
     pub fn user_change_password(
         &mut self,
         batch: &mut Batch,

@@ -19,15 +19,15 @@ pub struct Identity {
     pub name: String,
     /// The auth revision at which the user was authenticated. A later password change invalidates the identity.
     pub revision: u64,
-    /// True for a JWT. As in etcd, it gives no access to keys after any change of users or roles.
+    /// True for a JWT. As in etcd, a JWT gives no access to keys after any change of users or roles.
     pub signed: bool,
 }
 
-/// The auth revision of a user with a certificate, which stays valid when passwords change.
+/// The auth revision of a user that a certificate identifies. Such an identity stays valid when passwords change.
 pub const EVERY_REVISION: u64 = u64::MAX;
 
 impl Who {
-    /// The name may be empty if it comes from a certificate. Such a user has no permissions.
+    /// Creates the identity of a user. A name from a certificate may be empty, and such a user has no permissions.
     pub fn user(name: impl Into<String>, revision: u64) -> Who {
         Who::User(Identity {
             name: name.into(),
@@ -81,7 +81,8 @@ impl Who {
     }
 }
 
-/// The identity and address of the sender of a proposal. The log entry has them, for the check when it is applied.
+/// The identity and address of the sender of a proposal. They are stored in the log entry, and the permissions are
+/// checked when it is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub who: Who,
