@@ -1,9 +1,9 @@
 //! The cluster's state: members and their attributes, alarms, cluster version and downgrade. Does no I/O of its own.
 //!
 //! The set of members and voters comes only from the Raft membership ([`Cluster::set_membership`]). Each member
-//! publishes its own name and client URLs. The ID of a removed member cannot be added again. It returns in only one
-//! case: `--force-new-cluster` on a member whose own removal is in its log but not yet applied. IDs are computed
-//! exactly as in etcd, so that the same flags give the same IDs.
+//! publishes its own name and client URLs. The ID of a removed member cannot be added again. The only exception is
+//! `--force-new-cluster` on a member whose own removal is in its log but not yet applied. IDs are computed exactly as
+//! in etcd, so that the same flags give the same IDs.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -30,10 +30,10 @@ use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
 
-/// Where the cluster version and a downgrade job are kept, in [`Table::Meta`].
+/// The key in [`Table::Meta`] that stores the cluster version, the downgrade job and the incarnations.
 const CLUSTER: &[u8] = b"cluster";
 
-/// How many former clusters are kept on record. If `--force-new-cluster` stays in a unit file, each start adds one.
+/// How many former incarnations are stored. If `--force-new-cluster` stays in a unit file, each start adds one.
 const MAX_GIVEN_UP: usize = 16;
 
 /// The ID of a member that is part of the first configuration.
@@ -60,8 +60,8 @@ pub fn cluster_id(member_ids: &[u64]) -> u64 {
     restored_cluster_id(member_ids, &[])
 }
 
-/// The ID of the cluster that starts with these members and with restored data, which `data` identifies. Members with
-/// other data must not join, because the log continues from that data.
+/// The ID of the cluster that starts with these members and with restored data, which `data` identifies. The ID depends
+/// on the data, so that members with other data cannot join.
 pub fn restored_cluster_id(member_ids: &[u64], data: &[u64]) -> u64 {
     let mut ids = member_ids.to_vec();
     ids.sort_unstable();
@@ -86,7 +86,7 @@ pub struct Cluster {
     /// By member: see [`Cluster::last_start`].
     starts: BTreeMap<u64, u64>,
     removed: BTreeSet<u64>,
-    /// Member and alarm type; a type this version does not know is kept as well.
+    /// The member ID and type of each alarm. Types that this version does not know are kept too.
     alarms: BTreeSet<(u64, i32)>,
     version: String,
     downgrade_target: Option<String>,
@@ -134,7 +134,8 @@ impl Cluster {
         self.given_up.contains(&incarnation)
     }
 
-    /// Sets the incarnation. An existing one changes only with `replaces`, and is then recorded as given up.
+    /// Sets the incarnation. An existing incarnation changes only if `replaces` is set, and is then recorded as given
+    /// up.
     pub fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
         if self.incarnation != 0 && !replaces {
             return;
@@ -168,7 +169,8 @@ impl Cluster {
         self.members.get(&id)
     }
 
-    /// Returns true if the member has ever published a start. It then knows the cluster's incarnation durably.
+    /// Returns true if the member has ever published a start number. It has then durably stored the cluster's
+    /// incarnation.
     pub fn has_started(&self, id: u64) -> bool {
         self.last_start(id) != 0
     }
@@ -193,7 +195,7 @@ impl Cluster {
         self.members.values().filter(|member| !member.is_learner)
     }
 
-    /// Applies a Raft membership: the members, their peer URLs, and which of them vote or are about to.
+    /// Applies a Raft membership: the members, their peer URLs, and which members are voters or are joining as voters.
     pub fn set_membership(&mut self, batch: &mut Batch, membership: &Membership) {
         let votes = |id: u64| {
             let mut configs = membership.configs.iter();
@@ -333,14 +335,14 @@ impl Cluster {
         Ok(())
     }
 
-    /// Voters that have published a name, which they do once they run.
+    /// Counts the voters that have started, which is shown by their published name.
     fn started(&self) -> usize {
         let started = |member: &&Member| !member.name.is_empty();
         self.voters().filter(started).count()
     }
 
-    /// The `--strict-reconfig-check` of an addition. `connected` counts this member and the voters that it has been
-    /// continuously connected to.
+    /// The `--strict-reconfig-check` for adding a member. `connected` counts this member and the voters that it has
+    /// been continuously connected to.
     pub fn strict_add(&self, learner: bool, connected: usize) -> Result<(), ApiError> {
         let (voters, started) = (self.voters().count(), self.started());
         let quorum = quorum(voters + 1);
@@ -354,7 +356,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// The strict check of a removal. `linked` is true if `id` is this member or is connected to it.
+    /// The `--strict-reconfig-check` for removing a member. `linked` is true if `id` is this member or is connected to
+    /// it.
     pub fn strict_remove(&self, id: u64, linked: bool, connected: usize) -> Result<(), ApiError> {
         let member = self.check_member(id)?;
         if member.is_learner {
@@ -372,7 +375,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The strict check of a promotion.
+    /// The `--strict-reconfig-check` for promoting a learner.
     pub fn strict_promote(&self) -> Result<(), ApiError> {
         let voters = self.voters().count() + 1;
         if self.started() + 1 < quorum(voters) {

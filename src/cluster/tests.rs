@@ -86,7 +86,7 @@ fn members_follow_the_raft_membership_and_keep_published_attributes() {
     let taken = urls(&["http://10.0.0.2:2380"]);
     let free = urls(&["http://10.0.0.9:2380"]);
     let cases = [
-        // id, urls, learner, answer
+        // Columns: ID, URLs, is learner, expected result.
         (3, &free, false, Err(ApiError::MemberNotFound)),
         (2, &free, false, Err(ApiError::MemberExist)),
         (9, &taken, false, Err(ApiError::PeerURLExist)),
@@ -104,7 +104,11 @@ fn members_follow_the_raft_membership_and_keep_published_attributes() {
         cluster.check_add(9, &free, true, 0),
         Err(ApiError::TooManyLearners)
     );
-    assert_eq!(cluster.check_update(2, &taken), Ok(()), "its own");
+    assert_eq!(
+        cluster.check_update(2, &taken),
+        Ok(()),
+        "a member may keep its own URLs"
+    );
     assert_eq!(cluster.check_update(1, &taken), Err(ApiError::PeerURLExist));
     assert_eq!(
         cluster.check_update(7, &free),
@@ -128,7 +132,7 @@ fn strict_checks_keep_a_quorum() {
         cluster
     };
     let additions = [
-        // voters, started, connected, learner, answer
+        // Columns: voters, started, connected, is learner, expected result.
         (1, 1, 1, false, Ok(())),
         (2, 1, 2, false, Err(NotStarted)),
         (2, 2, 2, false, Ok(())),
@@ -149,7 +153,7 @@ fn strict_checks_keep_a_quorum() {
         );
     }
     let removals = [
-        // voters, started, id, linked, connected, answer
+        // Columns: voters, started, ID to remove, linked, connected, expected result.
         (1, 1, 1, true, 1, Err(NotStarted)),
         (2, 2, 2, true, 2, Ok(())),
         (3, 3, 3, true, 3, Ok(())),
@@ -193,7 +197,11 @@ fn alarms_are_a_set_of_members_and_types() {
     assert_eq!(ask(Activate, 2, 1), [(2, 1)]);
     assert_eq!(ask(Activate, 2, 1), [(2, 1)], "again");
     assert_eq!(ask(Activate, 1, 2), [(1, 2)]);
-    assert_eq!(ask(Activate, 1, 77), [(1, 77)], "a type of the future");
+    assert_eq!(
+        ask(Activate, 1, 77),
+        [(1, 77)],
+        "an unknown alarm type is kept"
+    );
     assert_eq!(ask(Get, 99, 0), [(1, 2), (1, 77), (2, 1)]);
     assert_eq!(ask(Get, 99, 1), [(2, 1)]);
     assert_eq!(ask(Deactivate, 0, 1), [], "ID 0 matches no member");
