@@ -14,7 +14,7 @@ use kv::cli;
 use kv::cli::complete::Candidate;
 use kv::cli::complete::Cursor;
 use kv::cli::complete::shells;
-use kv::cli::complete::shells::Typed;
+use kv::cli::complete::shells::PartialLine;
 use kv::cli::voice::Voice;
 use kv::etcdctl;
 use kv::etcdctl::Ctl;
@@ -107,7 +107,7 @@ pub fn complete(name: &str, asked: &[OsString]) -> ExitCode {
     let [_, line, ..] = &asked[..] else {
         return ExitCode::FAILURE;
     };
-    let typed = Typed::read(line);
+    let typed = PartialLine::read(line);
     let words = typed.words.get(1..).unwrap_or_default();
     // For `kv server --name`, only the server's definitions apply.
     let program = match words {

@@ -30,7 +30,7 @@ impl Auth {
         let user = match who {
             _ if !self.enabled => return Ok(None),
             Who::Member => return Ok(None),
-            Who::Nobody => return Err(ApiError::UserEmpty),
+            Who::Anonymous => return Err(ApiError::UserEmpty),
             // No user existed at auth revision 0.
             Who::User(user) if user.revision == 0 => return Err(ApiError::UserEmpty),
             Who::User(user) => user,

@@ -326,7 +326,12 @@ fn the_kind_of_caller_decides_the_error() {
     };
     // Columns: the caller; then the results of `check_user`, of `check_root`, and of a key check.
     let cases = [
-        (Who::Nobody, Err(UserEmpty), Err(UserEmpty), Err(UserEmpty)),
+        (
+            Who::Anonymous,
+            Err(UserEmpty),
+            Err(UserEmpty),
+            Err(UserEmpty),
+        ),
         (Who::Member, Ok(()), Ok(()), Ok(())),
         (
             Who::user("", now),
@@ -405,7 +410,7 @@ fn the_kind_of_caller_decides_the_error() {
         );
     }
     bench.run_all(&["disable"]);
-    assert_eq!(bench.auth.check_root(&Who::Nobody), Ok(()));
+    assert_eq!(bench.auth.check_root(&Who::Anonymous), Ok(()));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use crate::proto::kvpb::RequestHeader;
 pub enum Who {
     /// An anonymous client.
     #[default]
-    Nobody,
+    Anonymous,
     User(Identity),
     /// A member of the cluster itself. It has all permissions.
     Member,
@@ -40,7 +40,7 @@ impl Who {
     pub fn name(&self) -> &str {
         match self {
             Who::User(user) => &user.name,
-            Who::Nobody | Who::Member => "",
+            Who::Anonymous | Who::Member => "",
         }
     }
 
@@ -48,7 +48,7 @@ impl Who {
     pub fn revision(&self) -> u64 {
         match self {
             Who::User(user) => user.revision,
-            Who::Nobody | Who::Member => 0,
+            Who::Anonymous | Who::Member => 0,
         }
     }
 
@@ -65,7 +65,7 @@ impl Who {
     pub fn of(header: &RequestHeader) -> Who {
         match (header.member, header.auth_revision) {
             (true, _) => Who::Member,
-            (false, 0) => Who::Nobody,
+            (false, 0) => Who::Anonymous,
             (false, revision) => Who::user(&header.username, revision),
         }
     }

@@ -322,7 +322,7 @@ impl Machine {
             )));
         };
         let header = proposal.request.as_ref().and_then(|it| it.header.as_ref());
-        let who = header.map_or(Who::Nobody, Who::of);
+        let who = header.map_or(Who::Anonymous, Who::of);
         let origin = proposal.origin.as_ref().unwrap_or(&NO_ORIGIN);
         let (before, known) = (batch.writes.len(), self.store.events_so_far().len());
         let allowed = self.check_access(&who, command).map_err(Error::from);

@@ -4,7 +4,7 @@
 //! oldest chunk is evicted. A handle is a position among all bytes that were ever appended. An old handle is therefore
 //! a cache miss, and never points at the value of another key.
 //!
-//! A key that is often read but not written again drops out of the ring. [`Reread`] caches records that were read from
+//! A key that is often read but not written again drops out of the ring. [`ReadCache`] caches records that were read from
 //! the tables, by revision. A revision never changes, so they need no invalidation. The ring uses the rest of the
 //! budget.
 
@@ -37,7 +37,7 @@ const _: () = assert!(SMALLEST_CHUNK < CHUNK_BYTES);
 /// Set in the handle of a version that may have a lease. The lease ID is in the cached value or in the record.
 const LEASED: u64 = 1 << 63;
 
-/// [`Reread`] may use `1 / REREAD_SHARE` of the budget.
+/// [`ReadCache`] may use `1 / REREAD_SHARE` of the budget.
 const REREAD_SHARE: usize = 4;
 
 pub struct Cache {
@@ -48,7 +48,7 @@ pub struct Cache {
     budget: usize,
     /// The current size limit in bytes. It is less than the budget while memory is short.
     limit: usize,
-    reread: Arc<Reread>,
+    reread: Arc<ReadCache>,
 }
 
 impl Cache {
@@ -56,7 +56,7 @@ impl Cache {
     pub fn new(budget: usize) -> Cache {
         let chunk = (budget / 8).clamp(SMALLEST_CHUNK, CHUNK_BYTES);
         let chunk_bits = chunk.ilog2();
-        let reread = Reread::new(budget / REREAD_SHARE);
+        let reread = ReadCache::new(budget / REREAD_SHARE);
         Cache {
             chunks: VecDeque::new(),
             first: 1,
@@ -171,7 +171,7 @@ impl Cache {
 
 /// Records that were read from the tables. Eviction is random: a repeated scan that is larger than the cache then still
 /// gets many hits. With LRU it would get none.
-pub struct Reread {
+pub struct ReadCache {
     budget: usize,
     /// Shared by all reads, and locked for one record at a time.
     kept: Mutex<CacheEntry>,
@@ -203,9 +203,9 @@ impl CacheEntry {
 /// The memory overhead of a cached record, in bytes.
 const KEPT_OVERHEAD: usize = 120;
 
-impl Reread {
-    pub fn new(budget: usize) -> Reread {
-        Reread {
+impl ReadCache {
+    pub fn new(budget: usize) -> ReadCache {
+        ReadCache {
             budget,
             kept: Mutex::new(CacheEntry {
                 kvs: HashMap::default(),
@@ -238,14 +238,14 @@ impl Reread {
 /// Reads records for one request. The request may replace half of the cached records at most, so that a full scan does
 /// not evict all records of other clients.
 pub struct Reader {
-    reread: Arc<Reread>,
+    reread: Arc<ReadCache>,
     room: usize,
     /// The response omits values.
     pub keys_only: bool,
 }
 
 impl Reader {
-    pub fn new(reread: &Arc<Reread>) -> Reader {
+    pub fn new(reread: &Arc<ReadCache>) -> Reader {
         Reader {
             room: reread.budget / 2,
             reread: Arc::clone(reread),
@@ -320,7 +320,7 @@ mod tests {
     #[test]
     fn records_read_back_are_kept_within_the_budget() {
         let (tables, at) = written(98);
-        let reread = Arc::new(Reread::new(4000));
+        let reread = Arc::new(ReadCache::new(4000));
         for main in 2..100 {
             let mut reader = Reader::new(&reread);
             for _ in 0..2 {
@@ -338,7 +338,7 @@ mod tests {
     #[test]
     fn a_scan_larger_than_the_cache_still_gets_hits() {
         let (tables, at) = written(100);
-        let reread = Arc::new(Reread::new(80 * KEPT));
+        let reread = Arc::new(ReadCache::new(80 * KEPT));
         let nothing = Memory::new();
         let mut found = 0;
         for round in 0..10 {
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn one_request_evicts_half_of_the_records_at_most() {
         let (tables, at) = written(400);
-        let reread = Arc::new(Reread::new(100 * KEPT));
+        let reread = Arc::new(ReadCache::new(100 * KEPT));
         let nothing = Memory::new();
         let read = |view: &Memory, revisions: std::ops::Range<i64>| {
             let mut reader = Reader::new(&reread);

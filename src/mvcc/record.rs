@@ -30,7 +30,7 @@ const KEY_BYTES: usize = 12;
 pub const ETCD_KEY_BYTES: usize = 17;
 
 /// With this many records or more, load them on a blocking thread: it takes several milliseconds.
-pub const LOADED_INLINE: usize = 64;
+pub const BLOCKING_LOAD_RECORDS: usize = 64;
 
 /// The key of a revision in [`Table::Revisions`]: main and sub, big endian, so that keys sort like revisions.
 pub fn key(at: Revision) -> [u8; KEY_BYTES] {

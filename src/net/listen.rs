@@ -305,8 +305,11 @@ pub fn raise_file_limit() {
 
 /// Connection permits shared by all listeners. They keep connections from using the file descriptors that the log
 /// needs.
-static SHARED: LazyLock<Arc<Semaphore>> =
-    LazyLock::new(|| Arc::new(Semaphore::new(connection_limit() - connection_limit() / UPGRADED_SHARE)));
+static SHARED: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
+    Arc::new(Semaphore::new(
+        connection_limit() - connection_limit() / UPGRADED_SHARE,
+    ))
+});
 
 /// Each listener reserves 1/32 of the connection permits. Even with many listeners, most permits stay shared.
 const OWN_SHARE: usize = 32;

@@ -34,7 +34,7 @@ pub const FIRST_BYTES: usize = 3;
 /// A TCP, Unix or TLS connection. An enum, so that reads and writes need no dynamic dispatch.
 pub enum Stream {
     Tcp(TcpStream),
-    Unix(Rewound),
+    Unix(PeekableUnix),
     Tls(Box<TlsStream<Stream>>),
 }
 
@@ -50,7 +50,7 @@ impl Stream {
     }
 
     pub fn unix(stream: UnixStream) -> Stream {
-        Stream::Unix(Rewound::new(stream))
+        Stream::Unix(PeekableUnix::new(stream))
     }
 
     /// Connects to `address`, from the local address `from` if it is given.
@@ -180,7 +180,7 @@ impl AsyncWrite for Stream {
 }
 
 /// A Unix socket that buffers its first bytes, because tokio's `UnixStream` has no `peek`.
-pub struct Rewound {
+pub struct PeekableUnix {
     first: [u8; FIRST_BYTES],
     /// `first[taken..seen]` is buffered, and not consumed yet.
     taken: usize,
@@ -188,9 +188,9 @@ pub struct Rewound {
     stream: UnixStream,
 }
 
-impl Rewound {
-    fn new(stream: UnixStream) -> Rewound {
-        Rewound {
+impl PeekableUnix {
+    fn new(stream: UnixStream) -> PeekableUnix {
+        PeekableUnix {
             first: [0; FIRST_BYTES],
             taken: 0,
             seen: 0,
@@ -211,7 +211,7 @@ impl Rewound {
     }
 }
 
-impl AsyncRead for Rewound {
+impl AsyncRead for PeekableUnix {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -228,7 +228,7 @@ impl AsyncRead for Rewound {
     }
 }
 
-impl AsyncWrite for Rewound {
+impl AsyncWrite for PeekableUnix {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

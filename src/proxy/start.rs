@@ -286,7 +286,7 @@ fn upstream(start: &Start) -> Result<Config, String> {
         key: start.key.clone(),
         trusted_ca: start.cacert.clone(),
         skip_verify: start.insecure_skip_tls_verify,
-        nameless: true,
+        forbid_common_name: true,
         ..tls::Options::default()
     };
     let mut config = Config::new(start.endpoints.iter().map(String::as_str));

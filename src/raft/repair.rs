@@ -299,7 +299,8 @@ impl Repair {
                 // The member that answered has not applied the removal yet.
                 Ok(known) if known.own == own => tokio::time::sleep(RETRY_PAUSE).await,
                 Ok(known) => {
-                    return leads_here(node, &known).await && self.write(&Note::Removed).is_ok();
+                    return address_is_ours(node, &known).await
+                        && self.write(&Note::Removed).is_ok();
                 }
                 Err(_) => return false,
             }
@@ -477,7 +478,7 @@ impl Repair {
 }
 
 /// Returns false if the address of the `known` member leads to another process.
-async fn leads_here(node: &Node, known: &KnownMember) -> bool {
+async fn address_is_ours(node: &Node, known: &KnownMember) -> bool {
     let (own, id) = (node.identity().member_id, known.own.member_id);
     for (member, urls) in &known.members {
         if *member == id {

@@ -56,7 +56,7 @@ use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::machine::Reply;
 use crate::mvcc::RangeScan;
-use crate::mvcc::record::LOADED_INLINE;
+use crate::mvcc::record::BLOCKING_LOAD_RECORDS;
 use crate::net::memory;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::CompactionRequest;
@@ -1109,7 +1109,7 @@ async fn a_canceled_read_keeps_its_permit_while_values_are_loaded() {
     let permit = permits.clone().try_acquire_owned().ok().map(Arc::new);
     let (end, ended) = std::sync::mpsc::channel::<()>();
     let work = move || ended.recv().is_err();
-    let mut canceled = Box::pin(node.load(LOADED_INLINE, &permit, work));
+    let mut canceled = Box::pin(node.load(BLOCKING_LOAD_RECORDS, &permit, work));
     assert!((&mut canceled).now_or_never().is_none());
     drop(canceled);
     drop(permit);

@@ -51,7 +51,7 @@ const LARGE_BYTES: usize = 64 << 10;
 
 /// Compressed messages of this size or larger are decompressed on a blocking thread. Decompressing that much input is
 /// slow even if the output is small.
-const DENSE_BYTES: usize = 1 << 10;
+const LARGE_COMPRESSED_BYTES: usize = 1 << 10;
 
 /// Messages up to this decompressed size are decompressed on the thread of their connection.
 const SHORT_BYTES: usize = 4 << 10;
@@ -326,7 +326,7 @@ pub fn unpack(mut frame: Bytes, encoding: Encoding, limit: usize) -> Result<Byte
 /// Like [`unpack`], for a call that uses gzip. A message can grow a thousandfold, so a large one is decompressed on a
 /// blocking thread.
 fn unpack_compressed(frame: Bytes, limit: usize, remote: &Remote) -> Boxed<Result<Bytes, Status>> {
-    if frame[0] != 1 || frame.len() < DENSE_BYTES {
+    if frame[0] != 1 || frame.len() < LARGE_COMPRESSED_BYTES {
         let short = unpack(frame.clone(), Encoding::Gzip, limit.min(SHORT_BYTES));
         if !matches!(&short, Err(status) if status.code() == Code::ResourceExhausted) {
             return boxed(std::future::ready(short));

@@ -37,7 +37,7 @@ pub enum Access {
     /// The root role, for operations that are not checked again when applied. The check needs up-to-date auth data.
     RootUpToDate,
     /// The permission depends on the keys, lease or user in the request. It is checked at the read, or at apply.
-    Asked,
+    PerRequest,
 }
 
 /// The properties of a method.
@@ -88,22 +88,22 @@ macro_rules! methods {
 #[rustfmt::skip]
 methods! {
     "etcdserverpb.KV" {
-        Range "Range" Unary Read Asked LEARNER Some("Range"),
-        RangeStream "RangeStream" ServerStream Read Asked VOTER Some("RangeStream"),
-        Put "Put" Unary Once Asked VOTER Some("Put"),
-        DeleteRange "DeleteRange" Unary Once Asked VOTER Some("DeleteRange"),
-        Txn "Txn" Unary Once Asked VOTER Some("Txn"),
+        Range "Range" Unary Read PerRequest LEARNER Some("Range"),
+        RangeStream "RangeStream" ServerStream Read PerRequest VOTER Some("RangeStream"),
+        Put "Put" Unary Once PerRequest VOTER Some("Put"),
+        DeleteRange "DeleteRange" Unary Once PerRequest VOTER Some("DeleteRange"),
+        Txn "Txn" Unary Once PerRequest VOTER Some("Txn"),
         Compact "Compact" Unary Once Root VOTER Some("Compaction"),
     }
     "etcdserverpb.Watch" {
-        Watch "Watch" Bidirectional Read Asked VOTER None,
+        Watch "Watch" Bidirectional Read PerRequest VOTER None,
     }
     "etcdserverpb.Lease" {
         LeaseGrant "LeaseGrant" Unary Change User VOTER Some("LeaseGrant"),
-        LeaseRevoke "LeaseRevoke" Unary Change Asked VOTER Some("LeaseRevoke"),
-        LeaseKeepAlive "LeaseKeepAlive" Bidirectional Change Asked VOTER None,
-        LeaseTimeToLive "LeaseTimeToLive" Unary Read Asked VOTER Some("LeaseTimeToLive"),
-        LeaseLeases "LeaseLeases" Unary Read Asked VOTER Some("LeaseLeases"),
+        LeaseRevoke "LeaseRevoke" Unary Change PerRequest VOTER Some("LeaseRevoke"),
+        LeaseKeepAlive "LeaseKeepAlive" Bidirectional Change PerRequest VOTER None,
+        LeaseTimeToLive "LeaseTimeToLive" Unary Read PerRequest VOTER Some("LeaseTimeToLive"),
+        LeaseLeases "LeaseLeases" Unary Read PerRequest VOTER Some("LeaseLeases"),
     }
     "etcdserverpb.Cluster" {
         MemberAdd "MemberAdd" Unary Once Root VOTER None,
@@ -113,7 +113,7 @@ methods! {
         MemberPromote "MemberPromote" Unary Once Root VOTER None,
     }
     "etcdserverpb.Maintenance" {
-        Alarm "Alarm" Unary Change Asked VOTER Some("Alarm"),
+        Alarm "Alarm" Unary Change PerRequest VOTER Some("Alarm"),
         Status "Status" Unary Read User LEARNER None,
         Defragment "Defragment" Unary Once RootUpToDate VOTER None,
         Hash "Hash" Unary Read RootUpToDate VOTER None,
@@ -128,29 +128,29 @@ methods! {
         AuthStatus "AuthStatus" Unary Read Anyone VOTER None,
         Authenticate "Authenticate" Unary Read Anyone VOTER None,
         UserAdd "UserAdd" Unary Once Root VOTER None,
-        UserGet "UserGet" Unary Read Asked VOTER None,
+        UserGet "UserGet" Unary Read PerRequest VOTER None,
         UserList "UserList" Unary Read Root VOTER None,
         UserDelete "UserDelete" Unary Once Root VOTER None,
         UserChangePassword "UserChangePassword" Unary Once Root VOTER None,
         UserGrantRole "UserGrantRole" Unary Once Root VOTER None,
         UserRevokeRole "UserRevokeRole" Unary Once Root VOTER None,
         RoleAdd "RoleAdd" Unary Once Root VOTER None,
-        RoleGet "RoleGet" Unary Read Asked VOTER None,
+        RoleGet "RoleGet" Unary Read PerRequest VOTER None,
         RoleList "RoleList" Unary Read Root VOTER None,
         RoleDelete "RoleDelete" Unary Once Root VOTER None,
         RoleGrantPermission "RoleGrantPermission" Unary Once Root VOTER None,
         RoleRevokePermission "RoleRevokePermission" Unary Once Root VOTER None,
     }
     "v3lockpb.Lock" {
-        Lock "Lock" Unary Once Asked VOTER None,
-        Unlock "Unlock" Unary Once Asked VOTER None,
+        Lock "Lock" Unary Once PerRequest VOTER None,
+        Unlock "Unlock" Unary Once PerRequest VOTER None,
     }
     "v3electionpb.Election" {
-        Campaign "Campaign" Unary Once Asked VOTER None,
-        Proclaim "Proclaim" Unary Once Asked VOTER None,
-        Leader "Leader" Unary Read Asked VOTER None,
-        Observe "Observe" ServerStream Read Asked VOTER None,
-        Resign "Resign" Unary Once Asked VOTER None,
+        Campaign "Campaign" Unary Once PerRequest VOTER None,
+        Proclaim "Proclaim" Unary Once PerRequest VOTER None,
+        Leader "Leader" Unary Read PerRequest VOTER None,
+        Observe "Observe" ServerStream Read PerRequest VOTER None,
+        Resign "Resign" Unary Once PerRequest VOTER None,
     }
     "grpc.health.v1.Health" {
         HealthCheck "Check" Unary Read Anyone VOTER None,

@@ -16,14 +16,14 @@ use http_body_util::combinators::UnsyncBoxBody;
 use tonic::Status;
 
 use super::data::Data;
-use super::grpc::counted::Watched;
+use super::grpc::counted::CountedResponse;
 use crate::net::memory::Account;
 use crate::net::memory::Kind;
 
 pub enum Body {
     Text(Option<Data>),
     Unary(Unary),
-    Grpc(Box<Watched>),
+    Grpc(Box<CountedResponse>),
     /// A body that is produced incrementally.
     Stream(UnsyncBoxBody<Data, Status>),
 }

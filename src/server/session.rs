@@ -63,7 +63,7 @@ impl Session {
             member: member.clone(),
             remote: remote.clone(),
             credentials: Credentials::new(headers, Some(remote)),
-            who: Who::Nobody,
+            who: Who::Anonymous,
             deadline,
             memory: remote.memory.charge(Kind::Responses),
         }
@@ -175,12 +175,12 @@ impl Member {
             Authenticate | HealthCheck | HealthList | HealthWatch
         );
         if is_open || !self.needs_user(credentials) {
-            return Ok(Who::Nobody);
+            return Ok(Who::Anonymous);
         }
         let who = Box::pin(self.identify(credentials)).await?;
         let is_root = |machine: &Machine| machine.auth.check_root(&who);
         match method.access() {
-            Access::Anyone | Access::Asked => {}
+            Access::Anyone | Access::PerRequest => {}
             Access::User => self.allow(|machine| machine.auth.check_user(&who)).await?,
             Access::Root => self.allow(is_root).await?,
             Access::RootUpToDate => self.node.query_local(is_root)?,
@@ -224,11 +224,11 @@ impl Member {
     /// Verifies credentials, and returns their user.
     pub async fn identify(&self, credentials: &Credentials) -> Result<Who, Error> {
         if !self.needs_user(credentials) {
-            return Ok(Who::Nobody);
+            return Ok(Who::Anonymous);
         }
         let Some(token) = credentials.token() else {
             let name = credentials.certificate();
-            return Ok(name.map_or(Who::Nobody, |name| Who::user(name, EVERY_REVISION)));
+            return Ok(name.map_or(Who::Anonymous, |name| Who::user(name, EVERY_REVISION)));
         };
         let known = match &self.logins.tokens {
             Tokens::Off => None,
@@ -247,7 +247,7 @@ impl Member {
         };
         // Without authentication, tokens are ignored.
         let is_enabled = || self.node.query_local(|machine| machine.auth.is_enabled());
-        let anonymous = || (!is_enabled()).then_some(Who::Nobody);
+        let anonymous = || (!is_enabled()).then_some(Who::Anonymous);
         Ok(known.or_else(anonymous).ok_or(ApiError::InvalidAuthToken)?)
     }
 

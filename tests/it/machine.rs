@@ -357,7 +357,7 @@ impl Session {
                     None => (name, self.member.machine.auth.revision()),
                 };
                 let who = match name {
-                    "nobody" => Who::Nobody,
+                    "nobody" => Who::Anonymous,
                     name => Who::user(name, revision),
                 };
                 let command = parse_command(line).expect("a command");

@@ -406,11 +406,11 @@ async fn reload_ignores_invalid_files_and_applies_valid_ones_at_once() {
 
 #[tokio::test]
 async fn nameless_dialer_never_presents_a_common_name() {
-    let dir = TempDir::new("tls-nameless");
+    let dir = TempDir::new("tls-no-common-name");
     let authority = Authority::new("ours");
     let target = greet(&files(dir.path(), "server", &authority, &authority));
     let options = Options {
-        nameless: true,
+        forbid_common_name: true,
         ..files(dir.path(), "proxy", &authority, &authority)
     };
     let refusal = Dialer::new(options.clone()).check();

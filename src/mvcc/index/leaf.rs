@@ -348,7 +348,7 @@ impl<const N: usize> Leaf<N> {
     }
 
     /// Removes the keys for which `gone` returns true. `gone` may modify the entries.
-    pub(super) fn retain(&mut self, mut gone: impl FnMut(&mut Entry) -> bool) {
+    pub(super) fn remove_if(&mut self, mut gone: impl FnMut(&mut Entry) -> bool) {
         let mut dropped = 0u64;
         for (index, entry) in self.entries.iter_mut().enumerate() {
             dropped |= u64::from(gone(entry)) << index;

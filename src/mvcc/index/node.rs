@@ -299,7 +299,7 @@ impl<const N: usize> Node<N> {
         match self {
             Node::Leaf(leaf) => {
                 allowed.nodes = allowed.nodes.saturating_sub(1);
-                leaf.retain(|entry| entry.compact(revision, &mut allowed.versions, freed));
+                leaf.remove_if(|entry| entry.compact(revision, &mut allowed.versions, freed));
             }
             Node::Inner(inner) => inner.compact(revision, allowed, freed),
         }

@@ -112,7 +112,7 @@ impl Connector {
 
 impl LoadedClient {
     fn new(options: &Options) -> Result<LoadedClient, String> {
-        if options.nameless {
+        if options.forbid_common_name {
             check_nameless(options.client_pair().0)?;
         }
         let Settings { versions, provider } = &options.settings;

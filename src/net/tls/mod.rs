@@ -9,8 +9,8 @@ mod address;
 mod connect;
 mod errors;
 mod files;
-mod fixtures;
 mod reloading;
+mod self_signed;
 mod settings;
 mod summary;
 mod threads;
@@ -23,7 +23,7 @@ pub use self::accept::Acceptor;
 pub use self::accept::Endpoint;
 pub use self::connect::Connector;
 pub use self::errors::reworded;
-pub use self::fixtures::make as make_certificate;
+pub use self::self_signed::make as make_certificate;
 pub use self::settings::Settings;
 pub use self::settings::check_versions;
 pub use self::summary::Summary;
@@ -57,7 +57,7 @@ pub struct Options {
     pub server_name: String,
     /// Reject this side's own client certificate if it has a common name. For a proxy, servers would treat all its
     /// clients as that user.
-    pub nameless: bool,
+    pub forbid_common_name: bool,
     pub settings: Settings,
 }
 

@@ -24,7 +24,7 @@ use crate::mvcc::Chunks;
 use crate::mvcc::Found;
 use crate::mvcc::RangeScan;
 use crate::mvcc::Values;
-use crate::mvcc::record::LOADED_INLINE;
+use crate::mvcc::record::BLOCKING_LOAD_RECORDS;
 use crate::mvcc::txn;
 use crate::mvcc::txn::Fill;
 use crate::net::memory::Account;
@@ -57,7 +57,7 @@ const KEY_BYTES: usize = 128;
 const COUNTED_KEYS: usize = 4096;
 
 /// With this many keys or more, a large result is decoded on a blocking thread.
-const DECODED_INLINE: usize = 4096;
+const BLOCKING_DECODE_KEYS: usize = 4096;
 
 /// A range stream reads ahead by at most `1 / STREAM_FRACTION` of the memory budget for responses.
 const STREAM_FRACTION: usize = 16;
@@ -344,13 +344,13 @@ impl Node {
             if bytes > most {
                 return Err(Error::Status(Box::new(message::too_long(bytes))));
             }
-            if keys >= LOADED_INLINE {
+            if keys >= BLOCKING_LOAD_RECORDS {
                 tokio::task::yield_now().await;
                 keys = 0;
             }
             used -= scan.bytes();
             let range = self.read_range(scan, used, memory).await?;
-            let is_long = range.count() >= DECODED_INLINE as i64 && memory.is_large();
+            let is_long = range.count() >= BLOCKING_DECODE_KEYS as i64 && memory.is_large();
             let decode = move || {
                 let response = range.into_response();
                 (response.encoded_len(), response)
@@ -426,7 +426,7 @@ impl Node {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
         let waits = missing > 0 && self.tables().blocks_readers();
-        if missing < LOADED_INLINE && !waits {
+        if missing < BLOCKING_LOAD_RECORDS && !waits {
             return work();
         }
         let load = self.0.limits.loads.clone().acquire_owned().await;

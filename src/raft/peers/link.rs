@@ -184,15 +184,15 @@ impl Links {
         self.connect.open(self.own, to, Lane::Control)
     }
 
-    /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `asker`, which
+    /// Returns the ID of the member that responds at the address of member `id`. The request is sent as `sender`, which
     /// must be an ID that no founding member knows. Otherwise a waiting founder would count the sender as a co-founder,
     /// and start a cluster.
-    pub async fn member_at_address(&self, id: u64, asker: u64) -> Option<u64> {
-        let asker = Identity {
-            member_id: asker,
+    pub async fn member_at_address(&self, id: u64, sender: u64) -> Option<u64> {
+        let sender = Identity {
+            member_id: sender,
             ..self.own
         };
-        let opening = self.connect.open(asker, id, Lane::Hello);
+        let opening = self.connect.open(sender, id, Lane::Hello);
         let hello = Ask::Hello(Hello { non_founder: false });
         let asked = async { ask_once(opening.await?, hello).await };
         match tokio::time::timeout(self.timeout, asked).await {

@@ -91,7 +91,7 @@ impl Opened {
             dir: dir.snap.clone(),
             cluster_id: identity.cluster_id,
             member_id: identity.member_id,
-            fewest: options.checkpoint_records,
+            min_records: options.checkpoint_records,
         });
         if checkpoint.is_some() {
             pair::check(&**disk, &dir)?;

@@ -77,7 +77,7 @@ pub struct CheckpointConfig {
     pub cluster_id: u64,
     pub member_id: u64,
     /// See [`Options::checkpoint_records`](crate::raft::options::Options).
-    pub fewest: u64,
+    pub min_records: u64,
 }
 
 impl CheckpointConfig {
@@ -201,7 +201,7 @@ struct Schedule {
     last: Instant,
     /// The store's revision at the last check.
     revision: i64,
-    fewest: u64,
+    min_records: u64,
     /// The earliest retry after a failed attempt.
     again: Instant,
     /// The earliest next checkpoint while a compaction is in progress.
@@ -214,10 +214,10 @@ struct Schedule {
 }
 
 impl Schedule {
-    fn new(fewest: u64) -> Schedule {
+    fn new(min_records: u64) -> Schedule {
         let now = Instant::now();
         Schedule {
-            fewest,
+            min_records,
             last: now,
             revision: 0,
             again: now,
@@ -235,7 +235,7 @@ impl Schedule {
             reclaims,
         } = *store;
         let idle = std::mem::replace(&mut self.revision, revision) == revision;
-        if since < self.fewest || now < self.again || (reclaims && now < self.rested) {
+        if since < self.min_records || now < self.again || (reclaims && now < self.rested) {
             return false;
         }
         let records = u32::try_from(records).unwrap_or(u32::MAX);
@@ -293,7 +293,7 @@ impl Checkpointer {
     /// Runs until the member stops. Stops the member if it finds damage, unless the quorum needs it (`is_needed`).
     pub async fn run(self, is_needed: impl Fn() -> bool + Send + Sync) {
         let checkpointer = Arc::new(self);
-        let mut schedule = Schedule::new(checkpointer.place.fewest);
+        let mut schedule = Schedule::new(checkpointer.place.min_records);
         let (mut unread, mut retry) = (checkpointer.unread(), Retry::new());
         while !checkpointer.stop.is_cancelled() {
             let work = {
@@ -334,10 +334,10 @@ impl Checkpointer {
     /// Writes a final checkpoint if it speeds up the next start enough. Applying must have stopped.
     pub fn close(&self) {
         let StoreStats { since, records, .. } = StoreStats::at(&self.machine().read().store);
-        let fewest = self.place.fewest;
-        let is_worth_it = since >= fewest && since * ALL_PER_NEW_AT_STOP >= records;
+        let min_records = self.place.min_records;
+        let is_worth_it = since >= min_records && since * ALL_PER_NEW_AT_STOP >= records;
         if is_worth_it || self.is_damaged() {
-            self.write_or_warn(0, &mut Schedule::new(fewest));
+            self.write_or_warn(0, &mut Schedule::new(min_records));
         }
     }
 
@@ -590,7 +590,7 @@ mod tests {
                 rested: at(5),
                 yields: true,
                 covers_damage: false,
-                fewest: 50_000,
+                min_records: 50_000,
             };
             let stats = StoreStats {
                 revision: 2,

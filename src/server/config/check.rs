@@ -111,7 +111,7 @@ fn timing(typed: &FlagValues) -> Result<(), String> {
 
 /// Returns the warnings that etcd logs for every server with default flags.
 pub fn default_warnings(typed: &FlagValues) -> Vec<String> {
-    said(&[
+    texts_that_apply(&[
         (
             typed.urls("listen-client-http-urls").is_empty(),
             "Running http and grpc server on single port. This is not recommended for production.",
@@ -125,7 +125,7 @@ pub fn default_warnings(typed: &FlagValues) -> Vec<String> {
 
 pub fn warnings(typed: &FlagValues) -> Vec<String> {
     let mut warnings: Vec<String> = typed.renamed().collect();
-    warnings.extend(said(&[
+    warnings.extend(texts_that_apply(&[
         (
             typed.is_explicit("max-snapshots"),
             "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
@@ -163,9 +163,9 @@ pub fn warnings(typed: &FlagValues) -> Vec<String> {
 }
 
 /// Returns the texts whose condition is true.
-fn said(texts: &[(bool, &str)]) -> Vec<String> {
-    let said = texts.iter().filter(|(holds, _)| *holds);
-    said.map(|(_, text)| text.to_string()).collect()
+fn texts_that_apply(texts: &[(bool, &str)]) -> Vec<String> {
+    let texts_that_apply = texts.iter().filter(|(holds, _)| *holds);
+    texts_that_apply.map(|(_, text)| text.to_string()).collect()
 }
 
 #[cfg(test)]

@@ -327,7 +327,7 @@ impl Drop for Call {
 }
 
 /// Completes when a stream must end early, and returns its status.
-pub type Cut = Pin<Box<dyn Future<Output = Status> + Send>>;
+pub type EarlyEnd = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 /// The messages of a response, and its trailers.
 pub type Messages = UnsyncBoxBody<Data, Status>;
@@ -375,18 +375,23 @@ impl http_body::Body for Received {
 }
 
 /// A response body that counts the sent messages and records the end of the call.
-pub struct Watched {
+pub struct CountedResponse {
     /// `None` once the trailers are sent.
     inner: Option<Messages>,
     call: Call,
     prefixes: Prefixes,
-    cut: Option<Cut>,
+    cut: Option<EarlyEnd>,
     _open: Charge,
 }
 
-impl Watched {
-    pub(super) fn new(inner: Messages, call: Call, cut: Option<Cut>, open: Charge) -> Watched {
-        Watched {
+impl CountedResponse {
+    pub(super) fn new(
+        inner: Messages,
+        call: Call,
+        cut: Option<EarlyEnd>,
+        open: Charge,
+    ) -> CountedResponse {
+        CountedResponse {
             inner: (!inner.is_end_stream()).then_some(inner),
             call,
             prefixes: Prefixes::default(),

@@ -184,7 +184,7 @@ impl Renewals {
 
     async fn identify(&self) -> Result<Who, Error> {
         let (session, mut who) = (&self.session, self.who.lock().await);
-        if *who == Who::Nobody {
+        if *who == Who::Anonymous {
             *who = session
                 .member
                 .identify(&session.credentials)

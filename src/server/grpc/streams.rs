@@ -19,10 +19,10 @@ use tonic::Status;
 use super::Failure;
 use super::Grpc;
 use super::Result;
-use super::counted::Cut;
+use super::counted::CountedResponse;
+use super::counted::EarlyEnd;
 use super::counted::Messages;
 use super::counted::Received;
-use super::counted::Watched;
 use super::decode;
 use super::election;
 use super::health;
@@ -75,12 +75,13 @@ impl Grpc {
                 call.end(status.code());
                 status.into_http()
             });
-        response.map(|messages| Body::Grpc(Box::new(Watched::new(messages, call, cut, charge))))
+        response
+            .map(|messages| Body::Grpc(Box::new(CountedResponse::new(messages, call, cut, charge))))
     }
 }
 
 /// Returns a future that ends the stream: at its deadline, without a leader, or when the member stops.
-fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<Cut> {
+fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<EarlyEnd> {
     // At shutdown, only endless streams are cancelled. Other streams may finish.
     let is_endless = method.shape() == Shape::Bidirectional
         || matches!(method, Method::HealthWatch | Method::Observe);

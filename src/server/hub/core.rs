@@ -71,7 +71,7 @@ struct Stream {
     ids: BTreeMap<i64, usize>,
     free: WatchIds,
     /// Number of the stream's watchers that are synced.
-    at_tip: usize,
+    synced_count: usize,
     /// No watcher of the stream starts after this revision.
     latest: i64,
 }
@@ -79,13 +79,13 @@ struct Stream {
 /// Sets the state of a watcher, and updates the number of synced watchers of its stream.
 fn set_state(streams: &mut HashMap<u64, Stream>, watcher: &mut Watcher, state: State) {
     let was = std::mem::replace(&mut watcher.state, state);
-    if (was == State::Tip) == (state == State::Tip) {
+    if (was == State::Synced) == (state == State::Synced) {
         return;
     }
     if let Some(of) = streams.get_mut(&watcher.outbox.stream) {
         match state {
-            State::Tip => of.at_tip += 1,
-            _ => of.at_tip -= 1,
+            State::Synced => of.synced_count += 1,
+            _ => of.synced_count -= 1,
         }
     }
 }
@@ -159,7 +159,7 @@ impl Core {
             outbox,
             ids: BTreeMap::new(),
             free: WatchIds::default(),
-            at_tip: 0,
+            synced_count: 0,
             latest: 0,
         };
         self.streams.insert(stream, opened);
@@ -252,7 +252,7 @@ impl Core {
             for (watch_id, id) in &of.ids {
                 let watcher = &self.watchers[*id];
                 match may(
-                    watcher.who.as_deref().unwrap_or(&Who::Nobody),
+                    watcher.who.as_deref().unwrap_or(&Who::Anonymous),
                     &watcher.range,
                 ) {
                     Ok(()) => {}
@@ -291,10 +291,10 @@ impl Core {
             return;
         };
         let is_new = if watcher.next > self.tip {
-            set_state(&mut self.streams, watcher, State::Tip);
+            set_state(&mut self.streams, watcher, State::Synced);
             self.matching.add(id, watcher.range.clone())
         } else {
-            set_state(&mut self.streams, watcher, State::Behind);
+            set_state(&mut self.streams, watcher, State::Unsynced);
             watcher.part = match watcher.next {
                 next if next <= self.tip - SHORT_HISTORY_REVISIONS => LONG_HISTORY,
                 next if next <= self.large => LARGE_REVISIONS,
@@ -327,11 +327,11 @@ impl Core {
         let Some(of) = self.streams.get_mut(&stream) else {
             return;
         };
-        debug_assert!(of.at_tip <= of.ids.len());
+        debug_assert!(of.synced_count <= of.ids.len());
         let is_synced = |id: &usize| self.watchers[*id].is_synced(self.tip);
         // A stream may have very many watchers. They are checked one by one only if one of them starts in the future.
-        let are_synced =
-            of.at_tip == of.ids.len() && (of.latest <= self.tip || of.ids.values().all(is_synced));
+        let are_synced = of.synced_count == of.ids.len()
+            && (of.latest <= self.tip || of.ids.values().all(is_synced));
         if of.ids.is_empty() || !are_synced {
             return;
         }
@@ -443,7 +443,7 @@ impl Core {
             let Some(watcher) = self.watchers.get_mut(id) else {
                 continue;
             };
-            debug_assert_eq!(watcher.state, State::Tip, "watcher {id} is matched");
+            debug_assert_eq!(watcher.state, State::Synced, "watcher {id} is matched");
             let told = hit.iter().map(|(_, at)| *at);
             wanted.clear();
             wanted.extend(told.filter(|at| watcher.wants(&events[*at])));
@@ -475,7 +475,7 @@ impl Core {
     fn leave_tip(&mut self, missed: i64, is_selected: impl Fn(&Watcher) -> bool) {
         let mut moved = Vec::new();
         for (id, watcher) in &mut self.watchers {
-            if watcher.state == State::Tip && is_selected(watcher) {
+            if watcher.state == State::Synced && is_selected(watcher) {
                 watcher.next = watcher.next.max(missed);
                 moved.push(id);
             }

@@ -37,7 +37,7 @@ use crate::error::Fault;
 use crate::error::reason;
 use crate::mvcc::Event;
 use crate::mvcc::Lookup;
-use crate::mvcc::record::LOADED_INLINE;
+use crate::mvcc::record::BLOCKING_LOAD_RECORDS;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Kind;
@@ -97,14 +97,14 @@ pub struct HubTask {
     closed: mpsc::UnboundedReceiver<u64>,
     drained: Arc<Drained>,
     /// Whether the headers of responses name the leader.
-    tells_leader: bool,
+    leader_in_headers: bool,
     /// Changes whenever a user or role changes, or authentication is turned on or off.
     auth: watch::Receiver<u64>,
 }
 
 impl Hub {
     /// Creates a hub that follows `node` from its current revision on.
-    pub fn new(node: &Node, fragment_bytes: usize, tells_leader: bool) -> (Hub, HubTask) {
+    pub fn new(node: &Node, fragment_bytes: usize, leader_in_headers: bool) -> (Hub, HubTask) {
         let (commands, received) = mpsc::channel(QUEUED_COMMANDS);
         // Unbounded, because `Drop` sends to it and cannot wait. Each stream sends one number.
         let (closed, ended) = mpsc::unbounded_channel();
@@ -124,7 +124,7 @@ impl Hub {
             commands: received,
             closed: ended,
             drained: drained.clone(),
-            tells_leader,
+            leader_in_headers,
             auth: node.auth(),
         };
         let hub = Hub {
@@ -275,7 +275,7 @@ impl HubTask {
 
     /// Handles a bounded number of changes and requests. Returns true if more are waiting.
     async fn turn(&mut self) -> Result<bool, Fault> {
-        let leader = match self.tells_leader {
+        let leader = match self.leader_in_headers {
             true => self.node.status().leader,
             false => 0,
         };
@@ -324,7 +324,7 @@ impl HubTask {
         }
         match allowed {
             Ok(who) => {
-                let who = (who != Who::Nobody).then(|| Arc::new(who));
+                let who = (who != Who::Anonymous).then(|| Arc::new(who));
                 self.core.create(stream, &request, who, now);
             }
             Err(error) => self.core.refuse(stream, &reason(error), now),
@@ -359,7 +359,7 @@ impl HubTask {
         };
         let events = changes.iter().flat_map(|change| &change.events);
         let wanted = match events.clone().count() {
-            ..LOADED_INLINE if !self.node.tables().blocks_readers() => Vec::new(),
+            ..BLOCKING_LOAD_RECORDS if !self.node.tables().blocks_readers() => Vec::new(),
             _ => self.core.with_previous(events),
         };
         let Some(loaded) = load_previous(&self.node, wanted).await? else {
@@ -405,7 +405,7 @@ impl HubTask {
             Slice::Replaced => return Ok(true),
         };
         let wanted = match events.len() {
-            ..LOADED_INLINE if !self.node.tables().blocks_readers() => Vec::new(),
+            ..BLOCKING_LOAD_RECORDS if !self.node.tables().blocks_readers() => Vec::new(),
             _ => self.core.with_previous_behind(&events, next),
         };
         let Some(loaded) = load_previous(&self.node, wanted).await? else {
@@ -431,7 +431,7 @@ fn address(event: &Event) -> usize {
 /// [`Previous`] loads them during dispatch. Returns `None` if a snapshot has replaced the store meanwhile.
 async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Loaded>, Fault> {
     let waits = !events.is_empty() && node.tables().blocks_readers();
-    if !waits && events.len() < LOADED_INLINE {
+    if !waits && events.len() < BLOCKING_LOAD_RECORDS {
         return Ok(Some(Loaded::default()));
     }
     let (pin, compacted) = {
@@ -564,7 +564,7 @@ mod tests {
             };
             let (early, _stream) = hub.open(None, Arc::default()).await.expect("a hub");
             early
-                .create(request.clone(), Ok(Who::Nobody), 1)
+                .create(request.clone(), Ok(Who::Anonymous), 1)
                 .await
                 .expect("a hub");
             task.turn().await.expect("the store is readable");
@@ -579,7 +579,7 @@ mod tests {
 
             let (late, stream) = hub.open(None, Arc::default()).await.expect("a hub");
             let now = node.machine().store.revision();
-            let created = late.create(request, Ok(Who::Nobody), now).await;
+            let created = late.create(request, Ok(Who::Anonymous), now).await;
             created.expect("a hub");
             while task.turn().await.expect("the store is readable") {}
             let count = frames(&stream).len();
@@ -596,7 +596,7 @@ mod tests {
             for is_compacted in [false, true] {
                 let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
                 let now = node.machine().store.revision();
-                let created = watch.create(in_full(0), Ok(Who::Nobody), now).await;
+                let created = watch.create(in_full(0), Ok(Who::Anonymous), now).await;
                 created.expect("a hub");
                 put_names(node, 3).await;
                 if is_compacted {
@@ -662,7 +662,7 @@ mod tests {
     async fn watched(node: &Node) -> (HubTask, Responses) {
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-        let created = watch.create(in_full(0), Ok(Who::Nobody), 1).await;
+        let created = watch.create(in_full(0), Ok(Who::Anonymous), 1).await;
         created.expect("a hub");
         task.turn().await.expect("the store is readable");
         (task, stream)
@@ -714,7 +714,7 @@ mod tests {
             let (hub, mut task) = Hub::new(node, 1 << 20, false);
             let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
             for start_revision in [2, 3] {
-                let created = watch.create(in_full(start_revision), Ok(Who::Nobody), 4);
+                let created = watch.create(in_full(start_revision), Ok(Who::Anonymous), 4);
                 created.await.expect("a hub");
             }
             while task.turn().await.expect("the store is readable") {}
@@ -735,20 +735,20 @@ mod tests {
     /// The values are loaded on a blocking thread, first for a synced watcher and then for an unsynced one.
     #[tokio::test]
     async fn a_large_deletion_has_all_previous_values() {
-        const KEYS: usize = 4 * LOADED_INLINE;
+        const KEYS: usize = 4 * BLOCKING_LOAD_RECORDS;
         with_member("previous-values", async |node, _| {
             let (hub, mut task) = Hub::new(node, 1 << 20, false);
-            let (early, at_tip) = hub.open(None, Arc::default()).await.expect("a hub");
-            let created = early.create(in_full(0), Ok(Who::Nobody), 1).await;
+            let (early, synced_count) = hub.open(None, Arc::default()).await.expect("a hub");
+            let created = early.create(in_full(0), Ok(Who::Anonymous), 1).await;
             created.expect("a hub");
             task.turn().await.expect("the store is readable");
             put_names(node, KEYS).await;
             delete_names(node).await;
             while task.turn().await.expect("the store is readable") {}
-            assert_eq!(deletions_received(&at_tip), KEYS);
+            assert_eq!(deletions_received(&synced_count), KEYS);
 
             let (late, behind) = hub.open(None, Arc::default()).await.expect("a hub");
-            let created = late.create(in_full(2), Ok(Who::Nobody), 1).await;
+            let created = late.create(in_full(2), Ok(Who::Anonymous), 1).await;
             created.expect("a hub");
             while task.turn().await.expect("the store is readable") {}
             while task.read_back().await.expect("the store is readable") {}
@@ -763,7 +763,7 @@ mod tests {
         let held = Held::default();
         with_member_on(held.clone(), 1 << 20, "cached-values", async |node, _| {
             let (mut task, stream) = watched(node).await;
-            for keys in [3, 4 * LOADED_INLINE] {
+            for keys in [3, 4 * BLOCKING_LOAD_RECORDS] {
                 put_names(node, keys).await;
                 held.reads.store(true, Ordering::SeqCst);
                 delete_names(node).await;

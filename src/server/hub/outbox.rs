@@ -90,7 +90,7 @@ struct Queue {
     charge: Charge,
     reader: Option<Waker>,
     /// Woken when the queue can take another response, so that the client's next request is read.
-    asker: Option<Waker>,
+    request_waker: Option<Waker>,
     /// True if the hub waits for the queue to become almost empty.
     starved: bool,
     /// How the stream ends once the queue is empty.
@@ -139,7 +139,7 @@ impl Outbox {
             sending: 0,
             charge: events.charge(Kind::Events),
             reader: None,
-            asker: None,
+            request_waker: None,
             starved: false,
             end: End::Open,
         };
@@ -177,7 +177,7 @@ impl Outbox {
         if queue.is_light() || queue.has_capacity() && self.events.has_capacity(Kind::Events) {
             return Poll::Ready(());
         }
-        queue.asker = Some(cx.waker().clone());
+        queue.request_waker = Some(cx.waker().clone());
         Poll::Pending
     }
 
@@ -252,9 +252,9 @@ impl Outbox {
         );
         metrics::PENDING_EVENTS.sub(events as i64);
         if queue.has_capacity()
-            && let Some(asker) = queue.asker.take()
+            && let Some(request_waker) = queue.request_waker.take()
         {
-            asker.wake();
+            request_waker.wake();
         }
         if queue.starved && queue.is_light() {
             queue.starved = false;

@@ -22,9 +22,9 @@ use crate::proto::etcdserverpb::watch_create_request::FilterType;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// Synced: in `Core::matching`, and receives each new change.
-    Tip,
+    Synced,
     /// Unsynced: in `Core::behind`. The watcher has missed a revision that was already dispatched.
-    Behind,
+    Unsynced,
     /// Cancelled because its next revision was compacted. Not in `Core::matching` or `Core::behind`.
     Dead,
 }
@@ -34,7 +34,7 @@ pub struct Watcher {
     pub outbox: Arc<Outbox>,
     pub watch_id: i64,
     pub range: KeyRange,
-    /// The user whose permissions apply; `None` stands for `Who::Nobody`.
+    /// The user whose permissions apply; `None` stands for `Who::Anonymous`.
     pub who: Option<Arc<Who>>,
     /// The store's revision when the request arrived, or the start revision if that is later. Progress notifications
     /// never report a lower revision.
@@ -82,7 +82,7 @@ impl Watcher {
                 0 => now + 1,
                 start => start,
             },
-            state: State::Behind,
+            state: State::Unsynced,
             part: 0,
             puts: !filters(FilterType::Noput),
             deletes: !filters(FilterType::Nodelete),
@@ -104,12 +104,12 @@ impl Watcher {
 
     /// Returns true if the watcher is unsynced and needs revision `next` first.
     pub fn is_behind_at(&self, next: i64) -> bool {
-        self.state == State::Behind && self.next == next
+        self.state == State::Unsynced && self.next == next
     }
 
     /// Returns true if the watcher has received all events up to `tip`, and does not start in the future.
     pub fn is_synced(&self, tip: i64) -> bool {
-        self.state == State::Tip && self.start <= tip
+        self.state == State::Synced && self.start <= tip
     }
 
     pub fn deliver(&mut self, header: &Bytes, events: Events, limit: usize) {

@@ -50,7 +50,7 @@ use crate::runtime::task::Boxed;
 use crate::runtime::task::boxed;
 use crate::server::body::Body;
 use crate::server::data::Data;
-use crate::server::grpc::counted::Watched;
+use crate::server::grpc::counted::CountedResponse;
 
 /// Runs a streaming call and returns its HTTP response.
 pub async fn call(
@@ -205,7 +205,7 @@ impl http_body::Body for Messages {
 /// Splits a gRPC response body into messages.
 pub struct Answers {
     /// `None` after the last message.
-    watched: Option<Box<Watched>>,
+    watched: Option<Box<CountedResponse>>,
     /// Bytes that were received but not taken yet.
     rest: BytesMut,
 }

@@ -279,9 +279,9 @@ fn previous_values_are_loaded_only_for_prev_kv_watchers() {
     bench.write("a b c");
     let wanted = |bench: &mut Bench| -> String {
         bench.core.wanted();
-        let at_tip = bench.core.with_previous(bench.history[3..].iter());
+        let synced_count = bench.core.with_previous(bench.history[3..].iter());
         let behind = bench.core.with_previous_behind(&bench.history, 4);
-        let events = at_tip.iter().chain(&behind);
+        let events = synced_count.iter().chain(&behind);
         let keys = events.map(|event| String::from_utf8_lossy(&event.kv.key));
         keys.collect()
     };
@@ -548,8 +548,11 @@ fn a_stream_counts_its_synced_watchers() {
             _ => bench.write("a"),
         }
         let states = bench.core.watchers.iter().map(|(_, watcher)| watcher.state);
-        let at_tip = states.filter(|state| *state == State::Tip).count();
-        assert_eq!(bench.core.streams[&1].at_tip, at_tip, "step {step}");
+        let synced_count = states.filter(|state| *state == State::Synced).count();
+        assert_eq!(
+            bench.core.streams[&1].synced_count, synced_count,
+            "step {step}"
+        );
     }
     bench.core.close(1);
     assert!(bench.core.is_idle());
