@@ -4,3 +4,10 @@
 pub const VERSION: &str = "3.7.1";
 /// The cluster version if all members run this release.
 pub const CLUSTER_VERSION: &str = "3.7";
+
+/// The processor architecture, by the name that Go and therefore etcd use.
+pub const ARCH: &str = match std::env::consts::ARCH.as_bytes() {
+    b"x86_64" => "amd64",
+    b"aarch64" => "arm64",
+    _ => std::env::consts::ARCH,
+};

@@ -66,6 +66,7 @@ use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::voice::Voice;
 use crate::net;
+use crate::release::ARCH;
 use crate::release::VERSION;
 use crate::runtime::task;
 use crate::runtime::threads;
@@ -168,7 +169,7 @@ fn report_panics() {
 
 fn version_text() -> String {
     format!(
-        "etcd Version: {VERSION}\nGit SHA: kv-{}\nGo Version: none (Rust)\nGo OS/Arch: {}/amd64\n",
+        "etcd Version: {VERSION}\nGit SHA: kv-{}\nGo Version: none (Rust)\nGo OS/Arch: {}/{ARCH}\n",
         env!("CARGO_PKG_VERSION"),
         std::env::consts::OS
     )

@@ -8,6 +8,7 @@ use tracing::info;
 use super::config::Config;
 use super::config::Retention;
 use crate::net::Url;
+use crate::release::ARCH;
 use crate::release::VERSION;
 use crate::telemetry::fields;
 use crate::text;
@@ -42,7 +43,7 @@ fn identity_fields(config: &Config, initialized: bool) -> Fields {
         ("git-sha", env!("CARGO_PKG_VERSION").into()),
         ("go-version", "none".into()),
         ("go-os", "linux".into()),
-        ("go-arch", "amd64".into()),
+        ("go-arch", ARCH.into()),
         ("max-cpu-set", config.threads.into()),
         ("max-cpu-available", cpus.into()),
         ("member-initialized", initialized.into()),
