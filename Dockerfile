@@ -1,9 +1,10 @@
-# The image as `make image` writes it, for those who have Docker. Nothing is in it but one program, its names and
-# the directory of the data: `docker run -p 2379:2379 kv etcd --listen-client-urls=http://0.0.0.0:2379 …`.
+# Builds the container image with Docker. `make image` and `make dist` need no Docker. The image contains only the
+# binary, its etcd names and the data directory. See docs/guides/containers.md.
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN make install DESTDIR=/out \
+RUN make build \
+    && make install DESTDIR=/out \
     && rm -r /out/usr/local/share \
     && install -d -m 700 /out/var/lib/etcd
 

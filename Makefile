@@ -1,6 +1,7 @@
 # Targets for developers and CI. `make build` and `make test` need only Rust and a C compiler.
 
-TARGET  := $(shell rustc -vV | sed -n 's/^host: //p')
+# `sudo make install` may not find rustc.
+TARGET  := $(or $(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p'),$(shell uname -m)-unknown-linux-gnu)
 RELEASE := target/$(TARGET)/release/kv
 PREFIX  ?= /usr/local
 DESTDIR ?=
@@ -116,7 +117,7 @@ golden golden-proxy: JOBS = 8
 golden: build links
 	python3 tests/compat/golden/replay.py -j $(JOBS) \
 		--etcd "$(CURDIR)/target/links/etcd" --etcdctl "$(CURDIR)/target/links/etcdctl" --etcdutl "$(CURDIR)/target/links/etcdutl" \
-		$$(awk '$$1 == "golden" { print "--skip " $$2 }' tests/left-out.txt)
+		$(SCENARIOS:%=--only '%') $$(awk '$$1 == "golden" { print "--skip " $$2 }' tests/left-out.txt)
 
 # This test has a race: it fails if it ends before its own writers get their responses. That happened in 7 of 300 runs
 # with kv. With etcd it happened in 0 of 100 runs, and in 2 of 40 on a busy machine. So it runs alone, with 3 attempts.
@@ -160,23 +161,32 @@ links: build
 	mkdir -p target/links
 	for name in etcd etcdctl etcdutl; do ln -sf $(CURDIR)/$(RELEASE) target/links/$$name; done
 
-install: build
-	install -d $(DESTDIR)$(PREFIX)/bin $(DESTDIR)$(PREFIX)/share/man/man1
-	install -m 755 $(RELEASE) $(DESTDIR)$(PREFIX)/bin/kv
-	for name in etcd etcdctl etcdutl benchmark; do ln -sf kv $(DESTDIR)$(PREFIX)/bin/$$name; done
-	install -d $(DESTDIR)$(PREFIX)/share/bash-completion/completions $(DESTDIR)$(PREFIX)/share/zsh/site-functions \
-		$(DESTDIR)$(PREFIX)/share/fish/vendor_completions.d
-	install -m 644 man/*.1 $(DESTDIR)$(PREFIX)/share/man/man1
-	for name in $(NAMES); do \
-		$(RELEASE) completions bash $$name > $(DESTDIR)$(PREFIX)/share/bash-completion/completions/$$name; \
-		$(RELEASE) completions zsh $$name > $(DESTDIR)$(PREFIX)/share/zsh/site-functions/_$$name; \
-		$(RELEASE) completions fish $$name > $(DESTDIR)$(PREFIX)/share/fish/vendor_completions.d/$$name.fish; \
-	done
+.PHONY: uninstall dist dist-check upgrade emulate recording
 
-# Writes the container image as an OCI layout into target/image and starts it once; no daemon is needed.
+# Copies the files of `make build`, and compiles nothing. KV can name another binary.
+install upgrade recording: KV ?= $(RELEASE)
+install:
+	DESTDIR="$(DESTDIR)" ./install.sh --prefix="$(PREFIX)" --binary="$(KV)"
+
+uninstall:
+	DESTDIR="$(DESTDIR)" ./install.sh --prefix="$(PREFIX)" --uninstall
+
+# Builds a release in DIST. KV_amd64 and KV_arm64 can name binaries that are already built. See docs/releases.md.
+DIST    ?= target/dist
+ARCHS   ?= amd64 arm64
+FORMATS ?= tar deb rpm oci
+dist:
+	CARGO="$(CARGO)" .ci/release/dist.py $(foreach arch,$(ARCHS),$(arch)=$(KV_$(arch))) --out "$(DIST)" \
+		--formats $(FORMATS) $(if $(MAINTAINER),--maintainer "$(MAINTAINER)")
+
+# Verifies the checksums in DIST, and starts a server from each archive, package and image.
+dist-check:
+	python3 tests/release.py "$(DIST)"
+
+# Writes the container image for this machine to target/image and starts it once; no daemon is needed.
+image: NATIVE = $(if $(filter aarch64-%,$(TARGET)),arm64,amd64)
 image: build
-	python3 tests/image.py write $(RELEASE) target/image
-	python3 tests/image.py check target/image
+	$(MAKE) dist dist-check DIST=target/image ARCHS=$(NATIVE) KV_$(NATIVE)=$(RELEASE) FORMATS="tar oci"
 
 # Runs programs in Go, Java, Node, Python and Rust, each with its own client library. SKIP="java node" skips languages.
 clients: build

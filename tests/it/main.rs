@@ -26,6 +26,7 @@ mod gateway;
 mod generated_files;
 mod growth;
 mod guides;
+mod install;
 mod isolation;
 mod kubernetes;
 mod large_state;

@@ -1,0 +1,130 @@
+#!/usr/bin/env python3
+"""Builds the files of a release. docs/releases.md describes them."""
+
+import argparse
+import hashlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+
+import image
+import packages
+import sbom
+from archives import compress, file, tar
+
+# The name in Debian and OCI: the name in Rust and RPM, and the machine type in the ELF header.
+ARCHITECTURES = {"amd64": ("x86_64", 62), "arm64": ("aarch64", 183)}
+# Each format, and the program that it needs.
+FORMATS = {"tar": None, "deb": "dpkg-deb", "rpm": "rpmbuild", "oci": None}
+DOCUMENTS = ["*.md", "LICENSE", "docs", ":!docs/performance/raw", ":!tests", ":!src"]
+
+
+def output(*command, input=None):
+    return subprocess.run(command, input=input, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def tracked(*patterns):
+    return {path: Path(path).read_bytes() for path in output("git", "ls-files", "--", *patterns).splitlines()}
+
+
+def release_notes(version, etcd_version):
+    heading = re.escape(f"## {version} (etcd {etcd_version})")
+    section = re.search(rf"^{heading}.*?(?=^## |\Z)", Path("CHANGELOG.md").read_text(), re.MULTILINE | re.DOTALL)
+    if not section:
+        sys.exit(f"cannot write the release notes: add the section '## {version} (etcd {etcd_version})' to CHANGELOG.md")
+    return "# kv " + section[0].removeprefix("## ").strip() + "\n"
+
+
+def compile_binary(cpu):
+    """Returns the path of the binary, and the version of the glibc in it."""
+    subprocess.run([".ci/release/compile", cpu], check=True)
+    macros = output(f"{cpu}-linux-gnu-gcc", "-E", "-P", "-include", "features.h", "-", input="__GLIBC__ __GLIBC_MINOR__")
+    return Path(f"target/compile/{cpu}-unknown-linux-gnu/release/kv"), ".".join(macros.split()[-2:])
+
+
+def read_binary(path, architecture, title):
+    binary = path.read_bytes()
+    if binary[:4] != b"\x7fELF" or int.from_bytes(binary[18:20], "little") != ARCHITECTURES[architecture][1]:
+        sys.exit(f"cannot package {path}: it is not a program for {architecture}; pass another binary")
+    if f"{title}\n".encode() not in binary:
+        sys.exit(f"cannot package {path}: it is not {title}; build it from this commit")
+    return binary
+
+
+def build(options, out):
+    version = tomllib.loads(Path("Cargo.toml").read_text())["package"]["version"]
+    etcd_version = re.search(r'const VERSION: &str = "(.*)"', Path("src/release.rs").read_text())[1]
+    (out / "RELEASE-NOTES.md").write_text(release_notes(version, etcd_version))
+    shutil.copy("install.sh", out)
+
+    layers = {}
+    for architecture, ready in options.binaries:
+        cpu, name = ARCHITECTURES[architecture][0], f"kv-{version}-linux-{architecture}"
+        path, glibc_version = (Path(ready), None) if ready else compile_binary(cpu)
+        binary = read_binary(path, architecture, f"kv {version} (etcd {etcd_version})")
+
+        crates = sbom.crates(f"{cpu}-unknown-linux-gnu")
+        libraries = sbom.components(crates, binary, glibc_version)
+        (out / f"{name}.cdx.json").write_bytes(sbom.document(version, libraries))
+        licenses = tracked("LICENSE") | {"THIRD-PARTY-LICENSES": sbom.licenses(crates, libraries)}
+        documents = tracked(*DOCUMENTS) | licenses
+
+        if "tar" in options.formats:
+            entries = {path: file(content) for path, content in (documents | tracked("man", "completions")).items()}
+            entries |= {"kv": file(binary, 0o755), "install.sh": file(Path("install.sh").read_bytes(), 0o755)}
+            (out / f"{name}.tar.gz").write_bytes(compress(tar({f"{name}/{key}": entries[key] for key in entries})))
+        for kind, package, machine in [("deb", packages.deb, architecture), ("rpm", packages.rpm, cpu)]:
+            if kind in options.formats:
+                with tempfile.TemporaryDirectory() as scratch:
+                    packages.stage(Path(scratch, "root"), path, documents)
+                    package(Path(scratch, "root"), out / f"{name}.{kind}", version, machine, options.maintainer)
+        layers[architecture] = image.layer(binary, licenses)
+
+    if "oci" in options.formats:
+        (out / f"kv-{version}-oci.tar").write_bytes(image.image(layers, version, etcd_version))
+    sums = [f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n" for path in sorted(out.iterdir())]
+    (out / "SHA256SUMS").write_text("".join(sums))
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, required=True, help="directory for the files; replaces an earlier release")
+    parser.add_argument("--formats", nargs="+", choices=FORMATS, default=list(FORMATS))
+    parser.add_argument("--maintainer", default="The kv maintainers", help="name and address in the packages")
+    parser.add_argument("binaries", nargs="+", metavar="ARCH[=BINARY]", type=lambda word: word.partition("=")[::2],
+                        help="amd64 or arm64; without a binary, it is compiled")
+    options = parser.parse_args()
+    for architecture, _ in options.binaries:
+        if architecture not in ARCHITECTURES:
+            parser.error(f"unknown architecture {architecture}: use amd64 or arm64")
+    for kind in options.formats:
+        if FORMATS[kind] and not shutil.which(FORMATS[kind]):
+            sys.exit(f"cannot build the .{kind} package: {FORMATS[kind]} is missing; install it, or set FORMATS")
+    if any(options.out.glob("*")) and not (options.out / "RELEASE-NOTES.md").exists():
+        sys.exit(f"cannot replace {options.out}: it contains other files than a release; choose another directory")
+    return options
+
+
+def main():
+    options = parse_options()
+    if output("git", "status", "--porcelain"):
+        print("warning: the tree has uncommitted changes, so others cannot reproduce these files", file=sys.stderr)
+    os.umask(0o022)
+    os.environ.setdefault("SOURCE_DATE_EPOCH", output("git", "log", "-1", "--format=%ct").strip())
+    shutil.rmtree(options.out, ignore_errors=True)
+    options.out.mkdir(parents=True)
+    build(options, options.out.resolve())
+    for path in sorted(options.out.iterdir()):
+        print(f"{path.stat().st_size / 1e6:6.1f} MB  {path}")
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except (OSError, subprocess.CalledProcessError) as error:
+        sys.exit(f"cannot build the release: {error}")

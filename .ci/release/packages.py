@@ -1,0 +1,137 @@
+"""Builds the .deb and .rpm packages, with dpkg-deb and rpmbuild.
+
+A package contains no program with an etcd name, so it can be installed next to etcd. It never starts or restarts the
+service: a member that starts before it is configured creates its own cluster, and members must restart one at a time.
+"""
+
+import gzip
+import subprocess
+from pathlib import Path
+
+SUMMARY = "distributed key-value store that is compatible with etcd"
+DESCRIPTION = """\
+kv keeps configuration, locks and the objects of Kubernetes consistent on
+several servers. One static binary is the server, the client and the proxy."""
+COPYRIGHT = """\
+kv is licensed under Apache 2.0: /usr/share/common-licenses/Apache-2.0
+THIRD-PARTY-LICENSES in this directory lists the linked libraries.
+"""
+CONFIG = "/etc/kv/kv.yaml"
+
+ADD_USER = """\
+getent group kv >/dev/null || groupadd --system kv
+getent passwd kv >/dev/null ||
+    useradd --system --gid kv --home-dir /var/lib/kv --no-create-home --shell /usr/sbin/nologin kv
+"""
+RELOAD = "if [ -d /run/systemd/system ]; then systemctl daemon-reload || true; fi\n"
+STOP = "if [ -d /run/systemd/system ]; then systemctl disable --now kv.service || true; fi\n"
+
+CONTROL = """\
+Package: kv
+Version: {version}-1
+Architecture: {architecture}
+Maintainer: {maintainer}
+Installed-Size: {kib}
+Depends: passwd
+Section: database
+Priority: optional
+Description: {summary}
+ {description}
+"""
+
+SPEC = """\
+Name: kv
+Version: {version}
+Release: 1
+Summary: {summary}
+License: Apache-2.0
+Packager: {maintainer}
+AutoReqProv: no
+Requires(pre): /usr/sbin/useradd, /usr/sbin/groupadd
+
+%description
+{description}
+
+%pre
+{add_user}
+%post
+{reload}
+%preun
+[ "$1" = 0 ] || exit 0
+{stop}
+%postun
+{reload}
+%files
+%dir /etc/kv
+%config(noreplace) {config}
+%doc /usr/share/doc/kv
+{files}
+"""
+
+# The package must not depend on the machine and the time of the build.
+RPM_MACROS = [
+    "_buildhost kv",
+    "use_source_date_epoch_as_buildtime 1",
+    "clamp_mtime_to_source_date_epoch 1",
+    "source_date_epoch_from_changelog 0",
+    "_build_id_links none",
+    "_binary_payload w6.gzdio",
+]
+
+
+def write(path, content, mode=0o644):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(content)
+    path.chmod(mode)
+
+
+def files(root):
+    return sorted(path for path in root.rglob("*") if path.is_file())
+
+
+def stage(root, binary, documents):
+    """Creates the files of a package under `root`."""
+    install = ["env", f"DESTDIR={root}", "./install.sh", "--prefix=/usr", "--no-etcd-names", f"--binary={binary}"]
+    subprocess.run(install, check=True, stdout=subprocess.DEVNULL)
+    page = root / "usr/share/man/man1/kv.1"
+    write(page.with_name("kv.1.gz"), gzip.compress(page.read_bytes(), mtime=0))
+    page.unlink()
+    write(root / "usr/lib/systemd/system/kv.service", Path("docs/deploy/kv.service").read_bytes())
+    write(root / CONFIG[1:], Path(__file__).with_name("kv.yaml").read_bytes())
+    for name, content in documents.items():
+        write(root / "usr/share/doc/kv" / name, content)
+
+
+def package_version(version):
+    """In both formats, 1.0.0~rc.1 sorts before 1.0.0."""
+    return version.replace("-", "~")
+
+
+def deb(root, out, version, architecture, maintainer):
+    # Debian's zsh reads the completions of packages from another directory.
+    (root / "usr/share/zsh/site-functions").rename(root / "usr/share/zsh/vendor-completions")
+    write(root / "usr/share/doc/kv/copyright", COPYRIGHT.encode())
+    control = CONTROL.format(
+        version=package_version(version), architecture=architecture, maintainer=maintainer, summary=SUMMARY,
+        kib=sum(path.stat().st_size // 1024 + 1 for path in files(root)), description=DESCRIPTION.replace("\n", "\n "),
+    )
+    write(root / "DEBIAN/control", control.encode())
+    write(root / "DEBIAN/conffiles", f"{CONFIG}\n".encode())
+    scripts = {"postinst": ADD_USER + RELOAD, "prerm": '[ "$1" = remove ] || exit 0\n' + STOP, "postrm": RELOAD}
+    for name, script in scripts.items():
+        write(root / "DEBIAN" / name, f"#!/bin/sh\nset -e\n{script}".encode(), 0o755)
+    build = ["dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", root, out]
+    subprocess.run(build, check=True, stdout=subprocess.DEVNULL)
+
+
+def rpm(root, out, version, architecture, maintainer):
+    paths = (f"/{path.relative_to(root)}" for path in files(root / "usr"))
+    spec = root.with_name("kv.spec")
+    spec.write_text(SPEC.format(
+        version=package_version(version), maintainer=maintainer, summary=SUMMARY, description=DESCRIPTION,
+        add_user=ADD_USER, reload=RELOAD, stop=STOP, config=CONFIG,
+        files="\n".join(path for path in paths if not path.startswith("/usr/share/doc/")),
+    ))
+    macros = [*RPM_MACROS, f"_topdir {root.parent}", f"_rpmdir {out.parent}", f"_rpmfilename {out.name}"]
+    build = ["rpmbuild", "-bb", "--quiet", f"--target={architecture}-linux", f"--buildroot={root}", spec]
+    subprocess.run(build + [f"--define={macro}" for macro in macros], check=True)

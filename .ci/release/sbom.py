@@ -1,0 +1,68 @@
+"""Lists the software that is linked into the binary: as a CycloneDX document, and as the texts of its licenses."""
+
+import json
+import os
+import re
+import subprocess
+import tomllib
+from pathlib import Path
+
+LICENSE_FILE = re.compile(r"LICEN[SC]E|COPYING|COPYRIGHT|NOTICE", re.IGNORECASE)
+
+
+def cargo(*words):
+    command = [os.environ.get("CARGO", "cargo"), *words, "--locked", "--color=never"]
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def crates(target):
+    """Returns the metadata of the linked crates. Unlike Cargo.lock, this omits tests, macros and build scripts."""
+    tree = cargo("tree", "--edges=normal,no-proc-macro", "--prefix=none", f"--target={target}")
+    linked = set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
+    packages = json.loads(cargo("metadata", "--format-version=1", f"--filter-platform={target}"))["packages"]
+    found = [crate for crate in packages if crate["source"] and (crate["name"], crate["version"]) in linked]
+    return sorted(found, key=lambda crate: (crate["name"], crate["version"]))
+
+
+def component(name, version, license, **fields):
+    # Old crates write MIT/Apache-2.0, which is not an SPDX expression.
+    licenses = [{"expression": re.sub(r" ?/ ?", " OR ", license)}]
+    return {"type": "library", "name": name, "licenses": licenses, **fields} | ({"version": version} if version else {})
+
+
+def components(linked, binary, glibc_version):
+    locked = tomllib.loads(Path("Cargo.lock").read_text())["package"]
+    checksums = {(crate["name"], crate["version"]): crate.get("checksum") for crate in locked}
+    rust_version = re.search(rb"rustc version (\S+)", binary)[1].decode()
+    found = [
+        component("glibc", glibc_version, "LGPL-2.1-or-later"),
+        component("rust-std", rust_version, "MIT OR Apache-2.0"),
+    ]
+    for crate in linked:
+        name, version = crate["name"], crate["version"]
+        hashes = [{"alg": "SHA-256", "content": checksums[name, version]}]
+        purl = f"pkg:cargo/{name}@{version.replace('+', '%2B')}"
+        found.append(component(name, version, crate["license"], purl=purl, hashes=hashes))
+    return found
+
+
+def document(version, libraries):
+    kv = component("kv", version, "Apache-2.0", type="application")
+    content = {"bomFormat": "CycloneDX", "specVersion": "1.5", "metadata": {"component": kv}, "components": libraries}
+    return json.dumps(content, indent=1).encode() + b"\n"
+
+
+def licenses(linked, libraries):
+    """Returns a list of all libraries, followed by each distinct license text and the crates that use it."""
+    lines = ["kv is linked statically with the following software.", ""]
+    for item in libraries:
+        lines.append(f"{item['name']} {item.get('version', '')}".strip() + ": " + item["licenses"][0]["expression"])
+    users = {}
+    for crate in linked:
+        # Crates that bundle C code have its license in a subdirectory.
+        for path in sorted(Path(crate["manifest_path"]).parent.rglob("*")):
+            if LICENSE_FILE.match(path.name) and path.is_file():
+                users.setdefault(path.read_text("utf-8", "replace").strip(), set()).add(crate["name"])
+    for text, names in users.items():
+        lines += ["", "=" * 80, ", ".join(sorted(names)), "", text]
+    return "\n".join(lines).encode() + b"\n"
