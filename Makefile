@@ -188,6 +188,15 @@ image: NATIVE = $(if $(filter aarch64-%,$(TARGET)),arm64,amd64)
 image: build
 	$(MAKE) dist dist-check DIST=target/image ARCHS=$(NATIVE) KV_$(NATIVE)=$(RELEASE) FORMATS="tar oci"
 
+# Upgrades three members from PREVIOUS to this version and back, under load. PREVIOUS is a binary, or a tag to build.
+# The default is the latest release before this commit.
+upgrade: PREVIOUS ?= $(shell git describe --tags --abbrev=0 --match 'v[0-9]*' HEAD^ 2>/dev/null)
+upgrade: $(if $(KV),,build)
+	@test -n "$(PREVIOUS)" || { echo "there is no earlier release; set PREVIOUS to a binary or a commit" >&2; exit 1; }
+	test -f "$(PREVIOUS)" || { rm -rf target/previous && mkdir -p target/previous \
+		&& git archive "$(PREVIOUS)" | tar -x -C target/previous && $(MAKE) -C target/previous build; }
+	python3 tests/upgrade.py "$(or $(wildcard $(PREVIOUS)),target/previous/$(RELEASE))" "$(KV)"
+
 # Runs programs in Go, Java, Node, Python and Rust, each with its own client library. SKIP="java node" skips languages.
 clients: build
 	python3 tests/clients/run.py $(RELEASE) target/clients
