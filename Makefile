@@ -197,6 +197,15 @@ upgrade: $(if $(KV),,build)
 		&& git archive "$(PREVIOUS)" | tar -x -C target/previous && $(MAKE) -C target/previous build; }
 	python3 tests/upgrade.py "$(or $(wildcard $(PREVIOUS)),target/previous/$(RELEASE))" "$(KV)"
 
+# Runs the short tests and the golden transcripts for 64-bit ARM on another machine. The kernel must start ARM programs
+# with QEMU; on Debian, install qemu-user-static. ONLY="wal:: mvcc::" selects tests, and SCENARIOS='kv/*' transcripts.
+ARM = target/compile/aarch64-unknown-linux-gnu/release/kv
+emulate:
+	.ci/release/compile aarch64
+	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc KV_BIN=$(CURDIR)/$(ARM) \
+		$(CARGO) test --target aarch64-unknown-linux-gnu --no-fail-fast -- --test-threads=2 $(ONLY)
+	$(MAKE) --assume-old=build golden RELEASE=$(ARM) JOBS=2
+
 # Runs programs in Go, Java, Node, Python and Rust, each with its own client library. SKIP="java node" skips languages.
 clients: build
 	python3 tests/clients/run.py $(RELEASE) target/clients
