@@ -1,5 +1,5 @@
-# /etc/kv/kv.yaml for docs/deploy/kv.service: the first of three members. Every flag of `kv server --help` can stand
-# here by its name. Durations are nanoseconds, as in etcd.
+# /etc/kv/kv.yaml for docs/deploy/kv.service: the first of three members. Every flag of `kv server --help` can be set
+# here, without its dashes. Durations are in nanoseconds, as in etcd.
 name: kv-1
 data-dir: /var/lib/kv/data
 
@@ -10,7 +10,7 @@ initial-advertise-peer-urls: http://192.0.2.11:2380
 # For /metrics, /livez and /readyz.
 listen-metrics-urls: http://127.0.0.1:2381
 
-# Only read when the cluster is founded; with 'existing', a member joins one that runs.
+# Used only at the first start. With 'existing', the member joins a running cluster.
 initial-cluster: kv-1=http://192.0.2.11:2380,kv-2=http://192.0.2.12:2380,kv-3=http://192.0.2.13:2380
 initial-cluster-state: new
 initial-cluster-token: production

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::process::Stdio;
 
+use crate::install;
 use crate::support::TempDir;
 use crate::support::binary;
 
@@ -129,6 +130,20 @@ fn attempt(typed: &[&str], before: &str) -> Result<(), String> {
             String::from_utf8_lossy(&output.stderr)
         )),
     }
+}
+
+/// Returns commands that simulate a machine without kv and etcd, with a release in the current directory.
+fn empty_machine() -> String {
+    let machine = "mount -t tmpfs none /usr/local/bin; mount -t tmpfs none /usr/local/share
+        PATH=/usr/local/bin:/usr/bin:/bin; sudo() { \"$@\"; }
+        for path in $(type -pa etcd etcdctl etcdutl benchmark); do mount --bind /dev/null $path; done
+        export ETCDCTL_COMMAND_TIMEOUT=60s";
+    format!("{}\n{machine}", install::create_release())
+}
+
+#[test]
+fn install_guide_works() {
+    run_page(&read("docs/guides/install.md"), &empty_machine());
 }
 
 #[test]

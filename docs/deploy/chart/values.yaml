@@ -1,26 +1,26 @@
-# Members to begin with: 1, 3 or 5. Later, a member is added with `kv ctl member add` before this grows.
+# Initial number of members: 1, 3 or 5. To grow the cluster, run `kv member add` before you increase this.
 replicas: 3
 
-# 'existing' once all are ready: from then on a member that has lost its volume gets its data from the others.
+# Set this to 'existing' when all members are ready. A member that loses its volume then gets its data from the others.
 state: new
 
-# `make image` writes it.
+# The image of a release, in your registry. See docs/guides/containers.md.
 image: kv:latest
 
 storage:
   size: 8Gi
-  # Empty: the cluster's default.
+  # If empty, the default storage class is used.
   class: ""
 
 resources:
   requests: {cpu: 100m, memory: 256Mi}
 
-# Names of Secrets with tls.crt, tls.key and ca.crt; empty: no encryption. The certificates have to name
-# *.RELEASE-members and, for clients, RELEASE.
+# Names of Secrets with tls.crt, tls.key and ca.crt. If empty, TLS is off. The certificates must contain the name
+# *.RELEASE-members, and the certificate for clients also RELEASE.
 tls:
   clients: ""
   members: ""
 
-# Further flags of `kv server`.
+# Additional flags of `kv server`.
 flags:
   - --auto-compaction-retention=1

@@ -28,10 +28,10 @@ func main() {
 	got := must(etcd.Get(ctx, "app/color"))
 	fmt.Printf("get: %s\n", got.Kvs[0].Value)
 
-	// Everything from this revision on, so that nothing is missed.
+	// Watch from this revision, so that no change is missed.
 	changes := etcd.Watch(ctx, "app/color", clientv3.WithRev(got.Header.Revision+1))
 
-	// Only if nobody has changed it since.
+	// Write only if the value is unchanged.
 	swapped := must(etcd.Txn(ctx).
 		If(clientv3.Compare(clientv3.Value("app/color"), "=", "red")).
 		Then(clientv3.OpPut("app/color", "blue")).
@@ -39,7 +39,7 @@ func main() {
 	fmt.Println("txn:", swapped.Succeeded)
 	fmt.Printf("watch: %s\n", (<-changes).Events[0].Kv.Value)
 
-	// The key lives as long as its lease is kept alive.
+	// The key is deleted when its lease expires or is revoked.
 	lease := must(etcd.Grant(ctx, 30))
 	must(etcd.Put(ctx, "app/session", "here", clientv3.WithLease(lease.ID)))
 	must(etcd.Revoke(ctx, lease.ID))

@@ -25,14 +25,14 @@ public class Main {
             var got = kv.get(bytes("app/color")).get();
             System.out.println("get: " + got.getKvs().get(0).getValue());
 
-            // Everything from this revision on, so that nothing is missed.
+            // Watch from this revision, so that no change is missed.
             var changed = new CompletableFuture<ByteSequence>();
             var since = WatchOption.builder().withRevision(got.getHeader().getRevision() + 1).build();
             var watcher = etcd.getWatchClient().watch(bytes("app/color"), since,
                     response -> changed.complete(response.getEvents().get(0).getKeyValue().getValue()),
                     changed::completeExceptionally);
 
-            // Only if nobody has changed it since.
+            // Write only if the value is unchanged.
             var swapped = kv.txn()
                     .If(new Cmp(bytes("app/color"), Cmp.Op.EQUAL, CmpTarget.value(bytes("red"))))
                     .Then(Op.put(bytes("app/color"), bytes("blue"), PutOption.DEFAULT))
@@ -41,13 +41,13 @@ public class Main {
             System.out.println("watch: " + changed.get());
             watcher.close();
 
-            // The key lives as long as its lease is kept alive.
+            // The key is deleted when its lease expires or is revoked.
             long lease = leases.grant(30).get().getID();
             kv.put(bytes("app/session"), bytes("here"), PutOption.builder().withLeaseId(lease).build()).get();
             leases.revoke(lease).get();
             System.out.println("lease: keys left: " + kv.get(bytes("app/session")).get().getCount());
 
-            // The lock and the leadership end with the lease, if not before.
+            // If the lease expires, the lock and the leadership are released.
             lease = leases.grant(30).get().getID();
             var lock = etcd.getLockClient().lock(bytes("app/lock"), lease).get();
             System.out.println("lock: held");

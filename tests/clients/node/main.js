@@ -14,7 +14,7 @@ async function main() {
   const watcher = await etcd.watch().key('app/color').create();
   const changed = new Promise((resolve) => watcher.once('put', resolve));
 
-  // Only if nobody has changed it since.
+  // Write only if the value is unchanged.
   const swapped = await etcd
     .if('app/color', 'Value', '==', 'red')
     .then(etcd.put('app/color').value('blue'))
@@ -23,7 +23,7 @@ async function main() {
   console.log('watch:', (await changed).value.toString());
   await watcher.cancel();
 
-  // The lease is kept alive in the background, and its keys with it.
+  // The library renews the lease in the background.
   const lease = etcd.lease(30);
   await lease.put('app/session').value('here');
   await lease.revoke();

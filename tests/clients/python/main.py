@@ -7,10 +7,10 @@ etcd.put("app/color", "red")
 value, about = etcd.get("app/color")
 print("get:", value.decode())
 
-# Everything from this revision on, so that nothing is missed.
+# Watch from this revision, so that no change is missed.
 changes, stop = etcd.watch("app/color", start_revision=about.mod_revision + 1)
 
-# Only if nobody has changed it since.
+# Write only if the value is unchanged.
 swapped, _ = etcd.transaction(
     compare=[etcd.transactions.value("app/color") == "red"],
     success=[etcd.transactions.put("app/color", "blue")],
@@ -20,7 +20,7 @@ print("txn:", str(swapped).lower())
 print("watch:", next(changes).value.decode())
 stop()
 
-# The key lives as long as its lease is refreshed.
+# The key is deleted when its lease expires or is revoked.
 lease = etcd.lease(30)
 etcd.put("app/session", "here", lease=lease)
 lease.revoke()
@@ -30,7 +30,7 @@ print("lease: keys left:", len(list(etcd.get_prefix("app/session"))))
 with etcd.lock("app", ttl=30) as lock:
     print("lock:", "held" if lock.is_acquired() else "lost")
 
-# This library has no elections: who creates the key leads, until the lease ends.
+# This library has no elections: the client that creates the key leads until its lease expires.
 lease = etcd.lease(30)
 if etcd.put_if_not_exists("app/leader", "node-1", lease=lease):
     print("election:", etcd.get("app/leader")[0].decode(), "leads")

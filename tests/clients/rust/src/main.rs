@@ -12,25 +12,25 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let got = etcd.get("app/color", None).await?;
     println!("get: {}", got.kvs()[0].value_str()?);
 
-    // Everything from this revision on, so that nothing is missed.
+    // Watch from this revision, so that no change is missed.
     let next = got.header().map_or(0, |header| header.revision() + 1);
     let since = WatchOptions::new().with_start_revision(next);
     let mut changes = etcd.watch("app/color", Some(since)).await?;
 
-    // Only if nobody has changed it since.
+    // Write only if the value is unchanged.
     let swap = Txn::new()
         .when([Compare::value("app/color", CompareOp::Equal, "red")])
         .and_then([TxnOp::put("app/color", "blue", None)]);
     println!("txn: {}", etcd.txn(swap).await?.succeeded());
     while let Some(response) = changes.message().await? {
-        // The first response says that the watch has begun.
+        // The first response confirms the watch, and has no events.
         if let Some(value) = response.events().first().and_then(Event::kv) {
             println!("watch: {}", value.value_str()?);
             break;
         }
     }
 
-    // The key lives as long as its lease is kept alive.
+    // The key is deleted when its lease expires or is revoked.
     let lease = etcd.lease_grant(30, None).await?.id();
     let here = PutOptions::new().with_lease(lease);
     etcd.put("app/session", "here", Some(here)).await?;
@@ -38,7 +38,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let left = etcd.get("app/session", None).await?.count();
     println!("lease: keys left: {left}");
 
-    // The lock and the leadership end with the lease, if not before.
+    // If the lease expires, the lock and the leadership are released.
     let lease = etcd.lease_grant(30, None).await?.id();
     let held = LockOptions::new().with_lease(lease);
     let lock = etcd.lock("app/lock", Some(held)).await?;
