@@ -206,6 +206,10 @@ emulate:
 		$(CARGO) test --target aarch64-unknown-linux-gnu --no-fail-fast -- --test-threads=2 $(ONLY)
 	$(MAKE) --assume-old=build golden RELEASE=$(ARM) JOBS=2
 
+# Records docs/local.svg, the animation in the README. In its own network namespace, the default ports are free.
+recording: $(if $(KV),,build)
+	unshare -rn sh -c 'ip link set lo up && .ci/release/record.py "$(KV)" docs/local.svg'
+
 # Runs programs in Go, Java, Node, Python and Rust, each with its own client library. SKIP="java node" skips languages.
 clients: build
 	python3 tests/clients/run.py $(RELEASE) target/clients

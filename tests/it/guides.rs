@@ -147,6 +147,14 @@ fn install_guide_works() {
 }
 
 #[test]
+fn readme_install_section_works() {
+    let readme = read("README.md");
+    let section = readme.split("## Install").nth(1);
+    let section = section.and_then(|text| text.split("\n## ").next());
+    run_page(section.expect("an installation"), &empty_machine());
+}
+
+#[test]
 fn backup_guide_works() {
     run_guide("backup.md");
 }
