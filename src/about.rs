@@ -20,6 +20,7 @@ Programs
   server       Run a member of a cluster, or a single server (like etcd)
   ctl          Command line client (like etcdctl)
   utl          Tool for snapshots and for the data of stopped members (like etcdutl)
+  adopt        Move from etcd to kv, and back
   proxy        Proxy between a cluster and many clients
   bench        Measure the performance of a cluster (like benchmark)
   local        Run a cluster on this machine, for learning and for tests

@@ -4,7 +4,8 @@
 //!
 //! | row | modules | |
 //! |---|---|---|
-//! | 8 | `main` | picks a program by its name or first argument |
+//! | 9 | `main` | picks a program by its name or first argument |
+//! | 8 | [`adopt`] | migration from etcd and back, with parts of the other programs |
 //! | 7 | [`server`] [`etcdctl`] [`etcdutl`] [`proxy`] [`bench`] [`local`] | the programs |
 //! | 6 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
 //! | 5 | [`machine`] | one `Command`, one `apply`, queries, one snapshot |
@@ -20,6 +21,7 @@
 //! applied by `machine::Machine::apply`. Then the client gets its response, and the watch hub is notified. A write is
 //! durable before it is visible, visible before it is acknowledged, and acknowledged before watchers are notified.
 
+pub mod adopt;
 pub mod auth;
 pub mod bench;
 pub mod cli;

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
+use kv::adopt;
 use kv::bench;
 use kv::cli::complete::shells;
 use kv::etcdctl;
@@ -52,6 +53,7 @@ fn main() -> ExitCode {
         "proxy" => proxy::main(args),
         "ctl" => etcdctl::main(args),
         "utl" => etcdutl::main(args),
+        "adopt" => adopt::main(args),
         "bench" => bench::main(args),
         "discovery" => discovery::serve::main(args),
         "local" => local::main(args.into_iter().skip(1)),

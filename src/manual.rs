@@ -6,6 +6,7 @@ use clap::Arg;
 use clap::Command;
 use clap::CommandFactory;
 
+use kv::adopt;
 use kv::bench;
 use kv::cli::help;
 use kv::cli::parse::Kind;
@@ -374,6 +375,7 @@ impl Page {
                 "bench",
                 "Measure the performance of a cluster; see benchmark(1).",
             ),
+            ("adopt", "Move from etcd to kv, and back; see below."),
             ("local", "Run a cluster on this machine; see below."),
             (
                 "proxy",
@@ -417,6 +419,9 @@ impl Page {
         let own = bench.get_subcommands();
         own.filter(|it| it.get_next_help_heading() == Some(OWN))
             .for_each(|it| self.command(it, "kv bench", Voice::Own));
+        self.section("KV ADOPT");
+        self.text("Its commands also take the global options of etcdctl(1).");
+        self.commands(&adopt::command(), "kv adopt", Voice::Own);
         self.section("KV LOCAL");
         self.commands(&local::command(), "kv local", Voice::Own);
         self.flags(&local::command(), Voice::Own);

@@ -9,6 +9,7 @@ use clap::ArgAction;
 use clap::Command;
 use clap::CommandFactory;
 
+use kv::adopt;
 use kv::bench;
 use kv::cli;
 use kv::cli::complete::Candidate;
@@ -31,11 +32,12 @@ use kv::server::flags::Support;
 pub const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 
 /// Returns the definition of each program, with the argument of `kv` that selects it.
-pub fn family() -> [(&'static str, Command); 7] {
+pub fn family() -> [(&'static str, Command); 8] {
     [
         ("server", server()),
         ("ctl", etcdctl::program(Voice::Own)),
         ("utl", Utl::command().name("kv utl")),
+        ("adopt", adopt::command()),
         ("proxy", proxy::command()),
         ("bench", bench::command()),
         ("local", local::command()),
@@ -67,6 +69,7 @@ const ABOUT: &[(&str, &str)] = &[
     ("server", "Run a member of a cluster, or a single server"),
     ("ctl", "Command line client; `ctl` is optional"),
     ("utl", "Tool for snapshots and data of stopped members"),
+    ("adopt", "Move from etcd to kv, and back"),
     ("proxy", "Proxy between a cluster and many clients"),
     ("bench", "Measure the performance of a cluster"),
     ("local", "Run a cluster on this machine"),

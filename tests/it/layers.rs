@@ -22,6 +22,7 @@ const LAYERS: &[&[&str]] = &[
     &["machine"],
     &["raft"],
     &["server", "etcdctl", "etcdutl", "proxy", "bench", "local"],
+    &["adopt"],
     &["main"],
 ];
 
