@@ -74,7 +74,7 @@ const KV: Sections = Sections {
     environment: &[
         (
             "ETCDCTL_ENDPOINTS, …",
-            "Options of the client, see etcdctl(1). kv bench also uses ETCDCTL_ENDPOINTS.",
+            "Options of the client, see etcdctl(1). An option overrides its variable. kv bench also uses ETCDCTL_ENDPOINTS.",
         ),
         ("ETCD_NAME, …", "Options of the server, see etcd(1)."),
         (

@@ -179,7 +179,12 @@ impl Context {
     /// Returns true if the flag was given on the command line or through its variable.
     pub fn is_set(&self, flag: &str) -> bool {
         let variable = format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"));
-        self.typed.contains_key(flag) || !self.variable(&variable).is_empty()
+        self.is_typed(flag) || !self.variable(&variable).is_empty()
+    }
+
+    /// Returns true if the flag was given on the command line.
+    pub fn is_typed(&self, flag: &str) -> bool {
+        self.typed.contains_key(flag)
     }
 
     pub fn format(&mut self) -> Result<Format, Failure> {

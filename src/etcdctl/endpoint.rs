@@ -68,8 +68,10 @@ struct HashKv {
 
 impl Endpoint {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let cluster =
-            self.cluster || go::parse_bool(context.variable("ETCDCTL_CLUSTER")) == Ok(true);
+        let cluster = match context.is_typed("cluster") {
+            true => self.cluster,
+            false => go::parse_bool(context.variable("ETCDCTL_CLUSTER")) == Ok(true),
+        };
         let endpoints = endpoints(cluster, context).await?;
         match self.command {
             Command::Health => health(endpoints, context).await,

@@ -291,7 +291,7 @@ impl Globals {
     }
 }
 
-/// Adds the values of environment variables to the typed flags. Setting both a flag and its variable is an error.
+/// Adds the values of environment variables to the typed flags. If both are set, `kv` uses the flag and `etcdctl` fails.
 fn merge(
     known: &BTreeMap<String, Kind>,
     typed: &GivenFlags,
@@ -305,12 +305,11 @@ fn merge(
         let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
         if let Some(value) = env.get(&variable) {
             if typed.contains_key(name) {
-                return Err(match voice {
-                    Voice::Etcd => conflict(&variable),
-                    Voice::Own => Failure::error(format!(
-                        "both --{name} and the environment variable {variable} are set. To use only the flag:  unset {variable}"
-                    )),
-                });
+                if voice == Voice::Etcd {
+                    return Err(conflict(&variable));
+                }
+                variables.insert(variable, ());
+                continue;
             }
             if value.is_empty() {
                 continue;
