@@ -254,6 +254,54 @@ pub fn check_required(line: &Line<'_>) -> Result<(), Failure> {
     ))
 }
 
+/// As `kv`, fails if there are more arguments than the usage line has placeholders. etcd's tools ignore most of them, so
+/// `put msg hello world` stores `hello`.
+pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
+    let usage = line.command().clone().render_usage().to_string();
+    // Parentheses contain a remark, and `[--]` separates another program's command line.
+    let usage = usage.split(" (").next().unwrap_or_default();
+    let (usage, words) = match usage.split_once("[--]") {
+        Some((own, _)) => (own, &line.words[..line.dash.unwrap_or(line.words.len())]),
+        None => (usage, &line.words[..]),
+    };
+    let (name, allowed) = (names(&line.path), placeholders(usage).len());
+    // `help` takes a path of commands, and `member add` has a more specific error.
+    let is_exempt =
+        usage.contains("...") || name.ends_with(" help") || name.ends_with("member add");
+    if Voice::of_program(line.path[0]) == Voice::Etcd || is_exempt || words.len() <= allowed {
+        return Ok(());
+    }
+    if allowed == 0 {
+        return Err(Failure::args(format!("`{name}` takes no arguments")));
+    }
+    // The last required argument is the most likely to contain spaces: the value of `put`, or the key of `get`.
+    let first = usage.matches('<').count().saturating_sub(1);
+    let rest = words[first..].join(OsStr::new(" "));
+    let quoted = rest.to_string_lossy().replace('\'', r"'\''");
+    let message = format!(
+        "too many arguments: `{name}` takes at most {allowed}, but got {}",
+        words.len()
+    );
+    let advice = format!("\n  If this is one argument, put it in quotes:  '{quoted}'\n");
+    Err(Failure::args(message).with_advice(advice))
+}
+
+/// Returns the placeholders in a usage line: `key` and `range_end` for `get [options] <key> [range_end]`.
+pub fn placeholders(usage: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    let mut rest = usage;
+    while let Some(start) = rest.find(['<', '[']) {
+        let inside = &rest[start + 1..];
+        let end = inside.find(['>', ']']).unwrap_or(inside.len());
+        let name = inside[..end].to_string();
+        if !matches!(&name[..], "options" | "OPTIONS" | "flags" | "--") {
+            names.push(name);
+        }
+        rest = &inside[end..];
+    }
+    names
+}
+
 /// Builds a usage error. Under etcd's names it includes the usage; as `kv` it points to `--help`.
 pub fn usage_error(line: &Line<'_>, message: impl std::fmt::Display) -> Failure {
     if Voice::of_program(line.path[0]) == Voice::Etcd {
@@ -263,7 +311,13 @@ pub fn usage_error(line: &Line<'_>, message: impl std::fmt::Display) -> Failure 
     let flags = flags(&line.path);
     let wrong = message.strip_prefix("unknown flag: --");
     let likely = wrong.and_then(|wrong| closest(wrong, flags.iter().filter_map(|f| f.get_long())));
-    let likely = likely.map_or(String::new(), |name| format!("  Did you mean --{name}?\n"));
+    let likely = match likely {
+        Some(name) => format!("  Did you mean --{name}?\n"),
+        None if message.starts_with("unknown shorthand flag") => {
+            "  If this is a key or a value, write -- before it.\n".into()
+        }
+        None => String::new(),
+    };
     let name = names(&line.path);
     Failure::error(message)
         .with_advice(format!("{likely}  `{name} --help` shows how it is used.\n"))

@@ -159,6 +159,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         return context.write(help::help(&line.path).as_bytes());
     }
     about::check_completion(&line)?;
+    parse::check_extra_words(&line)?;
     // An error from clap here means that `parse` lacks a rule.
     let matches = root.clone().try_get_matches_from(line.normal());
     let ctl = matches.and_then(|matches| Ctl::from_arg_matches(&matches));

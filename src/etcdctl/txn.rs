@@ -18,6 +18,7 @@ use crate::cli::failure::Failure;
 use crate::cli::parse;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
+use crate::cli::voice::Voice;
 use crate::cli::write;
 use crate::error::ApiError;
 use crate::etcdctl::context::Context;
@@ -89,11 +90,11 @@ impl Txn {
         }
         prompt("success requests (get, put, del):")?;
         while let Some(line) = item(&mut input)? {
-            request.success.push(operation(&line).await?);
+            request.success.push(operation(&line, context.voice).await?);
         }
         prompt("failure requests (get, put, del):")?;
         while let Some(line) = item(&mut input)? {
-            request.failure.push(operation(&line).await?);
+            request.failure.push(operation(&line, context.voice).await?);
         }
         let most = request.success.len().max(request.failure.len());
         let response = client.kv().txn(request).await;
@@ -199,7 +200,7 @@ enum Operation {
 }
 
 /// Parses a request line, which has the syntax of the `put`, `get` or `del` command.
-async fn operation(line: &[u8]) -> Result<RequestOp, Failure> {
+async fn operation(line: &[u8], voice: Voice) -> Result<RequestOp, Failure> {
     let words = input::words(line)?;
     let line = String::from_utf8_lossy(line);
     if words.len() < 2 {
@@ -219,6 +220,12 @@ async fn operation(line: &[u8]) -> Result<RequestOp, Failure> {
     })?;
     if parsed.wants_help() || parsed.path.len() < 2 {
         return Err(invalid());
+    }
+    // `put`, `get` and `del` have at most two arguments. etcdctl ignores the others.
+    if voice == Voice::Own && parsed.words.len() > 2 {
+        return Err(Failure::input(format!(
+            "too many arguments in txn request: {line}; put keys and values with spaces in quotes"
+        )));
     }
     let matches = root.clone().try_get_matches_from(parsed.normal());
     let line = matches.and_then(|matches| Line::from_arg_matches(&matches));

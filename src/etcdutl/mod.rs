@@ -153,6 +153,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     about::check_completion(&line)?;
     hashkv::check(&line)?;
     parse::check_required(&line)?;
+    parse::check_extra_words(&line)?;
     // An error from clap here means that `parse` lacks a rule.
     let matches = root.clone().try_get_matches_from(line.normal());
     let utl = matches.and_then(|matches| Utl::from_arg_matches(&matches));

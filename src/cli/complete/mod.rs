@@ -268,21 +268,8 @@ fn usage(command: &Command) -> String {
     command.clone().render_usage().to_string()
 }
 
-/// Returns the placeholders in a command's usage line: `key` and `range_end` for `<key> [range_end]`.
 fn arguments(command: &Command) -> Vec<String> {
-    let usage = usage(command);
-    let mut names = Vec::new();
-    let mut rest = &usage[..];
-    while let Some(start) = rest.find(['<', '[']) {
-        let inside = &rest[start + 1..];
-        let end = inside.find(['>', ']']).unwrap_or(inside.len());
-        let name = inside[..end].to_string();
-        if !matches!(&name[..], "options" | "OPTIONS" | "flags" | "--") {
-            names.push(name);
-        }
-        rest = &inside[end..];
-    }
-    names
+    parse::placeholders(&usage(command))
 }
 
 /// The files, or only the directories, whose path begins with `typed`.
