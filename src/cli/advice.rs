@@ -131,6 +131,10 @@ const TABLE: &[Row] = &[
          \x20 kv ctl lease grant 60   creates one for 60 seconds",
     ),
     Row(
+        "bad lease ID",
+        "Pass the ID of a lease, or a key that has a lease. To list the IDs:  kv lease list",
+    ),
+    Row(
         ApiError::Compacted.wire().1,
         "This revision was removed by a compaction. Without --rev, the newest is read; a watch must start later.",
     ),

@@ -1,6 +1,8 @@
 //! `lease`: grants, revokes, renews and inspects leases.
 
+use std::ffi::OsStr;
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
 
 use clap::Args;
 use clap::Subcommand;
@@ -11,6 +13,7 @@ use crate::cli::failure::Failure;
 use crate::cli::render::Format;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
+use crate::cli::voice::Voice;
 use crate::client;
 use crate::etcdctl::context::Context;
 use crate::proto::etcdserverpb::LeaseGrantRequest;
@@ -21,6 +24,7 @@ use crate::proto::etcdserverpb::LeaseRevokeRequest;
 use crate::proto::etcdserverpb::LeaseRevokeResponse;
 use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
+use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::json::Json;
 use crate::text::go;
@@ -107,7 +111,7 @@ async fn grant(words: Vec<OsString>, context: &mut Context) -> Result<(), Failur
 }
 
 async fn revoke(words: Vec<OsString>, context: &mut Context) -> Result<(), Failure> {
-    let id = one_lease(&words, "lease revoke command needs 1 argument")?;
+    let id = one_lease(&words, "lease revoke command needs 1 argument", context).await?;
     let lease = context.client().await?.lease();
     let response = lease.revoke(LeaseRevokeRequest { id }).await;
     let response =
@@ -119,7 +123,9 @@ async fn time_to_live(command: TimeToLive, context: &mut Context) -> Result<(), 
     let id = one_lease(
         &command.words,
         "lease timetolive command needs lease ID as argument",
-    )?;
+        context,
+    )
+    .await?;
     let request = LeaseTimeToLiveRequest {
         id,
         keys: command.keys,
@@ -136,7 +142,9 @@ async fn keep_alive(command: KeepAlive, context: &mut Context) -> Result<(), Fai
     let id = one_lease(
         &command.words,
         "lease keep-alive command needs lease ID as argument",
-    )?;
+        context,
+    )
+    .await?;
     let lease = context.client_without_timeout().await?.lease();
     if command.once {
         let response = lease.keep_alive_once(id).await.map_err(no_connection)?;
@@ -155,12 +163,46 @@ async fn keep_alive(command: KeepAlive, context: &mut Context) -> Result<(), Fai
     }
 }
 
-fn one_lease(words: &[OsString], missing: &str) -> Result<i64, Failure> {
-    let [id] = words else {
+async fn one_lease(
+    words: &[OsString],
+    missing: &str,
+    context: &mut Context,
+) -> Result<i64, Failure> {
+    let [word] = words else {
         return Err(Failure::args(missing));
     };
-    go::parse_int(&id.to_string_lossy(), 16)
+    if let Some(id) = lease_of_key(word, context).await {
+        return Ok(id);
+    }
+    go::parse_int(&word.to_string_lossy(), 16)
         .map_err(|why| Failure::args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
+}
+
+/// Returns the lease of the key `word`: `kv` accepts a key in place of a lease ID.
+///
+/// Returns `None` if the caller must read `word` as an ID. An existing lease takes precedence over a key that looks like
+/// its ID, and 0 always means no lease.
+pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Option<i64> {
+    /// All commands print lease IDs with this many digits. Scripts pass them on, and need no lookup.
+    const ID_DIGITS: usize = 16;
+    let id = go::parse_int(&word.to_string_lossy(), 16).ok();
+    if context.voice == Voice::Etcd || id.is_some_and(|id| id == 0 || word.len() == ID_DIGITS) {
+        return None;
+    }
+    let client = context.client().await.ok()?;
+    // With `keys_only`, etcd 3.7 omits the lease.
+    let request = RangeRequest {
+        key: word.as_bytes().to_vec(),
+        ..Default::default()
+    };
+    let lease = client.kv().range(request).await.ok()?.kvs.first()?.lease;
+    if let Some(id) = id {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        if client.lease().time_to_live(request).await.ok()?.granted_ttl > 0 {
+            return None;
+        }
+    }
+    (lease != 0).then_some(lease)
 }
 
 /// Like etcdctl, `list`, `timetolive` and `keep-alive --once` exit with code 2 if their request fails.

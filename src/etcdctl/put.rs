@@ -11,13 +11,17 @@ use crate::cli::failure::Failure;
 use crate::cli::parse;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
+use crate::cli::voice::OWN;
 use crate::error::ApiError;
 use crate::etcdctl::context::Context;
+use crate::etcdctl::lease::lease_of_key;
+use crate::proto::etcdserverpb::LeaseGrantRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::PutResponse;
 use crate::proto::json::Json;
 use crate::text::go;
 use crate::text::human_size;
+use crate::text::parse_duration;
 
 /// Puts the given key into the store
 ///
@@ -54,13 +58,33 @@ pub struct Put {
     /// updates the key using its current lease
     #[arg(long)]
     ignore_lease: bool,
+
+    /// delete the key after this time: seconds, or a duration such as 10m
+    #[arg(long, value_name = "string", help_heading = OWN)]
+    ttl: Option<String>,
 }
 
 impl Put {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let request = self.into_request(&mut context.input())?;
+    pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
+        let ttl = self.ttl.as_deref().map(ttl_seconds).transpose()?;
+        let has_lease = context.is_typed("lease");
+        if ttl.is_some() && (has_lease || self.ignore_lease) {
+            return Err(Failure::args(
+                "--ttl creates a new lease, so it cannot be combined with --lease or --ignore-lease",
+            ));
+        }
+        if has_lease && let Some(id) = lease_of_key(self.lease.as_ref(), context).await {
+            self.lease = go::lease_id(id);
+        }
+        let mut request = self.into_request(&mut context.input())?;
+        let client = context.client().await?;
+        if let Some(ttl) = ttl {
+            // If the put fails, the unused lease expires by itself.
+            let lease = client.lease().grant(LeaseGrantRequest { ttl, id: 0 }).await;
+            request.lease = lease?.id;
+        }
         let size = request.encoded_len() as u64;
-        let response = context.client().await?.kv().put(request).await;
+        let response = client.kv().put(request).await;
         let response = response.map_err(|error| match error.is(ApiError::RequestTooLarge) {
             true => Failure::from(error).with_diagnostics(Diagnostics::new(format!(
                 "This request has {}",
@@ -95,6 +119,17 @@ impl Put {
             ignore_lease: self.ignore_lease,
         })
     }
+}
+
+/// Parses `--ttl`. A duration is rounded up, because leases count whole seconds.
+fn ttl_seconds(text: &str) -> Result<i64, Failure> {
+    let duration = || parse_duration(text).map(|ttl| ttl.as_secs_f64().ceil() as i64);
+    let seconds = text.parse().ok().or_else(duration);
+    seconds.filter(|seconds| *seconds > 0).ok_or_else(|| {
+        Failure::args(format!(
+            "invalid --ttl {text:?}: expected a positive number of seconds, or a duration such as 10m"
+        ))
+    })
 }
 
 fn read_value(input: &mut impl Read) -> Result<Vec<u8>, Failure> {
