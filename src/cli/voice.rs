@@ -28,6 +28,11 @@ impl Voice {
         }
     }
 
+    /// Returns the voice of this process.
+    pub fn current() -> Voice {
+        Voice::of(&Vec::from_iter(std::env::args_os().take(1)))
+    }
+
     /// Renames `program` to `own` when running as `kv`.
     pub fn name(self, program: Command, own: &'static str) -> Command {
         match self {

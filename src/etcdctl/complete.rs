@@ -92,6 +92,10 @@ async fn fetch(
                     .iter()
                     .map(|member| Candidate::new(format!("{:x}", member.id), &member.name)),
             );
+            // Names are offered once their first letter is typed, so that the first list has each member only once.
+            if Voice::current() == Voice::Own && !typed.is_empty() {
+                found.extend(members.iter().map(|it| Candidate::new(&it.name, "")));
+            }
         }
         "--endpoints" => {
             let members = members(client).await?;

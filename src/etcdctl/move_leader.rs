@@ -9,7 +9,9 @@ use crate::cli::failure::Failure;
 use crate::cli::render::Format;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
+use crate::cli::voice::Voice;
 use crate::etcdctl::context::Context;
+use crate::etcdctl::doctor::Cluster;
 use crate::etcdctl::member::member_id;
 use crate::proto::etcdserverpb::MoveLeaderRequest;
 use crate::proto::etcdserverpb::MoveLeaderResponse;
@@ -33,7 +35,16 @@ impl MoveLeader {
             return Err(Failure::args("move-leader command needs 1 argument"));
         };
         let target_id = member_id(context, target, |why| why).await?;
-        let endpoints = context.settings()?.config.endpoints.clone();
+        let config = context.settings()?.config.clone();
+        let mut endpoints = config.endpoints.clone();
+        if context.voice == Voice::Own {
+            // Only the leader accepts the request. It need not be in `--endpoints`, and other members may be down.
+            let cluster = Cluster::fetch_status(&config).await;
+            let mut nodes = cluster.alive().map(|(node, _)| node);
+            if let Some(leader) = nodes.find(|node| node.id() == cluster.leader()) {
+                endpoints = vec![leader.endpoint.clone()];
+            }
+        }
         for endpoint in &endpoints {
             let maintenance = context.client_of(endpoint).await?.maintenance();
             let status = maintenance.status(StatusRequest {}).await?;

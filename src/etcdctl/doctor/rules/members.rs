@@ -85,8 +85,11 @@ pub fn learner(cluster: &Cluster) -> Vec<Finding> {
             format!("{} is a learner: it has no vote", cluster.name(member.id)),
             format!("its ID is {:x}", member.id),
             format!(
-                "When it has received all data:  kv member promote {:x}",
-                member.id
+                "When it has received all data:  kv member promote {}",
+                match member.name.is_empty() {
+                    true => format!("{:x}", member.id),
+                    false => member.name.clone(),
+                }
             ),
         )
     };
