@@ -54,6 +54,10 @@ fn main() -> ExitCode {
         "ctl" => etcdctl::main(args),
         "utl" => etcdutl::main(args),
         "adopt" => adopt::main(args),
+        "restore" => {
+            args.splice(1..1, ["snapshot".into(), "restore".into()]);
+            etcdutl::main(args)
+        }
         "bench" => bench::main(args),
         "discovery" => discovery::serve::main(args),
         "local" => local::main(args.into_iter().skip(1)),

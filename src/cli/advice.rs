@@ -254,7 +254,7 @@ const TABLE: &[Row] = &[
     ),
     // Commands given to the wrong program.
     Row(
-        "unknown command \"restore\" for \"kv ctl snapshot\"",
+        "unknown command \"restore\" for \"kv ctl",
         "Snapshots are restored without a server:  kv utl snapshot restore FILE --data-dir=NEW",
     ),
     Row(

@@ -186,7 +186,7 @@ pub fn flags<'a>(path: &[&'a Command]) -> Vec<&'a Arg> {
 }
 
 /// Returns the index of the first argument that is neither a flag nor a flag's value.
-fn first_word(args: &[OsString], flags: &[&Arg]) -> Option<usize> {
+pub fn first_word(args: &[OsString], flags: &[&Arg]) -> Option<usize> {
     let mut at = 0;
     while at < args.len() {
         let bytes = args[at].as_bytes();

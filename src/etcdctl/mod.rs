@@ -21,6 +21,7 @@ mod endpoint;
 pub(crate) mod flags;
 mod get;
 mod input;
+mod keys;
 mod lease;
 mod lock;
 mod make_mirror;
@@ -121,11 +122,23 @@ commands! {
     Downgrade in downgrade: Maintenance,
     Doctor in doctor: Own,
     Du in du: Own,
+    Keys in keys: Own,
     Top in top: Own,
     Completion in version: Utility,
     Options in version: Utility,
     Help in version: Utility,
 }
+
+/// Words that users know from other tools, and the commands that `kv` runs for them.
+const ALIASES: &[(&str, &str)] = &[
+    ("set", "put"),
+    ("rm", "del"),
+    ("ls", "keys"),
+    ("ttl", "lease timetolive"),
+    ("status", "endpoint status --cluster"),
+    ("health", "endpoint health --cluster"),
+    ("backup", "snapshot save"),
+];
 
 /// Runs the program; the first argument is its name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
@@ -143,6 +156,19 @@ pub fn is_command(name: &str) -> bool {
     let program = Ctl::command();
     let mut commands = program.get_subcommands();
     commands.any(|command| command.get_name() == name && !command.is_hide_set())
+        || ALIASES.iter().any(|(alias, _)| *alias == name)
+}
+
+/// Replaces an alias with its command. Under etcd's names, there are no aliases.
+fn expand_alias(root: &clap::Command, args: &[OsString]) -> Vec<OsString> {
+    let mut args = args.to_vec();
+    if Voice::of_program(root) == Voice::Own
+        && let Some(at) = parse::first_word(&args[1..], &parse::flags(&[root])).map(|at| at + 1)
+        && let Some((_, command)) = ALIASES.iter().find(|(alias, _)| args[at] == *alias)
+    {
+        args.splice(at..=at, command.split(' ').map(OsString::from));
+    }
+    args
 }
 
 fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
@@ -150,7 +176,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         return v2::run(args);
     }
     let root = program(voice);
-    let line = parse::parse(&root, args).map_err(|failure| {
+    let line = parse::parse(&root, &expand_alias(&root, args)).map_err(|failure| {
         let advice = v2::advice(args).unwrap_or_default() + &failure.advice;
         failure.with_advice(advice)
     })?;
