@@ -162,6 +162,14 @@ impl Context {
         Ok(client.with_timeout(None))
     }
 
+    /// Replaces the endpoints of the clients that are created from now on.
+    pub fn use_endpoints(&mut self, endpoints: Vec<String>) -> Result<(), Failure> {
+        let mut settings = self.settings()?.clone();
+        settings.config.endpoints = endpoints;
+        self.settings = Some(settings);
+        Ok(())
+    }
+
     /// Returns a client for a single endpoint.
     pub async fn client_of(&mut self, endpoint: &str) -> Result<Client, Failure> {
         let config = self.settings()?.config.clone();

@@ -5,6 +5,7 @@
 
 mod alarm;
 mod auth;
+mod backup_source;
 mod check;
 mod compaction;
 pub mod complete;

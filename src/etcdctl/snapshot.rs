@@ -25,7 +25,9 @@ use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 use crate::cli::log;
 use crate::cli::progress;
+use crate::cli::voice::Voice;
 use crate::client::Responses;
+use crate::etcdctl::backup_source;
 use crate::etcdctl::context::Context;
 use crate::machine::snapshot::DIGEST_BYTES;
 use crate::machine::snapshot::has_digest;
@@ -77,7 +79,11 @@ impl Snapshot {
 
 /// Downloads a snapshot to `path`. Returns the server's storage version.
 async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
-    let endpoints = context.settings()?.config.endpoints.clone();
+    let mut endpoints = context.settings()?.config.endpoints.clone();
+    if context.voice == Voice::Own && endpoints.len() > 1 {
+        endpoints = vec![backup_source::choose(context).await?];
+        context.use_endpoints(endpoints.clone())?;
+    }
     let [endpoint] = &endpoints[..] else {
         return Err(interrupted(format!(
             "snapshot must be requested to one selected node, not multiple [{}]",

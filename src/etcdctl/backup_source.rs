@@ -1,0 +1,164 @@
+//! Chooses the member that `snapshot save` reads from, if there are several endpoints.
+//!
+//! A follower is preferred, because sending a snapshot would slow down the leader, and with it all writes.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use crate::cli;
+use crate::cli::failure::Exit;
+use crate::cli::failure::Failure;
+use crate::cli::progress;
+use crate::client;
+use crate::client::Client;
+use crate::client::Config;
+use crate::error::ApiError;
+use crate::etcdctl::context::Context;
+use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::etcdserverpb::StatusRequest;
+use crate::proto::etcdserverpb::StatusResponse;
+
+/// An endpoint that responds.
+struct Candidate {
+    endpoint: String,
+    status: StatusResponse,
+    /// True if a linearizable read succeeded. The member then has all writes that were acknowledged before.
+    is_current: bool,
+}
+
+/// Returns the best of the configured endpoints.
+pub async fn choose(context: &mut Context) -> Result<String, Failure> {
+    let config = context.settings()?.config.clone();
+    let probes = config.endpoints.iter().map(|it| probe(it, &config));
+    let (mut candidates, mut errors) = (Vec::new(), String::new());
+    for (endpoint, probed) in config.endpoints.iter().zip(join_all(probes).await) {
+        match probed {
+            Ok(candidate) => candidates.push(candidate),
+            Err(error) => errors.push_str(&format!("\n  {endpoint}: {error}")),
+        }
+    }
+    let failure = |message: String| Failure::new(Exit::Interrupted, message);
+    let headers = candidates.iter().filter_map(|it| it.status.header);
+    if BTreeSet::from_iter(headers.map(|header| header.cluster_id)).len() > 1 {
+        return Err(failure(
+            "the endpoints belong to different clusters; pass those of one cluster in --endpoints"
+                .into(),
+        ));
+    }
+    let Some(best) = best(candidates) else {
+        return Err(failure(format!(
+            "no endpoint is a voting member that responds{errors}"
+        )));
+    };
+    if !best.is_current {
+        cli::remark(format_args!(
+            "Warning: {} reaches no quorum, so its snapshot may lack the latest writes.",
+            best.endpoint
+        ));
+    } else if progress::is_shown(context.voice) {
+        cli::remark(format_args!("Saving the data of {}", best.endpoint));
+    }
+    Ok(best.endpoint)
+}
+
+async fn probe(endpoint: &str, config: &Config) -> client::Result<Candidate> {
+    let config = Config {
+        endpoints: vec![endpoint.to_string()],
+        refused_limit: Some(Duration::ZERO),
+        ..config.clone()
+    };
+    let client = Client::connect(config).await?;
+    let status = client.maintenance().status(StatusRequest {}).await?;
+    let request = RangeRequest {
+        key: b"health".to_vec(),
+        count_only: true,
+        ..Default::default()
+    };
+    // Without a leader, the read would only wait for its timeout.
+    let is_current = status.leader != 0
+        && match client.kv().range(request).await {
+            Ok(_) => true,
+            // The snapshot request will report this.
+            Err(error) => error.is(ApiError::PermissionDenied),
+        };
+    Ok(Candidate {
+        endpoint: endpoint.to_string(),
+        status,
+        is_current,
+    })
+}
+
+/// Ranks correct and complete data first, and the role second. A learner rejects snapshot requests.
+fn best(candidates: Vec<Candidate>) -> Option<Candidate> {
+    let voters = candidates.into_iter().filter(|it| !it.status.is_learner);
+    voters.max_by_key(
+        |Candidate {
+             status, is_current, ..
+         }| {
+            let id = status.header.unwrap_or_default().member_id;
+            // Every member lists the alarms of all members.
+            let is_own_alarm = |error: &String| error.contains(&format!("memberID:{id} "));
+            let mut alarms = status.errors.iter().filter(|error| is_own_alarm(error));
+            let is_corrupt = alarms.any(|alarm| alarm.contains("CORRUPT"));
+            let is_follower = *is_current && status.leader != id;
+            let errors = Reverse(status.errors.len());
+            (
+                !is_corrupt,
+                *is_current,
+                errors,
+                is_follower,
+                status.raft_applied_index,
+            )
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::etcdserverpb::ResponseHeader;
+
+    /// Returns a member of a cluster that member 1 leads. A member with a lower ID has applied more entries.
+    fn member(id: u64, state: &str) -> Candidate {
+        let header = ResponseHeader {
+            member_id: id,
+            ..Default::default()
+        };
+        let errors = match state {
+            "alarm" => vec!["memberID:2 alarm:CORRUPT ".into()],
+            _ => Vec::new(),
+        };
+        Candidate {
+            endpoint: id.to_string(),
+            is_current: state != "cut off",
+            status: StatusResponse {
+                header: Some(header),
+                leader: 1,
+                is_learner: state == "learner",
+                raft_applied_index: 100 - id,
+                errors,
+                ..Default::default()
+            },
+        }
+    }
+
+    #[test]
+    fn complete_data_ranks_above_the_role() {
+        let cases = [
+            (["", "", ""], Some("2")),
+            (["", "cut off", ""], Some("3")),
+            (["", "learner", "cut off"], Some("1")),
+            (["alarm"; 3], Some("3")),
+            (["cut off"; 3], Some("1")),
+            (["learner"; 3], None),
+        ];
+        for (states, wanted) in cases {
+            let members = (1..).zip(states).map(|(id, state)| member(id, state));
+            let chosen = best(members.collect()).map(|it| it.endpoint);
+            assert_eq!(chosen.as_deref(), wanted, "{states:?}");
+        }
+    }
+}
