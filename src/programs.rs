@@ -33,8 +33,10 @@ pub const NAMES: [&str; 5] = ["kv", "etcd", "etcdctl", "etcdutl", "benchmark"];
 
 /// Returns the definition of each program, with the argument of `kv` that selects it.
 pub fn family() -> [(&'static str, Command); 8] {
+    let port = Arg::new("port").long("port");
+    let port = port.help("Port for clients on localhost; other members use the next one");
     [
-        ("server", server()),
+        ("server", server().arg(port)),
         ("ctl", etcdctl::program(Voice::Own)),
         ("utl", Utl::command().name("kv utl")),
         ("adopt", adopt::command()),

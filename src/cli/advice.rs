@@ -205,9 +205,17 @@ const TABLE: &[Row] = &[
     // Server startup errors.
     Row(
         "address already in use",
-        "Another program has this port, often a server that runs already. Who it is:  ss -ltnp\n\
-         Other ports:  --listen-client-urls with --advertise-client-urls, --listen-peer-urls with\n\
-         --initial-advertise-peer-urls and --initial-cluster",
+        "Another program has this port, often another server. To find it:  ss -ltnp\n\
+         To use the ports 4000 and 4001:  kv server --port=4000\n\
+         For other addresses, see --listen-client-urls and --listen-peer-urls.",
+    ),
+    Row(
+        "first path segment in URL cannot contain colon",
+        "Write the address with its scheme:  http://HOST:PORT",
+    ),
+    Row(
+        "URL scheme must be http",
+        "Write the address with its scheme:  http://HOST:PORT",
     ),
     Row(
         "permanently removed from the cluster",

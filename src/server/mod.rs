@@ -92,7 +92,11 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     report_panics();
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let words: Vec<String> = words.map(|word| word.into_owned()).collect();
-    let typed = match flags::parse(&words) {
+    let request = match voice {
+        Voice::Etcd => flags::parse(&words),
+        Voice::Own => flags::parse_with_port(&words),
+    };
+    let typed = match request {
         Ok(flags::Request::Run(typed)) => typed,
         Ok(flags::Request::Version) => {
             cli::show(&version_text());
@@ -107,7 +111,8 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             match voice {
                 Voice::Etcd => eprint!("{message}\n{}", usage(voice)),
                 Voice::Own => {
-                    eprintln!("Error: {message}\nRun `kv server --help` for a list of flags.")
+                    let advice = "Run `kv server --help` for a list of flags.\n".into();
+                    cli::print_error(voice, &Failure::error(message).with_advice(advice));
                 }
             }
             return ExitCode::from(MISUSED);
@@ -124,6 +129,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             eprintln!("panic: {reason}");
             ExitCode::from(MISUSED)
         }
+        Err(ConfigError::Shadowed(name)) if is_interactive => print_error(&format!(
+            "a flag and its environment variable are both set. To use the flag:  unset {name}"
+        )),
         Err(ConfigError::Shadowed(name)) => {
             error!(
                 target: telemetry::FATAL,
@@ -213,7 +221,7 @@ fn fail(reason: &str) -> ExitCode {
     if telemetry::is_plain() {
         return print_error(reason);
     }
-    let message = match Voice::of(&Vec::from_iter(std::env::args_os())) {
+    let message = match Voice::current() {
         // etcd logs this text even if discovery was not used.
         Voice::Etcd => "discovery failed",
         Voice::Own => "cannot start",

@@ -86,9 +86,14 @@ pub fn greet(config: &Config) {
         ));
         return;
     }
+    let flag = match config.listen_client.first() {
+        Some(url) if url.is_secure() || url.is_unix() => format!(" --endpoints={url}"),
+        Some(url) if url.port() != "2379" => format!(" --endpoints={}", url.address()),
+        _ => String::new(),
+    };
     telemetry::tell(&format!(
         "kv {version} is listening on {addresses}. Data directory: {dir}\n\
-         Try in another terminal:  kv put greeting hello\n\
+         Try in another terminal:  kv put greeting hello{flag}\n\
          Press Ctrl-C to stop. For the full log, start it with --log-format=json."
     ));
 }

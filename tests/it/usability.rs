@@ -102,7 +102,7 @@ fn server_prints_three_lines_at_a_terminal() {
     let calm: String = lines.filter(|line| !is_slow(line)).collect();
     let wanted = format!(
         "kv {} is listening on 127.0.0.1:{client}. Data directory: {}\n\
-         Try in another terminal:  kv put greeting hello\n\
+         Try in another terminal:  kv put greeting hello --endpoints=127.0.0.1:{client}\n\
          Press Ctrl-C to stop. For the full log, start it with --log-format=json.\n",
         env!("CARGO_PKG_VERSION"),
         data.display()

@@ -10,12 +10,14 @@
 //! | `value` | flag types and their parsers |
 //! | `typed` | the values of all flags |
 //! | `line`, `environment` | the sources of values; for files, see [`super::file`] |
+//! | `port` | the shorthand `--port` |
 //! | `help` | the output of `--help` |
 
 mod environment;
 mod former;
 mod help;
 mod line;
+mod port;
 mod table;
 mod value;
 mod values;
@@ -28,6 +30,7 @@ pub use self::help::help;
 pub use self::line::Refusal;
 pub use self::line::Request;
 pub use self::line::parse;
+pub use self::port::parse_with_port;
 pub use self::table::FLAGS;
 pub use self::table::Flag;
 pub use self::table::GATES;

@@ -1,0 +1,78 @@
+//! `kv server --port`: a shorthand for the five flags that move a server to other ports.
+//!
+//! It is not in the flag table, because `etcd` does not have it, and because it must have no variable: Kubernetes sets
+//! `ETCD_PORT` for a service named etcd.
+
+use super::Refusal;
+use super::Request;
+use super::Value;
+use super::parse;
+
+/// Like [`parse`], but also accepts `--port`. Explicit flags override the addresses that it sets.
+pub fn parse_with_port(args: &[String]) -> Result<Request, Refusal> {
+    let (mut port, mut others) = (None, Vec::new());
+    let mut args = args.iter();
+    while let Some(word) = args.next() {
+        match word.split_once('=').unwrap_or((word, "")) {
+            ("--port" | "-port", _) if !word.contains('=') => {
+                port = Some(args.next().map_or("", String::as_str));
+            }
+            ("--port" | "-port", given) => port = Some(given),
+            _ => others.push(word.clone()),
+        }
+    }
+    let Some(port) = port else {
+        return parse(&others);
+    };
+    let Ok(port @ 1..=65534) = port.parse::<u16>() else {
+        return Err(Refusal::Syntax(format!(
+            "invalid value {port:?} for flag -port: expected a number from 1 to 65534"
+        )));
+    };
+    let addresses = [
+        ("listen-client-urls", port),
+        ("advertise-client-urls", port),
+        ("listen-peer-urls", port + 1),
+        ("initial-advertise-peer-urls", port + 1),
+    ];
+    let addresses = addresses.map(|(flag, port)| format!("--{flag}=http://localhost:{port}"));
+    let mut request = parse(&[&addresses[..], &others].concat())?;
+    if let Request::Run(typed) = &mut request
+        && !typed.is_explicit("initial-cluster")
+    {
+        let name = std::env::var("ETCD_NAME").ok().filter(|it| !it.is_empty());
+        let name = name.as_deref().unwrap_or(typed.text("name"));
+        let urls = typed.urls("initial-advertise-peer-urls").iter();
+        let members = Vec::from_iter(urls.map(|url| format!("{name}={url}")));
+        typed.replace("initial-cluster", Value::Text(members.join(",")));
+    }
+    Ok(request)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(line: &str) -> Result<Request, Refusal> {
+        parse_with_port(&Vec::from_iter(line.split(' ').map(String::from)))
+    }
+
+    #[test]
+    fn explicit_flags_override_the_port() {
+        let line = "--listen-client-urls=http://0.0.0.0:4000 --port 4000 --name=a";
+        let Ok(Request::Run(typed)) = read(line) else {
+            panic!("rejected: {line}");
+        };
+        let url = |flag| typed.urls(flag)[0].to_string();
+        assert_eq!(url("listen-client-urls"), "http://0.0.0.0:4000");
+        assert_eq!(url("advertise-client-urls"), "http://localhost:4000");
+        assert_eq!(typed.text("initial-cluster"), "a=http://localhost:4001");
+    }
+
+    #[test]
+    fn the_port_and_the_next_one_must_exist() {
+        for line in ["--port", "--port=", "--port=0", "--port=65535", "-port x"] {
+            assert!(matches!(read(line), Err(Refusal::Syntax(_))), "{line}");
+        }
+    }
+}
