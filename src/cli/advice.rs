@@ -79,8 +79,8 @@ const TABLE: &[Row] = &[
     Row(
         "nothing listens on",
         "Start a server here:        kv server\n\
-         or a cluster to play with:  kv local up\n\
-         Look for it elsewhere:      --endpoints=HOST:2379, or ETCDCTL_ENDPOINTS",
+         Or start a test cluster:    kv local up\n\
+         Or use another address:     --endpoints=HOST:2379, or ETCDCTL_ENDPOINTS",
     ),
     Row(
         "dial tcp: lookup",
@@ -98,7 +98,7 @@ const TABLE: &[Row] = &[
     ),
     Row(
         "etcdserver: request timed out",
-        "The members did not agree in time: most of them are down, cut off, or have slow disks.\n\
+        "No quorum answered in time: most members are down, unreachable, or have slow disks.\n\
          To find out which:  kv doctor",
     ),
     Row(
@@ -111,12 +111,13 @@ const TABLE: &[Row] = &[
     ),
     Row(
         ApiError::NoSpace.wire().1,
-        "The data has reached its quota, or a disk is full:  kv doctor. Until there is space, keys can only be read and deleted.\n\
-         \x20 kv ctl endpoint status --cluster -w table   how much there is, and the revision (-w json)\n\
-         \x20 kv ctl compaction REVISION                  forgets the versions before it\n\
-         \x20 kv ctl defrag --cluster                     gives their space back\n\
-         \x20 kv ctl alarm disarm                         lets writes in again\n\
-         More room: start every member with a higher --quota-backend-bytes.",
+        "The data has reached its quota, or a disk is full. Until there is space, keys can only be read and deleted.\n\
+         To see what uses the space:  kv du\n\
+         To free it and allow writes again:\n\
+         \x20 kv ctl compaction REVISION\n\
+         \x20 kv ctl defrag --cluster\n\
+         \x20 kv ctl alarm disarm\n\
+         To raise the quota, start every member with a higher --quota-backend-bytes.",
     ),
     Row(
         ApiError::Corrupt.wire().1,
@@ -129,6 +130,10 @@ const TABLE: &[Row] = &[
         "The lease has expired, or belongs to another cluster.\n\
          \x20 kv ctl lease list       lists the leases\n\
          \x20 kv ctl lease grant 60   creates one for 60 seconds",
+    ),
+    Row(
+        "bad TTL",
+        "The TTL is a number of seconds:  kv lease grant 60",
     ),
     Row(
         "bad lease ID",
@@ -157,9 +162,10 @@ const TABLE: &[Row] = &[
     // Users and permissions.
     Row(
         ApiError::PermissionDenied.wire().1,
-        "The user lacks a permission. As root:\n\
-         \x20 kv ctl user get NAME                                shows the roles of a user\n\
-         \x20 kv ctl role grant-permission ROLE readwrite KEY     grants access to a key (--prefix: to all under it)",
+        "The user lacks a permission. Run these commands as root.\n\
+         To show the roles of the user:  kv ctl user get NAME\n\
+         To grant access to a key, or with --prefix to all keys below it:\n\
+         \x20 kv ctl role grant-permission ROLE readwrite KEY",
     ),
     Row(
         ApiError::AuthFailed.wire().1,
@@ -182,21 +188,22 @@ const TABLE: &[Row] = &[
     // Membership changes.
     Row(
         ApiError::MemberNotEnoughStarted.wire().1,
-        "With this change too few members would run to agree on anything. Start those that are down first:\n\
+        "After this change, too few members would run for a quorum. First start the members that are down:\n\
          \x20 kv ctl member list -w table",
     ),
     Row(
         ApiError::Unhealthy.wire().1,
-        "A member is down or has come back just now. Wait until all are well:  kv ctl endpoint health --cluster",
+        "A member is down or has just started. Wait until all are healthy:  kv health",
     ),
     Row(
         ApiError::LearnerNotReady.wire().1,
-        "It still receives the data. How far it is:  kv ctl endpoint status --cluster -w table",
+        "The learner is still receiving data. To see how far it is behind:  kv status",
     ),
     Row(
         ApiError::PeerURLExist.wire().1,
-        "The cluster has a member with this address. If that member has lost its data, just start it again: it receives\n\
-         all data from the others. To put another member in its place, remove it first:  kv ctl member remove NAME",
+        "The cluster has a member with this address. If that member has lost its data, start it again: it receives \
+         all data from the others.\n\
+         To replace it with another member, remove it first:  kv ctl member remove NAME",
     ),
     Row(
         ApiError::MemberNotFound.wire().1,
@@ -207,7 +214,7 @@ const TABLE: &[Row] = &[
         "address already in use",
         "Another program has this port, often another server. To find it:  ss -ltnp\n\
          To use the ports 4000 and 4001:  kv server --port=4000\n\
-         For other addresses, see --listen-client-urls and --listen-peer-urls.",
+         For other addresses, see --listen-client-urls and --listen-peer-urls. A proxy has --listen-addr.",
     ),
     Row(
         "first path segment in URL cannot contain colon",
@@ -221,12 +228,14 @@ const TABLE: &[Row] = &[
         "permanently removed from the cluster",
         "To add this member again:\n\
          \x20 kv ctl member add NAME --peer-urls=URL\n\
-         and start it with what that prints.",
+         Then start it with the settings that this command prints.",
     ),
     Row(
         "could not retrieve cluster information",
-        "No member in --initial-cluster answers, except this one. List all members there that  kv ctl member list\n\
-         shows, and see to it that one of them runs. For a new cluster:  --initial-cluster-state=new",
+        "No member in --initial-cluster answers, except this one. The flag must list all members, and one of the \
+         others must be running.\n\
+         To list the members:  kv ctl member list\n\
+         For a new cluster:  --initial-cluster-state=new",
     ),
     Row(
         "member count is unequal",
@@ -247,18 +256,18 @@ const TABLE: &[Row] = &[
     ),
     Row(
         "damaged data in",
-        "The files are not what was written: a broken disk, or another program. If other members have the data, start\n\
+        "A broken disk or another program has changed the files. If other members have the data, start \
          this one with an empty --data-dir, and it receives all data from them. Otherwise restore a snapshot:\n\
          \x20 kv utl snapshot restore BACKUP --data-dir=NEW",
     ),
     Row(
         "couldn't find local name",
-        "--initial-cluster has to hold this member too: --name=a with --initial-cluster=a=http://HOST:2380,…",
+        "--initial-cluster must contain this member:  --name=a with --initial-cluster=a=http://HOST:2380,…",
     ),
     Row("no space left on device", "The disk is full:  df -h"),
     Row(
         "permission denied",
-        "This user may not touch the file:  ls -ld, id",
+        "This user has no access to the file. Compare its owner (ls -ld) with the user (id).",
     ),
     // Commands given to the wrong program.
     Row(
@@ -267,7 +276,7 @@ const TABLE: &[Row] = &[
     ),
     Row(
         "unknown command \"status\" for \"kv ctl snapshot\"",
-        "Files are looked into without a server:  kv utl snapshot status FILE -w table",
+        "Snapshots are checked without a server:  kv utl snapshot status FILE -w table",
     ),
 ];
 
@@ -311,5 +320,14 @@ mod tests {
             assert_eq!(on_tls(row.words), Some(row), "{}", row.words);
         }
         assert_eq!(on("something else"), None);
+    }
+
+    #[test]
+    fn all_advice_fits_80_columns() {
+        let causes = TLS.iter().map(|row| row.words);
+        for words in causes.chain(TABLE.iter().map(|Row(words, _)| *words)) {
+            let text = crate::cli::terminal::fit(&paragraph(words, &Diagnostics::default()), 80);
+            assert!(text.lines().all(|it| it.chars().count() <= 80), "{text}");
+        }
     }
 }

@@ -42,6 +42,7 @@ use std::process::ExitCode;
 use diagnostics::Diagnostics;
 use failure::Exit;
 use failure::Failure;
+use terminal::Colour;
 use terminal::Terminal;
 use voice::Voice;
 
@@ -66,16 +67,16 @@ pub fn print_error(voice: Voice, failure: &Failure) {
             false => failure.diagnostics.clone(),
         };
         text.push_str(&advice::paragraph(message, &diagnostics));
-        if let Some(terminal) = Terminal::errors() {
-            text = terminal::fit(&text, terminal.width);
-        }
+        let label = Terminal::paint(Terminal::errors(), Colour::Error, "Error:");
+        text = terminal::wrap(&text, Terminal::errors()).replacen("Error:", &label, 1);
     }
     eprint(&text);
 }
 
-/// Prints a line on standard error, so that it does not mix with the command's output.
+/// Prints a line on standard error, so that it does not mix with the command's output. As `kv`, wraps it at a terminal.
 pub fn remark(text: impl Display) {
-    eprint(&format!("{text}\n"));
+    let terminal = Terminal::errors().filter(|_| Voice::current() == Voice::Own);
+    eprint(&terminal::wrap(&format!("{text}\n"), terminal));
 }
 
 /// Prints `text` on standard error without adding a newline.

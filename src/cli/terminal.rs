@@ -80,27 +80,47 @@ pub enum Colour {
     Bold = 1,
 }
 
-/// Wraps lines at `width`. Continuation lines are aligned with the start of the line's last column.
+/// Wraps `text` between words if it goes to a terminal.
+pub fn wrap(text: &str, terminal: Option<Terminal>) -> String {
+    terminal.map_or_else(|| text.to_string(), |terminal| fit(text, terminal.width))
+}
+
+/// Wraps lines at `width`.
+///
+/// The text after a colon and two spaces is a command. If the line is too long, the command gets its own line, and is
+/// never broken, so that it can be copied.
 pub fn fit(text: &str, width: usize) -> String {
     let mut out = String::new();
     for line in text.lines() {
-        let indent = last_column(line).filter(|indent| *indent + 20 <= width);
-        let mut rest = line;
-        let mut before = 0;
-        while before + rest.chars().count() > width {
-            let Some(at) = break_before(rest, width - before) else {
-                break;
-            };
-            out.push_str(rest[..at].trim_end());
-            out.push('\n');
-            before = indent.unwrap_or_else(|| line.len() - line.trim_start().len());
-            out.push_str(&" ".repeat(before));
-            rest = rest[at..].trim_start();
+        match line.split_once(":  ") {
+            Some((label, command)) if line.chars().count() > width => {
+                fit_line(&format!("{label}:"), width, &mut out);
+                let margin = &line[..line.len() - line.trim_start().len()];
+                out.push_str(&format!("{margin}  {}\n", command.trim_start()));
+            }
+            _ => fit_line(line, width, &mut out),
         }
-        out.push_str(rest);
-        out.push('\n');
     }
     out
+}
+
+/// Appends a wrapped line to `out`. Continuation lines are aligned with the start of the line's last column.
+fn fit_line(line: &str, width: usize, out: &mut String) {
+    let indent = last_column(line).filter(|indent| *indent + 20 <= width);
+    let mut rest = line;
+    let mut before = 0;
+    while before + rest.chars().count() > width {
+        let Some(at) = break_before(rest, width.saturating_sub(before)) else {
+            break;
+        };
+        out.push_str(rest[..at].trim_end());
+        out.push('\n');
+        before = indent.unwrap_or_else(|| line.len() - line.trim_start().len());
+        out.push_str(&" ".repeat(before));
+        rest = rest[at..].trim_start();
+    }
+    out.push_str(rest);
+    out.push('\n');
 }
 
 /// Returns the offset of a line's last column. Columns are separated by two or more spaces.
@@ -109,7 +129,8 @@ fn last_column(line: &str) -> Option<usize> {
     Some(line[..at].chars().count())
 }
 
-/// Returns the position of the last space within `width` characters that follows a word.
+/// Returns the position of the last space within `width` characters that follows a word. If the first word is longer,
+/// returns its end.
 fn break_before(text: &str, width: usize) -> Option<usize> {
     let limit = text
         .char_indices()
@@ -120,7 +141,8 @@ fn break_before(text: &str, width: usize) -> Option<usize> {
         true => Some(limit),
         false => text[..limit].rfind(' '),
     };
-    last.filter(|at| *at > first)
+    let after_first = || text[first..].find(' ').map(|at| first + at);
+    last.filter(|at| *at > first).or_else(after_first)
 }
 
 #[cfg(test)]
@@ -134,5 +156,13 @@ mod tests {
             "  --a   one two three four\n        five six seven\nshort\n  plain words that go on\n";
         assert_eq!(fit(text, 28), wanted);
         assert_eq!(fit("averyveryverylongword", 10), "averyveryverylongword\n");
+        assert_eq!(fit("averyverylongword a b", 10), "averyverylongword\na b\n");
+    }
+
+    #[test]
+    fn commands_are_not_broken() {
+        let text = "  To fix it:  kv defrag --cluster\n";
+        assert_eq!(fit(text, 40), text);
+        assert_eq!(fit(text, 20), "  To fix it:\n    kv defrag --cluster\n");
     }
 }

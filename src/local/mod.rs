@@ -25,6 +25,8 @@ use clap::ValueHint;
 use tokio::time::Instant;
 
 use crate::cli;
+use crate::cli::failure::Failure;
+use crate::cli::voice::Voice;
 use control::Action;
 use control::MemberState;
 use control::Request;
@@ -118,7 +120,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            cli::remark(format_args!("Error: {reason}"));
+            cli::print_error(Voice::Own, &Failure::error(reason));
             ExitCode::FAILURE
         }
     }

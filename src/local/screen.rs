@@ -2,12 +2,14 @@
 //!
 //! Printing never blocks the caller. If the terminal does not keep up, lines are dropped.
 
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+
+use crate::cli::terminal;
+use crate::cli::terminal::Terminal;
 
 /// Capacity of the output queue.
 const QUEUED_LINES: usize = 1024;
@@ -15,8 +17,8 @@ const QUEUED_LINES: usize = 1024;
 /// How long to wait for the queue to drain on exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// ANSI colours for member names. Black and red are not used.
-const COLOURS: [u8; 7] = [36, 33, 32, 35, 34, 96, 93];
+/// ANSI colours for member names. Red means an error, and the bright colours are unreadable on a light background.
+const COLOURS: [u8; 5] = [36, 35, 32, 34, 33];
 
 pub struct Screen {
     lines: mpsc::Sender<String>,
@@ -36,23 +38,28 @@ impl Screen {
                 let _ = out.flush().await;
             }
         });
-        let terminal = std::io::stdout().is_terminal();
-        let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        let terminal = Terminal::output();
         Screen {
             lines,
             writer,
-            terminal,
-            colours: terminal && !plain,
+            terminal: terminal.is_some(),
+            colours: terminal.is_some_and(|terminal| terminal.colours),
         }
     }
 
     /// Prints a line about the member `name`. Its index `at` selects the colour.
     pub fn print_for(&self, at: usize, name: &str, text: &str) {
         let time = jiff::ZonedDateTime::now().strftime("%H:%M:%S%.3f");
+        let margin = " ".repeat(format!("{time} {name} | ").len());
         let name = match self.colours {
             true => format!("\x1b[{}m{name} |\x1b[0m", COLOURS[at % COLOURS.len()]),
             false => format!("{name} |"),
         };
+        let text = match Terminal::output() {
+            Some(terminal) => terminal::fit(text, terminal.width.saturating_sub(margin.len())),
+            None => text.to_string(),
+        };
+        let text = text.trim_end().replace('\n', &format!("\n{margin}"));
         self.show(&format!("{time} {name} {text}"));
     }
 

@@ -316,7 +316,7 @@ impl Cluster {
             false => format!(" --dir={}", dir.display()),
         };
         let kept = match self.had_data {
-            true => " (existing data; --fresh deletes it)",
+            true => "\nThe members use their existing data; --fresh deletes it.",
             false => "",
         };
         format!(
@@ -325,10 +325,11 @@ Ready: {} of {} members are running. Data directory: {}{kept}
 In another terminal:
 
     export ETCDCTL_ENDPOINTS={endpoints}
-    kv ctl put greeting hello
+    kv put greeting hello
     kv local status{flag}
+    kv local kill leader{flag}
 
-`kv local stop`, `kill` and `start` need the name of a member, or `leader`. Press Ctrl-C to stop the cluster.
+Press Ctrl-C to stop the cluster.
 ",
             self.running(),
             self.members.len(),

@@ -67,18 +67,10 @@ struct Report {
 }
 
 impl Report {
-    /// Wraps lines that are too long for the terminal, and indents all lines but the first. If a long line ends with a
-    /// command after a colon and two spaces, the command gets its own line.
+    /// Wraps lines that are too long for the terminal, and indents all lines but the first.
     fn fit(&self, text: &str, indent: usize) -> String {
         let text = match self.terminal {
-            Some(terminal) => {
-                let width = terminal.width - indent;
-                let lines = text.lines().map(|line| match line.chars().count() > width {
-                    true => line.replacen(":  ", ":\n", 1),
-                    false => line.to_string(),
-                });
-                terminal::fit(&Vec::from_iter(lines).join("\n"), width)
-            }
+            Some(terminal) => terminal::fit(text, terminal.width - indent),
             None => text.to_string(),
         };
         let below = format!("\n{}", " ".repeat(indent));

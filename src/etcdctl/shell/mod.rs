@@ -69,7 +69,8 @@ impl Shell {
             let _ = editor.load_history(file);
         }
         cli::say(
-            "Type commands of `kv ctl`, such as get, put or watch. TAB completes commands and keys; `exit` or Ctrl-D quits.",
+            "Type commands such as get, put or watch; `help` lists them all.\n\
+             TAB completes commands and keys. `exit` or Ctrl-D quits.",
         );
         loop {
             let line = match editor.readline(PROMPT) {
@@ -80,10 +81,7 @@ impl Shell {
                 Err(error) => return Err(Failure::error(error)),
             };
             if let Err(failure) = commands.run(&line) {
-                cli::remark(format_args!(
-                    "Error: {}",
-                    failure.message.unwrap_or_default()
-                ));
+                cli::print_error(context.voice, &failure);
             }
         }
         if let Some(file) = file {
