@@ -11,6 +11,8 @@ use serde_json::Value;
 use super::report::Outcome;
 use crate::cli;
 use crate::cli::failure::Failure;
+use crate::cli::table;
+use crate::cli::terminal::Terminal;
 use crate::cli::voice;
 use crate::text::table::Grid;
 
@@ -263,7 +265,7 @@ fn compare(
         rows,
     };
     Ok(Outcome {
-        remarks: format!("{grid}\n"),
+        remarks: table::draw(&grid, Terminal::output()) + "\n",
         is_ours: true,
         fault: (!broken.is_empty()).then(|| broken.join("\n")),
         ..Outcome::default()

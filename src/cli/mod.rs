@@ -16,6 +16,7 @@
 //! | [`decode`] | decoding of values for display |
 //! | [`password`] | password prompt |
 //! | [`progress`] | progress bars |
+//! | [`table`] | the tables of `kv` |
 //! | [`terminal`] | terminal size and colours |
 
 pub mod about;
@@ -31,6 +32,7 @@ pub mod parse;
 pub mod password;
 pub mod progress;
 pub mod render;
+pub mod table;
 pub mod terminal;
 pub mod voice;
 

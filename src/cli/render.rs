@@ -3,6 +3,7 @@
 use std::fmt::Display;
 
 use crate::cli::decode;
+use crate::cli::table;
 use crate::cli::terminal::Colour;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
@@ -84,6 +85,8 @@ pub struct RenderOptions {
     pub terminal: Option<Terminal>,
     /// Decode values instead of printing their raw bytes.
     pub decode: bool,
+    /// The user has not chosen a format. A terminal then gets a table, if the reply has one.
+    pub is_default_format: bool,
 }
 
 /// A reply that can be printed in the formats that `formats` returns.
@@ -103,7 +106,7 @@ pub trait Render {
         Grid::default()
     }
 
-    /// The table for a narrow terminal. The most important columns come first, because columns that do not fit are
+    /// The table for a terminal. The most important columns come first, because columns that do not fit are
     /// dropped from the right.
     fn brief(&self) -> Grid {
         self.table()
@@ -119,6 +122,11 @@ pub fn render(reply: &dyn Render, format: Format, options: RenderOptions) -> Opt
     if !reply.formats().contains(&format.base()) {
         return None;
     }
+    let has_table = reply.formats().contains(&Format::Table);
+    let format = match options.terminal {
+        Some(_) if options.is_default_format && has_table => Format::Table,
+        _ => format,
+    };
     let mut page = Page::new(options);
     let readable = || decode::readable(reply.json(options.hex), options.decode);
     match format {
@@ -127,34 +135,16 @@ pub fn render(reply: &dyn Render, format: Format, options: RenderOptions) -> Opt
         Format::Json => page.line(reply.json(options.hex)),
         Format::PrettyJson => page.line(pretty(&readable())),
         Format::Yaml => page.text = yaml(&readable()).into_bytes(),
-        Format::Table => page.line(fitted(reply, options.terminal)),
-        Format::Wide => page.line(reply.table()),
+        Format::Table if options.terminal.is_none() => page.line(reply.table()),
+        Format::Table => page.line(table::draw(&reply.brief(), options.terminal)),
+        Format::Wide => {
+            let width = usize::MAX;
+            let unlimited = options.terminal.map(|it| Terminal { width, ..it });
+            page.line(table::draw(&reply.table(), unlimited));
+        }
         Format::Protobuf => page.text = reply.protobuf(),
     }
     Some(page.text)
-}
-
-/// Renders the full table if it fits the terminal, otherwise the brief one.
-fn fitted(reply: &dyn Render, terminal: Option<Terminal>) -> String {
-    let whole = reply.table().to_string();
-    let Some(terminal) = terminal else {
-        return whole;
-    };
-    let text = match whole
-        .lines()
-        .all(|line| line.chars().count() <= terminal.width)
-    {
-        true => whole,
-        false => reply.brief().within(Some(terminal.width)),
-    };
-    let marks = [
-        ("leader", Colour::Leader),
-        ("NOSPACE", Colour::Error),
-        ("CORRUPT", Colour::Error),
-    ];
-    marks.into_iter().fold(text, |text, (word, colour)| {
-        text.replace(word, &Terminal::paint(Some(terminal), colour, word))
-    })
 }
 
 fn pretty(json: &Json) -> String {
@@ -328,7 +318,7 @@ mod tests {
             let mut page = Page::new(RenderOptions {
                 terminal,
                 decode,
-                hex: false,
+                ..RenderOptions::default()
             });
             page.key_value(&kv(value));
             String::from_utf8(page.text).unwrap()

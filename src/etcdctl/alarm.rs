@@ -60,6 +60,11 @@ impl Alarm {
         };
         let get = request(AlarmAction::Get, AlarmMember::default());
         let raised = maintenance.alarm(get).await?;
+        let is_for_terminal =
+            context.render_options()?.terminal.is_some() && context.format()? == Format::Simple;
+        if is_for_terminal && raised.alarms.is_empty() {
+            return context.line("there are no alarms");
+        }
         if action == AlarmAction::Get {
             return context.print(&raised);
         }
@@ -68,15 +73,12 @@ impl Alarm {
             let response = maintenance.alarm(request(action, alarm)).await?;
             disarmed.alarms.extend(response.alarms);
         }
-        if context.render_options()?.terminal.is_some() && context.format()? == Format::Simple {
+        if is_for_terminal {
             // Add the word "disarmed". etcdctl prints only the alarm, which reads as if it were still active.
             for alarm in &disarmed.alarms {
                 context.line(format_args!("disarmed {}", describe(alarm)))?;
             }
-            return match disarmed.alarms.is_empty() {
-                true => context.line("there are no alarms"),
-                false => Ok(()),
-            };
+            return Ok(());
         }
         context.print(&disarmed)
     }

@@ -205,8 +205,10 @@ impl Context {
             Voice::Etcd => None,
             Voice::Own => Terminal::output(),
         };
+        let is_default_format = !self.is_set("write-out");
         let globals = &self.settings()?.globals;
         Ok(RenderOptions {
+            is_default_format,
             hex: globals.hex,
             decode: globals.decode == "auto",
             terminal,

@@ -1,5 +1,6 @@
 //! `endpoint`: health, status and data hash of individual servers.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -21,6 +22,7 @@ use crate::proto::etcdserverpb::AlarmRequest;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::HashKvRequest;
 use crate::proto::etcdserverpb::HashKvResponse;
+use crate::proto::etcdserverpb::Member;
 use crate::proto::etcdserverpb::MemberListRequest;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::StatusRequest;
@@ -110,7 +112,8 @@ async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
     }
     let reports = Health(probes.join_all().await);
     context.print(&reports)?;
-    if context.format()? == Format::Simple {
+    // The table for a terminal omits the errors.
+    if context.format()? == Format::Simple || context.render_options()?.terminal.is_some() {
         for report in reports.0.iter().filter(|report| !report.error.is_empty()) {
             cli::remark(format_args!(
                 "{} is unhealthy: failed to commit proposal: {}",
@@ -165,24 +168,30 @@ async fn ask(config: client::Config) -> client::Result<String> {
 }
 
 async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Failure> {
-    let mut rows = Vec::new();
-    let mut failed = false;
+    let mut status = Status::default();
+    let wants_names = context.render_options()?.terminal.is_some();
     for endpoint in endpoints {
-        let maintenance = context.client_of(&endpoint).await?.maintenance();
-        match maintenance.status(StatusRequest {}).await {
-            Ok(response) => rows.push((endpoint, response)),
+        let client = context.client_of(&endpoint).await?;
+        match client.maintenance().status(StatusRequest {}).await {
+            Ok(response) => status.answers.push((endpoint, response)),
             Err(error) => {
                 cli::remark(format_args!(
                     "Failed to get the status of endpoint {endpoint} ({error})"
                 ));
-                failed = true;
+                status.silent.push(endpoint);
+                continue;
             }
         }
+        if wants_names && status.members.is_empty() {
+            // This list needs no quorum. If it fails, the table has no names.
+            let list = client.cluster().list(MemberListRequest::default()).await;
+            status.members = list.unwrap_or_default().members;
+        }
     }
-    context.print(&Status(rows))?;
-    match failed {
-        true => Err(Failure::reported(Exit::Error)),
-        false => Ok(()),
+    context.print(&status)?;
+    match status.silent.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::reported(Exit::Error)),
     }
 }
 
@@ -266,6 +275,24 @@ impl Render for Health {
         }
     }
 
+    fn brief(&self) -> Grid {
+        let row = |report: &Report| {
+            let health = if report.healthy() {
+                "healthy"
+            } else {
+                "unhealthy"
+            };
+            let took = format!("{:.1} ms", report.took.as_secs_f64() * 1000.0);
+            vec![report.endpoint.clone(), health.into(), took]
+        };
+        let mut rows: Vec<Vec<String>> = self.0.iter().map(row).collect();
+        rows.sort();
+        Grid {
+            heading: &["ENDPOINT", "HEALTH", "TOOK"],
+            rows,
+        }
+    }
+
     fn json(&self, _: bool) -> Json {
         let report = |report: &Report| {
             let mut fields = Json::object([
@@ -283,7 +310,21 @@ impl Render for Health {
     }
 }
 
-struct Status(Vec<(String, StatusResponse)>);
+#[derive(Default)]
+struct Status {
+    answers: Vec<(String, StatusResponse)>,
+    /// The endpoints that did not respond.
+    silent: Vec<String>,
+    /// For the names in the table at a terminal.
+    members: Vec<Member>,
+}
+
+impl Status {
+    fn name(&self, is_wanted: impl Fn(&Member) -> bool) -> String {
+        let member = self.members.iter().find(|member| is_wanted(member));
+        member.map_or(String::new(), |member| member.name.clone())
+    }
+}
 
 /// Returns the columns of an endpoint's status for the `simple` and `table` formats.
 fn cells(endpoint: &str, status: &StatusResponse) -> Vec<String> {
@@ -320,13 +361,13 @@ impl Render for Status {
     }
 
     fn simple(&self, page: &mut Page) {
-        for (endpoint, status) in &self.0 {
+        for (endpoint, status) in &self.answers {
             page.line(cells(endpoint, status).join(", "));
         }
     }
 
     fn fields(&self, page: &mut Page) {
-        for (endpoint, status) in &self.0 {
+        for (endpoint, status) in &self.answers {
             let downgrade = status.downgrade_info.clone().unwrap_or_default();
             page.header(&status.header);
             page.quoted("Version", &status.version);
@@ -368,7 +409,7 @@ impl Render for Status {
                 "DOWNGRADE ENABLED",
             ],
             rows: self
-                .0
+                .answers
                 .iter()
                 .map(|(endpoint, status)| cells(endpoint, status))
                 .collect(),
@@ -376,7 +417,11 @@ impl Render for Status {
     }
 
     fn brief(&self) -> Grid {
-        let newest = self.0.iter().map(|(_, status)| status.raft_index).max();
+        let newest = self
+            .answers
+            .iter()
+            .map(|(_, status)| status.raft_index)
+            .max();
         let newest = newest.unwrap_or_default();
         let row = |(endpoint, status): &(String, StatusResponse)| {
             let id = status.header.unwrap_or_default().member_id;
@@ -386,21 +431,44 @@ impl Render for Status {
                 _ if status.is_learner => "learner",
                 _ => "follower",
             };
+            // Each member lists the alarms of all members, with their IDs.
+            let errors = status.errors.iter();
+            let errors = errors.filter_map(|error| error.rsplit("alarm:").next());
+            let errors = BTreeSet::from_iter(errors.map(str::trim));
+            let size = |bytes: i64| human_size(bytes.max(0) as u64);
             vec![
+                self.name(|member| member.id == id),
                 endpoint.clone(),
                 role.into(),
-                human_size(status.db_size.max(0) as u64),
-                status.errors.join(", "),
+                Vec::from_iter(errors).join(", "),
+                size(status.db_size),
+                size(status.db_size_in_use),
                 newest.saturating_sub(status.raft_applied_index).to_string(),
                 status.version.clone(),
                 format!("{id:x}"),
+                status.raft_term.to_string(),
             ]
         };
+        let silent = self.silent.iter().map(|endpoint| {
+            let name = self.name(|member| member.client_ur_ls.contains(endpoint));
+            vec![name, endpoint.clone(), "no reply".into()]
+        });
+        let mut rows = Vec::from_iter(self.answers.iter().map(row).chain(silent));
+        rows.sort();
         Grid {
             heading: &[
-                "ENDPOINT", "ROLE", "DB SIZE", "ERRORS", "BEHIND", "VERSION", "ID",
+                "NAME",
+                "ENDPOINT",
+                "ROLE",
+                "ERRORS",
+                "DB SIZE",
+                "IN USE",
+                "BEHIND",
+                "VERSION",
+                "ID",
+                "RAFT TERM",
             ],
-            rows: self.0.iter().map(row).collect(),
+            rows,
         }
     }
 
@@ -411,7 +479,7 @@ impl Render for Status {
                 ("Status", Json::message("StatusResponse", status)),
             ])
         };
-        Json::list_or_null(self.0.iter().map(row).collect())
+        Json::list_or_null(self.answers.iter().map(row).collect())
     }
 }
 

@@ -436,19 +436,17 @@ impl Render for MemberListResponse {
 
     fn brief(&self) -> Grid {
         let row = |member: &MemberRecord| {
-            let [id, status, name, peers, clients, learner] = cells(member);
-            vec![name, status, id, clients, learner, peers]
+            let [id, mut status, name, peers, clients, _] = cells(member);
+            if member.is_learner && !name.is_empty() {
+                status = "learner".into();
+            }
+            vec![name, status, id, clients, peers]
         };
+        let mut rows: Vec<Vec<String>> = self.members.iter().map(row).collect();
+        rows.sort();
         Grid {
-            heading: &[
-                "NAME",
-                "STATUS",
-                "ID",
-                "CLIENT ADDRS",
-                "IS LEARNER",
-                "PEER ADDRS",
-            ],
-            rows: self.members.iter().map(row).collect(),
+            heading: &["NAME", "STATUS", "ID", "CLIENT URL", "PEER URL"],
+            rows,
         }
     }
 

@@ -70,6 +70,9 @@ struct Globals {
 
     #[arg(skip = Voice::Etcd)]
     voice: Voice,
+
+    #[arg(skip)]
+    is_default_format: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -107,6 +110,7 @@ fn print(reply: &dyn Render, globals: &Globals) -> Result<(), Failure> {
     let format = globals.format()?;
     let render_options = RenderOptions {
         terminal: Terminal::output().filter(|_| globals.voice == Voice::Own),
+        is_default_format: globals.is_default_format,
         ..RenderOptions::default()
     };
     let text = render::render(reply, format, render_options).ok_or_else(|| {
@@ -162,6 +166,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
         command,
     } = utl.map_err(|error| Failure::error(error.to_string().trim_end()))?;
     globals.voice = voice;
+    globals.is_default_format = !line.flags.contains_key("write-out");
     match command {
         Command::Defrag(command) => command.run(&globals),
         Command::Hashkv(command) => command.run(&globals),

@@ -10,6 +10,7 @@ use serde::Serialize;
 use tonic::Code;
 
 use crate::cli;
+use crate::cli::table;
 use crate::cli::terminal::Terminal;
 use crate::client;
 use crate::client::Client;
@@ -49,9 +50,7 @@ impl Status {
         let states = control::ask(dir, &Request(None)).await?;
         let reports = reports(states).await;
         let text = match self.write_out {
-            Form::Table => {
-                table(&reports).within(Terminal::output().map(|terminal| terminal.width))
-            }
+            Form::Table => table::draw(&table(&reports), Terminal::output()),
             Form::Json => serde_json::to_string(&reports).map_err(|error| error.to_string())?,
         };
         cli::say(text);

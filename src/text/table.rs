@@ -1,4 +1,4 @@
-//! Tables for a terminal.
+//! Tables in the format of `etcdctl -w table`. `cli/table.rs` draws the same data for `kv`.
 
 use std::fmt::Display;
 
@@ -61,25 +61,6 @@ impl Grid {
     }
 }
 
-impl Grid {
-    /// Renders the table, and drops columns from the right until it fits into `width`.
-    pub fn within(mut self, width: Option<usize>) -> String {
-        loop {
-            let text = self.to_string();
-            let widest = text.lines().map(|line| line.chars().count()).max();
-            let fits = width.is_none_or(|width| widest.unwrap_or_default() <= width);
-            let columns = self.heading.len();
-            if fits || columns <= 1 {
-                return text;
-            }
-            self.heading = &self.heading[..columns - 1];
-            self.rows
-                .iter_mut()
-                .for_each(|row| row.truncate(columns - 1));
-        }
-    }
-}
-
 impl Display for Grid {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ascii = std::env::var_os("KV_TABLE").is_some_and(|style| style == "ascii");
@@ -116,14 +97,5 @@ mod tests {
             | ID | NAME | IS LEARNER |\n\
             +----+------+------------+";
         assert_eq!(drawn, wanted);
-    }
-
-    #[test]
-    fn a_narrow_table_lacks_its_last_columns() {
-        let narrow = grid(&[&["1", "a", "true"]]).within(Some(15));
-        assert!(
-            narrow.contains("NAME") && !narrow.contains("LEARNER"),
-            "{narrow}"
-        );
     }
 }

@@ -40,6 +40,12 @@ pub fn text(output: &Output) -> String {
     String::from_utf8_lossy(&both).replace("\r\n", "\n")
 }
 
+pub fn without_colours(text: &str) -> String {
+    let mut parts = text.split("\x1b[");
+    let first = parts.next().unwrap_or_default().to_string();
+    first + &String::from_iter(parts.map(|it| it.split_once('m').map_or(it, |(_, rest)| rest)))
+}
+
 #[test]
 fn usage_errors_suggest_the_right_command() {
     let port = free_port();
@@ -162,7 +168,19 @@ fn output_formats_are_readable_at_a_terminal() {
         (
             "kv endpoint status -w table".into(),
             true,
-            "│  ROLE  │ DB SIZE │".into(),
+            "ROLE    ERRORS  DB SIZE".into(),
+        ),
+        ("kv member list".into(), true, "NAME     STATUS".into()),
+        (
+            "kv member list -w simple".into(),
+            true,
+            ", started, ".into(),
+        ),
+        ("kv member list".into(), false, ", started, ".into()),
+        (
+            "kv member list -w table".into(),
+            false,
+            "│ STATUS  │".into(),
         ),
         (
             "kv endpoint status -w wide".into(),
@@ -190,7 +208,7 @@ fn output_formats_are_readable_at_a_terminal() {
     for (line, terminal, wanted) in cases {
         let shown = text(&run(&format!("{path}{at}{line}"), terminal));
         assert!(shown.contains(&wanted), "{line}: {shown}");
-        let plain = shown.replace("\u{1b}[36m", "").replace("\u{1b}[0m", "");
+        let plain = without_colours(&shown);
         let widest = plain.lines().map(|line| line.chars().count()).max();
         let is_wide = line.contains("wide");
         assert!(
@@ -292,8 +310,10 @@ fn top_switches_views_on_key_presses() {
     let mut top = Shell::start("kv top; echo over", dir.path(), &server.client_url());
     top.shows("1 of 1 members answer");
     top.shows("leader");
+    top.shows("details");
     top.types("\n");
-    top.shows("P99 LATENCY");
+    top.shows("RAFT TERM");
+    top.shows("back");
     top.types("2");
     top.shows("KEY PREFIX");
     let put = "while kv put /logs/today/a b; do :; done >/dev/null 2>&1";

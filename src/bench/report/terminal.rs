@@ -8,6 +8,7 @@ use super::Outcome;
 use super::Part;
 use crate::bench::cost::Member;
 use crate::bench::recorder::Second;
+use crate::cli::table;
 use crate::cli::terminal::Terminal;
 use crate::text::human_size;
 use crate::text::table::Grid;
@@ -16,7 +17,7 @@ const BAR: usize = 40;
 
 /// Formats all results. Columns that do not fit the terminal are dropped from the right.
 pub fn text(outcome: &Outcome) -> String {
-    let width = Terminal::output().map(|terminal| terminal.width);
+    let terminal = Terminal::output();
     let measured = outcome
         .parts
         .iter()
@@ -29,17 +30,17 @@ pub fn text(outcome: &Outcome) -> String {
             heading: &[
                 "REQUESTS",
                 "PER SECOND",
-                "50%",
-                "90%",
-                "99%",
-                "99.9%",
-                "99.99%",
+                "P50",
+                "P90",
+                "P99",
+                "P99.9",
+                "P99.99",
                 "SLOWEST",
                 "COUNT",
             ],
             rows: measured.iter().map(|part| figures(part)).collect(),
         };
-        let _ = writeln!(out, "{}", grid.within(width));
+        let _ = writeln!(out, "{}", table::draw(&grid, terminal));
     }
     if let [only] = measured[..] {
         out.push('\n');
@@ -55,7 +56,7 @@ pub fn text(outcome: &Outcome) -> String {
             heading: &["MEMBER", "CPU", "MEMORY", "LOGGED", "LOG SYNC", "DB SIZE"],
             rows: members,
         };
-        let _ = writeln!(out, "\n{}", grid.within(width));
+        let _ = writeln!(out, "\n{}", table::draw(&grid, terminal));
     }
     for part in &outcome.parts {
         for (message, count) in &part.report.errors {

@@ -23,6 +23,7 @@ use self::view::List;
 use self::view::View;
 use crate::cli;
 use crate::cli::failure::Failure;
+use crate::cli::table;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice;
 use crate::client::Config;
@@ -62,13 +63,13 @@ impl Top {
             }
             _ => {
                 let cluster = Cluster::inspect(&config).await;
-                let width = Terminal::output().map(|terminal| terminal.width);
-                let mut text = members(&cluster).within(width) + "\n";
+                let terminal = Terminal::output();
+                let mut text = table::draw(&members(&cluster), terminal) + "\n";
                 let mut others = vec![clients(&cluster)];
                 others.extend(self.keys.then(|| changes.take("")));
                 for mut grid in others.into_iter().filter(|grid| !grid.rows.is_empty()) {
                     grid.rows.truncate(BUSIEST_ROWS);
-                    text.push_str(&format!("\n{}\n", grid.within(width)));
+                    text.push_str(&format!("\n{}\n", table::draw(&grid, terminal)));
                 }
                 cli::write(text.as_bytes())
             }

@@ -4,14 +4,12 @@ use std::collections::BTreeSet;
 
 use super::grids::members;
 use super::keys::Key;
+use crate::cli::table;
 use crate::cli::terminal;
 use crate::cli::terminal::Colour;
 use crate::cli::terminal::Terminal;
 use crate::etcdctl::doctor::Cluster;
 use crate::text::table::Grid;
-
-/// Screen lines used above and below the rows of a list.
-const FRAME_LINES: usize = 7;
 
 const HELP: &str = "\
 1, 2, 3     show members, changed keys or clients
@@ -120,71 +118,109 @@ impl View {
         grid.rows.iter().filter(fits).cloned().collect()
     }
 
-    pub fn draw(&mut self, cluster: &Cluster, mut grid: Grid, terminal: Terminal) -> String {
+    /// Draws the whole screen: summary, tabs, content, and the keys that work now on the last line.
+    pub fn draw(&mut self, cluster: &Cluster, grid: Grid, terminal: Terminal) -> String {
+        let mut text = summary(cluster, terminal) + &self.tabs() + "\n\n";
+        let height = terminal::height().saturating_sub(1);
+        // One line is for the heading of the table.
+        let rows = height.saturating_sub(text.lines().count() + 1).max(1);
+        text += &self.content(grid, rows, terminal);
+        let lines = text.lines().chain(std::iter::repeat("")).take(height);
+        Vec::from_iter(lines).join("\n") + "\n" + &self.key_bar(terminal)
+    }
+
+    fn tabs(&self) -> String {
         let lists = [
-            (List::Members, "[1] members"),
-            (List::Keys, "[2] keys"),
-            (List::Clients, "[3] clients"),
+            (List::Members, " [1] members "),
+            (List::Keys, " [2] keys "),
+            (List::Clients, " [3] clients "),
         ];
-        let names = lists.map(|(list, name)| {
-            let colour = if list == self.list {
-                Colour::Bold
-            } else {
-                Colour::Faint
-            };
-            Terminal::paint(Some(terminal), colour, name)
+        let tabs = lists.map(|(list, name)| match list == self.list {
+            true => table::inverse(name),
+            false => name.to_string(),
         });
-        let mut summary = match cluster.nodes.is_empty() {
-            true => "Waiting for the members …".into(),
-            false => cluster.summary(),
-        };
-        if !cluster.alarms.is_empty() {
-            let alarms = cluster
-                .alarms
-                .iter()
-                .map(|alarm| alarm.alarm().as_str_name());
-            let alarms = Vec::from_iter(alarms.collect::<BTreeSet<_>>()).join(", ");
-            let text = format!(" {alarms}: writes are rejected; run kv doctor.");
-            summary += &Terminal::paint(Some(terminal), Colour::Error, &text);
-        }
-        let mut text = format!("{summary}\n{}   ? help   q quit", names.join("  "));
+        let mut text = tabs.concat();
         if self.is_filtering || !self.filter.is_empty() {
-            text.push_str(&format!("   /{}", self.filter));
+            let cursor = if self.is_filtering { "_" } else { "" };
+            text.push_str(&format!("  filter: {}{cursor}", self.filter));
         }
         if !self.prefix.is_empty() {
-            text.push_str(&format!("   below {}", self.prefix));
-        }
-        text.push('\n');
-        if self.wants_help {
-            return text + "\n" + HELP;
-        }
-        if let Some(name) = &self.member {
-            let row = grid.rows.iter().find(|row| row[0] == *name);
-            let cells = row.into_iter().flatten();
-            let lines = grid.heading.iter().zip(cells);
-            let lines = lines.map(|(what, value)| format!("  {what:<12} {value}\n"));
-            return text + "\n" + &lines.collect::<String>();
-        }
-        grid.rows = self.filtered(&grid);
-        self.at = self.at.min(grid.rows.len().saturating_sub(1));
-        // Scroll so that the selected row is visible.
-        let visible_rows = terminal::height().saturating_sub(FRAME_LINES).max(1);
-        let first = (self.at + 1).saturating_sub(visible_rows);
-        grid.rows = grid
-            .rows
-            .into_iter()
-            .skip(first)
-            .take(visible_rows)
-            .collect();
-        let marked = 3 + self.at - first;
-        for (number, line) in grid.within(Some(terminal.width)).lines().enumerate() {
-            match number == marked {
-                true => text.push_str(&format!("\x1b[7m{line}\x1b[0m\n")),
-                false => text.push_str(&format!("{line}\n")),
-            }
+            text.push_str(&format!("  below {}", self.prefix));
         }
         text
     }
+
+    /// Draws the help, the details of a member, or up to `rows` rows of the list.
+    fn content(&mut self, mut grid: Grid, rows: usize, terminal: Terminal) -> String {
+        if self.wants_help {
+            return terminal::fit(HELP, terminal.width);
+        }
+        if let Some(name) = &self.member {
+            let row = grid.rows.iter().find(|row| row[0] == *name);
+            let lines = grid.heading.iter().zip(row.into_iter().flatten());
+            let lines = lines.map(|(what, value)| {
+                let what = Terminal::paint(Some(terminal), Colour::Bold, &format!("{what:<12}"));
+                format!("{what} {}\n", if value.is_empty() { "-" } else { value })
+            });
+            return lines.collect();
+        }
+        let note = match self.list {
+            _ if !grid.rows.is_empty() => "No row matches the filter.",
+            List::Members => "",
+            List::Keys => "No key has changed in the last second.",
+            List::Clients => "No member reports any calls. They are read from /metrics.",
+        };
+        grid.rows = self.filtered(&grid);
+        self.at = self.at.min(grid.rows.len().saturating_sub(1));
+        // Scroll so that the selected row is visible.
+        let first = (self.at + 1).saturating_sub(rows);
+        grid.rows = grid.rows.into_iter().skip(first).take(rows).collect();
+        let text = table::draw_selected(&grid, Some(terminal), Some(self.at - first));
+        match grid.rows.is_empty() {
+            true => text + "\n" + &terminal::fit(note, terminal.width),
+            false => text,
+        }
+    }
+
+    /// Lists the keys that have an effect in the current state, as far as they fit.
+    fn key_bar(&self, terminal: Terminal) -> String {
+        let (quit, back) = (("q", "quit"), ("Esc", "back"));
+        let mut keys = vec![quit, ("1-3", "view"), ("↑↓", "select")];
+        match self.list {
+            List::Members => keys.push(("Enter", "details")),
+            List::Keys => keys.push(("Enter", "open")),
+            List::Clients => {}
+        }
+        keys.extend((!self.prefix.is_empty() || !self.filter.is_empty()).then_some(back));
+        keys.extend([("/", "filter"), ("?", "help")]);
+        if self.is_filtering {
+            keys = vec![("Enter", "apply"), ("Esc", "cancel")];
+        } else if self.wants_help || self.member.is_some() {
+            keys = vec![quit, back];
+        }
+        let mut width = 0;
+        let shown = keys.into_iter().map_while(|(key, action)| {
+            width += key.chars().count() + action.len() + 3;
+            let key = Terminal::paint(Some(terminal), Colour::Bold, key);
+            (width < terminal.width).then(|| format!("{key} {action}  "))
+        });
+        shown.collect()
+    }
+}
+
+/// Returns the state of the cluster, and its alarms on a second line.
+fn summary(cluster: &Cluster, terminal: Terminal) -> String {
+    if cluster.nodes.is_empty() {
+        return "Waiting for the members …\n".into();
+    }
+    let mut text = terminal::fit(&cluster.summary(), terminal.width);
+    let alarms = cluster.alarms.iter().map(|it| it.alarm().as_str_name());
+    let alarms = Vec::from_iter(BTreeSet::from_iter(alarms)).join(", ");
+    if !alarms.is_empty() {
+        let alarm = format!("{alarms}: writes are rejected; run kv doctor.");
+        text += &(Terminal::paint(Some(terminal), Colour::Error, &alarm) + "\n");
+    }
+    text
 }
 
 #[cfg(test)]
