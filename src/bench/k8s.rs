@@ -15,7 +15,6 @@ use tonic::Code;
 
 use super::flags::Global;
 use super::keys::random_bytes;
-use super::load;
 use super::load::Job;
 use super::load::Run;
 use super::load::Shares;
@@ -192,7 +191,7 @@ impl K8s {
                 is_open: false,
                 duration: Duration::ZERO,
             };
-            load::drive(plan, clients.len(), |job| {
+            run.drive(plan, clients.len(), |job| {
                 let (client, made) = (&clients[job.worker % clients.len()], &made);
                 async move {
                     made.ended(
@@ -230,7 +229,7 @@ impl K8s {
                 false => global.duration,
             },
         };
-        let working = load::drive(plan, clients.len(), |job| {
+        let working = run.drive(plan, clients.len(), |job| {
             let client = &clients[job.worker % clients.len()];
             plane.send(client, PICKED[shares.pick()], job, &recorders)
         });

@@ -1,7 +1,6 @@
 //! `bench lease-keepalive`: each client repeatedly renews its own lease.
 
 use super::flags::Global;
-use super::load;
 use super::load::Run;
 use super::report::Outcome;
 use crate::cli::failure::Failure;
@@ -34,7 +33,7 @@ impl LeaseKeepalive {
         }
         let (run, [recorder]) = Run::begin(global, ["lease-keepalive"]).await?;
         let plan = global.plan(self.total, self.rate);
-        load::drive(plan, leases.len(), |job| {
+        run.drive(plan, leases.len(), |job| {
             let (client, lease) = &leases[job.worker % leases.len()];
             let recorder = &recorder;
             async move { recorder.ended(job.due, &client.keep_alive_once(*lease).await) }

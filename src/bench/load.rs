@@ -1,10 +1,14 @@
 //! Runs a load: sends requests on schedule, records their latencies, and shows the progress.
 
 use std::io::Write;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::time::Instant;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use super::cost::Meter;
@@ -16,6 +20,7 @@ use super::report::Outcome;
 use super::report::Part;
 use super::report::terminal;
 use crate::cli::failure::Failure;
+use crate::cli::progress;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
 use crate::client::Client;
@@ -93,7 +98,7 @@ where
 {
     let (run, [recorder]) = Run::begin(global, [name]).await?;
     let recorder = &recorder;
-    drive(plan, clients.len(), |job| {
+    run.drive(plan, clients.len(), |job| {
         let answer = request(clients[job.worker % clients.len()].clone(), job.n);
         async move { recorder.ended(job.due, &answer.await) }
     })
@@ -107,6 +112,27 @@ pub struct Run {
     recorders: Vec<(String, Recorder)>,
     meter: Option<Meter>,
     progress: Option<AbortHandle>,
+    forecast: Arc<Forecast>,
+}
+
+/// Estimates when a load ends.
+#[derive(Default)]
+struct Forecast {
+    /// The plan that is running, and when it began.
+    plan: Mutex<Option<(Plan, Instant)>>,
+    sent: AtomicU64,
+}
+
+impl Forecast {
+    fn time_left(&self) -> Option<Duration> {
+        let (plan, start) = (*self.plan.lock())?;
+        if !plan.duration.is_zero() {
+            return plan.duration.checked_sub(start.elapsed());
+        }
+        let sent = self.sent.load(Ordering::Relaxed);
+        let ratio = plan.total.saturating_sub(sent) as f64 / sent as f64;
+        Duration::try_from_secs_f64(start.elapsed().as_secs_f64() * ratio).ok()
+    }
 }
 
 impl Run {
@@ -123,14 +149,31 @@ impl Run {
         let recorders = names.map(|_| Recorder::new(start));
         let names = names.into_iter().map(String::from);
         let named: Vec<(String, Recorder)> = names.zip(recorders.iter().cloned()).collect();
+        let forecast = Arc::new(Forecast::default());
+        let shown = (global.voice == Voice::Own).then(|| forecast.clone());
+        let writing = Progress::of(global).map(|it| it.write(start, named.clone(), shown));
         let run = Run {
             start,
-            progress: Progress::of(global)
-                .map(|progress| task::spawn(progress.write(start, named.clone())).abort_handle()),
+            progress: writing.map(|writing| task::spawn(writing).abort_handle()),
+            forecast,
             recorders: named,
             meter,
         };
         Ok((run, recorders))
+    }
+
+    /// Like [`drive`], and adds the remaining time to the progress line.
+    pub async fn drive<F, Fut>(&self, plan: Plan, clients: usize, work: F)
+    where
+        F: Fn(Job) -> Fut,
+        Fut: Future<Output = ()>,
+    {
+        *self.forecast.plan.lock() = Some((plan, Instant::now()));
+        drive(plan, clients, |job| {
+            self.forecast.sent.store(job.n, Ordering::Relaxed);
+            work(job)
+        })
+        .await;
     }
 
     pub async fn end(self) -> Outcome {
@@ -170,7 +213,12 @@ impl Progress {
         Terminal::errors().map(|_| Progress::Overwriting)
     }
 
-    async fn write(self, start: Instant, recorders: Vec<(String, Recorder)>) {
+    async fn write(
+        self,
+        start: Instant,
+        recorders: Vec<(String, Recorder)>,
+        forecast: Option<Arc<Forecast>>,
+    ) {
         for second in 1.. {
             tokio::time::sleep_until((start + Duration::from_secs(second)).into()).await;
             let now = Instant::now();
@@ -182,7 +230,10 @@ impl Progress {
                 Progress::Appending => writeln!(std::io::stdout(), "{text}"),
                 Progress::Overwriting => {
                     let width = Terminal::errors().map_or(0, |terminal| terminal.width - 1);
-                    let text: String = text.chars().take(width).collect();
+                    let left = forecast.as_ref().and_then(|it| it.time_left());
+                    let left = left.map_or(String::new(), |it| format!("  {}", progress::left(it)));
+                    let text = text.chars().take(width.saturating_sub(left.len()));
+                    let text = String::from_iter(text) + &left;
                     write!(std::io::stderr(), "\r{text}\x1b[K")
                 }
             };

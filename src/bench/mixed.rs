@@ -16,7 +16,6 @@ use super::checker::Version;
 use super::flags::Global;
 use super::keys::KeySpace;
 use super::keys::random_bytes;
-use super::load;
 use super::load::Run;
 use super::load::Shares;
 use super::recorder::Recorder;
@@ -152,7 +151,7 @@ impl Mixed {
         let (run, recorders) = Run::begin(global, names).await?;
         let requests = async {
             let plan = global.plan(self.total, self.rate);
-            load::drive(plan, clients.len(), |job| {
+            run.drive(plan, clients.len(), |job| {
                 let client = job.worker % clients.len();
                 let (client, watch) = (&clients[client], &watches[client]);
                 let (kind, key) = (mix.pick(), workload.keys.pick(job.n));

@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::flags::Global;
 use super::keys::key;
 use super::keys::random_bytes;
-use super::load;
 use super::load::Run;
 use super::report::Outcome;
 use super::txn::put;
@@ -142,7 +141,7 @@ impl Stm {
         // A client's lock serves one transaction at a time, so locking needs a closed loop.
         plan.is_open &= self.stm_locker == "stm";
         let (run, [recorder]) = Run::begin(global, ["stm"]).await?;
-        load::drive(plan, clients.len(), |job| {
+        run.drive(plan, clients.len(), |job| {
             let (client, lock) = &clients[job.worker % clients.len()];
             let (recorder, stm) = (&recorder, &self);
             async move {

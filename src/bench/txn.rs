@@ -151,7 +151,7 @@ impl TxnMixed {
         let names = ["txn-mixed-read", "txn-mixed-write"];
         let (run, recorders) = Run::begin(global, names).await?;
         let plan = global.plan(self.total, self.rate);
-        load::drive(plan, clients.len(), |job| {
+        run.drive(plan, clients.len(), |job| {
             let writes = fastrand::f64() >= self.rw_ratio / (1.0 + self.rw_ratio);
             let request = match writes {
                 true => txn([put(key(keys.pick(job.n), self.key_size), value.clone())]),

@@ -13,7 +13,6 @@ use super::flags::Global;
 use super::keys::KeySpace;
 use super::keys::key;
 use super::keys::random_bytes;
-use super::load;
 use super::load::Run;
 use super::pacer::Plan;
 use super::recorder::Recorder;
@@ -133,7 +132,7 @@ impl Watch {
         let creation = run.end().await;
         let (run, [received]) = Run::begin(global, ["watch-put"]).await?;
         fan_out
-            .put(&clients, streams, run.start, None, &received)
+            .put(&clients, streams, &run, None, &received)
             .await?;
         Ok(creation.then(run.end().await).with_headings([
             "Watch creation summary:\n".into(),
@@ -160,7 +159,7 @@ impl WatchLatency {
         let (run, [put, received]) = Run::begin(global, names).await?;
         let first = &clients[..1];
         fan_out
-            .put(first, streams, run.start, Some(&put), &received)
+            .put(first, streams, &run, Some(&put), &received)
             .await?;
         Ok(run.end().await.with_headings([
             "\nPut summary:\n".into(),
@@ -269,13 +268,13 @@ impl FanOut {
         &self,
         clients: &[Client],
         streams: Vec<Stream>,
-        start: Instant,
+        run: &Run,
         puts: Option<&Recorder>,
         received: &Recorder,
     ) -> Result<(), Failure> {
         let filler = random_bytes(self.val_size - STAMP_BYTES as i64);
-        let putting = load::drive(self.puts, clients.len(), |job| {
-            let stamp = (job.due - start).as_nanos() as u64;
+        let putting = run.drive(self.puts, clients.len(), |job| {
+            let stamp = (job.due - run.start).as_nanos() as u64;
             let request = PutRequest {
                 key: self.keys[job.n as usize % self.keys.len()].clone(),
                 value: [&stamp.to_be_bytes()[..], &filler].concat(),
@@ -291,7 +290,7 @@ impl FanOut {
                 }
             }
         });
-        let ((), listened) = tokio::join!(putting, listen(streams, start, received));
+        let ((), listened) = tokio::join!(putting, listen(streams, run.start, received));
         listened
     }
 }

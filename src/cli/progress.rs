@@ -1,15 +1,21 @@
 //! Progress bars. They are hidden if standard error is not a terminal, or if the program runs under etcd's names.
 
+use std::fmt::Write;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use indicatif::ProgressState;
 use indicatif::ProgressStyle;
 
 use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
+use crate::text::human_size;
 
 /// Interval at which the time and the rate are redrawn.
 const TICK: Duration = Duration::from_millis(200);
+
+/// The numbers are padded to this many columns, so that the bar keeps its length while they change.
+const NUMBERS_WIDTH: usize = 46;
 
 /// Returns true if progress bars are shown.
 pub fn is_shown(voice: Voice) -> bool {
@@ -18,33 +24,69 @@ pub fn is_shown(voice: Voice) -> bool {
 
 /// Returns a progress bar for `total` bytes.
 pub fn bytes(voice: Voice, doing: &'static str, total: u64) -> ProgressBar {
-    let line = "{msg}  {bytes} of {total_bytes} [{bar:30}] {bytes_per_sec}, {eta} left";
-    begin(voice, doing, line, ProgressBar::new(total))
+    bar(voice, doing, total, |done, total, rate| {
+        let [done, total, rate] = [done, total, rate].map(human_size);
+        format!("{done} of {total}, {rate}/s")
+    })
 }
 
 /// Returns a progress bar for `total` keys.
 pub fn keys(voice: Voice, doing: &'static str, total: u64) -> ProgressBar {
-    let line = "{msg}  {human_pos} of {human_len} keys [{bar:30}] {per_sec}, {eta} left";
-    begin(voice, doing, line, ProgressBar::new(total))
+    count(voice, doing, total, "keys")
+}
+
+/// Returns a progress bar for `total` items. `unit` is their name in the plural.
+pub fn count(voice: Voice, doing: &'static str, total: u64, unit: &'static str) -> ProgressBar {
+    bar(voice, doing, total, move |done, total, rate| {
+        format!("{done} of {total} {unit}, {rate}/s")
+    })
 }
 
 /// Returns a spinner with the elapsed time, for an operation that reports no progress.
 pub fn time(voice: Voice, doing: String) -> ProgressBar {
-    begin(
-        voice,
-        doing,
-        "{spinner} {msg}, {elapsed}",
-        ProgressBar::new_spinner(),
-    )
+    let bar = ProgressBar::new_spinner().with_message(doing);
+    begin(voice, style("{spinner} {msg}, {elapsed}"), bar)
 }
 
-fn begin(voice: Voice, doing: impl Into<String>, line: &str, bar: ProgressBar) -> ProgressBar {
+/// Formats the estimated time until an operation ends.
+pub fn left(time: Duration) -> String {
+    match time.as_secs().saturating_add(1) {
+        seconds @ ..120 => format!("{seconds} s left"),
+        seconds @ ..7200 => format!("{} min left", seconds / 60),
+        seconds => format!("{} h left", seconds / 3600),
+    }
+}
+
+/// Returns a bar that fills the line. `amounts` formats the position, the total, and the rate per second.
+fn bar(
+    voice: Voice,
+    doing: &'static str,
+    total: u64,
+    amounts: impl Fn(u64, u64, u64) -> String + Clone + Send + Sync + 'static,
+) -> ProgressBar {
+    let numbers = move |state: &ProgressState, out: &mut dyn Write| {
+        let total = state.len().unwrap_or_default();
+        let mut text = amounts(state.pos(), total, state.per_sec() as u64);
+        if state.pos() > 0 {
+            text = format!("{text}, {}", left(state.eta()));
+        }
+        // Writing to a string cannot fail.
+        let _ = write!(out, "{text:NUMBERS_WIDTH$}");
+    };
+    let style = style("{msg} [{wide_bar}] {numbers}").with_key("numbers", numbers);
+    begin(voice, style, ProgressBar::new(total).with_message(doing))
+}
+
+fn style(line: &str) -> ProgressStyle {
+    let style = ProgressStyle::with_template(line).expect("a valid template");
+    style.progress_chars("=> ")
+}
+
+fn begin(voice: Voice, style: ProgressStyle, bar: ProgressBar) -> ProgressBar {
     if !is_shown(voice) {
         return ProgressBar::hidden();
     }
-    let style = ProgressStyle::with_template(line).expect("a valid template");
-    bar.set_style(style.progress_chars("=> "));
-    bar.set_message(doing.into());
+    bar.set_style(style);
     bar.enable_steady_tick(TICK);
     bar
 }

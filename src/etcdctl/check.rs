@@ -14,6 +14,8 @@ use tokio::task::JoinSet;
 
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
+use crate::cli::progress;
+use crate::cli::voice::Voice;
 use crate::client;
 use crate::client::Client;
 use crate::client::Endpoint;
@@ -348,13 +350,13 @@ impl TestPrefix {
 
     /// Writes `rate` keys per second for `time`, on a fixed schedule.
     async fn write_for(&self, time: Duration, rate: u64, clients: usize) -> Outcome {
-        let bar = bar(time.as_secs());
+        let (bar, step) = bar(time.as_secs(), rate);
         let (total, start) = (rate * time.as_secs(), Instant::now());
         let due = move |number: u64| start + Duration::from_secs_f64(number as f64 / rate as f64);
         let tick = bar.clone();
         let outcome = self
             .run(total, clients, move |number| {
-                tick.set_position(number / rate);
+                tick.set_position(number * step / rate);
                 Some(due(number))
             })
             .await;
@@ -364,7 +366,7 @@ impl TestPrefix {
 
     /// Writes `total` keys as fast as the cluster accepts them.
     async fn write(&self, total: u64, clients: usize) -> Outcome {
-        let bar = bar(total);
+        let (bar, _) = bar(total, 1);
         let tick = bar.clone();
         let outcome = self
             .run(total, clients, move |number| {
@@ -425,15 +427,20 @@ fn put(prefix: &[u8]) -> PutRequest {
     }
 }
 
-fn bar(length: u64) -> ProgressBar {
+/// Returns a bar for `length` steps of `keys` keys each, and its length per step: `kv` counts keys, etcdctl steps.
+fn bar(length: u64, keys: u64) -> (ProgressBar, u64) {
+    if Voice::current() == Voice::Own {
+        return (progress::keys(Voice::Own, "writing", length * keys), keys);
+    }
     let bar = ProgressBar::new(length);
     let style =
         ProgressStyle::with_template(" {pos} / {len} [{bar:40}] {percent}% {per_sec}, {eta} left");
-    bar.with_style(
+    let bar = bar.with_style(
         style
             .unwrap_or(ProgressStyle::default_bar())
             .progress_chars("->_"),
-    )
+    );
+    (bar, 1)
 }
 
 /// Timeout for fetching `/metrics`.

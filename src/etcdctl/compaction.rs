@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::Args;
 
 use crate::cli::failure::Failure;
+use crate::cli::progress;
 use crate::etcdctl::context::Context;
 use crate::proto::etcdserverpb::CompactionRequest;
 use crate::text::go;
@@ -31,7 +32,10 @@ impl Compaction {
             revision,
             physical: self.physical,
         };
-        context.client().await?.kv().compact(request).await?;
+        let kv = context.client().await?.kv();
+        let bar = progress::time(context.voice, "compacting".into());
+        kv.compact(request).await?;
+        bar.finish_and_clear();
         context.line(format_args!("compacted revision {revision}"))
     }
 }

@@ -25,10 +25,13 @@ pub struct Defrag {
 impl Defrag {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let mut failed = false;
-        for endpoint in endpoints(self.cluster, context).await? {
+        let endpoints = endpoints(self.cluster, context).await?;
+        let all = endpoints.len();
+        for (number, endpoint) in (1..).zip(endpoints) {
             let maintenance = context.client_of(&endpoint).await?.maintenance();
             let start = Instant::now();
-            let bar = progress::time(context.voice, format!("defragmenting {endpoint}"));
+            let doing = format!("defragmenting {endpoint} ({number} of {all})");
+            let bar = progress::time(context.voice, doing);
             let result = maintenance.defragment(DefragmentRequest {}).await;
             bar.finish_and_clear();
             let took = format_duration(start.elapsed());

@@ -15,6 +15,7 @@ pub use cluster::own_certificate;
 
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
+use crate::cli::progress;
 use crate::cli::render::Format;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
@@ -44,8 +45,11 @@ impl Doctor {
             let reason = "etcdclient: no available endpoints".into();
             return Err(client::Error::Setup(reason).into());
         }
+        let bar = progress::time(context.voice, "checking the members".into());
         let mut cluster = Cluster::inspect(&config).await;
+        bar.set_message("comparing their data");
         cluster.compare(&config).await;
+        bar.finish_and_clear();
         let report = Report {
             findings: rules::examine(&cluster),
             cluster,
@@ -94,7 +98,8 @@ impl Render for Report {
     fn simple(&self, page: &mut Page) {
         page.line(self.fit(&self.cluster.summary(), 0));
         if self.findings.is_empty() {
-            page.line("No problems found.");
+            let text = "No problems found.";
+            page.line(Terminal::paint(self.terminal, Colour::Success, text));
         }
         for (_, finding) in &self.findings {
             let name = finding.level.name();
