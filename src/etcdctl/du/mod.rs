@@ -1,0 +1,334 @@
+//! `du`: shows the number and size of keys and of their old versions per prefix, and what a compaction would free.
+
+mod history;
+
+use std::collections::HashMap;
+use std::ffi::OsString;
+
+use clap::Args;
+
+use crate::cli::failure::Failure;
+use crate::cli::parse;
+use crate::cli::progress;
+use crate::cli::render::Format;
+use crate::cli::render::Page;
+use crate::cli::render::Render;
+use crate::cli::table;
+use crate::cli::terminal;
+use crate::cli::voice;
+use crate::cli::voice::Voice;
+use crate::client;
+use crate::client::Client;
+use crate::etcdctl::complete::group;
+use crate::etcdctl::context::Context;
+use crate::etcdctl::get::key_range;
+use crate::etcdctl::keys::next_page;
+use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::etcdserverpb::StatusRequest;
+use crate::proto::etcdserverpb::StatusResponse;
+use crate::proto::json::Json;
+use crate::proto::mvccpb::KeyValue;
+use crate::text::human_size;
+use crate::text::table::Grid;
+
+/// Keys per range request.
+const PAGE: i64 = 500;
+
+/// Maximum number of prefixes counted separately. Further prefixes are added to `OTHERS`.
+const MAX_PREFIXES: usize = 10_000;
+
+/// Name of the row that sums up the remaining prefixes.
+const OTHERS: &str = "(others)";
+
+/// Without `--history`, old versions are read only up to these limits. For every 1000 revisions that etcd sends, it loads
+/// all later ones into memory.
+const SHORT_HISTORY_REVISIONS: i64 = 20_000;
+const SHORT_HISTORY_BYTES: i64 = 200_000_000;
+
+/// Show which prefixes use the space, and what a compaction would free
+///
+/// It reads all keys at one revision. OLD VERSIONS are values that were overwritten or deleted: they use space until
+/// the next compaction. WRITES is the number of writes to the existing keys since they were created.
+#[derive(Debug, Args)]
+#[command(override_usage = "du [options] [prefix]", next_help_heading = voice::OWN)]
+pub struct Du {
+    #[arg(value_name = "prefix")]
+    words: Vec<OsString>,
+
+    /// Number of prefixes to show, largest first; 0 means all
+    #[arg(long, value_name = "int", default_value = "20")]
+    limit: i64,
+
+    /// Read the old versions even if there are many. This puts load on the server
+    #[arg(long)]
+    history: bool,
+}
+
+impl Du {
+    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+        let prefix = parse::bytes(self.words).pop().unwrap_or_default();
+        let client = context.client_without_timeout().await?;
+        let (first, range_end) = key_range(vec![prefix.clone()], true, false)?;
+        let request = RangeRequest {
+            key: first.clone(),
+            range_end,
+            limit: PAGE,
+            ..Default::default()
+        };
+        let (mut usage, revision) = Usage::read(&client, request, prefix.len()).await?;
+        let client = client.with_timeout(Some(context.command_timeout()?));
+        // etcd returns the status only to root.
+        let status = client.maintenance().status(StatusRequest {}).await.ok();
+        let oldest = history::oldest_revision(&client, &first, revision).await?;
+        let in_use = status.as_ref().map_or(0, |status| status.db_size_in_use);
+        let is_short =
+            revision - oldest <= SHORT_HISTORY_REVISIONS && in_use <= SHORT_HISTORY_BYTES;
+        let old_bytes = match self.history || is_short || oldest == revision {
+            true => {
+                usage
+                    .add_history(&client, &prefix, (oldest, revision))
+                    .await
+            }
+            false => Err(format!(
+                "the history is large ({} revisions). To read it anyway:  kv du --history",
+                revision - oldest
+            )),
+        };
+        let most = usize::try_from(self.limit).ok().filter(|limit| *limit > 0);
+        let (rows, total) = usage.largest(most.unwrap_or(usize::MAX));
+        let report = Report {
+            rows,
+            total,
+            revision,
+            old_bytes,
+            status,
+        };
+        context.print(&report)?;
+        if matches!(context.format()?, Format::Simple | Format::Table) {
+            let terminal = context.render_options()?.terminal;
+            context.write(terminal::wrap(&report.summary(), terminal).as_bytes())?;
+        }
+        Ok(())
+    }
+}
+
+/// Totals for a group of keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Sum {
+    bytes: u64,
+    keys: u64,
+    writes: u64,
+    old_bytes: u64,
+    old_versions: u64,
+}
+
+impl Sum {
+    fn add(&mut self, other: Sum) {
+        self.bytes += other.bytes;
+        self.keys += other.keys;
+        self.writes += other.writes;
+        self.old_bytes += other.old_bytes;
+        self.old_versions += other.old_versions;
+    }
+}
+
+#[derive(Clone, Default)]
+struct Usage(HashMap<String, Sum>);
+
+impl Usage {
+    /// Reads a range page by page, and returns its usage and its revision. `typed` is the length of its prefix.
+    async fn read(
+        client: &Client,
+        mut request: RangeRequest,
+        typed: usize,
+    ) -> client::Result<(Usage, i64)> {
+        let bar = progress::keys(Voice::Own, "reading", 0);
+        let mut usage = Usage::default();
+        loop {
+            // The read is linearizable, because another member may serve this page and must have the revision.
+            let page = client.kv().range(request.clone()).await?;
+            if request.revision == 0 {
+                bar.set_length(page.count.max(0) as u64);
+            }
+            page.kvs.iter().for_each(|kv| usage.add(kv, typed));
+            bar.inc(page.kvs.len() as u64);
+            if !next_page(&mut request, &page) {
+                return Ok((usage, request.revision));
+            }
+        }
+    }
+
+    fn add(&mut self, kv: &KeyValue, typed: usize) {
+        let sum = self.sum_of(&kv.key, typed);
+        sum.bytes += (kv.key.len() + kv.value.len()) as u64;
+        sum.keys += 1;
+        sum.writes += kv.version.max(0) as u64;
+    }
+
+    /// Adds the old versions below `prefix`, and returns the size of all old versions. Adds nothing on an error.
+    async fn add_history(
+        &mut self,
+        client: &Client,
+        prefix: &[u8],
+        revisions: (i64, i64),
+    ) -> Result<u64, String> {
+        let (mut usage, mut all_bytes) = (self.clone(), 0);
+        let add = |key: &[u8], bytes| {
+            all_bytes += bytes;
+            if key.starts_with(prefix) {
+                let sum = usage.sum_of(key, prefix.len());
+                sum.old_bytes += bytes;
+                sum.old_versions += 1;
+            }
+        };
+        history::old_versions(client, revisions, add).await?;
+        *self = usage;
+        Ok(all_bytes)
+    }
+
+    fn sum_of(&mut self, key: &[u8], typed: usize) -> &mut Sum {
+        let name = group(key, typed).escape_ascii().to_string();
+        let is_known = self.0.len() < MAX_PREFIXES || self.0.contains_key(&name);
+        let name = if is_known { name } else { OTHERS.into() };
+        self.0.entry(name).or_default()
+    }
+
+    /// Returns the `most` largest prefixes in descending order with one row for the rest, and the total.
+    fn largest(mut self, most: usize) -> (Vec<(String, Sum)>, Sum) {
+        let mut others = self.0.remove(OTHERS);
+        let mut rows: Vec<(String, Sum)> = self.0.into_iter().collect();
+        let size = |sum: &Sum| sum.bytes + sum.old_bytes;
+        rows.sort_by(|a, b| (size(&b.1), &a.0).cmp(&(size(&a.1), &b.0)));
+        for (_, sum) in rows.split_off(most.min(rows.len())) {
+            others.get_or_insert_default().add(sum);
+        }
+        rows.extend(others.map(|sum| (OTHERS.into(), sum)));
+        let mut total = Sum::default();
+        rows.iter().for_each(|(_, sum)| total.add(*sum));
+        (rows, total)
+    }
+}
+
+struct Report {
+    rows: Vec<(String, Sum)>,
+    total: Sum,
+    revision: i64,
+    /// The size of the old versions in the whole database, or why they were not read.
+    old_bytes: Result<u64, String>,
+    status: Option<StatusResponse>,
+}
+
+impl Report {
+    /// Returns the lines below the table: the size of the database, and how to reduce it.
+    fn summary(&self) -> String {
+        let size = |bytes: i64| human_size(bytes.max(0) as u64);
+        let mut text = "\n".to_string();
+        if let Some(status) = &self.status {
+            let (all, used) = (size(status.db_size), size(status.db_size_in_use));
+            text += &format!("The database has {all} on disk, of which {used} are in use.\n");
+        }
+        let freed = match &self.old_bytes {
+            Ok(0) => return text + "There are no old versions.\n",
+            Ok(bytes) => format!("about {}", human_size(*bytes)),
+            Err(reason) => {
+                text += &format!("Old versions are not listed: {reason}\n");
+                let Some(status) = &self.status else {
+                    return text;
+                };
+                let rest = status.db_size_in_use - self.total.bytes as i64;
+                format!("at most {}", size(rest))
+            }
+        };
+        format!(
+            "{text}Deleting all old versions would free {freed}:  kv compaction {}\n\
+             Then return the free space to the file system:  kv defrag --cluster\n",
+            self.revision
+        )
+    }
+}
+
+impl Render for Report {
+    fn formats(&self) -> &'static [Format] {
+        &[Format::Simple, Format::Json, Format::Table]
+    }
+
+    fn simple(&self, page: &mut Page) {
+        page.line(table::draw(&self.table(), None));
+    }
+
+    fn table(&self) -> Grid {
+        let old = |text: String| self.old_bytes.as_ref().map_or(String::new(), |_| text);
+        let row = |(name, sum): &(String, Sum)| {
+            vec![
+                name.clone(),
+                human_size(sum.bytes),
+                sum.keys.to_string(),
+                old(human_size(sum.old_bytes)),
+                old(sum.old_versions.to_string()),
+                sum.writes.to_string(),
+            ]
+        };
+        let total = ("total".to_string(), self.total);
+        Grid {
+            heading: &[
+                "PREFIX",
+                "SIZE",
+                "KEYS",
+                "OLD SIZE",
+                "OLD VERSIONS",
+                "WRITES",
+            ],
+            rows: self.rows.iter().chain([&total]).map(row).collect(),
+        }
+    }
+
+    fn json(&self, _: bool) -> Json {
+        let old = |number| {
+            self.old_bytes
+                .as_ref()
+                .map_or(Json::Null, |_| Json::Uint(number))
+        };
+        let row = |(name, sum): &(String, Sum)| {
+            Json::object([
+                ("prefix", Json::text(name)),
+                ("bytes", Json::Uint(sum.bytes)),
+                ("keys", Json::Uint(sum.keys)),
+                ("writes", Json::Uint(sum.writes)),
+                ("old_bytes", old(sum.old_bytes)),
+                ("old_versions", old(sum.old_versions)),
+            ])
+        };
+        Json::List(self.rows.iter().map(row).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_prefix_comes_first_and_none_is_lost() {
+        let mut usage = Usage::default();
+        for (key, value, version) in [
+            ("/a/1", 10, 1),
+            ("/a/2", 10, 5),
+            ("/b/1", 50, 1),
+            ("c:1", 1, 1),
+            ("c:2", 1, 1),
+        ] {
+            let kv = KeyValue {
+                key: key.into(),
+                value: vec![0; value].into(),
+                version,
+                ..Default::default()
+            };
+            usage.add(&kv, 0);
+        }
+        assert_eq!(usage.0["c:"].keys, 2);
+        let (rows, total) = usage.largest(2);
+        let names: Vec<&str> = rows.iter().map(|(name, _)| &name[..]).collect();
+        assert_eq!(names, ["/b/", "/a/", OTHERS]);
+        assert_eq!((total.keys, total.writes), (5, 9));
+        assert_eq!(rows[1].1.bytes, 28);
+    }
+}
