@@ -4,8 +4,13 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::process::ExitCode;
 
+use kv::cli;
 use kv::cli::complete::shells;
+use kv::cli::examples;
+use kv::cli::failure::Failure;
+use kv::cli::help;
 use kv::cli::parse;
+use kv::cli::voice::Voice;
 
 use crate::manual;
 use crate::programs;
@@ -14,28 +19,36 @@ const HELP: &str = "\
 kv: etcd 3.7 in one binary
 
 Usage:
-  kv <program> [arguments]
+  kv <command> [arguments]
 
-Programs
+Examples:
+  kv server
+  # Then, in another terminal:
+  kv put greeting hello
+  kv get greeting
+
+Everyday commands (all: kv ctl --help):
+  put, get, del, keys  Write, read, delete and list keys
+  watch                Print changes as they happen
+  shell                Type commands, with history and completion
+  status, health       Show the state of each member
+  doctor               Find problems, and suggest a fix for each
+  top, du              Show the load, and what uses the space
+  backup, restore      Save all data to a file, and create a member from it
+
+Programs:
   server       Run a member of a cluster, or a single server (like etcd)
-  ctl          Command line client (like etcdctl)
-  utl          Tool for snapshots and for the data of stopped members (like etcdutl)
+  ctl          Command line client (like etcdctl); the word ctl is optional
+  utl          Work with snapshots and stopped members (like etcdutl)
   adopt        Move from etcd to kv, and back
   proxy        Proxy between a cluster and many clients
   bench        Measure the performance of a cluster (like benchmark)
   local        Run a cluster on this machine, for learning and for tests
-  discovery    Discovery service, through which the members of a new cluster find each other
-
-More
+  discovery    Let the members of a new cluster find each other
   completions  Print the completion script for bash, zsh, fish or powershell
   man          Print a manual page: kv man | man -l -
-  --version    Print the version
-  --help       Print this help
 
-Try it
-  kv server                listens on 127.0.0.1:2379. Then, in another terminal:
-  kv put greeting hello    (short for: kv ctl put greeting hello)
-  kv get greeting
+Use \"kv <command> --help\" for examples, and \"kv --version\" for the version.
 ";
 
 /// First arguments that [`main`] handles.
@@ -59,7 +72,15 @@ pub fn is_command(word: &str) -> bool {
 /// Runs a top-level command. Any other word is reported as an unknown program.
 pub fn main(word: &str, words: &[OsString]) -> ExitCode {
     match (word, words) {
-        ("--help" | "-h" | "help", _) => print(HELP.as_bytes()),
+        ("--help" | "-h" | "help", _) => print(help::present(HELP).as_bytes()),
+        ("man" | "completions", [flag]) if flag == "--help" || flag == "-h" => {
+            let root = programs::definitions("kv");
+            let mut command = root.find_subcommand(word).expect("defined there").clone();
+            let about = command.get_about().cloned().unwrap_or_default();
+            let usage = command.render_usage().to_string().replace(": ", ":\n  kv ");
+            let examples = examples::section(word);
+            print(help::present(&format!("{about}\n\n{usage}\n{examples}")).as_bytes())
+        }
         ("--version" | "-V" | "version", _) => {
             print(concat!("kv ", env!("CARGO_PKG_VERSION"), " (etcd 3.7.1)\n").as_bytes())
         }
@@ -122,6 +143,6 @@ fn print(bytes: &[u8]) -> ExitCode {
 }
 
 fn usage_error(message: &str) -> ExitCode {
-    eprintln!("Error: {message}\nRun 'kv --help' for usage.");
-    ExitCode::FAILURE
+    let advice = "Run 'kv --help' for usage.\n".into();
+    cli::end(Voice::Own, Err(Failure::error(message).with_advice(advice)))
 }

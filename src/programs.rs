@@ -79,7 +79,7 @@ const ABOUT: &[(&str, &str)] = &[
 ];
 
 /// Returns the definitions for the executable `name`. `kv` accepts its programs, and client commands without `ctl`.
-fn definitions(name: &str) -> Command {
+pub fn definitions(name: &str) -> Command {
     match name {
         "etcd" => server().subcommands(proxy::command_of_etcd().get_subcommands().cloned()),
         "etcdctl" => Ctl::command(),

@@ -109,7 +109,7 @@ pub fn program(voice: Voice) -> clap::Command {
     }
     let program = program.about(
         "Measure the performance of a cluster\n\n\
-         Without a command, it sends a mix of requests: kv bench --mix put=20,get=60,range=5,watch=15 --check",
+         Without a command, it sends a mix of requests: see --mix.",
     );
     let variables = [
         ("endpoints", "ETCDCTL_ENDPOINTS"),
@@ -211,6 +211,9 @@ fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failur
 
 /// Returns a command's description and help text.
 fn describe(line: &Line<'_>) -> String {
+    if Voice::of_program(line.path[0]) == Voice::Own {
+        return help::help(&line.path);
+    }
     let about = line.command().get_about();
     let about = about.map(ToString::to_string).unwrap_or_default();
     format!("{about}\n\n{}", help::help(&line.path))

@@ -3,12 +3,20 @@
 //! If a program has an `options` command, its help lists global flags only there, groups the root commands, and starts
 //! with the command's description. Otherwise, help is the usage with plain lists of commands and flags.
 
+use std::ffi::OsString;
+use std::process::ExitCode;
+
 use clap::Arg;
 use clap::Command;
+use clap::Parser;
 
+use crate::cli;
+use crate::cli::examples;
+use crate::cli::failure::Failure;
 use crate::cli::parse::Kind;
 use crate::cli::parse::flags;
 use crate::cli::terminal;
+use crate::cli::terminal::Colour;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice;
 use crate::cli::voice::Voice;
@@ -50,32 +58,79 @@ const KV_REPLACEMENTS: &[(&str, &str)] = &[
 
 /// Returns the output of `--help`: the command's description, then its usage.
 pub fn help(path: &[&Command]) -> String {
-    let text = whole(path);
-    if Voice::of_program(path[0]) == Voice::Etcd {
-        return text;
-    }
-    let text = KV_REPLACEMENTS
-        .iter()
-        .fold(text, |text, (etcd, own)| text.replace(etcd, own));
-    match Terminal::output() {
-        Some(terminal) => terminal::fit(&text, terminal.width),
-        None => text,
+    let (root, command) = (path[0], path[path.len() - 1]);
+    let about = command.get_long_about().or(command.get_about());
+    let about = about.map(ToString::to_string).unwrap_or_default();
+    let (voice, name) = (Voice::of_program(root), root.get_name());
+    let (about, usage) = (reword(voice, about.trim_end()), reword(voice, &usage(path)));
+    match (voice, has_options(root)) {
+        (Voice::Etcd, false) => usage,
+        (Voice::Etcd, true) => format!(
+            "{about}\n\n{usage}Use \"{name} options\" for a list of global command-line options (applies to all commands).\n"
+        ),
+        (Voice::Own, false) => present(&format!("{about}\n\n{usage}")),
+        (Voice::Own, true) => {
+            // The usage of a group already ends with such a line.
+            let gap = if command.has_subcommands() { "" } else { "\n" };
+            present(&format!(
+                "{about}\n\n{usage}{gap}Use \"kv options\" for the flags of all commands, such as --endpoints.\n"
+            ))
+        }
     }
 }
 
-fn whole(path: &[&Command]) -> String {
-    if !has_options(path[0]) {
-        return usage(path);
+fn reword(voice: Voice, text: &str) -> String {
+    let replacements = KV_REPLACEMENTS.iter().filter(|_| voice == Voice::Own);
+    replacements.fold(text.to_string(), |text, (etcd, own)| {
+        text.replace(etcd, own)
+    })
+}
+
+/// Prepares a help text of `kv` for standard output. At a terminal, it is wrapped, and its headings are bold.
+pub fn present(text: &str) -> String {
+    let terminal = Terminal::output();
+    let text = terminal::wrap(text, terminal);
+    let lines: Vec<&str> = text.lines().collect();
+    let painted = lines.iter().enumerate().map(|(at, line)| {
+        let begins_section = at == 0 || lines[at - 1].is_empty();
+        let has_entries = lines.get(at + 1).is_some_and(|next| next.starts_with("  "));
+        let line = match line.starts_with(' ') {
+            false if begins_section && has_entries => Terminal::paint(terminal, Colour::Bold, line),
+            true if line.starts_with("  # ") => Terminal::paint(terminal, Colour::Faint, line),
+            _ => line.to_string(),
+        };
+        line + "\n"
+    });
+    painted.collect()
+}
+
+/// Parses the arguments of a program that only `kv` has, by clap's rules. Its help and its errors look like those of
+/// the other programs. `args` begins with the program's name, and an error is the exit code.
+pub fn parse_own<T: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<T, ExitCode> {
+    let root = T::command();
+    let name = format!("kv {}", root.get_name());
+    let matches = in_own_layout(root, &name).try_get_matches_from(args);
+    let error = match matches.and_then(|matches| T::from_arg_matches(&matches)) {
+        Ok(parsed) => return Ok(parsed),
+        Err(error) => error,
+    };
+    let text = error.render().to_string();
+    match text.strip_prefix("error: ") {
+        Some(message) => cli::print_error(Voice::Own, &Failure::error(message.trim_end())),
+        None => cli::show(&present(&text)),
     }
-    let command = path[path.len() - 1];
-    let about = command.get_long_about().or(command.get_about());
-    let about = about.map(ToString::to_string).unwrap_or_default();
-    let root = path[0].get_name();
-    format!(
-        "{}\n\n{}Use \"{root} options\" for a list of global command-line options (applies to all commands).\n",
-        about.trim_end(),
-        usage(path)
-    )
+    Err(ExitCode::from(error.exit_code() as u8))
+}
+
+fn in_own_layout(command: Command, name: &str) -> Command {
+    let examples = examples::section(name);
+    // `present` wraps the text.
+    let layout = format!("{{about}}\n\nUsage:\n  {{usage}}\n{examples}\n{{all-args}}");
+    let command = command.help_template(layout).term_width(0);
+    command.mut_subcommands(|below| {
+        let name = format!("{name} {}", below.get_name());
+        in_own_layout(below, &name)
+    })
 }
 
 /// Returns the usage text, which also follows the error about an invalid flag.
@@ -84,18 +139,23 @@ pub fn usage(path: &[&Command]) -> String {
     let names: Vec<&str> = path.iter().map(|command| command.get_name()).collect();
     let name = names.join(" ");
     let mut out = format!("Usage:\n  {}\n", usage_line(&names, command));
-    if let Some(examples) = command.get_after_help() {
+    let voice = Voice::of_program(path[0]);
+    if voice == Voice::Own && !examples::of(&name).is_empty() {
+        out.push_str(&examples::section(&name));
+    } else if let Some(examples) = command.get_after_help() {
         out.push_str(&format!("\nExamples:\n{examples}\n"));
     }
     let groups = command.has_subcommands();
     let apart = has_options(path[0]);
-    let voice = Voice::of_program(path[0]);
     if path.len() == 1 && apart {
         out.push_str(&root_commands(command));
     } else if groups {
         let mut commands: Vec<&Command> = visible(voice, command).collect();
         commands.sort_by_key(|command| command.get_name().to_string());
-        out.push_str(&format!("\nAvailable Commands:\n{}", list(&commands, "")));
+        out.push_str(&format!(
+            "\nAvailable Commands:\n{}",
+            list(voice, &commands, "")
+        ));
     }
     if path.len() > 1 || !apart {
         let own = command.get_arguments();
@@ -109,10 +169,13 @@ pub fn usage(path: &[&Command]) -> String {
             .collect();
         out.push_str(&format!(
             "\nFlags:\n{}",
-            table(&own, Some(command.get_name()))
+            table(voice, &own, Some(command.get_name()))
         ));
         if !inherited.is_empty() {
-            out.push_str(&format!("\nGlobal Flags:\n{}", table(&inherited, None)));
+            out.push_str(&format!(
+                "\nGlobal Flags:\n{}",
+                table(voice, &inherited, None)
+            ));
         }
     }
     if groups {
@@ -134,10 +197,14 @@ pub fn options(root: &Command) -> String {
     let flags: Vec<&Arg> = flags
         .filter(|arg| is_flag(arg) && voice.has_flag(arg))
         .collect();
-    format!(
-        "The following options can be passed to any command:\n\n{}",
-        table(&flags, None)
-    )
+    let flags = reword(voice, &table(voice, &flags, None));
+    match voice {
+        Voice::Etcd => format!("The following options can be passed to any command:\n\n{flags}"),
+        Voice::Own => present(&format!(
+            "Each flag also has a variable, such as ETCDCTL_ENDPOINTS. The flag overrides it.\n\n\
+             Flags of all commands:\n{flags}"
+        )),
+    }
 }
 
 fn is_flag(arg: &Arg) -> bool {
@@ -157,6 +224,10 @@ fn usage_line(names: &[&str], command: &Command) -> String {
     let parents = names[..names.len() - 1].join(" ");
     let own = command.clone().render_usage().to_string();
     let own = own.strip_prefix("Usage: ").unwrap_or(&own);
+    if parents.starts_with("kv ") {
+        let own = own.split(" (").next().unwrap_or_default();
+        return format!("{parents} {} [flags]", own.replace(" [options]", ""));
+    }
     // The usage line of `completion` has no `[flags]` suffix.
     let flags = if own.contains('[') && own.ends_with("powershell]") {
         ""
@@ -178,14 +249,16 @@ fn root_commands(root: &Command) -> String {
         }
         out.push_str(&format!(
             "\n{heading}\n{}",
-            list(&commands, root.get_name())
+            list(voice, &commands, root.get_name())
         ));
     }
     out
 }
 
 /// Lists commands with their descriptions. If `root` is not empty, points to `--help` for subcommands.
-fn list(commands: &[&Command], root: &str) -> String {
+fn list(voice: Voice, commands: &[&Command], root: &str) -> String {
+    // Wrapping recognises columns by two spaces.
+    let gap = if voice == Voice::Own { "  " } else { " " };
     let names = commands.iter().map(|command| command.get_name().len());
     let width = names.max().unwrap_or_default().max(NAME_WIDTH);
     let line = |command: &&Command| {
@@ -194,19 +267,22 @@ fn list(commands: &[&Command], root: &str) -> String {
             .get_about()
             .map(ToString::to_string)
             .unwrap_or_default();
-        let more = if !root.is_empty() && command.has_subcommands() {
+        let more = if voice == Voice::Own && command.has_subcommands() {
+            let below = Vec::from_iter(command.get_subcommands().map(Command::get_name));
+            format!(": {}", below.join(", "))
+        } else if !root.is_empty() && command.has_subcommands() {
             let stop = if about.ends_with('.') { "" } else { "." };
             format!("{stop} Use `{root} {name} --help` to see subcommands")
         } else {
             String::new()
         };
-        format!("  {name:width$} {about}{more}\n")
+        format!("  {name:width$}{gap}{about}{more}\n")
     };
     commands.iter().map(line).collect()
 }
 
 /// Flags in alphabetical order, with type, meaning and default.
-fn table(flags: &[&Arg], help_for: Option<&str>) -> String {
+fn table(voice: Voice, flags: &[&Arg], help_for: Option<&str>) -> String {
     let mut rows: Vec<(String, String, String)> = flags
         .iter()
         .map(|flag| {
@@ -226,8 +302,14 @@ fn table(flags: &[&Arg], help_for: Option<&str>) -> String {
         .map(|(_, left, _)| left.len())
         .max()
         .unwrap_or_default();
+    // If the names take more than half of the terminal, each description goes below its flag.
+    let terminal = Terminal::output().filter(|_| voice == Voice::Own);
+    let is_narrow = terminal.is_some_and(|terminal| width > terminal.width / 2);
     let line = |(_, left, right): &(String, String, String)| {
-        let line = format!("{left:width$}   {right}");
+        let line = match is_narrow {
+            true => format!("{left}\n          {right}"),
+            false => format!("{left:width$}   {right}"),
+        };
         format!("{}\n", line.trim_end())
     };
     rows.iter().map(line).collect()

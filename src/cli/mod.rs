@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`parse`] | argument parsing with cobra's rules and error messages |
 //! | [`help`] | help and usage in the layout of etcd's tools |
+//! | [`examples`] | the examples in the help of `kv` |
 //! | [`render`] | output formats |
 //! | [`diagnostics`] | local diagnostics for a failure |
 //! | [`failure`] | exit codes and error messages |
@@ -24,6 +25,7 @@ pub mod advice;
 pub mod complete;
 pub mod decode;
 pub mod diagnostics;
+pub mod examples;
 pub mod failure;
 pub mod headers;
 pub mod help;

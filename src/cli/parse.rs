@@ -323,7 +323,8 @@ pub fn usage_error(line: &Line<'_>, message: impl std::fmt::Display) -> Failure 
         .with_advice(format!("{likely}  `{name} --help` shows how it is used.\n"))
 }
 
-fn names(path: &[&Command]) -> String {
+/// Returns the full name of a command, such as `kv ctl lease grant`.
+pub fn names(path: &[&Command]) -> String {
     let names: Vec<&str> = path.iter().map(|command| command.get_name()).collect();
     names.join(" ")
 }

@@ -52,6 +52,8 @@ use flags::Globals;
 
 use crate::cli;
 use crate::cli::about;
+use crate::cli::examples;
+use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 use crate::cli::help;
 use crate::cli::help::Group;
@@ -149,7 +151,23 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
 
 /// Returns the clap definitions, named `etcdctl` or `kv ctl`.
 pub fn program(voice: Voice) -> clap::Command {
-    voice.name(Ctl::command(), "kv ctl")
+    if voice == Voice::Etcd {
+        return Ctl::command();
+    }
+    let aliases = ALIASES
+        .iter()
+        .map(|(alias, command)| format!("\n  {alias:11}  {command}"));
+    let about = format!(
+        "Command line client for kv and etcd. The word ctl is optional.\n\nAliases:{}",
+        String::from_iter(aliases)
+    );
+    let put = "Puts the given key into the store\n\nWithout a value, it reads the value from standard input.";
+    let program = Ctl::command().name("kv ctl").long_about(about);
+    // `mut_subcommand` would change the order of the commands.
+    program.mut_subcommands(|command| match command.get_name() {
+        "put" => command.long_about(put),
+        _ => command,
+    })
 }
 
 /// Returns true if `name` is a client command, which `kv` also accepts without `ctl`.
@@ -204,6 +222,15 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     {
         let diagnosed = diagnose::add_diagnostics(failure.clone(), settings.config.clone());
         outcome = Err(runtime.block_on(diagnosed));
+    }
+    if let (Voice::Own, Err(failure)) = (voice, &mut outcome)
+        && failure.exit == Exit::BadArgs
+        && failure
+            .message
+            .as_ref()
+            .is_some_and(|it| it.contains("argument"))
+    {
+        failure.advice += &examples::hint(&parse::names(&line.path));
     }
     // Do not wait for threads: one may be blocked on standard input.
     runtime.shutdown_background();

@@ -26,6 +26,7 @@ use tokio::time::Instant;
 
 use crate::cli;
 use crate::cli::failure::Failure;
+use crate::cli::help;
 use crate::cli::voice::Voice;
 use control::Action;
 use control::MemberState;
@@ -98,12 +99,9 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         return ExitCode::FAILURE;
     }
     let named = std::iter::once(OsString::from("local")).chain(args);
-    let local = match Local::try_parse_from(named) {
+    let local: Local = match help::parse_own(named) {
         Ok(local) => local,
-        Err(error) => {
-            let _ = error.print();
-            return ExitCode::from(error.exit_code() as u8);
-        }
+        Err(code) => return code,
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

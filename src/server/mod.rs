@@ -102,14 +102,18 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             cli::show(&version_text());
             return ExitCode::from(OK);
         }
+        Ok(flags::Request::Help) if voice == Voice::Own => {
+            cli::show(&flags::own_help());
+            return ExitCode::from(OK);
+        }
         Ok(flags::Request::Help) => {
-            eprint!("{}", usage(voice));
+            eprint!("{}", flags::USAGE);
             cli::show(&flags::help());
             return ExitCode::from(OK);
         }
         Err(Refusal::Syntax(message)) => {
             match voice {
-                Voice::Etcd => eprint!("{message}\n{}", usage(voice)),
+                Voice::Etcd => eprint!("{message}\n{}", flags::USAGE),
                 Voice::Own => {
                     let advice = "Run `kv server --help` for a list of flags.\n".into();
                     cli::print_error(voice, &Failure::error(message).with_advice(advice));
@@ -140,14 +144,6 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             );
             ExitCode::from(REFUSED)
         }
-    }
-}
-
-/// Returns the usage text with the program name that the user typed.
-fn usage(voice: Voice) -> String {
-    match voice {
-        Voice::Etcd => flags::USAGE.to_string(),
-        Voice::Own => flags::USAGE.replace("  etcd ", "  kv server "),
     }
 }
 

@@ -18,6 +18,7 @@ mod disk_faults;
 mod doctor;
 mod durability;
 mod error_messages;
+mod examples;
 mod fuse_disk;
 mod fuzz_credentials;
 mod fuzz_grpc;

@@ -13,6 +13,8 @@ use clap::Parser;
 use clap::Subcommand;
 use clap::ValueHint;
 
+use crate::cli::help;
+
 /// Discovery service, through which the members of a new cluster find each other
 #[derive(Parser)]
 #[command(
@@ -59,12 +61,9 @@ pub fn command() -> clap::Command {
 pub fn main(mut args: Vec<OsString>) -> ExitCode {
     let words = args.drain(1..);
     let named = std::iter::once(OsString::from("discovery")).chain(words);
-    let discovery = match Discovery::try_parse_from(named) {
+    let discovery: Discovery = match help::parse_own(named) {
         Ok(discovery) => discovery,
-        Err(error) => {
-            let _ = error.print();
-            return ExitCode::from(error.exit_code() as u8);
-        }
+        Err(code) => return code,
     };
     let Command::Serve(serve) = discovery.command;
     args.extend(serve.server_flags());

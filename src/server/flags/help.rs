@@ -4,6 +4,8 @@ use std::fmt::Write;
 
 use super::FLAGS;
 use super::table::GROUPS;
+use crate::cli;
+use crate::cli::examples;
 
 /// Printed on standard error for `--help` and after a syntax error.
 pub const USAGE: &str = "\
@@ -23,6 +25,24 @@ Usage:
     and durations are integer nanoseconds.
 
 ";
+
+/// The end of the help of `kv server`. A terminal shows the end, so the most common flags come last.
+const COMMON: &str = "\
+Getting started:
+  --port PORT         Serve clients on localhost:PORT, and other members on the next port. It is short for the four \
+--listen and --advertise URLs.
+  --config-file FILE  Read all settings from a YAML or JSON file, and ignore other flags and variables. Durations are \
+integer nanoseconds.
+  --version           Print the version.
+";
+
+/// Returns the output of `kv server --help`.
+pub fn own_help() -> String {
+    let (flags, examples) = (help(), examples::section("kv server"));
+    cli::help::present(&format!(
+        "Run a member of a cluster, or a single server\n\nUsage:\n  kv server [flags]\n\n{flags}{COMMON}{examples}"
+    ))
+}
 
 /// Returns the list of flags for `--help`.
 pub fn help() -> String {

@@ -27,6 +27,7 @@ pub use self::environment::Note;
 pub use self::environment::read_environment;
 pub use self::help::USAGE;
 pub use self::help::help;
+pub use self::help::own_help;
 pub use self::line::Refusal;
 pub use self::line::Request;
 pub use self::line::parse;
