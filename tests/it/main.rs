@@ -10,6 +10,7 @@ mod bit_flips;
 mod checkpoint;
 mod client;
 mod cluster;
+mod commands;
 mod completion;
 mod ctl;
 mod deploy;
