@@ -58,6 +58,7 @@ pub async fn run(gateway: Gateway, records: Vec<SrvRecord>) -> Result<(), String
     let listener =
         listener.map_err(|error| format!("listen tcp {listen}: bind: {}", os_text(&error)))?;
     info!(endpoints = ?raw(endpoints.clone()), "ready to proxy client requests");
+    super::start::greet(listen, &endpoints);
     notify_init();
     let endpoints = Arc::new(Endpoints::new(endpoints, records, gateway.retry_delay));
     // The task ends with the process.

@@ -38,6 +38,7 @@ use clap::CommandFactory;
 use self::command::Program;
 use crate::cli;
 use crate::cli::failure::Failure;
+use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
 use crate::telemetry;
 
@@ -66,6 +67,9 @@ pub fn main_of_etcd(args: Vec<OsString>) -> ExitCode {
 
 fn run(voice: Voice, program: Result<Program, Failure>) -> ExitCode {
     telemetry::init();
+    if voice == Voice::Own && Terminal::errors().is_some() {
+        telemetry::configure_for_terminal();
+    }
     match program {
         Ok(Program::Proxy(start)) => start::proxy(*start),
         Ok(Program::Gateway(gateway)) => start::gateway(gateway),

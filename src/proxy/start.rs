@@ -24,6 +24,8 @@ use super::registry::Registry;
 use super::renewals::Renewals;
 use super::watch::Hub;
 use crate::cli;
+use crate::cli::failure::Failure;
+use crate::cli::voice::Voice;
 use crate::client::Client;
 use crate::client::Config;
 use crate::client::Keepalive;
@@ -91,8 +93,21 @@ pub fn proxy(start: Start) -> ExitCode {
     }
 }
 
+/// At a terminal, prints where the proxy listens and where it forwards to.
+pub fn greet(address: &str, endpoints: &[String]) {
+    if telemetry::is_plain() {
+        cli::remark(format_args!(
+            "The proxy is listening on {address}, and forwards to {}.\nPress Ctrl-C to stop.",
+            endpoints.join(", ")
+        ));
+    }
+}
+
 fn refuse(reason: &str) -> ExitCode {
-    cli::remark(reason);
+    match telemetry::is_plain() {
+        true => cli::print_error(Voice::Own, &Failure::error(reason)),
+        false => cli::remark(reason),
+    }
     ExitCode::FAILURE
 }
 
@@ -179,6 +194,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, String> {
         listeners.spawn(net::serve(bound, service, settings, stop.clone()));
     }
     info!("started gRPC proxy");
+    greet(&start.listen_addr, &start.endpoints);
     notify_init();
     let ending = tokio::select! {
         ending = signals.next() => ending,

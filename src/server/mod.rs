@@ -85,7 +85,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let voice = Voice::of(&args);
     let is_interactive = voice == Voice::Own && std::io::stderr().is_terminal();
     if is_interactive {
-        log_for_terminal();
+        telemetry::configure_for_terminal();
     }
     process::use_small_pages();
     net::raise_file_limit();
@@ -145,17 +145,6 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             ExitCode::from(REFUSED)
         }
     }
-}
-
-/// Logs only warnings and errors, as plain text. This is the default at a terminal.
-fn log_for_terminal() {
-    // Ignore the result: this cannot fail, because standard error is already open.
-    let _ = telemetry::configure(telemetry::Options {
-        level: telemetry::Level::Warn,
-        format: telemetry::Format::Plain,
-        outputs: vec!["stderr".into()],
-        rotation: None,
-    });
 }
 
 /// Installs a panic hook, because some storage corruption makes the engine's library panic. The hook reports such a

@@ -131,6 +131,17 @@ pub fn init() {
     let _ = tracing::subscriber::set_global_default(Writer);
 }
 
+/// Logs only warnings and errors, as plain text. This is the default of `kv` at a terminal.
+pub fn configure_for_terminal() {
+    // Cannot fail: standard error is already open.
+    let _ = configure(Options {
+        level: Level::Warn,
+        format: Format::Plain,
+        outputs: vec!["stderr".into()],
+        rotation: None,
+    });
+}
+
 /// Prints `text` on standard error, but only with the plain format, which is meant for humans.
 pub fn tell(text: &str) {
     if is_plain() {

@@ -3,6 +3,7 @@
 use super::FlagValues;
 use super::convert::BCRYPT_COSTS;
 use super::defaults::DEFAULT_NAME;
+use crate::cli::voice::Voice;
 use crate::net::Url;
 
 /// A larger quota or request limit causes a warning, as in etcd.
@@ -113,7 +114,8 @@ fn timing(typed: &FlagValues) -> Result<(), String> {
 pub fn default_warnings(typed: &FlagValues) -> Vec<String> {
     texts_that_apply(&[
         (
-            typed.urls("listen-client-http-urls").is_empty(),
+            // The advice is about Go's HTTP/2 server, and does not apply to kv.
+            typed.urls("listen-client-http-urls").is_empty() && Voice::current() == Voice::Etcd,
             "Running http and grpc server on single port. This is not recommended for production.",
         ),
         (
