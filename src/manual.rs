@@ -79,7 +79,7 @@ const KV: Sections = Sections {
         ("ETCD_NAME, …", "Options of the server, see etcd(1)."),
         (
             "KV_TABLE",
-            "If set to ascii, tables consist of the characters +, - and |.",
+            "If set to ascii, the borders of -w table in a pipe consist of +, - and |.",
         ),
         (
             "KV_NAME_SERVERS",
