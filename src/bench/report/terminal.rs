@@ -159,17 +159,17 @@ mod tests {
             ..Outcome::default()
         };
         let text = text(&outcome);
-        let row = |name: &str| text.lines().find(|line| line.contains(name));
+        let row = |name: &str| text.lines().find(|line| line.starts_with(name));
         assert!(
-            row(" put ").is_some_and(|row| row.contains(" 50 ")),
+            row("put ").is_some_and(|row| row.contains(" 50 ")),
             "{text}"
         );
         assert!(
-            row(" get ").is_some_and(|row| row.contains(" 300 ")),
+            row("get ").is_some_and(|row| row.contains(" 300 ")),
             "{text}"
         );
         assert!(
-            row(" none ").is_none() && text.contains("get: 1 failed: no"),
+            row("none ").is_none() && text.contains("get: 1 failed: no"),
             "{text}"
         );
     }
