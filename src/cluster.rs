@@ -92,6 +92,7 @@ pub struct Cluster {
     downgrade_target: Option<String>,
     incarnation: u64,
     given_up: Vec<u64>,
+    is_imported: bool,
 }
 
 impl Cluster {
@@ -119,6 +120,7 @@ impl Cluster {
             cluster.downgrade_target = record.downgrade_target;
             cluster.incarnation = record.incarnation;
             cluster.given_up = record.given_up;
+            cluster.is_imported = record.imported;
         }
         Ok(cluster)
     }
@@ -151,11 +153,23 @@ impl Cluster {
 
     /// Clears the incarnation, because the data is being restored into a new cluster.
     pub fn forget_incarnation(&mut self, batch: &mut Batch) {
-        if self.incarnation != 0 {
-            self.incarnation = 0;
+        if self.incarnation != 0 || self.is_imported {
+            (self.incarnation, self.is_imported) = (0, false);
             self.given_up.clear();
             self.put_record(batch);
         }
+    }
+
+    /// Returns true if the members began with the data directories of etcd members, each at another log entry.
+    pub fn is_imported(&self) -> bool {
+        self.is_imported
+    }
+
+    /// Records that this cluster continues an etcd cluster, which had `removed` these members.
+    pub fn set_imported(&mut self, batch: &mut Batch, removed: impl Iterator<Item = u64>) {
+        self.is_imported = true;
+        self.put_record(batch);
+        removed.for_each(|id| self.remove_member(batch, id));
     }
 
     // Members
@@ -462,6 +476,7 @@ impl Cluster {
             downgrade_target: self.downgrade_target.clone(),
             incarnation: self.incarnation,
             given_up: self.given_up.clone(),
+            imported: self.is_imported,
         };
         batch.put(Table::Meta, CLUSTER, record.encode_to_vec());
     }

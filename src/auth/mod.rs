@@ -54,6 +54,11 @@ const MAX_BYTES: usize = 64 << 20;
 const MAX_RECORD_BYTES: usize = 1 << 20;
 const _: () = assert!(MAX_RECORD_BYTES <= MAX_BYTES);
 
+/// Stores whether authentication is on, and the auth revision.
+pub fn write_state(batch: &mut Batch, record: &AuthRecord) {
+    batch.put(Table::Meta, AUTH, record.encode_to_vec());
+}
+
 struct User {
     record: UserRecord,
     /// The user's permissions. Built on first use, and dropped when a role changes.
@@ -190,7 +195,7 @@ impl Auth {
             enabled: self.enabled,
             revision: self.revision,
         };
-        batch.put(Table::Meta, AUTH, record.encode_to_vec());
+        write_state(batch, &record);
     }
 
     /// Writes or deletes the record of a user or a role. The old record had `before` bytes.

@@ -77,6 +77,7 @@ impl Who {
             username: self.name().to_string(),
             auth_revision: self.revision(),
             member: *self == Who::Member,
+            from_etcd: false,
         }
     }
 }

@@ -9,6 +9,7 @@ use super::Command;
 use super::Machine;
 use super::command::changes_users;
 use crate::auth::Access;
+use crate::auth::EVERY_REVISION;
 use crate::auth::Who;
 use crate::error::ApiError;
 use crate::lease::LeaseId;
@@ -25,6 +26,37 @@ impl Machine {
         self.check_caller(who, command)?;
         self.check_alarms(command)?;
         self.check_keys(who, command)
+    }
+
+    /// Like [`Machine::check_access`], for a command from etcd's log. It must have the result that it had in etcd, which
+    /// checks most callers before it proposes, and rejects writes that were proposed before a change of users or roles.
+    pub(super) fn check_as_etcd(&self, who: &Who, command: &Command) -> Result<(), ApiError> {
+        self.check_alarms(command)?;
+        let is_outdated = self.auth.is_enabled() && who.revision() < self.auth.revision();
+        let who = match who {
+            Who::User(user) => Who::user(&user.name, EVERY_REVISION),
+            Who::Anonymous | Who::Member => Who::Anonymous,
+        };
+        let has_keys = |id| {
+            self.lessor
+                .keys(LeaseId(id))
+                .is_some_and(|mut keys| keys.next().is_some())
+        };
+        match command {
+            changes_users!() => self.auth.check_root(&who),
+            Command::LeaseRevoke(it) if !has_keys(it.id) || self.auth.check_root(&who).is_ok() => {
+                Ok(())
+            }
+            Command::Put(_)
+            | Command::DeleteRange(_)
+            | Command::Txn(_)
+            | Command::LeaseRevoke(_)
+                if is_outdated =>
+            {
+                Err(ApiError::AuthOldRevision)
+            }
+            _ => self.check_keys(&who, command),
+        }
     }
 
     /// Runs the permission checks that do not depend on keys. They come before the checks of alarms and of keys.

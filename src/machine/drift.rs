@@ -16,6 +16,14 @@ const KEYS: [u64; 3] = [
 pub struct StateHash(pub u64);
 
 impl StateHash {
+    /// A hash that depends only on the current keys, and not on the entry at which a member began to compute it.
+    pub fn of_keys(revision: i64, live_keys: u64) -> StateHash {
+        let mut hash = StateHash::default();
+        hash.number(revision as u64);
+        hash.number(live_keys);
+        hash
+    }
+
     pub fn number(&mut self, number: u64) {
         self.0 = mix(self.0 ^ KEYS[0], number ^ KEYS[1]);
     }
@@ -38,7 +46,11 @@ impl StateHash {
 
     /// Hashes the changes of one entry.
     pub fn batch(&mut self, batch: &Batch) {
-        for write in &batch.writes {
+        self.writes(batch.writes.iter());
+    }
+
+    pub fn writes<'a>(&mut self, writes: impl Iterator<Item = &'a Write>) {
+        for write in writes {
             match write {
                 Write::Put { table, key, value } => {
                     self.number(*table as u64);

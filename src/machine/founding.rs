@@ -65,3 +65,16 @@ pub fn found(
     let mut hash = StateHash(snapshot.state_hash);
     Ok(super::seal(&mut hash, batch, context))
 }
+
+/// Adds the final writes of an import from etcd's data directory: the members, and the applied mark for `context`.
+pub fn continue_etcd(
+    cluster: &mut Cluster,
+    batch: &mut Batch,
+    status: &Status,
+    context: Context,
+    membership: &Membership,
+) {
+    super::set_membership(cluster, batch, context, membership);
+    let hash = StateHash::of_keys(status.revision, status.total_keys as u64);
+    super::write_mark(batch, super::log_id(context), hash);
+}

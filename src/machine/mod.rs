@@ -293,7 +293,25 @@ impl Machine {
     fn seal(&mut self, writes: Batch, context: Context) -> Batch {
         self.applied = Some(log_id(context));
         self.small.apply(&writes);
-        seal(&mut self.hash, writes, context)
+        match self.cluster.is_imported() {
+            false => seal(&mut self.hash, writes, context),
+            true => self.seal_imported(writes, context),
+        }
+    }
+
+    /// Members that were imported from etcd began at different entries, so their running hash starts with the first
+    /// entry of kv. It covers only keys: etcd's members may store different password hashes and lease checkpoints.
+    fn seal_imported(&mut self, mut writes: Batch, context: Context) -> Batch {
+        if self.cluster.incarnation() == 0 {
+            self.hash = StateHash::of_keys(self.store.revision(), self.store.live_keys());
+        } else {
+            let all = writes.writes.iter();
+            self.hash.number(context.index);
+            self.hash
+                .writes(all.filter(|it| it.table() == Table::Revisions));
+        }
+        write_mark(&mut writes, log_id(context), self.hash);
+        writes
     }
 
     /// Returns the current records of the last applied entry and of the last finished compaction. They change too often
@@ -325,7 +343,11 @@ impl Machine {
         let who = header.map_or(Who::Anonymous, Who::of);
         let origin = proposal.origin.as_ref().unwrap_or(&NO_ORIGIN);
         let (before, known) = (batch.writes.len(), self.store.events_so_far().len());
-        let allowed = self.check_access(&who, command).map_err(Error::from);
+        let allowed = match header.is_some_and(|header| header.from_etcd) {
+            false => self.check_access(&who, command),
+            true => self.check_as_etcd(&who, command),
+        };
+        let allowed = allowed.map_err(Error::from);
         let reply =
             allowed.and_then(|()| self.dispatch(batch, context, &who, command, origin, values?));
         assert!(

@@ -221,6 +221,14 @@ impl Encoder {
         (record, kv)
     }
 
+    /// Encodes a put or a deletion that another store has made.
+    pub fn stored(&self, kv: &KeyValue) -> Bytes {
+        let mut record = Vec::with_capacity(self.origin.len() + kv.encoded_len());
+        record.extend_from_slice(&self.origin);
+        kv.encode_raw(&mut record);
+        record.into()
+    }
+
     /// Encodes a deletion; the returned `KeyValue` is what its event shows.
     pub fn tombstone(&mut self, key: &[u8], at: Revision) -> (Bytes, KeyValue) {
         let bytes = self.origin.len() + key.len() + 8;
