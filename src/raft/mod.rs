@@ -53,6 +53,7 @@ pub use peers::wire::Wire;
 pub use start::data_dir::is_blank;
 pub use start::data_dir::member_dirs;
 pub use start::data_dir::remove_unfinished;
+pub use start::imported::Imported;
 pub use start::initial::Initial;
 pub use start::initial::InitialState;
 pub use start::newcomer::KnownMember;

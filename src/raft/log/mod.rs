@@ -132,6 +132,14 @@ impl Log {
         self.committed.load(Ordering::Acquire)
     }
 
+    /// Returns true if the log of a leader that has the entry `id` cannot contain all committed entries of this log.
+    pub fn contradicts(&self, id: LogId) -> bool {
+        self.state.lock().committed.is_some_and(|committed| {
+            id.index() == committed.index() && id != committed
+                || id.index() < committed.index() && id > committed
+        })
+    }
+
     /// Position of the last entry and of the last purged one.
     pub fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
         let state = self.state.lock();

@@ -136,6 +136,23 @@ impl Node {
         appends.received.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Stops a member that was imported from etcd, if the entries `ids` of its first leader contradict its committed
+    /// ones. openraft would assume that they are the same.
+    fn check_same_history(&self, mut ids: impl Iterator<Item = entry::LogId>) -> Result<(), Fault> {
+        if self.state().incarnation() != 0 || !ids.any(|id| self.log().contradicts(id)) {
+            return Ok(());
+        }
+        let fault = Fault::Misconfigured(
+            "this member has committed entries that the leader lacks: etcd has run again after other members moved to \
+             kv, so there are two histories. To keep that of kv, empty the directories of this member, and start it \
+             with --initial-cluster-state=existing. To keep that of etcd, stop all members, and delete the \
+             subdirectory kv of each data directory"
+                .into(),
+        );
+        self.end(&fault);
+        Err(fault)
+    }
+
     /// Frees a partly received snapshot whose sender is no longer the leader.
     pub(super) fn drop_outdated_snapshot(&self) {
         if let Some(outdated) = self.installer().incoming.take_outdated(self.vote()) {
@@ -389,6 +406,9 @@ impl Connection {
         if self.node.vote() <= request.vote {
             self.node
                 .record_leader_contact(*request.vote.leader_id().node_id());
+            let ids = request.entries.iter().map(|entry| entry.log_id);
+            self.node
+                .check_same_history(ids.chain(request.prev_log_id))?;
         }
         // Reject entries while the disk hangs. openraft may be blocked saving a vote, and would queue every
         // retransmission in memory.

@@ -162,7 +162,14 @@ fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
         ),
         (false, false) => {}
     }
-    let ours = ["member", "fixtures", LOST_AND_FOUND, "damaged", "replaced"];
+    let ours = [
+        "member",
+        "fixtures",
+        LOST_AND_FOUND,
+        "damaged",
+        "replaced",
+        "imported",
+    ];
     for name in names.iter().filter(|name| !ours.contains(&name.as_str())) {
         warn!(
             filename = %name,
@@ -173,11 +180,11 @@ fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
     Ok(())
 }
 
-/// Rejects a directory with etcd's data, whose format is incompatible.
+/// Rejects a directory with etcd's data. The server imports such a directory into another one first.
 fn refuse_foreign(disk: &dyn Disk, snap: &Path) -> Result<(), Fault> {
     let refuse = |path: &Path| {
         Err(Fault::Unsupported(format!(
-            "{} was written by etcd, and kv cannot read this format; the file was not changed",
+            "{} was written by etcd, but is among the files of kv; move it away",
             path.display()
         )))
     };

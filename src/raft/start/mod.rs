@@ -2,6 +2,7 @@
 
 pub mod data_dir;
 mod founders;
+pub mod imported;
 pub mod initial;
 pub mod newcomer;
 pub mod open;

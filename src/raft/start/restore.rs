@@ -36,6 +36,7 @@ use crate::raft::identity::Identity;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Membership;
 use crate::raft::log::entry::Vote;
+use crate::storage::Batch;
 use crate::storage::buffer;
 use crate::storage::buffer::Tables;
 use crate::storage::disk::RealDisk;
@@ -120,6 +121,10 @@ fn undo(dir: &Path, existed: bool) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Passes all records of a snapshot to its argument, and returns their summary.
+pub type Source<'a> =
+    dyn FnMut(&mut dyn FnMut(Batch) -> Result<(), Fault>) -> Result<Status, ReadError> + 'a;
+
 /// A restore that has passed its checks.
 pub struct Planned {
     restore: Restore,
@@ -130,6 +135,11 @@ impl Planned {
     /// Creates the member from `snapshot`, whose `status` was read before. After a failure, everything that was
     /// created is removed.
     pub fn run(&self, status: &Status, snapshot: &mut dyn Read) -> Result<(), ReadError> {
+        self.run_from(status, &mut |keep| snapshot::read(snapshot, keep))
+    }
+
+    /// Like [`Planned::run`], for a snapshot in any format.
+    pub fn run_from(&self, status: &Status, snapshot: &mut Source<'_>) -> Result<(), ReadError> {
         let dirs = [Some(&self.restore.data_dir), self.restore.wal_dir.as_ref()];
         let dirs = dirs.map(|dir| dir.map(|dir| (dir, dir.exists())));
         // No cleanup if this fails: the files may belong to another process.
@@ -173,7 +183,7 @@ impl Planned {
         &self,
         dir: &DataDir,
         status: &Status,
-        snapshot: &mut dyn Read,
+        snapshot: &mut Source<'_>,
     ) -> Result<(), ReadError> {
         let identity = self.identity(status);
         let start = Position {
@@ -190,7 +200,7 @@ impl Planned {
         )?;
         info!("Trimming membership information from the backend...");
         let mut batches = 0;
-        let found = snapshot::read(snapshot, &mut |mut records| {
+        let found = snapshot(&mut |mut records| {
             founding::forget_cluster(&mut records);
             tables.write(records, 0);
             batches += 1;

@@ -409,7 +409,10 @@ async fn partly_restored_member_does_not_start() {
     assert!(planned.run(&status, &mut &*cut).is_err());
     assert!(!scratch.0.exists(), "nothing is left behind");
     let dir = planned.open().expect("the directory is usable");
-    assert!(planned.fill(&dir, &status, &mut &*cut).is_err());
+    let filled = planned.fill(&dir, &status, &mut |keep| {
+        crate::machine::snapshot::read(&mut &*cut, keep)
+    });
+    assert!(filled.is_err());
     assert!(planned.run(&status, &mut &*cut).is_err(), "it is in use");
     drop(dir);
     assert!(

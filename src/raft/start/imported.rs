@@ -1,0 +1,115 @@
+//! Creates the files of a member that continues the Raft log of an etcd member.
+//!
+//! The member looks as if it had applied its log up to some entry, purged it, and then stopped. The later entries keep
+//! their terms and indexes, so an election decides about uncommitted entries exactly as it would have in etcd.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use openraft::vote::RaftLeaderId;
+use openraft::vote::RaftVote;
+use prost::Message;
+
+use super::data_dir::DataDir;
+use super::pair;
+use crate::error::Fault;
+use crate::proto::kvpb::LogEntry;
+use crate::raft::identity::Identity;
+use crate::raft::log::entry;
+use crate::raft::log::entry::Vote;
+use crate::storage::Batch;
+use crate::storage::buffer;
+use crate::storage::buffer::Tables;
+use crate::storage::disk::RealDisk;
+use crate::storage::engine;
+use crate::storage::wal;
+use crate::storage::wal::Position;
+use crate::storage::wal::Wal;
+
+/// kv's terms start this far after etcd's last one. If etcd is started again by mistake, its new entries then differ
+/// from kv's by their terms, and Raft does not confuse them. etcd needs more than ten days of elections to get there.
+const TERM_GAP: u64 = 1_000_000;
+
+/// Flush after this many batches of about a megabyte each, to detect a failed engine early.
+const FLUSH_BATCHES: usize = 64;
+
+/// A member whose files are being written. The caller deletes them unless [`Imported::finish`] succeeds.
+pub struct Imported {
+    member_id: u64,
+    applied: Position,
+    batches: usize,
+    log: Wal,
+    tables: Tables,
+    dir: DataDir,
+}
+
+impl Imported {
+    /// Creates empty tables for the state after the entry `applied`, and a log that continues after that entry.
+    pub fn create(
+        data_dir: &Path,
+        wal_dir: Option<&Path>,
+        engine: engine::Kind,
+        identity: Identity,
+        applied: Position,
+    ) -> Result<Imported, Fault> {
+        let dir = DataDir::open(&RealDisk, data_dir, wal_dir)?;
+        let options = wal::Options {
+            cluster_id: identity.cluster_id,
+            member_id: identity.member_id,
+            ..wal::Options::default()
+        };
+        // `close` and `flush` return the faults that the two callbacks would get.
+        let (log, _) = Wal::open(Arc::new(RealDisk), &dir.wal, options, Box::new(|_| {}))?;
+        log.purge(applied);
+        let tables = Tables::open(
+            engine::open(engine, &dir.snap)?,
+            buffer::Options::default(),
+            Box::new(|| u64::MAX),
+            Box::new(|_| {}),
+        )?;
+        Ok(Imported {
+            member_id: identity.member_id,
+            applied,
+            batches: 0,
+            log,
+            tables,
+            dir,
+        })
+    }
+
+    pub fn write(&mut self, records: Batch) -> Result<(), Fault> {
+        self.tables.write(records, 0);
+        self.batches += 1;
+        match self.batches % FLUSH_BATCHES {
+            0 => self.tables.flush(),
+            _ => Ok(()),
+        }
+    }
+
+    /// Appends the next entry to the log.
+    pub fn append(&self, position: Position, entry: &LogEntry) -> Result<(), Fault> {
+        let record = wal::Entry {
+            index: position.index,
+            term: position.term,
+            data: entry.encode_to_vec().into(),
+        };
+        // Reject now what would stop the member later.
+        entry::decode(&record).map_err(|error| Fault::damaged("etcd's log", error.to_string()))?;
+        self.log.append(vec![record], false, Box::new(|_| {}));
+        Ok(())
+    }
+
+    /// Writes the `last` records, which contain the applied mark, and syncs everything. `term` is etcd's last term.
+    pub fn finish(self, last: Batch, committed: Position, term: u64) -> Result<(), Fault> {
+        let leader = RaftLeaderId::new(term + TERM_GAP, self.member_id);
+        let vote = entry::encode_vote(&Vote::from_leader_id(leader, false));
+        self.log.save_vote(vote, Box::new(|_| {}));
+        let committed = entry::log_id(committed.term, committed.index);
+        self.log.save_committed(entry::encode_log_id(&committed));
+        self.log.close()?;
+        self.tables.write(last, self.applied.index);
+        self.tables.flush()?;
+        self.tables.close()?;
+        pair::check(&RealDisk, &self.dir)
+    }
+}
