@@ -4,9 +4,10 @@
 //!
 //! | row | modules | |
 //! |---|---|---|
-//! | 9 | `main` | picks a program by its name or first argument |
-//! | 8 | [`adopt`] | migration from etcd and back, with parts of the other programs |
-//! | 7 | [`server`] [`etcdctl`] [`etcdutl`] [`proxy`] [`bench`] [`local`] | the programs |
+//! | 10 | `main` | picks a program by its name or first argument |
+//! | 9 | [`adopt`] | migration from etcd and back, with parts of the other programs |
+//! | 8 | [`server`] [`etcdctl`] [`etcdutl`] [`proxy`] [`bench`] [`local`] | the programs |
+//! | 7 | [`etcd_files`] | reads and writes etcd's data directories and snapshot files |
 //! | 6 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
 //! | 5 | [`machine`] | one `Command`, one `apply`, queries, one snapshot |
 //! | 4 | [`mvcc`] [`lease`] [`auth`] [`cluster`] [`v2`] | deterministic state, without I/O or clocks |
@@ -28,6 +29,7 @@ pub mod cli;
 pub mod client;
 pub mod cluster;
 pub mod error;
+pub mod etcd_files;
 pub mod etcdctl;
 pub mod etcdutl;
 pub mod lease;

@@ -247,10 +247,6 @@ const TABLE: &[Row] = &[
         "A server runs on this data already. Stop it first, or choose another --data-dir.",
     ),
     Row(
-        "was written by etcd",
-        "While that etcd runs, its keys can be copied:  kv ctl make-mirror --endpoints=ETCD:2379 HERE:2379",
-    ),
-    Row(
         "the flags describe member",
         "This data belongs to another member or cluster. Choose another --data-dir, or give the flags it began with.",
     ),

@@ -15,6 +15,7 @@ use tracing::warn;
 use super::config::Config;
 use super::repair;
 use crate::error::Fault;
+use crate::etcd_files::import;
 use crate::raft;
 use crate::runtime::blocking::blocking;
 use crate::storage::disk::RealDisk;
@@ -80,7 +81,10 @@ impl Directories {
 
     /// Returns true if the paths now lead to other directories, and those contain data.
     pub fn are_covered(&self) -> bool {
-        let is_blank = || raft::is_blank(&RealDisk, &self.data_dir, self.wal_dir.as_deref());
+        let is_blank = || {
+            let (data, wal) = import::own_dirs(&self.data_dir, self.wal_dir.as_deref());
+            raft::is_blank(&RealDisk, &data, wal.as_deref())
+        };
         let is_other = |(path, before): &(PathBuf, Option<Id>)| id(path) != *before;
         self.ids.iter().any(is_other) && matches!(is_blank(), Ok(false))
     }

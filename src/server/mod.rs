@@ -3,7 +3,7 @@
 //! | step | where |
 //! |---|---|
 //! | command line and configuration | `flags`, `file`, `configure`, [`config`] |
-//! | startup: sockets, cluster membership, the Raft node | `start`, with [`discovery`], `join`, `startup_listener`, `dial`, `repair`, `late_disk` and `startup_log` |
+//! | startup: sockets, cluster membership, the Raft node | `start`, with [`discovery`], `import`, `join`, `startup_listener`, `dial`, `repair`, `late_disk` and `startup_log` |
 //! | background tasks and shutdown | `running`, the watch [`hub`], `leases`, `compactor`, `corruption`, `version` |
 //! | logs, metrics and traces | `quorum`, `monitor`, `traces` |
 //! | services for clients and peers | `router`, [`grpc`], [`http`] |
@@ -28,6 +28,7 @@ pub mod grpc;
 pub mod http;
 pub mod hub;
 mod ids;
+mod import;
 mod join;
 mod late_disk;
 mod leases;

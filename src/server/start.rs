@@ -17,6 +17,7 @@ use super::config::Config;
 use super::dial::PeerDialer;
 use super::discovery;
 use super::discovery::Refusal;
+use super::import;
 use super::join;
 use super::late_disk::Directories;
 use super::logins::Logins;
@@ -69,12 +70,13 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Runs the member until a signal arrives, the cluster removes it, or a task fails.
-pub async fn run(config: Config, threads: Threads) -> Result<ShutdownCause, Fault> {
+pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, Fault> {
     let mut signals = Signals::new().map_err(|error| Fault::Misconfigured(error.to_string()))?;
     if old_proxy::is_wanted(&config).map_err(Fault::Misconfigured)? {
         let ended = old_proxy::run(&config, None, &mut signals).await;
         return ended.map_err(Fault::Misconfigured);
     }
+    import::redirect(&mut config);
     let directories = Directories::of(&config);
     repair::prepare(&config, &directories);
     // A signal interrupts every wait during startup.
@@ -174,6 +176,7 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, StartError>
     };
     let listener = StartupListener::for_probes(&sockets.metrics, &settings);
     let listener = listener.map_err(|error| Fault::Misconfigured(error.to_string()))?;
+    import::run(config).await?;
     let initial = match initial(config, &tls, &sockets.peer).await {
         Ok(initial) => initial,
         Err(Refusal::Full(members)) if config.proxy.is_fallback => {
@@ -250,7 +253,7 @@ fn announce_data_dir(config: &Config) -> bool {
         warn!("data-dir" = dir, "'data-dir' was empty; using default");
     }
     // Errors are reported when the directory is opened.
-    let initialized = config.data_dir.join("member").is_dir();
+    let initialized = config.etcd_dirs.is_some() || config.data_dir.join("member").is_dir();
     if !initialized {
         info!(
             "data-dir" = dir,

@@ -217,7 +217,12 @@ impl Side {
         if auto_tls && !options.is_empty() {
             warn!("ignoring {name} auto TLS since certs given");
         } else if auto_tls && !hosts.is_empty() {
-            let dir = config.data_dir.join("fixtures").join(name);
+            // After an import, continue with etcd's certificates.
+            let dir = config
+                .etcd_dirs
+                .as_ref()
+                .map_or(&config.data_dir, |dirs| &dirs.data);
+            let dir = dir.join("fixtures").join(name);
             let generated = make_certificate(&dir, &hosts, config.self_signed_years)?;
             (options.cert, options.key) = generated;
             // The other members' certificates are self-signed too, so they cannot be verified.

@@ -21,6 +21,7 @@ const LAYERS: &[&[&str]] = &[
     &["mvcc", "lease", "auth", "cluster", "v2", "cli"],
     &["machine"],
     &["raft"],
+    &["etcd_files"],
     &["server", "etcdctl", "etcdutl", "proxy", "bench", "local"],
     &["adopt"],
     &["main"],

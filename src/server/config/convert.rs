@@ -62,6 +62,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
             given => PathBuf::from(given),
         },
         data_dir_defaulted: data_dir.is_empty(),
+        etcd_dirs: None,
         name,
         wal_dir: Some(typed.text("wal-dir"))
             .filter(|dir| !dir.is_empty())
@@ -138,6 +139,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
         enable_gateway: typed.bool("enable-grpc-gateway"),
         leader_in_headers: typed.bool("leader-in-headers"),
         enable_v2: typed.bool("enable-v2"),
+        needs_v2: typed.bool("enable-v2") && typed.is_explicit("enable-v2"),
         proxy: proxy(typed),
         serves_discovery: typed.bool("serve-discovery"),
         cors: typed.list("cors").to_vec(),

@@ -38,6 +38,7 @@ pub use self::retention::Retention;
 use self::source::Source;
 use super::flags::FlagValues;
 use super::traces;
+use crate::etcd_files::import::Dirs;
 use crate::machine::command;
 use crate::net::Url;
 use crate::net::tls;
@@ -54,6 +55,8 @@ pub struct Config {
     /// True if `--data-dir` was not set.
     pub data_dir_defaulted: bool,
     pub wal_dir: Option<PathBuf>,
+    /// The directories in the flags, if they are etcd's. `data_dir` and `wal_dir` are then subdirectories of them.
+    pub etcd_dirs: Option<Dirs>,
     pub listen_peer: Vec<Url>,
     pub listen_client: Vec<Url>,
     /// If not empty, HTTP is served at these URLs, and `listen_client` serves only gRPC.
@@ -118,6 +121,8 @@ pub struct Config {
     /// Add the leader's ID to response headers, as etcd 3.8 does.
     pub leader_in_headers: bool,
     pub enable_v2: bool,
+    /// True if `--enable-v2` is set explicitly. etcd serves the v2 API only then.
+    pub needs_v2: bool,
     /// Options for running as a v2 proxy instead of a member.
     pub proxy: proxy::Options,
     /// Run a discovery service that creates discovery URLs.

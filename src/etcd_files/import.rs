@@ -1,0 +1,394 @@
+//! Imports etcd's data directory once, into a subdirectory. etcd's files are only read.
+//!
+//! ```text
+//! DATA/member/      etcd's files, until the operator deletes them
+//! DATA/kv.tmp/      an import that is running or was interrupted; the next start deletes it
+//! DATA/kv/          kv's data directory. It appears with one rename, when everything is synced
+//! DATA/kv/imported  the end of etcd's log at that time, to notice if etcd runs again
+//! WAL/kv-wal/       kv's log, if --wal-dir is set
+//! ```
+//!
+//! The import applies nothing. The database becomes kv's tables, and the later entries become kv's log, so the member
+//! continues like after a restart: see "Import from etcd" in `docs/architecture.md`.
+
+use std::fs;
+use std::fs::File;
+use std::io::Read;
+use std::path;
+use std::path::Path;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::time::Instant;
+
+use tracing::info;
+use tracing::warn;
+
+use super::DATABASE;
+use super::SNAP_DIR;
+use super::WAL_DIR;
+use super::database;
+use super::database::Contents;
+use super::directory::Directory;
+use super::directory::Rules;
+use super::wal;
+use crate::error::Fault;
+use crate::machine::Context;
+use crate::machine::founding;
+use crate::raft;
+use crate::raft::Identity;
+use crate::storage::Batch;
+use crate::storage::Result;
+use crate::storage::disk;
+use crate::storage::disk::Disk;
+use crate::storage::disk::RealDisk;
+use crate::storage::engine;
+use crate::storage::free_space;
+use crate::storage::wal::Position;
+use crate::telemetry;
+use crate::text::format_duration;
+use crate::text::human_size;
+
+const OWN_DIR: &str = "kv";
+const UNFINISHED_DIR: &str = "kv.tmp";
+const OWN_WAL_DIR: &str = "kv-wal";
+const MARKER: &str = "imported";
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Disk space for the first log segments and the smallest storage engine.
+const BASE_BYTES: u64 = 16 << 20;
+
+/// The directories that the flags name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Dirs {
+    pub data: PathBuf,
+    pub wal: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    pub engine: engine::Kind,
+    pub rules: Rules,
+    /// `--enable-v2`: clients may need the keys of the v2 API.
+    pub needs_v2: bool,
+}
+
+/// Returns the directories with kv's files. They differ from the given ones after an import.
+pub fn own_dirs(data_dir: &Path, wal_dir: Option<&Path>) -> (PathBuf, Option<PathBuf>) {
+    let given = Dirs {
+        data: data_dir.into(),
+        wal: wal_dir.map(PathBuf::from),
+    };
+    let dirs = if given.is_imported() {
+        given.own()
+    } else {
+        given
+    };
+    (dirs.data, dirs.wal)
+}
+
+impl Dirs {
+    pub fn is_imported(&self) -> bool {
+        self.data.join(OWN_DIR).join(MARKER).exists()
+    }
+
+    /// Returns true if any of etcd's files is there, so that a damaged one does not hide the others.
+    pub fn has_etcd_files(&self) -> bool {
+        let snap = self.data.join(SNAP_DIR);
+        if !matches!(engine::find(&snap), Ok(None)) {
+            return false;
+        }
+        let is_snap = |path: &PathBuf| path.extension().is_some_and(|it| it == "snap");
+        // The first frame of a log file has a short length, and its record is a checksum.
+        let is_log =
+            |path: &PathBuf| matches!(head(path)[..], [4..=8, 0, 0, 0, 0, 0, 0, _, 8, 4, ..]);
+        database::is_database(&self.data.join(DATABASE))
+            || RealDisk
+                .list(&snap)
+                .is_ok_and(|paths| paths.iter().any(is_snap))
+            || wal::read::files(&self.etcd_wal()).is_ok_and(|paths| paths.iter().any(is_log))
+    }
+
+    /// The directories of kv after the import. None of them is in `member`, which the operator deletes.
+    pub fn own(&self) -> Dirs {
+        let absolute = |path: &Path| path::absolute(path).unwrap_or_default();
+        let member = absolute(&self.data.join("member"));
+        let wal = self.wal.as_ref();
+        let wal = wal.filter(|wal| !absolute(wal).starts_with(&member));
+        Dirs {
+            data: self.data.join(OWN_DIR),
+            wal: wal.map(|wal| wal.join(OWN_WAL_DIR)),
+        }
+    }
+
+    pub fn etcd_wal(&self) -> PathBuf {
+        self.wal.clone().unwrap_or_else(|| self.data.join(WAL_DIR))
+    }
+
+    /// The shell command that deletes etcd's files.
+    fn removal(&self) -> String {
+        let wal = self.own().wal.and(self.wal.as_ref());
+        let wal = wal.map(|wal| format!(" {}", wal.join("*.wal").display()));
+        let member = self.data.join("member");
+        format!("rm -r {}{}", member.display(), wal.unwrap_or_default())
+    }
+
+    /// After an import, fails if etcd runs on its old files, or has added to them.
+    pub fn check_one_history(&self) -> Result<()> {
+        if let Err(fault @ Fault::InUse(_)) = database::lock(&self.data.join(DATABASE)) {
+            return Err(fault);
+        }
+        let own = self.own().data;
+        let imported = disk::read_text(&RealDisk, &own.join(MARKER))?.unwrap_or_default();
+        let (data, own, removal) = (self.data.display(), own.display(), self.removal());
+        let change = match wal::read::fingerprint(&self.etcd_wal()) {
+            Ok(None) => return Ok(()),
+            Ok(Some(found)) if found == imported.trim() => {
+                info!(
+                    "etcd's files were imported earlier and are outdated. To delete them: {removal}"
+                );
+                return Ok(());
+            }
+            Ok(Some(_)) => format!("etcd has run on {data} since kv imported it"),
+            Err(fault) => {
+                format!("cannot tell whether etcd has run since kv imported {data} ({fault})")
+            }
+        };
+        Err(Fault::Misconfigured(format!(
+            "{change}, so each may have writes that the other lacks. Choose one history, the same on all members. To \
+             keep kv's data: {removal}. To import etcd's data again: rm -r {own}"
+        )))
+    }
+}
+
+/// The first bytes of a file; none if it cannot be read.
+fn head(path: &Path) -> Vec<u8> {
+    let mut head = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(20).read_to_end(&mut head));
+    read.map(|_| head).unwrap_or_default()
+}
+
+/// Imports etcd's files, unless that was done before. After a failure, the directories are as they were. Blocks.
+pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
+    if dirs.is_imported() {
+        return dirs.check_one_history();
+    }
+    import(dirs, options).map_err(|fault| {
+        let advice = match fault {
+            Fault::Damaged { .. } => {
+                ". If the other members are healthy, start this one with empty directories and \
+                 --initial-cluster-state=existing once they run kv; otherwise restore a snapshot"
+            }
+            _ if fault.is_full() => ". Free some disk space, and start again",
+            _ => "",
+        };
+        Fault::Misconfigured(format!(
+            "cannot import etcd's data directory {}: {fault}{advice}. etcd's files were not changed",
+            dirs.data.display()
+        ))
+    })
+}
+
+fn import(dirs: &Dirs, options: &Options) -> Result<()> {
+    if options.engine == engine::Kind::Memory {
+        let reason = "the memory engine cannot store it; use --storage-engine=sled or redb";
+        return Err(Fault::Misconfigured(reason.into()));
+    }
+    let _locks = (
+        disk::lock_dir(&dirs.data)?,
+        database::lock(&dirs.data.join(DATABASE))?,
+    );
+    let own = dirs.own();
+    if fs::symlink_metadata(&own.data).is_ok() {
+        let reason = format!(
+            "{} is not a finished import; move it away",
+            own.data.display()
+        );
+        return Err(Fault::Misconfigured(reason));
+    }
+    let start = Instant::now();
+    let directory = Directory::read(&dirs.data, &dirs.etcd_wal(), options.rules)?;
+    if directory.has_v2_keys && options.needs_v2 {
+        return Err(Fault::Misconfigured(format!(
+            "{V2_WARNING}. Copy them from etcd with a v2 client, start kv once without --enable-v2, and write them again"
+        )));
+    }
+    let unfinished = Dirs {
+        data: dirs.data.join(UNFINISHED_DIR),
+        wal: own.wal,
+    };
+    let remove_unfinished = || {
+        let mut dirs = unfinished.wal.iter().chain([&unfinished.data]);
+        dirs.try_for_each(|dir| disk::remove_if_there(&RealDisk, dir))
+    };
+    remove_unfinished()?;
+    // The size of the file is an upper bound. Count the data only if that does not fit.
+    if check_space(dirs, needed_bytes(&directory, None)).is_err() {
+        let contents = directory.database.read(&mut |_, _| Ok(()))?;
+        check_space(dirs, needed_bytes(&directory, Some(&contents)))?;
+    }
+    announce(&directory, dirs);
+    let contents = write(&directory, &unfinished, options.engine).inspect_err(|_| {
+        // Report the original error. The next start deletes any files that remain.
+        remove_unfinished().ok();
+    })?;
+    RealDisk.rename(&unfinished.data, &own.data)?;
+    RealDisk.sync_dir(&dirs.data)?;
+    report(&format!(
+        "imported {} keys up to revision {} in {}. etcd's files are outdated from the first write on; to go back to \
+         etcd, use `kv utl export`. To delete them: {}",
+        contents.status.total_keys,
+        contents.status.revision,
+        format_duration(Duration::from_millis(start.elapsed().as_millis() as u64)),
+        dirs.removal()
+    ));
+    if directory.members.current.len() > 1 {
+        report(
+            "kv and etcd cannot be members of one cluster: this member serves clients once a majority runs kv",
+        );
+    }
+    Ok(())
+}
+
+pub const V2_WARNING: &str = "etcd has keys of the v2 API, and kv does not import those";
+
+/// Describes the program that wrote the database, such as `etcd 3.6`.
+pub fn origin(database: &database::Database) -> String {
+    let versions = [&database.storage_version, &database.cluster_version];
+    // A new cluster has version 3.0 until all members have started.
+    let version = versions
+        .into_iter()
+        .find(|it| !matches!(it.as_str(), "" | "3.0.0"));
+    version.map_or("etcd".into(), |it| {
+        format!("etcd {}", it.strip_suffix(".0").unwrap_or(it))
+    })
+}
+
+fn announce(directory: &Directory, dirs: &Dirs) {
+    let Directory { database, log, .. } = directory;
+    report(&format!(
+        "found the data of {} in {}: member {:x} of cluster {:x}, a database of {}, and {} later log entries. \
+         Importing it into {}; etcd's files stay unchanged",
+        origin(database),
+        dirs.data.display(),
+        log.metadata.member_id,
+        log.metadata.cluster_id,
+        human_size(database.size()),
+        log.last_index - directory.applied.index,
+        dirs.own().data.display()
+    ));
+    for warning in warnings(directory) {
+        warn!("{warning}");
+    }
+}
+
+/// What an operator should know before the import of `directory`.
+pub fn warnings(directory: &Directory) -> Vec<String> {
+    let torn = format!(
+        "etcd's log ends with an incomplete write after entry {}, which is ignored. That is normal after a crash, but \
+         not after a copy",
+        directory.log.last_index
+    );
+    let alarm = "etcd has an active alarm, which stays active; see `kv ctl alarm list`";
+    let all = [
+        (directory.has_v2_keys, V2_WARNING.into()),
+        (directory.log.is_torn, torn),
+        (directory.database.cluster.has_alarms(), alarm.into()),
+    ];
+    let warnings = all.into_iter().filter(|(applies, _)| *applies);
+    warnings.map(|(_, text)| text).collect()
+}
+
+/// Logs a step of the import. At a terminal, the log shows only warnings, so the text is printed.
+fn report(text: &str) {
+    info!("{text}");
+    telemetry::tell(text);
+}
+
+/// Estimates the disk space for kv's tables. Without `contents`, all pages of the database count as used.
+pub fn table_bytes(database: &database::Database, contents: Option<&Contents>) -> u64 {
+    let bytes = contents.map_or(database.size(), |it| it.bytes + 16 * it.records);
+    BASE_BYTES + bytes + bytes / 4
+}
+
+/// Estimates the disk space for the import of `directory`. Each log entry is stored again when it is applied.
+pub fn needed_bytes(directory: &Directory, contents: Option<&Contents>) -> u64 {
+    table_bytes(&directory.database, contents) + 2 * directory.log_bytes
+}
+
+/// Fails unless a member could still accept writes after `needed` more bytes are stored in the data directory. Returns
+/// the free bytes, if they are known.
+pub fn check_space(dirs: &Dirs, needed: u64) -> Result<Option<u64>> {
+    let Some((free, size)) = RealDisk.free(&dirs.data) else {
+        return Ok(None);
+    };
+    // A member allocates a reserve, and rejects writes if the rest is low.
+    let needed = needed + 2 * free_space::low(size);
+    match needed <= free {
+        true => Ok(Some(free)),
+        false => Err(Fault::Misconfigured(format!(
+            "it needs {} of free disk space, but only {} are free; delete other files or enlarge the disk",
+            human_size(needed),
+            human_size(free)
+        ))),
+    }
+}
+
+/// Creates a complete member in `dirs`.
+fn write(directory: &Directory, dirs: &Dirs, engine: engine::Kind) -> Result<Contents> {
+    let Directory {
+        database,
+        log,
+        applied,
+        ..
+    } = directory;
+    let identity = Identity {
+        cluster_id: log.metadata.cluster_id,
+        member_id: log.metadata.member_id,
+    };
+    let mut member =
+        raft::Imported::create(&dirs.data, dirs.wal.as_deref(), engine, identity, *applied)?;
+    let mut reported = Instant::now();
+    let contents = database.read(&mut |records, share| {
+        if reported.elapsed() >= PROGRESS_INTERVAL {
+            reported = Instant::now();
+            report(&format!("importing etcd's data: {:.0}%", share * 100.0));
+        }
+        member.write(records)
+    })?;
+    directory.convert_log(&mut |position, entry| member.append(position, &entry))?;
+    let index = log.state.commit.max(applied.index);
+    let term = log.term_at(index)?;
+    let last_term = log.state.term.max(log.term_at(log.last_index)?);
+    let committed = Position { term, index };
+    member.finish(last_records(directory, &contents), committed, last_term)?;
+    let end = wal::read::fingerprint(&log.dir)?.unwrap_or_default();
+    disk::replace_text(&RealDisk, &dirs.data, MARKER, &end)?;
+    Ok(contents)
+}
+
+/// The records of the members, and of the last applied entry.
+fn last_records(directory: &Directory, contents: &Contents) -> Batch {
+    let (members, mut batch) = (&directory.members, Batch::default());
+    let mut cluster = directory.database.cluster.clone();
+    let removed = members.removed.iter().copied();
+    cluster.set_imported(&mut batch, removed);
+    let membership = members.membership();
+    cluster.set_membership(&mut batch, &membership);
+    for member in members.current.values() {
+        cluster.set_attributes(&mut batch, member.id, &member.name, &member.client_urls);
+    }
+    let context = Context {
+        index: directory.applied.index,
+        term: directory.applied.term,
+        ..Context::default()
+    };
+    founding::continue_etcd(
+        &mut cluster,
+        &mut batch,
+        &contents.status,
+        context,
+        &membership,
+    );
+    batch
+}

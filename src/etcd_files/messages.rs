@@ -1,0 +1,150 @@
+//! The messages in etcd's files that are not part of its API. A missing field is read as zero.
+
+use serde::Deserialize;
+use serde::Serialize;
+
+/// A record of the log. [`super::wal::record`] lists the kinds.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Record {
+    #[prost(int64, tag = "1")]
+    pub kind: i64,
+    #[prost(uint32, required, tag = "2")]
+    pub crc: u32,
+    #[prost(bytes = "vec", tag = "3")]
+    pub data: Vec<u8>,
+}
+
+/// The owner of a log. Each file of the log repeats it.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct Metadata {
+    #[prost(uint64, tag = "1")]
+    pub member_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub cluster_id: u64,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Entry {
+    /// [`Entry::NORMAL`] or [`Entry::CONF_CHANGE`].
+    #[prost(int32, tag = "1")]
+    pub kind: i32,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
+    #[prost(bytes = "vec", tag = "4")]
+    pub data: Vec<u8>,
+}
+
+impl Entry {
+    /// The data is a request. It is empty in the first entry of a leader.
+    pub const NORMAL: i32 = 0;
+    /// The data is a [`ConfChange`].
+    pub const CONF_CHANGE: i32 = 1;
+}
+
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub struct HardState {
+    #[prost(uint64, required, tag = "1")]
+    pub term: u64,
+    #[prost(uint64, required, tag = "2")]
+    pub vote: u64,
+    #[prost(uint64, required, tag = "3")]
+    pub commit: u64,
+}
+
+/// Marks in the log that a `.snap` file was written. The first file starts with index 0 and term 0.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct WalSnapshot {
+    #[prost(uint64, required, tag = "1")]
+    pub index: u64,
+    #[prost(uint64, required, tag = "2")]
+    pub term: u64,
+    /// Since 3.5.
+    #[prost(message, optional, tag = "3")]
+    pub conf_state: Option<ConfState>,
+}
+
+/// The Raft configuration. etcd never uses joint configurations.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ConfState {
+    #[prost(uint64, repeated, packed = "false", tag = "1")]
+    pub voters: Vec<u64>,
+    #[prost(uint64, repeated, packed = "false", tag = "2")]
+    pub learners: Vec<u64>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct ConfChange {
+    #[prost(int32, tag = "2")]
+    pub kind: i32,
+    #[prost(uint64, tag = "3")]
+    pub member_id: u64,
+    /// A [`Member`] as JSON. Empty for a removal.
+    #[prost(bytes = "vec", tag = "4")]
+    pub context: Vec<u8>,
+}
+
+impl ConfChange {
+    /// Adds a voter, or promotes a learner if [`Member::is_promote`] is set.
+    pub const ADD: i32 = 0;
+    pub const REMOVE: i32 = 1;
+    pub const UPDATE: i32 = 2;
+    pub const ADD_LEARNER: i32 = 3;
+}
+
+/// The contents of a `.snap` file.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct SnapFile {
+    /// The CRC-32C of `data`.
+    #[prost(uint32, required, tag = "1")]
+    pub crc: u32,
+    /// A [`Snapshot`].
+    #[prost(bytes = "vec", tag = "2")]
+    pub data: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct Snapshot {
+    /// The v2 tree, as JSON.
+    #[prost(bytes = "vec", tag = "1")]
+    pub data: Vec<u8>,
+    #[prost(message, required, tag = "2")]
+    pub metadata: SnapshotMetadata,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct SnapshotMetadata {
+    #[prost(message, required, tag = "1")]
+    pub conf_state: ConfState,
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
+}
+
+/// A value of the `members` bucket, and the context of a [`ConfChange`]. The v2 tree stores it in two parts.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Member {
+    pub id: u64,
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_learner: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
+    pub client_urls: Vec<String>,
+    /// Only in a [`ConfChange`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_promote: bool,
+}
+
+/// The value of [`super::key::DOWNGRADE`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub struct Downgrade {
+    pub target_version: String,
+    pub enabled: bool,
+}

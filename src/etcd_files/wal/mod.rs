@@ -1,0 +1,26 @@
+//! The file format of etcd's Raft log.
+//!
+//! A file is a sequence of frames: a little-endian `u64`, a [`super::messages::Record`], and padding to a multiple of 8
+//! bytes. The low 56 bits of the number are the length of the record. With padding, its top byte is `0x80 | padding`.
+//! The checksum is a CRC-32C of the data of all records so far, and continues from one file to the next.
+
+pub mod read;
+
+/// The types of records, and the message in their data.
+pub mod record {
+    /// `Metadata`.
+    pub const METADATA: i64 = 1;
+    /// `Entry`.
+    pub const ENTRY: i64 = 2;
+    /// `HardState`.
+    pub const STATE: i64 = 3;
+    /// No data: the record carries the checksum over from the previous file.
+    pub const CRC: i64 = 4;
+    /// `WalSnapshot`.
+    pub const SNAPSHOT: i64 = 5;
+}
+
+/// The name of a log file, or of a `.snap` file: two numbers and an extension.
+pub fn file_name(first: u64, second: u64, extension: &str) -> String {
+    format!("{first:016x}-{second:016x}.{extension}")
+}

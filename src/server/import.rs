@@ -1,0 +1,40 @@
+//! Starts a member on etcd's data directory. [`crate::etcd_files::import`] does the work.
+
+use super::config::Config;
+use crate::error::Fault;
+use crate::etcd_files::directory::Rules;
+use crate::etcd_files::import;
+use crate::etcd_files::import::Dirs;
+use crate::machine::command;
+use crate::runtime::blocking::blocking;
+
+/// If the flags name etcd's directories, replaces them with the subdirectories for kv's files.
+pub fn redirect(config: &mut Config) {
+    let given = Dirs {
+        data: config.data_dir.clone(),
+        wal: config.wal_dir.clone(),
+    };
+    if given.is_imported() || given.has_etcd_files() {
+        let own = given.own();
+        (config.data_dir, config.wal_dir) = (own.data, own.wal);
+        config.etcd_dirs = Some(given);
+    }
+}
+
+/// Imports etcd's files at the first start. At later starts, checks that etcd has not run since.
+pub async fn run(config: &Config) -> Result<(), Fault> {
+    let Some(dirs) = config.etcd_dirs.clone() else {
+        return Ok(());
+    };
+    let [election, heartbeat] = [config.election, config.heartbeat].map(|it| it.as_millis() as u64);
+    let options = import::Options {
+        engine: config.storage_engine,
+        rules: Rules {
+            max_learners: config.max_learners,
+            min_lease_ttl: command::min_lease_ttl(election, heartbeat),
+            bcrypt_cost: config.bcrypt_cost,
+        },
+        needs_v2: config.needs_v2,
+    };
+    blocking(move || import::run(&dirs, &options)).await
+}
