@@ -1,4 +1,4 @@
-//! Opens a database path, which is either a snapshot file or the data of a stopped member.
+//! Opens a database path, which is a snapshot file or the data of a stopped member, of kv or of etcd.
 
 use std::fs;
 use std::io;
@@ -9,7 +9,9 @@ use std::time::Instant;
 
 use bytes::Buf;
 use bytes::Bytes;
+use indicatif::ProgressBar;
 
+use super::etcd::EtcdFile;
 use super::saved::Saved;
 use super::saved::Sha;
 use crate::cli;
@@ -17,6 +19,7 @@ use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 use crate::error::Error;
 use crate::error::Fault;
+use crate::etcd_files;
 use crate::machine::Machine;
 use crate::machine::snapshot;
 use crate::machine::snapshot::Export;
@@ -24,6 +27,7 @@ use crate::machine::snapshot::ReadError;
 use crate::machine::snapshot::Status;
 use crate::mvcc::HashKv;
 use crate::mvcc::Store;
+use crate::storage::Batch;
 use crate::storage::View;
 use crate::storage::buffer;
 use crate::storage::buffer::Tables;
@@ -50,6 +54,7 @@ pub fn stat(path: &Path) -> Result<(), Failure> {
 pub enum Database {
     Saved(Saved),
     Member(Member),
+    Etcd(Box<EtcdFile>),
 }
 
 impl Database {
@@ -68,13 +73,19 @@ impl Database {
             member.compare_with_log(dir);
             return Ok(Database::Member(member));
         }
-        Saved::open(path).map(Database::Saved).map_err(refused)
+        let saved = Saved::open(path).map_err(refused)?;
+        Ok(match etcd_files::database::is_database(path) {
+            true => Database::Etcd(EtcdFile::open(path, saved, timeout)?.into()),
+            false => Database::Saved(saved),
+        })
     }
 
     /// Verifies the SHA-256 digest at the end of the file.
     pub fn check_digest(&self) -> Result<(), Failure> {
-        let Database::Saved(saved) = self else {
-            return Err(without_digest());
+        let saved = match self {
+            Database::Saved(saved) => saved,
+            Database::Etcd(file) => &file.saved,
+            Database::Member(_) => return Err(without_digest()),
         };
         let expected = saved.digest().ok_or_else(without_digest)?;
         let found = saved.compute_digest().map_err(unreadable)?;
@@ -89,17 +100,51 @@ impl Database {
         )))
     }
 
-    /// Reads the whole database, and returns its hash, revision, key count and size.
-    pub fn status(&self) -> Result<Status, Failure> {
-        snapshot::status(&mut self.stream()?).map_err(read_failure)
+    /// Verifies the digest of a snapshot of etcd, which has no other checksums.
+    fn check_etcd_digest(&self) -> Result<(), Failure> {
+        match self {
+            Database::Etcd(file) if file.saved.digest().is_some() => self.check_digest(),
+            _ => Ok(()),
+        }
     }
 
-    /// Returns the database as a snapshot stream without a digest.
-    pub fn stream(&self) -> Result<Box<dyn Read + '_>, Failure> {
-        Ok(match self {
-            Database::Saved(saved) => Box::new(saved.stream()),
-            Database::Member(member) => Box::new(member.stream().map_err(Failure::error)?),
+    /// Reads the whole database, and returns its hash, revision, key count and size.
+    pub fn status(&self) -> Result<Status, Failure> {
+        let read = self.read(&ProgressBar::hidden(), &mut |_| Ok(()));
+        read.map_err(read_failure)
+    }
+
+    /// Like [`Database::status`], with the revision that etcdutl prints.
+    pub fn printed_status(&self) -> Result<Status, Failure> {
+        let Database::Etcd(file) = self else {
+            return self.status();
+        };
+        self.check_etcd_digest()?;
+        let contents = file.contents()?;
+        Ok(Status {
+            revision: contents.last_change,
+            ..contents.status
         })
+    }
+
+    /// Reads the whole database, passes its records to `keep`, and advances `bar` by the bytes that were read.
+    pub fn read(
+        &self,
+        bar: &ProgressBar,
+        keep: &mut dyn FnMut(Batch) -> Result<(), Fault>,
+    ) -> Result<Status, ReadError> {
+        match self {
+            Database::Saved(saved) => snapshot::read(&mut bar.wrap_read(saved.stream()), keep),
+            Database::Member(member) => snapshot::read(&mut bar.wrap_read(member.stream()?), keep),
+            Database::Etcd(file) => {
+                let size = bar.length().unwrap_or_default() as f64;
+                let contents = file.database.read(&mut |records, share| {
+                    bar.set_position((share * size) as u64);
+                    keep(records)
+                })?;
+                Ok(contents.status)
+            }
+        }
     }
 
     /// Returns the hash of the keys at `revision`. 0 means the latest revision.
@@ -113,6 +158,13 @@ impl Database {
             Database::Member(member) => {
                 let machine = member.machine().map_err(Failure::error)?;
                 hash(&machine.store, &member.tables, revision)
+            }
+            Database::Etcd(file) => {
+                self.check_etcd_digest()?;
+                file.contents()?;
+                let view = file.database.view().map_err(Failure::error)?;
+                let store = Store::restore(&view, 0).map_err(Failure::error)?;
+                hash(&store, &view, revision)
             }
         }
     }
@@ -138,7 +190,7 @@ fn unreadable(error: io::Error) -> Failure {
 }
 
 /// Converts an error from reading a snapshot.
-fn read_failure(error: ReadError) -> Failure {
+pub fn read_failure(error: ReadError) -> Failure {
     match error {
         ReadError::Io(error) => unreadable(error),
         ReadError::Fault(Fault::Damaged { place, reason }) => Failure::error(format!(
@@ -157,14 +209,16 @@ pub struct Member {
 impl Member {
     /// Opens the tables in `data_dir`.
     pub fn of(data_dir: &str, timeout: Duration) -> Result<Member, Failure> {
-        let snap = Path::new(data_dir).join("member/snap");
+        let (data_dir, _) = etcd_files::import::own_dirs(Path::new(data_dir), None);
+        let snap = data_dir.join("member/snap");
         stat(&snap.join("db"))?;
         Member::open(&snap, timeout)
     }
 
     /// Opens the tables in `snap`, a subdirectory of the member's directory.
     fn open(snap: &Path, timeout: Duration) -> Result<Member, Failure> {
-        let lock = lock(snap.parent().unwrap_or(snap), timeout)?;
+        let member = snap.parent().unwrap_or(snap);
+        let lock = retry_while_in_use(timeout, || disk::lock_dir(member))?;
         let open = || {
             // Finish any pending replacement of the engine first.
             successor::recover(&RealDisk, snap)?;
@@ -225,11 +279,14 @@ impl Member {
     }
 }
 
-/// Locks a member's directory. Retries for up to `timeout` while it is in use; zero means no limit.
-fn lock(member: &Path, timeout: Duration) -> Result<DirLock, Failure> {
+/// Retries `open` for up to `timeout` while a directory is in use; zero means no limit.
+pub fn retry_while_in_use<T>(
+    timeout: Duration,
+    open: impl Fn() -> Result<T, Fault>,
+) -> Result<T, Failure> {
     let start = Instant::now();
     loop {
-        match disk::lock_dir(member) {
+        match open() {
             Err(Fault::InUse(_)) if timeout.is_zero() || start.elapsed() < timeout => {
                 std::thread::sleep(RETRY);
             }

@@ -2,9 +2,10 @@
 
 mod database;
 mod defrag;
+mod etcd;
 mod hashkv;
 mod migrate;
-mod saved;
+pub(crate) mod saved;
 mod snapshot;
 
 use std::ffi::OsString;

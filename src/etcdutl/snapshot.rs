@@ -65,7 +65,7 @@ fn status(words: &[OsString], globals: &Globals) -> Result<(), Failure> {
     globals.format()?;
     let database = Database::open(path, globals.timeout)?;
     let bar = progress::time(globals.voice, format!("reading {}", path.display()));
-    let status = database.status();
+    let status = database.printed_status();
     bar.finish_and_clear();
     super::print(&status?, globals)
 }
@@ -148,7 +148,7 @@ struct Restore {
     #[arg(long, value_name = "string", default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
 
-    /// Accept a file with a missing or wrong digest; the checksums of its records are still verified
+    /// Accept a file with a missing or wrong digest; its records are still verified
     #[arg(long)]
     skip_hash_check: bool,
 
@@ -205,7 +205,7 @@ impl Restore {
         let status = database.status()?;
         let size = path.metadata().map_or(0, |file| file.len());
         let bar = progress::bytes(globals.voice, "restoring", size);
-        let made = planned.run(&status, &mut bar.wrap_read(database.stream()?));
+        let made = planned.run_from(&status, &mut |keep| database.read(&bar, keep));
         bar.finish_and_clear();
         made.map_err(Failure::error)?;
         log_step("restored snapshot");

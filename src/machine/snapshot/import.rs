@@ -22,7 +22,6 @@ use crate::proto::kvpb::SnapshotHeader;
 use crate::storage;
 use crate::storage::Batch;
 use crate::storage::Table;
-use crate::storage::engine;
 
 /// etcd's error message for a file that is not a database.
 const NOT_A_SNAPSHOT: &str = "invalid database";
@@ -53,11 +52,7 @@ impl Import {
                 return Ok(Batch::default());
             }
             if !self.buffer.starts_with(MAGIC) {
-                let what = match engine::is_bbolt(&self.buffer) {
-                    true => format!("the snapshot {}", engine::BBOLT),
-                    false => NOT_A_SNAPSHOT.into(),
-                };
-                return Err(Fault::Unsupported(what));
+                return Err(Fault::Unsupported(NOT_A_SNAPSHOT.into()));
             }
             self.take(MAGIC.len());
         }

@@ -319,8 +319,7 @@ fn create(kind: Kind, dir: &Path, path: &Path) -> Result<()> {
 }
 
 /// The error text for an etcd database, to follow its path.
-pub const BBOLT: &str = "is an etcd database (bbolt), which kv cannot read: run etcd with this data, and copy the keys with \
-     `kv ctl make-mirror`";
+const BBOLT: &str = "is an etcd database (bbolt), which kv does not change: import it first, with `kv server` or `kv utl snapshot restore`";
 
 /// Returns true if `head` is the start of an etcd database: a page header, then the magic number of a meta page.
 pub fn is_bbolt(head: &[u8]) -> bool {

@@ -18,7 +18,6 @@ use std::panic::PanicHookInfo;
 use std::path::Path;
 use std::str::FromStr;
 
-pub use marker::BBOLT;
 pub use marker::is_bbolt;
 
 use self::packed::Packed;

@@ -84,8 +84,8 @@ fn a_database_of_etcd_is_refused_by_name() {
     for kind in Kind::ON_DISK {
         assert_eq!(
             refusal(kind, dir.path()),
-            "<dir>/db is an etcd database (bbolt), which kv cannot read: run etcd with this data, \
-             and copy the keys with `kv ctl make-mirror`"
+            "<dir>/db is an etcd database (bbolt), which kv does not change: import it first, \
+             with `kv server` or `kv utl snapshot restore`"
         );
     }
 }

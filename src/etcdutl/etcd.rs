@@ -1,0 +1,54 @@
+//! A file that etcd wrote: a snapshot, or the database of a stopped member.
+
+use std::fs::File;
+use std::path::Path;
+use std::time::Duration;
+
+use super::database::retry_while_in_use;
+use super::saved::Saved;
+use crate::cli;
+use crate::cli::failure::Failure;
+use crate::error::Fault;
+use crate::etcd_files::database;
+use crate::etcd_files::database::Contents;
+use crate::etcd_files::database::Database;
+use crate::etcd_files::wal;
+
+pub struct EtcdFile {
+    /// The same file, for its digest.
+    pub saved: Saved,
+    pub database: Database,
+    _lock: File,
+}
+
+impl EtcdFile {
+    /// Waits up to `timeout` for a running etcd to stop; zero means no limit.
+    pub fn open(path: &Path, saved: Saved, timeout: Duration) -> Result<EtcdFile, Failure> {
+        let lock = retry_while_in_use(timeout, || database::lock(path))?;
+        let database = Database::open(path).map_err(failure)?;
+        database.check_without_log().map_err(failure)?;
+        let log = path.parent().map(|snap| snap.with_file_name("wal"));
+        let has_log = |log: &&Path| wal::read::files(log).is_ok_and(|files| !files.is_empty());
+        if let Some(log) = log.as_deref().filter(has_log) {
+            cli::remark(format_args!(
+                "Warning: the write-ahead log in {} may have changes that are not in this database. To include them, \
+                 start `kv server` on the data directory.",
+                log.display()
+            ));
+        }
+        Ok(EtcdFile {
+            saved,
+            database,
+            _lock: lock,
+        })
+    }
+
+    /// Reads and verifies the whole database.
+    pub fn contents(&self) -> Result<Contents, Failure> {
+        self.database.read(&mut |_, _| Ok(())).map_err(failure)
+    }
+}
+
+fn failure(fault: Fault) -> Failure {
+    super::database::read_failure(fault.into())
+}
