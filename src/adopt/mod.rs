@@ -2,6 +2,8 @@
 //!
 //! Each command has one file. The commands take the global flags of `kv ctl`, and get the same [`Context`].
 
+mod check;
+
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -31,11 +33,15 @@ struct Adopt {
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {}
+enum Command {
+    Check(check::Check),
+}
 
 impl Command {
     async fn run(self, _context: &mut Context) -> Result<(), Failure> {
-        match self {}
+        match self {
+            Command::Check(command) => command.run(),
+        }
     }
 }
 
