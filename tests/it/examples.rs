@@ -29,6 +29,14 @@ const UNTIL_STOPPED: &[(&str, &str)] = &[
 /// What a user does in another terminal before an example.
 const BEFORE: &[(&str, &str)] = &[
     (
+        "kv adopt check etcd-data",
+        concat!(
+            "tar --no-same-owner -xzf '",
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/migration/fixtures/3.6.tar.gz'; mv early etcd-data; mv snapshot.db etcd-snapshot.db"
+        ),
+    ),
+    (
         "kv make-mirror",
         "kv server --port=4000 --data-dir=second.etcd 2>second.log &",
     ),

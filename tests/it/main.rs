@@ -19,6 +19,7 @@ mod disk_faults;
 mod doctor;
 mod durability;
 mod error_messages;
+mod etcd_import;
 mod examples;
 mod fuse_disk;
 mod fuzz_credentials;

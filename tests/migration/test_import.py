@@ -1,0 +1,207 @@
+"""Starts kv on the directories of the real etcd. tests/it/etcd_import.rs has the cases that need no running etcd.
+
+KEYS and MEGABYTES set the size of the large directory, and KILLS how often its import is interrupted.
+"""
+
+import hashlib
+import itertools
+import os
+import random
+import shutil
+import signal
+import threading
+import time
+from pathlib import Path
+
+from support import KV, SOURCES, Test, post, run, until
+
+KEYS, MEGABYTES, KILLS = (int(os.environ.get(name, default)) for name, default in [("KEYS", 20_000), ("MEGABYTES", 80), ("KILLS", 6)])
+
+
+def hashkv(member, revision=0):
+    reply = post(member.url, "maintenance/hashkv", timeout=1200, revision=revision)
+    return reply["hash"], reply["header"]["revision"], reply["header"]["member_id"], reply["header"]["cluster_id"]
+
+
+def digest(directory):
+    def of(path):
+        with open(path, "rb") as file:
+            return hashlib.file_digest(file, "sha256").digest()
+
+    return {path: of(path) for path in directory.rglob("*") if path.is_file()}
+
+
+def start(cluster, program, *members):
+    for member in members:
+        member.start(program, [cluster.initial(), *cluster.flags])
+
+
+def stop(*members, how=signal.SIGKILL):
+    for member in members:
+        member.process.send_signal(how)
+        member.process.wait()
+
+
+def serves(member):
+    return post(member.url, "kv/range", timeout=2, key=b"ready")
+
+
+class Writers:
+    """Writes new keys to all members until the block ends, and remembers the acknowledged ones."""
+
+    def __init__(self, cluster):
+        self.acknowledged, self.numbers, self.done = set(), itertools.count(), threading.Event()
+        self.threads = [threading.Thread(target=self.write, args=[it.url]) for it in cluster.members * 2]
+
+    def write(self, url):
+        while not self.done.is_set():
+            key = f"key/{next(self.numbers)}"
+            try:
+                post(url, "kv/put", timeout=1, key=key.encode(), value=b"x")
+                self.acknowledged.add(key)
+            except Exception:
+                time.sleep(0.05)
+
+    def more(self):
+        count = len(self.acknowledged)
+        until(lambda: len(self.acknowledged) >= count + 50)
+
+    def __enter__(self):
+        for thread in self.threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_):
+        self.done.set()
+        for thread in self.threads:
+            thread.join()
+
+
+class Import(Test):
+    def assert_same_on_all(self, cluster, acknowledged):
+        for member in cluster.members:
+            until(lambda: serves(member))
+            self.assertEqual(acknowledged - set(cluster.kv("get", "key/", "--prefix", "--keys-only", at=member).split()), set())
+        until(lambda: len({hashkv(member)[:2] for member in cluster.members}) == 1)
+        self.assertEqual(cluster.kv("alarm", "list"), "")
+
+    def test_cluster_that_is_killed_under_load_loses_no_write(self):
+        def check(version):
+            cluster = self.cluster(3)
+            # kubeadm sets the second flag.
+            cluster.flags = ["--snapshot-count=40", *["--experimental-initial-corrupt-check=true"] * (version < "3.7")]
+            cluster.start(version)
+            members = cluster.kv("member", "list")
+            with Writers(cluster) as writers:
+                writers.more()
+                for member in cluster.members:
+                    self.assertIn("can be imported", run(KV, "adopt", "check", member.data))
+                stop(*random.sample(cluster.members, 3))
+                cluster.start("kv")
+                writers.more()
+            self.assert_same_on_all(cluster, writers.acknowledged)
+            self.assertEqual(cluster.kv("member", "list"), members)
+
+        self.each(SOURCES, check)
+
+    def test_only_the_program_with_a_majority_serves(self):
+        def check(version):
+            cluster = self.cluster(3)
+            a, b, c = cluster.members
+            cluster.start(version)
+            with Writers(cluster) as writers:
+                for member in (a, b):
+                    stop(member, how=signal.SIGTERM)
+                    start(cluster, "kv", member)
+                    until(lambda: (member.data / "kv").exists())
+                    writers.more()
+                self.assertRaises(OSError, serves, c)
+                stop(c)
+                start(cluster, "kv", c)
+                writers.more()
+            self.assert_same_on_all(cluster, writers.acknowledged)
+
+        self.each(SOURCES, check)
+
+    def test_member_that_got_a_snapshot_from_etcds_leader(self):
+        cluster = self.cluster(3)
+        cluster.flags = ["--snapshot-count=10", "--snapshot-catchup-entries=5"]
+        cluster.start("3.7")
+        member = cluster.members[2]
+        stop(member, how=signal.SIGTERM)
+        snap = member.data / "member/snap"
+        old = (snap / "db").read_bytes()
+        with Writers(cluster) as writers:
+            writers.more()
+        start(cluster, "3.7", member)
+        until(lambda: serves(member))
+        cluster.stop()
+        self.assertIn("applied snapshot", member.log.read_text())
+        # As after a crash before etcd renames the received database.
+        index = max(snap.glob("*.snap")).stem.split("-")[1]
+        (snap / "db").rename(snap / f"{index}.snap.db")
+        (snap / "db").write_bytes(old)
+        cluster.start("kv")
+        self.assert_same_on_all(cluster, writers.acknowledged)
+
+    def test_etcd_starts_on_its_old_files_and_then_kv_does_not(self):
+        def check(version):
+            cluster = self.cluster()
+            member = cluster.members[0]
+            cluster.flags = [f"--wal-dir={cluster.top / 'log'}"]
+            for program in (version, "kv", version):
+                cluster.start(program)
+                cluster.kv("put", "key", program)
+                stop(member)
+            start(cluster, "kv", member)
+            self.assertEqual(member.process.wait(), 1)
+            self.assertIn("Choose one history", member.log.read_text())
+
+        self.each(SOURCES, check)
+
+    def test_large_directory_with_interruptions(self):
+        cluster = self.cluster()
+        member = cluster.members[0]
+        cluster.flags = [f"--quota-backend-bytes={64 << 30}"]
+        cluster.start("3.6")
+        size = (MEGABYTES << 20) // KEYS
+        step = max(1, min(128, (1 << 20) // (size + 50)))
+        for first in range(0, KEYS, step):
+            keys = range(first, min(KEYS, first + step))
+            puts = [{"request_put": {"key": b"key/%x" % (key * 2654435761 % 2**32), "value": os.urandom(size)}} for key in keys]
+            post(member.url, "kv/txn", success=puts)
+        revisions = [0, 2, 2 + KEYS // step // 2]
+        expected = [hashkv(member, revision) for revision in revisions]
+        stop(member)
+        before, own = digest(member.data / "member"), member.data / "kv"
+        print("\n" + run(KV, "adopt", "check", member.data))
+
+        began = time.monotonic()
+        start(cluster, "kv", member)
+        while not own.exists():
+            self.assertIsNone(member.process.poll())
+            time.sleep(0.01)
+        took = time.monotonic() - began
+        until(lambda: serves(member))
+        status = dict(line.split(":", 1) for line in Path(f"/proc/{member.process.pid}/status").read_text().splitlines())
+        print(f"imported in {took:.1f} s, served after {time.monotonic() - began:.1f} s, peak memory {status['VmHWM'].strip()}")
+        print(run("du", "-sh", member.data / "member/snap", own))
+        self.assertEqual([hashkv(member, revision) for revision in revisions], expected)
+        self.assertLess(int(status["VmHWM"].split()[0]) << 10, (600 << 20) + 300 * KEYS)
+
+        print(f"SEED={(seed := int(os.environ.get('SEED', random.randrange(2**32))))}")
+        delays = random.Random(seed)
+        for _ in range(KILLS):
+            stop(member)
+            shutil.rmtree(own, ignore_errors=True)
+            start(cluster, "kv", member)
+            time.sleep(delays.uniform(0, took))
+            self.assertIsNone(member.process.poll())
+        stop(member)
+        start(cluster, "kv", member)
+        while not own.exists():
+            self.assertIsNone(member.process.poll())
+            time.sleep(0.1)
+        until(lambda: serves(member))
+        self.assertEqual([hashkv(member, revision) for revision in revisions], expected)
+        self.assertEqual(digest(member.data / "member"), before)
