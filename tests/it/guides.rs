@@ -160,6 +160,16 @@ fn backup_guide_works() {
 }
 
 #[test]
+fn from_etcd_guide_works() {
+    let root = env!("CARGO_MANIFEST_DIR");
+    let before = format!(
+        "tar -xzf '{root}/tests/migration/fixtures/3.6.tar.gz' --no-same-owner; mv early etcd-data; mv snapshot.db backup.db
+        export ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s"
+    );
+    run_page(&read("docs/guides/from-etcd.md"), &before);
+}
+
+#[test]
 fn members_guide_works() {
     run_guide("members.md");
 }
