@@ -75,7 +75,7 @@ def markup(line):
     for character, style in line:
         if not runs or runs[-1][0] != style:
             runs.append([style, ""])
-        runs[-1][1] += character.replace(" ", "\N{NO-BREAK SPACE}")
+        runs[-1][1] += character
     attributes = lambda style: "".join(f' {name}="{value}"' for name, value in style.items())
     return "".join(f"<tspan{attributes(style)}>{html.escape(text)}</tspan>" for style, text in runs)
 
@@ -128,7 +128,7 @@ def animate(terminal, top, begin, end):
         for (since, content), (until, _) in zip(changes, changes[1:] + [(1, "")]):
             last = "visible" if until == 1 else "hidden"
             if content:
-                yield (f'<text x="{MARGIN}" y="{top + MARGIN + row * HEIGHT + 13}" visibility="{last}">{content}'
+                yield (f'<text x="{MARGIN}" y="{top + MARGIN + row * HEIGHT + 13}" visibility="{last}" xml:space="preserve">{content}'
                        f'<animate attributeName="visibility" values="hidden;visible;{last}" calcMode="discrete" '
                        f'keyTimes="0;{since:.4f};{until:.4f}" dur="{end - begin:.1f}s" repeatCount="indefinite"/></text>')
 
