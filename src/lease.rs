@@ -204,6 +204,29 @@ impl Lessor {
         Ok(ttl)
     }
 
+    /// Adds a lease of another cluster, or replaces its TTL. Ignores the ID 0.
+    pub fn set(&mut self, batch: &mut Batch, id: LeaseId, ttl: i64, now: Uptime) {
+        let ttl = ttl.clamp(1, Lessor::MAX_TTL);
+        match self.leases.get_mut(id) {
+            Some(lease) => {
+                (lease.ttl, lease.remaining) = (ttl, 0);
+                self.persist(batch, id);
+            }
+            None => drop(self.grant(batch, id, ttl, now)),
+        }
+    }
+
+    /// Gives all leases their full TTL again, including those that have expired.
+    pub fn renew_all(&mut self, batch: &mut Batch, now: Uptime) {
+        let checkpointed = self.leases.iter().filter(|(_, lease)| lease.remaining > 0);
+        for id in checkpointed.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.checkpoint(batch, id, 0);
+        }
+        if self.primary {
+            self.promote(now, Duration::ZERO);
+        }
+    }
+
     /// Removes the lease and detaches its keys. The caller deletes the keys.
     pub fn revoke(&mut self, batch: &mut Batch, id: LeaseId) -> Result<(), ApiError> {
         self.unschedule(id);

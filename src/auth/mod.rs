@@ -26,6 +26,7 @@ use crate::metrics;
 use crate::proto::authpb::Role;
 use crate::proto::kvpb::AuthRecord;
 use crate::proto::kvpb::AuthenticateRequest;
+use crate::proto::kvpb::FollowUsers;
 use crate::proto::kvpb::UserRecord;
 use crate::runtime::clock::Uptime;
 use crate::storage;
@@ -109,6 +110,55 @@ impl Auth {
             auth.users.insert(name(&key)?, User::new(record));
         }
         Ok(auth)
+    }
+
+    /// Returns all users and roles, with the password hashes, for [`Auth::replace`] in another cluster.
+    pub fn export(&self) -> FollowUsers {
+        FollowUsers {
+            auth: Some(AuthRecord {
+                enabled: self.enabled,
+                revision: self.revision,
+            }),
+            users: self.users.values().map(|it| it.record.clone()).collect(),
+            roles: self.roles.values().cloned().collect(),
+        }
+    }
+
+    /// Replaces all users and roles, and deletes all tokens.
+    pub fn replace(&mut self, batch: &mut Batch, new: &FollowUsers) -> Result<(), ApiError> {
+        let name = |bytes: &[u8]| {
+            let name = str::from_utf8(bytes).ok().filter(|name| !name.is_empty());
+            name.map(String::from).ok_or(ApiError::InvalidAuthMgmt)
+        };
+        let AuthRecord { enabled, revision } = new.auth.unwrap_or_default();
+        let (mut users, mut roles) = (BTreeMap::new(), BTreeMap::new());
+        for role in &new.roles {
+            roles.insert(name(&role.name)?, role.clone());
+        }
+        for mut record in new.users.iter().cloned() {
+            let user = record.user.get_or_insert_default();
+            user.roles.sort();
+            user.roles.dedup();
+            users.insert(name(&user.name)?, User::new(record));
+        }
+        if enabled && !users.get(ROOT).is_some_and(|root| root.has_role(ROOT)) {
+            return Err(ApiError::RootRoleNotExist);
+        }
+        for name in std::mem::replace(&mut self.users, users).into_keys() {
+            batch.delete(Table::Users, name.into_bytes());
+        }
+        for name in std::mem::replace(&mut self.roles, roles).into_keys() {
+            batch.delete(Table::Roles, name.into_bytes());
+        }
+        self.bytes = 0;
+        for (table, names) in [(Table::Users, self.users()), (Table::Roles, self.roles())] {
+            names.iter().for_each(|it| self.write(batch, table, it, 0));
+        }
+        self.tokens.clear();
+        // `advance` adds one, and the epoch needs one more bit.
+        (self.enabled, self.revision) = (enabled, revision.clamp(1, u64::MAX >> 2) - 1);
+        self.advance(batch);
+        Ok(())
     }
 
     pub fn is_enabled(&self) -> bool {

@@ -5,6 +5,8 @@ use crate::client::Responses;
 use crate::client::Result;
 use crate::client::channel::Method;
 use crate::proto::etcdserverpb::*;
+use crate::proto::kvpb::FollowRequest;
+use crate::proto::kvpb::FollowResponse;
 use crate::proto::v3lockpb::*;
 use crate::rpc;
 
@@ -50,6 +52,7 @@ calls! {
     move_leader = MoveLeader (MoveLeaderRequest) -> MoveLeaderResponse;
     defragment = Defragment (DefragmentRequest) -> DefragmentResponse;
     downgrade = Downgrade (DowngradeRequest) -> DowngradeResponse;
+    follow = Follow (FollowRequest) -> FollowResponse;
 }
 
 impl Maintenance {

@@ -74,6 +74,7 @@ impl Machine {
             Command::Compaction(_)
             | Command::Alarm(_)
             | Command::DowngradeInfoSet(_)
+            | Command::Follow(_)
             | changes_users!() => self.auth.check_root(who),
             // The v2 API has its own users, and checks them before it proposes a command as the member itself.
             Command::V2(_)
@@ -104,6 +105,7 @@ impl Machine {
             | Command::ClusterVersionSet(_)
             | Command::ClusterMemberAttrSet(_)
             | Command::DowngradeInfoSet(_)
+            | Command::Follow(_)
             | Command::V2(_)
             | Command::V2Expire(_)
             | Command::Authenticate(_)

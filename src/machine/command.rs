@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use prost::Message;
+
 use crate::mvcc;
 use crate::mvcc::RangeScan;
 use crate::mvcc::txn::Fill;
@@ -22,6 +24,7 @@ use crate::proto::kvpb::Origin;
 use crate::proto::kvpb::Proposal;
 use crate::proto::kvpb::RequestHeader;
 use crate::proto::kvpb::V2Event;
+use crate::proto::kvpb::follow_request::Step;
 use crate::v2;
 
 /// Everything that can change the cluster's data.
@@ -62,6 +65,7 @@ pub enum Reply {
     ClusterVersionSet,
     ClusterMemberAttrSet,
     DowngradeInfoSet,
+    Follow(()),
     /// The v2 API has its own errors.
     V2(Result<Arc<V2Event>, v2::Refusal>),
     /// The number of expired v2 nodes that were deleted.
@@ -107,6 +111,12 @@ pub fn cost(command: &Command) -> u64 {
         Command::Txn(request) => mvcc::txn::cost(request),
         Command::LeaseGrant(_) => LEASE_COST,
         Command::V2(request) => v2::cost(request),
+        Command::Follow(request) => match &request.step {
+            Some(Step::Changes(changes)) if !changes.records.is_empty() => {
+                changes.encoded_len() as u64
+            }
+            _ => 0,
+        },
         Command::DeleteRange(_)
         | Command::Compaction(_)
         | Command::LeaseRevoke(_)
@@ -162,6 +172,8 @@ pub fn changes_data(command: &Command) -> bool {
         | Command::LeaseExpire(_)
         | Command::V2(_)
         | Command::V2Expire(_) => true,
+        // It checks the alarms itself, because it runs behind a fence.
+        Command::Follow(_) => false,
         Command::LeaseCheckpoint(_)
         | Command::Alarm(_)
         | Command::ClusterVersionSet(_)

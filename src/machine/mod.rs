@@ -7,6 +7,7 @@
 mod access;
 pub mod command;
 mod drift;
+pub mod follow;
 pub mod founding;
 mod query;
 mod read;
@@ -447,6 +448,9 @@ impl Machine {
                 let target = request.enabled.then_some(request.ver.as_str());
                 self.cluster_mut().set_downgrade(batch, target);
                 Reply::DowngradeInfoSet
+            }
+            Command::Follow(request) => {
+                Reply::Follow(self.follow_step(batch, now, request, origin)?)
             }
             Command::V2(request) => Reply::V2(self.v2.apply(batch, request, origin.wall_time_ms)),
             Command::V2Expire(_) => Reply::V2Expire(self.v2.expire(batch, origin.wall_time_ms)),

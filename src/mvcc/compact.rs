@@ -136,6 +136,13 @@ impl Compactor {
         hashes.find(|hash| hash.hash_revision == revision).copied()
     }
 
+    /// Computes no hash for the newest compaction. Each part of a copy has one, and its hash would read all earlier parts.
+    pub(super) fn skip_last_hash(&mut self) {
+        if let Some(job) = self.jobs.back_mut() {
+            job.begun = true;
+        }
+    }
+
     /// The last compaction whose records are all gone.
     pub(super) fn finished(&self) -> i64 {
         self.finished

@@ -11,6 +11,7 @@
 //! - What is visible at a revision never changes, until a compaction passes it.
 //! - A version in the index has its record in the tables; a missing one is damage, not absence.
 
+mod append;
 pub mod audit;
 pub mod cache;
 pub mod checkpoint;

@@ -425,7 +425,7 @@ impl Store {
         true
     }
 
-    fn log(&mut self, batch: &mut Batch, at: Revision, bytes: Bytes, event: Event) {
+    pub(super) fn log(&mut self, batch: &mut Batch, at: Revision, bytes: Bytes, event: Event) {
         let key = Bytes::copy_from_slice(&record::key(at));
         self.sizes.add(at, key.len() + bytes.len());
         self.checksums.add(at, event.kv.version == 0, &bytes);

@@ -141,6 +141,9 @@ methods! {
         RoleGrantPermission "RoleGrantPermission" Unary Once Root VOTER None,
         RoleRevokePermission "RoleRevokePermission" Unary Once Root VOTER None,
     }
+    "kvpb.Adopt" {
+        Follow "Follow" Unary Once Root VOTER None,
+    }
     "v3lockpb.Lock" {
         Lock "Lock" Unary Once PerRequest VOTER None,
         Unlock "Unlock" Unary Once PerRequest VOTER None,

@@ -427,6 +427,7 @@ fn rows(method: Method) -> Vec<Row> {
                 row(ask(2, ""), root()),
             ]
         }
+        Method::Follow => vec![row(kv::proto::kvpb::FollowRequest::default(), root())],
         Method::AuthEnable => vec![row(AuthEnableRequest {}, root())],
         Method::AuthDisable => vec![row(AuthDisableRequest {}, root()).with_outcome(NotAttempted)],
         Method::AuthStatus => vec![row(AuthStatusRequest {}, NOTHING)],

@@ -780,9 +780,10 @@ fn render_reply(reply: &Reply) -> String {
                 alarms.join(" ")
             )
         }
-        Reply::ClusterVersionSet | Reply::ClusterMemberAttrSet | Reply::DowngradeInfoSet => {
-            "ok".to_string()
-        }
+        Reply::ClusterVersionSet
+        | Reply::ClusterMemberAttrSet
+        | Reply::DowngradeInfoSet
+        | Reply::Follow(()) => "ok".to_string(),
         Reply::Authenticate(token) => format!("token={token}"),
         Reply::Auth(()) => "ok".to_string(),
     }

@@ -22,6 +22,7 @@ use crate::machine::Command;
 use crate::machine::Reply;
 use crate::machine::Unfilled;
 use crate::machine::command;
+use crate::machine::follow;
 use crate::metrics;
 use crate::mvcc;
 use crate::net::memory::BUDGET;
@@ -116,9 +117,13 @@ impl Node {
         let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
         loaded.await.map_err(|_| ApiError::Timeout)??;
         let kept = (command::kept(&command) as usize).saturating_mul(inner.max_request_bytes);
+        let extra = match command {
+            Command::Follow(_) => follow::EXTRA_REQUEST_BYTES,
+            _ => 0,
+        };
         let proposal = inner.requests.proposal(command, caller);
         let length = proposal.request.as_ref().map_or(0, Message::encoded_len);
-        if length > inner.max_request_bytes {
+        if length.saturating_sub(extra) > inner.max_request_bytes {
             return Err(ApiError::RequestTooLarge.into());
         }
         let written = length + kept.min(mvcc::values::MAX_BYTES);

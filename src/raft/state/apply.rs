@@ -385,6 +385,7 @@ fn operation(command: &Command) -> &'static str {
         Command::ClusterVersionSet(_) => "ClusterVersionSet",
         Command::ClusterMemberAttrSet(_) => "ClusterMemberAttrSet",
         Command::DowngradeInfoSet(_) => "DowngradeInfoSet",
+        Command::Follow(_) => "Follow",
         Command::V2(_) | Command::V2Expire(_) => "V2",
         Command::Authenticate(_) => "Authenticate",
         Command::AuthEnable(_) => "AuthEnable",

@@ -1,6 +1,6 @@
 //! The Maintenance service: alarms, status, defragmentation, hashes and leader transfer.
 //!
-//! Its other methods are in `snapshot.rs` and `downgrade.rs`.
+//! Its other methods are in `snapshot.rs` and `downgrade.rs`. The only method of the Adopt service is here as well.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -17,6 +17,8 @@ use crate::machine::Command;
 use crate::metrics;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::*;
+use crate::proto::kvpb::FollowRequest;
+use crate::proto::kvpb::FollowResponse;
 use crate::release::VERSION;
 use crate::runtime::blocking::blocking;
 use crate::server::session::Session;
@@ -177,6 +179,12 @@ pub async fn move_leader(
     }
     let header = member.optional_header();
     Ok(MoveLeaderResponse { header })
+}
+
+pub async fn follow(session: &mut Session, request: FollowRequest) -> Result<FollowResponse> {
+    session.submit(Command::Follow(request)).await?;
+    let header = Some(session.member.header());
+    Ok(FollowResponse { header })
 }
 
 #[cfg(test)]

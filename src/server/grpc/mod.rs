@@ -43,6 +43,7 @@ use super::member::Member;
 use super::session::Session;
 use crate::error::ApiError;
 use crate::error::Unlisted;
+use crate::machine::follow;
 use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::SMALL_BYTES;
@@ -144,7 +145,10 @@ impl Grpc {
         drop(headers);
         let answered = pin!(async {
             remote.memory.caught_up().await;
-            let (encoding, limit) = (encoding?, self.0.config.max_receive_bytes());
+            let (encoding, mut limit) = (encoding?, self.0.config.max_receive_bytes());
+            if method == Method::Follow {
+                limit = limit.saturating_add(follow::EXTRA_REQUEST_BYTES);
+            }
             let message = message::receive(&mut body, encoding, limit, remote).await?;
             // Drop the request body, so that no further data is buffered while the call waits.
             drop(body);
@@ -252,6 +256,7 @@ async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<En
         Method::HashKv => serve!(maintenance::hash_kv),
         Method::MoveLeader => serve!(maintenance::move_leader),
         Method::Downgrade => serve!(downgrade::downgrade),
+        Method::Follow => serve!(maintenance::follow),
         Method::Lock => serve!(lock::lock),
         Method::Unlock => serve!(lock::unlock),
         Method::Campaign => serve!(election::campaign),

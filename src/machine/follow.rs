@@ -1,0 +1,154 @@
+//! Applies the steps with which `kv adopt follow` makes this cluster a copy of another one.
+//!
+//! Each step names the revision at which the store has to be, so a repeated or delayed step changes no key. The state
+//! of a migration is a [`Fence`]. It is an alarm, so it is replicated, and survives restarts and snapshots.
+
+use super::Machine;
+use crate::error::ApiError;
+use crate::error::Error;
+use crate::error::Unlisted;
+use crate::lease::LeaseId;
+use crate::proto::etcdserverpb::AlarmMember;
+use crate::proto::etcdserverpb::AlarmRequest;
+use crate::proto::etcdserverpb::AlarmType;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::kvpb::FollowChanges;
+use crate::proto::kvpb::FollowLeases;
+use crate::proto::kvpb::FollowRequest;
+use crate::proto::kvpb::Origin;
+use crate::proto::kvpb::follow_request::Step;
+use crate::runtime::clock::Uptime;
+use crate::storage::Batch;
+
+/// Bytes by which a step may exceed `--max-request-bytes`. A revision cannot be split, and one short request can delete
+/// many keys. This is enough for 400,000 keys of 60 bytes.
+pub const EXTRA_REQUEST_BYTES: usize = 32 << 20;
+
+/// The TTL in seconds of a lease that a key names before its real TTL is known.
+pub const PROVISIONAL_TTL: i64 = 60;
+
+/// A CORRUPT alarm whose member ID records the state of a migration. In etcd and in kv, it is the only alarm that stops
+/// all changes of keys and leases, including expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fence {
+    pub stage: Stage,
+    /// The lower half of the other cluster's ID.
+    other: u32,
+}
+
+/// The upper half of a fence's member ID: `kv` in ASCII, and a number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    /// This cluster is a copy of the other one.
+    Following = 0x6b76_0001,
+    /// A cut-over to the other cluster has begun, and can still be cancelled.
+    Blocked = 0x6b76_0002,
+    /// The other cluster has taken over.
+    Retired = 0x6b76_0003,
+}
+
+impl Fence {
+    pub fn new(stage: Stage, other_cluster_id: u64) -> Fence {
+        let other = other_cluster_id as u32;
+        Fence { stage, other }
+    }
+
+    /// Returns `None` for any other alarm.
+    pub fn of(alarm: &AlarmMember) -> Option<Fence> {
+        let mut stages = [Stage::Following, Stage::Blocked, Stage::Retired].into_iter();
+        let stage = stages.find(|stage| *stage as u64 == alarm.member_id >> 32)?;
+        (alarm.alarm() == AlarmType::Corrupt).then(|| Fence::new(stage, alarm.member_id))
+    }
+
+    /// The request that raises or clears this fence.
+    pub fn request(self, action: AlarmAction) -> AlarmRequest {
+        AlarmRequest {
+            action: action as i32,
+            member_id: (self.stage as u64) << 32 | u64::from(self.other),
+            alarm: AlarmType::Corrupt as i32,
+        }
+    }
+}
+
+impl Machine {
+    pub(super) fn follow_step(
+        &mut self,
+        batch: &mut Batch,
+        now: Uptime,
+        request: &FollowRequest,
+        origin: &Origin,
+    ) -> Result<(), Error> {
+        let Some(step) = &request.step else {
+            return Ok(());
+        };
+        let alarms = self.cluster.alarms(AlarmType::Corrupt as i32);
+        let fences: Option<Vec<Fence>> = alarms.iter().map(Fence::of).collect();
+        let fences = fences.ok_or(ApiError::Corrupt)?;
+        let following = Fence::new(Stage::Following, request.source);
+        let is_empty = self.store.revision() == 1 && self.lessor.is_empty();
+        match step {
+            Step::Begin(_) if fences.is_empty() && !is_empty => Err(Unlisted::NotEmpty),
+            Step::Begin(_) => Ok(()),
+            _ if fences != [following] => Err(Unlisted::NotFollowing),
+            _ => Ok(()),
+        }?;
+        if request.revision != self.store.revision() {
+            return Err(Unlisted::OtherRevision.into());
+        }
+        match step {
+            Step::Begin(_) => self.replace_fences(batch, &fences, Some(following))?,
+            Step::Changes(changes) => self.follow_changes(batch, now, changes, origin)?,
+            Step::Leases(leases) => self.follow_leases(batch, now, leases),
+            Step::Users(users) => self.auth.replace(batch, users)?,
+            Step::Open(_) => {
+                self.replace_fences(batch, &fences, None)?;
+                // Clients have renewed their leases at the source.
+                self.lessor.renew_all(batch, now);
+            }
+        }
+        Ok(())
+    }
+
+    fn replace_fences(
+        &mut self,
+        batch: &mut Batch,
+        old: &[Fence],
+        new: Option<Fence>,
+    ) -> Result<(), Error> {
+        let cleared = old.iter().map(|it| it.request(AlarmAction::Deactivate));
+        for request in cleared.chain(new.map(|it| it.request(AlarmAction::Activate))) {
+            self.cluster_mut().alarm(batch, &request)?;
+        }
+        Ok(())
+    }
+
+    /// Also adds the leases that the keys name. Grants have no revision, so a key can arrive before its lease.
+    fn follow_changes(
+        &mut self,
+        batch: &mut Batch,
+        now: Uptime,
+        changes: &FollowChanges,
+        origin: &Origin,
+    ) -> Result<(), Error> {
+        self.store.append(batch, changes, origin)?;
+        for kv in changes.records.iter().filter_map(|it| it.kv.as_ref()) {
+            if !self.lessor.exists(LeaseId(kv.lease)) {
+                self.lessor
+                    .set(batch, LeaseId(kv.lease), PROVISIONAL_TTL, now);
+            }
+        }
+        Ok(())
+    }
+
+    fn follow_leases(&mut self, batch: &mut Batch, now: Uptime, leases: &FollowLeases) {
+        for lease in &leases.granted {
+            self.lessor.set(batch, LeaseId(lease.id), lease.ttl, now);
+        }
+        for id in leases.revoked.iter().copied().map(LeaseId) {
+            // The deletion of its keys is a revision of the source, which arrives later.
+            if self.lessor.keys(id).map(|mut keys| keys.next()) == Some(None) {
+                self.lessor.revoke(batch, id).expect("the lease exists");
+            }
+        }
+    }
+}
