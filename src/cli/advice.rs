@@ -122,7 +122,8 @@ const TABLE: &[Row] = &[
     Row(
         ApiError::Corrupt.wire().1,
         "Members have different data, so the cluster rejects writes. To find out which member is wrong:  kv doctor\n\
-         Replace that member (member remove, member add), then:  kv ctl alarm disarm",
+         Replace that member (member remove, member add), then:  kv ctl alarm disarm\n\
+         `kv adopt follow` blocks writes with the same alarm. kv doctor shows that too.",
     ),
     // Errors caused by the request.
     Row(

@@ -12,6 +12,8 @@ use super::rounded_duration;
 use crate::etcdctl::doctor::cluster::Cluster;
 use crate::etcdctl::doctor::cluster::age;
 use crate::etcdctl::doctor::cluster::has_full_disk;
+use crate::machine::follow::Fence;
+use crate::machine::follow::Stage;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::HashKvResponse;
 use crate::text::human_size;
@@ -19,6 +21,7 @@ use crate::text::human_size;
 /// Returns the names of the members that have raised the alarm `kind`.
 fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
     let raised = cluster.alarms.iter().filter(|alarm| alarm.alarm() == kind);
+    let raised = raised.filter(|alarm| Fence::of(alarm).is_none());
     raised.map(|alarm| cluster.name(alarm.member_id)).collect()
 }
 
@@ -54,6 +57,32 @@ pub fn corrupt(cluster: &Cluster) -> Vec<Finding> {
         format!("alarm CORRUPT of {}", list(&names)),
         "Replace that member (kv member remove, kv member add), then allow writes again:  kv alarm disarm",
     )]
+}
+
+/// Explains the alarms of `kv adopt follow`.
+pub fn migration(cluster: &Cluster) -> Vec<Finding> {
+    let stages = cluster
+        .alarms
+        .iter()
+        .filter_map(Fence::of)
+        .map(|it| it.stage);
+    let (problem, fix) = match stages.max() {
+        None => return Vec::new(),
+        Some(Stage::Following) => (
+            "This cluster is a copy that follows another one, and writes fail",
+            "To let it take over:  kv adopt follow --cut-over --from=… --to=…",
+        ),
+        Some(Stage::Blocked) => (
+            "A cut-over to another cluster has not finished, and writes fail",
+            "Run the same command again:  kv adopt follow --from=… --to=…",
+        ),
+        Some(Stage::Retired) => (
+            "Another cluster has taken over: writes fail, and reads are outdated",
+            "Move the clients to that cluster. To return, run kv adopt follow with this cluster as --to.",
+        ),
+    };
+    let evidence = "alarm CORRUPT, raised by kv adopt follow; the data is not damaged";
+    vec![finding(Level::Broken, problem, evidence, fix)]
 }
 
 /// Finds members whose hashes differ at the same revision.

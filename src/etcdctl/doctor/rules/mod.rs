@@ -73,6 +73,7 @@ pub const RULES: &[(&str, Rule)] = &[
     ("unreachable", addresses::unreachable),
     ("data-differs", data::data_differs),
     ("corrupt", data::corrupt),
+    ("migration", data::migration),
     ("no-space", data::no_space),
     ("no-leader", consensus::no_leader),
     ("leaders-differ", consensus::leaders_differ),

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use super::*;
 use crate::client::Metrics;
 use crate::error::ApiError;
+use crate::machine::follow::Stage;
 use crate::net::tls::Summary;
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::proto::etcdserverpb::AlarmType;
@@ -196,6 +197,10 @@ fn each_rule_detects_its_condition() {
         }),
         (&["no-space"], |c| alarm(c, AlarmType::Nospace)),
         (&["corrupt"], |c| alarm(c, AlarmType::Corrupt)),
+        (&["migration"], |c| {
+            alarm(c, AlarmType::Corrupt);
+            c.alarms[0].member_id = (Stage::Retired as u64) << 32;
+        }),
         (&["data-differs"], |c| {
             c.hashes = vec![(1, hash(5, 9)), (2, hash(5, 9)), (3, hash(6, 9))];
         }),
