@@ -3,6 +3,7 @@
 //! Each command has one file. The commands take the global flags of `kv ctl`, and get the same [`Context`].
 
 mod check;
+mod follow;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -35,12 +36,14 @@ struct Adopt {
 #[derive(Debug, Subcommand)]
 enum Command {
     Check(check::Check),
+    Follow(follow::Follow),
 }
 
 impl Command {
-    async fn run(self, _context: &mut Context) -> Result<(), Failure> {
+    async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self {
             Command::Check(command) => command.run(),
+            Command::Follow(command) => command.run(context).await,
         }
     }
 }

@@ -174,6 +174,12 @@ impl Client {
         })
     }
 
+    /// Logs in again. Needed after authentication is enabled if the client also has a certificate: the server then takes
+    /// the user from the certificate, and returns no error that would cause a login.
+    pub async fn login(&self) -> Result<()> {
+        self.channel.login(self.call_options()).await
+    }
+
     /// Waits until a server is connected. Fails if every endpoint has rejected this client in the TLS handshake, or has
     /// refused connections for `limit`.
     pub async fn wait_for_server(&self, limit: Duration) -> Result<()> {

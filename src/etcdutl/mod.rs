@@ -1,6 +1,6 @@
 //! `kv utl`: the equivalent of etcdutl. It works on snapshot files and data directories, without a server.
 
-mod database;
+pub(crate) mod database;
 mod defrag;
 mod etcd;
 mod hashkv;

@@ -21,6 +21,7 @@ const UNTIL_STOPPED: &[(&str, &str)] = &[
     ("kv watch", "kv put config/color red && grep -q PUT out"),
     ("kv elect", "grep -q host-1 out"),
     ("kv make-mirror", "kv get config/color --endpoints=localhost:4000 | grep red"),
+    ("kv adopt follow --from", "grep -q Equal out"),
     ("kv proxy", "kv get owner --endpoints=127.0.0.1:23790 | grep alice"),
     ("kv check perf", "kv keys /etcdctl-check-perf/ | grep -a ."),
     ("kv check datascale", "kv keys /etcdctl-check-datascale/ | grep -a ."),
@@ -39,6 +40,10 @@ const BEFORE: &[(&str, &str)] = &[
     (
         "kv make-mirror",
         "kv server --port=4000 --data-dir=second.etcd 2>second.log &",
+    ),
+    (
+        "kv adopt follow --from",
+        "kv server --port=5000 --data-dir=copy.etcd 2>copy.log &",
     ),
     (
         "kv member promote",

@@ -170,6 +170,11 @@ fn from_etcd_guide_works() {
 }
 
 #[test]
+fn live_migration_guide_works() {
+    run_guide("live-migration.md");
+}
+
+#[test]
 fn members_guide_works() {
     run_guide("members.md");
 }

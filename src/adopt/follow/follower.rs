@@ -1,0 +1,518 @@
+//! Keeps the copy up to date during one attempt: keys by watch; leases, users and compactions by polling.
+//!
+//! Only one request changes the copy at a time.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::StreamExt;
+use futures_util::TryStreamExt;
+use futures_util::stream;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::Trigger;
+use super::compare;
+use super::copy::Snapshot;
+use super::replay;
+use super::side::Result;
+use super::side::Side;
+use super::side::Stop;
+use crate::cli;
+use crate::cli::progress;
+use crate::cli::voice::Voice;
+use crate::client;
+use crate::client::Watcher;
+use crate::machine::follow::PROVISIONAL_TTL;
+use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::proto::etcdserverpb::WatchResponse;
+use crate::proto::kvpb::FollowChanges;
+use crate::proto::kvpb::FollowLeases;
+use crate::proto::kvpb::FollowRecord;
+use crate::proto::kvpb::FollowRequest;
+use crate::proto::kvpb::FollowUsers;
+use crate::proto::kvpb::LeaseRecord;
+use crate::proto::kvpb::follow_request::Step;
+use crate::proto::mvccpb::KeyValue;
+
+/// A step ends with the revision that makes it reach this size.
+const STEP_BYTES: usize = 1 << 20;
+/// Leases in one step, which take less than [`STEP_BYTES`].
+const STEP_LEASES: usize = 10_000;
+/// Concurrent transactions for etcd.
+const MAX_TXNS: usize = 64;
+/// Concurrent requests about single leases.
+const LEASE_REQUESTS: usize = 64;
+
+/// The shortest pauses between two polls, and between two comparisons.
+const POLL_PAUSE: Duration = Duration::from_millis(500);
+const COMPARE_PAUSE: Duration = Duration::from_secs(10);
+/// With much data, a pause is this many times as long as the work, so that the load on the source stays low.
+const PAUSE_FACTOR: u32 = 10;
+
+/// A cut-over begins only if catching up has just taken less than this. It will take about as long again.
+const MAX_CATCH_UP: Duration = Duration::from_millis(250);
+
+/// The watch is broken if it sends nothing for this long although the source is ahead.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub struct Follower {
+    pub source: Side,
+    pub target: Side,
+    /// False if the copy has only etcd's API.
+    pub is_kv: bool,
+    /// The revision of the copy. The comparison reads it too.
+    revision: Rc<Cell<i64>>,
+    /// The copy is compacted at least up to here.
+    compacted: i64,
+    /// Leases that the copy is known to have, with their final TTL.
+    leases: BTreeSet<i64>,
+    /// The auth status of the source when its users were last handled. At first it is that of the copy.
+    auth: Option<(bool, u64)>,
+    watcher: Option<Watcher>,
+}
+
+impl Follower {
+    pub async fn new(source: Side, target: Side, is_kv: bool) -> Result<Follower> {
+        Ok(Follower {
+            revision: Rc::new(Cell::new(target.revision().await?)),
+            compacted: 1,
+            leases: BTreeSet::new(),
+            auth: target.auth_status().await?,
+            watcher: None,
+            source,
+            target,
+            is_kv,
+        })
+    }
+
+    pub fn revision(&self) -> i64 {
+        self.revision.get()
+    }
+
+    pub async fn is_behind(&self) -> Result<bool> {
+        Ok(self.revision() < self.source.revision().await?)
+    }
+
+    /// Fails unless the copy has an earlier state of the source, and the source has all changes since.
+    pub async fn check_common_history(&self) -> Result<()> {
+        let (source, target, revision) = (&self.source, &self.target, self.revision());
+        self.source_revision().await?;
+        if source.has_compacted(revision).await? {
+            return Err(Stop::Fatal(format!(
+                "{target} is at revision {revision}, and {source} has compacted the changes since. Replace {target} with \
+                 an empty kv cluster, or with an etcd that is restored from:  kv snapshot save --format=etcd"
+            )));
+        }
+        compare::compare(source, target, revision).await
+    }
+
+    /// Fails if the copy is ahead.
+    async fn source_revision(&self) -> Result<i64> {
+        let (ours, theirs) = (self.source.revision().await?, self.revision());
+        if ours < theirs {
+            let what = format!("their revisions, {ours} and {theirs}");
+            return Err(compare::differ(&self.source, &self.target, what));
+        }
+        Ok(ours)
+    }
+
+    /// Copies a snapshot, unless a watch can deliver all that is missing. This also continues an interrupted copy.
+    ///
+    /// If the source has compacted a deletion that the copy has missed, the next comparison fails.
+    pub async fn copy_if_needed(&mut self) -> Result<()> {
+        let newest = self.source_revision().await?;
+        if self.revision() > 1 && !self.source.has_compacted(self.revision()).await? {
+            return Ok(());
+        }
+        cli::say(format_args!(
+            "Copying a snapshot of {} to {}.",
+            self.source, self.target
+        ));
+        self.auth = self.source.auth_status().await?;
+        let (mut snapshot, head) = Snapshot::download(&self.source).await?;
+        // Users come first, so that their permissions protect the keys.
+        self.replace_users(head.users).await?;
+        let bar = progress::time(Voice::Own, "copying".into());
+        let (start, mut pending) = (self.revision(), Vec::new());
+        while let Some(records) = snapshot.next().await? {
+            pending.extend(records.into_iter().filter(|it| revision_of(it) > start));
+            // The last revision may be incomplete.
+            let last = pending.last().map_or(0, revision_of);
+            let rest = pending.split_off(pending.partition_point(|it| revision_of(it) < last));
+            self.append(std::mem::replace(&mut pending, rest), head.compacted)
+                .await?;
+            bar.set_message(format!("copying: revision {} of {newest}", self.revision()));
+        }
+        self.append(pending, head.compacted).await?;
+        bar.finish_and_clear();
+        self.compact(head.compacted).await
+    }
+
+    /// Follows and compares. Returns when a cut-over is requested, the clusters were found equal, and the lag is small.
+    pub async fn follow_until(&mut self, cut_over: &Trigger) -> Result<()> {
+        let (source, target, revision) = (
+            self.source.clone(),
+            self.target.clone(),
+            self.revision.clone(),
+        );
+        cli::say(format_args!(
+            "Following {source} from revision {}.",
+            revision.get()
+        ));
+        if !cut_over.is_set.get() {
+            cli::say(format_args!(
+                "To cut over:  kill -USR1 {}",
+                std::process::id()
+            ));
+        }
+        let is_verified = Cell::new(false);
+        let compare = async {
+            loop {
+                let (start, at) = (Instant::now(), revision.get());
+                let pause = match compare::compare(&source, &target, at).await {
+                    Ok(()) => {
+                        let lag = source.revision().await? - revision.get();
+                        cli::say(format_args!(
+                            "Equal at revision {at}; the copy is {} revisions behind.",
+                            lag.max(0)
+                        ));
+                        if !is_verified.replace(true) {
+                            cut_over.changed.notify_one();
+                        }
+                        COMPARE_PAUSE
+                    }
+                    Err(Stop::Retry(reason)) => {
+                        cli::remark(format_args!(
+                            "cannot compare revision {at}: {reason}; retrying"
+                        ));
+                        POLL_PAUSE
+                    }
+                    fatal => return fatal,
+                };
+                tokio::time::sleep(pause.max(start.elapsed() * PAUSE_FACTOR)).await;
+            }
+        };
+        let is_due = || cut_over.is_set.get() && is_verified.get();
+        let follow = async {
+            let (mut has_final_users, mut has_reported_lag) = (false, false);
+            loop {
+                if is_due() && !std::mem::replace(&mut has_final_users, true) {
+                    self.copy_unversioned_users().await?;
+                }
+                self.catch_up().await?;
+                let start = Instant::now();
+                self.poll_compaction().await?;
+                self.poll_leases().await?;
+                self.poll_users().await?;
+                let polled = Instant::now();
+                self.catch_up().await?;
+                if has_final_users && polled.elapsed() < MAX_CATCH_UP {
+                    return Ok(());
+                }
+                if has_final_users && !std::mem::replace(&mut has_reported_lag, true) {
+                    cli::say("The cut-over waits until the copy keeps up with the source.");
+                }
+                let next_poll = polled + POLL_PAUSE.max((polled - start) * PAUSE_FACTOR);
+                while !is_due() && Instant::now() < next_poll {
+                    tokio::select! {
+                        response = self.watcher()?.next() => self.apply(response).await?,
+                        () = tokio::time::sleep_until(next_poll) => {}
+                        () = cut_over.changed.notified() => {}
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            outcome = compare => outcome,
+            outcome = follow => outcome,
+        }
+    }
+
+    /// Brings the copy to the final state of a blocked source.
+    pub async fn drain(&mut self) -> Result<()> {
+        self.catch_up().await?;
+        if !self.poll_leases().await? {
+            return Err(Stop::Retry(format!(
+                "{} lists a lease that its leader does not know",
+                self.source
+            )));
+        }
+        self.poll_users().await?;
+        // A watch can lose a deletion that is compacted at the same time.
+        compare::compare_count(&self.source, &self.target, self.revision()).await?;
+        match self.target.revision().await? == self.revision() {
+            true => Ok(()),
+            false => Err(compare::differ(
+                &self.source,
+                &self.target,
+                "their revisions".into(),
+            )),
+        }
+    }
+
+    /// Lets the copy accept writes, after the source is retired.
+    pub async fn finish(&mut self) -> Result<()> {
+        // Another process may have cancelled the cut-over between the drain and the retirement.
+        if self.source_revision().await? > self.revision() {
+            self.drain().await?;
+        }
+        match self.is_kv {
+            true => self.step(Step::Open(true)).await,
+            false => Ok(()),
+        }
+    }
+
+    pub async fn step(&self, step: Step) -> Result<()> {
+        let request = FollowRequest {
+            source: self.source.id,
+            revision: self.revision(),
+            step: Some(step),
+        };
+        let response = self.target.slow().maintenance().follow(request).await;
+        self.target.check(response).map(drop)
+    }
+
+    /// Applies all writes that the source has acknowledged so far.
+    async fn catch_up(&mut self) -> Result<()> {
+        let newest = self.source_revision().await?;
+        while self.revision() < newest {
+            let response = tokio::time::timeout(WATCH_TIMEOUT, self.watcher()?.next()).await;
+            let response = response.unwrap_or(Some(Err(client::Error::DeadlineExceeded)));
+            self.apply(response).await?;
+        }
+        Ok(())
+    }
+
+    fn watcher(&mut self) -> Result<&mut Watcher> {
+        let watcher = match self.watcher.take() {
+            Some(watcher) => watcher,
+            None => self
+                .source
+                .check(self.source.client.watch().start(WatchCreateRequest {
+                    key: vec![0],
+                    range_end: vec![0],
+                    start_revision: self.revision() + 1,
+                    ..WatchCreateRequest::default()
+                }))?,
+        };
+        Ok(self.watcher.insert(watcher))
+    }
+
+    /// Applies a response of the watch, together with those that have already arrived after it.
+    async fn apply(&mut self, first: Option<client::Result<WatchResponse>>) -> Result<()> {
+        let (mut next, mut records, mut bytes) = (Some(first), Vec::<FollowRecord>::new(), 0);
+        while let Some(response) = next.take() {
+            let response = self
+                .source
+                .check(response.unwrap_or(Err(client::Error::Canceled)))?;
+            if response.canceled || response.compact_revision != 0 {
+                let reason = match response.compact_revision {
+                    0 => &response.cancel_reason,
+                    _ => "changes were compacted before they were copied",
+                };
+                return Err(Stop::Retry(format!(
+                    "{} has cancelled the watch: {reason}",
+                    self.source
+                )));
+            }
+            bytes += response.encoded_len();
+            for kv in response.events.into_iter().filter_map(|event| event.kv) {
+                let last = records.last();
+                let sub = match last.filter(|last| revision_of(last) == kv.mod_revision) {
+                    Some(last) => last.sub + 1,
+                    None if kv.mod_revision == last.map_or(self.revision(), revision_of) + 1 => 0,
+                    None => {
+                        return Err(Stop::Retry(format!(
+                            "the watch of {} has skipped a revision",
+                            self.source
+                        )));
+                    }
+                };
+                // The lease may have been granted again, with another TTL.
+                self.leases.remove(&kv.lease);
+                records.push(FollowRecord { sub, kv: Some(kv) });
+            }
+            if bytes < STEP_BYTES {
+                next = self.watcher()?.next().now_or_never();
+            }
+        }
+        match self.is_kv {
+            true => self.append(records, 0).await,
+            false => self.replay(&records).await,
+        }
+    }
+
+    /// Sends complete revisions to kv. Up to `compacted`, they may have gaps.
+    async fn append(&mut self, records: Vec<FollowRecord>, compacted: i64) -> Result<()> {
+        let (mut records, mut step, mut bytes) = (records.into_iter().peekable(), Vec::new(), 0);
+        while let Some(record) = records.next() {
+            let revision = revision_of(&record);
+            bytes += record.encoded_len();
+            step.push(record);
+            if records
+                .peek()
+                .is_none_or(|next| bytes >= STEP_BYTES && revision_of(next) > revision)
+            {
+                let changes = FollowChanges {
+                    records: std::mem::take(&mut step),
+                    compacted: compacted.min(revision),
+                };
+                self.step(Step::Changes(changes)).await?;
+                self.revision.set(revision);
+                bytes = 0;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends complete revisions to etcd.
+    async fn replay(&mut self, records: &[FollowRecord]) -> Result<()> {
+        let changes: Vec<&KeyValue> = records.iter().filter_map(|it| it.kv.as_ref()).collect();
+        for id in changes.iter().map(|kv| kv.lease).filter(|id| *id != 0) {
+            if self.leases.insert(id) {
+                // If the lease is gone, later revisions delete its keys.
+                let ttl = self.source.ttl(id).await?.unwrap_or(PROVISIONAL_TTL);
+                replay::grant(&self.target, id, ttl).await?;
+            }
+        }
+        let revisions = changes.chunk_by(|a, b| a.mod_revision == b.mod_revision);
+        let revisions: Vec<Vec<&KeyValue>> = revisions.map(<[_]>::to_vec).collect();
+        let (mut rest, mut window) = (&revisions[..], MAX_TXNS / 8);
+        while !rest.is_empty() {
+            let written = replay::revisions(&self.target, &rest[..window.min(rest.len())]).await?;
+            self.revision.set(self.revision() + written as i64);
+            // Transactions that came too early are wasted work for etcd.
+            (rest, window) = (&rest[written..], (window / 2 + written + 1).min(MAX_TXNS));
+        }
+        Ok(())
+    }
+
+    /// Finds the source's compaction by bisection. Only HashKV reports it, and reads all data for that.
+    async fn poll_compaction(&mut self) -> Result<()> {
+        let (mut low, mut high) = (self.compacted, self.revision());
+        if !self.source.has_compacted(low).await? {
+            return Ok(());
+        }
+        while low + 1 < high {
+            let middle = low.midpoint(high);
+            match self.source.has_compacted(middle).await? {
+                true => low = middle,
+                false => high = middle,
+            }
+        }
+        self.compact(high).await
+    }
+
+    async fn compact(&mut self, compacted: i64) -> Result<()> {
+        let records = Vec::new();
+        match self.is_kv {
+            true => {
+                self.step(Step::Changes(FollowChanges { records, compacted }))
+                    .await?
+            }
+            false => replay::compact(&self.target, compacted).await?,
+        }
+        self.compacted = self.compacted.max(compacted);
+        self.revision.set(self.revision().max(compacted));
+        Ok(())
+    }
+
+    /// Grants and revokes leases on the copy. Returns false if the TTL of a listed lease could not be read.
+    async fn poll_leases(&mut self) -> Result<bool> {
+        let (source, target) = (&self.source, &self.target);
+        let (ours, theirs) = tokio::try_join!(source.leases(), target.leases())?;
+        self.leases
+            .retain(|id| ours.contains(id) && theirs.contains(id));
+        let unknown = stream::iter(ours.difference(&self.leases).copied());
+        let found = unknown.map(async |id| {
+            let record = |ttl| LeaseRecord {
+                id,
+                ttl,
+                remaining_ttl: 0,
+            };
+            Ok::<_, Stop>(source.ttl(id).await?.map(record))
+        });
+        let found: Vec<_> = found.buffer_unordered(LEASE_REQUESTS).try_collect().await?;
+        let granted: Vec<LeaseRecord> = found.into_iter().flatten().collect();
+        let revoked: Vec<i64> = theirs.difference(&ours).copied().collect();
+        if self.is_kv {
+            let grants = granted
+                .chunks(STEP_LEASES)
+                .map(|it| (it.to_vec(), Vec::new()));
+            let revocations = revoked
+                .chunks(STEP_LEASES)
+                .map(|it| (Vec::new(), it.to_vec()));
+            for (granted, revoked) in grants.chain(revocations) {
+                self.step(Step::Leases(FollowLeases { granted, revoked }))
+                    .await?;
+            }
+        } else {
+            let missing = stream::iter(granted.iter().filter(|it| !theirs.contains(&it.id)));
+            let grants = missing.map(|it| replay::grant(target, it.id, it.ttl));
+            grants
+                .buffer_unordered(LEASE_REQUESTS)
+                .try_collect::<()>()
+                .await?;
+            let revocations = stream::iter(revoked).map(|id| replay::revoke(target, id));
+            revocations
+                .buffer_unordered(LEASE_REQUESTS)
+                .try_collect::<()>()
+                .await?;
+        }
+        self.leases.extend(granted.iter().map(|lease| lease.id));
+        Ok(self.leases.len() == ours.len())
+    }
+
+    async fn poll_users(&mut self) -> Result<()> {
+        let auth = self.source.auth_status().await?;
+        if auth.is_none() || auth == self.auth {
+            return Ok(());
+        }
+        if self.is_kv {
+            self.copy_users().await?;
+        } else if self.auth.is_some() || auth != Some((false, 1)) {
+            cli::remark(format_args!(
+                "Warning: users and roles are not copied to etcd. If they have changed since the cut-over, make the same \
+                 changes on {}.",
+                self.target
+            ));
+        }
+        self.auth = auth;
+        Ok(())
+    }
+
+    /// Copies the users once more before a cut-over, if the source cannot report their changes.
+    async fn copy_unversioned_users(&self) -> Result<()> {
+        if !self.is_kv || self.source.auth_status().await?.is_some() {
+            return Ok(());
+        }
+        for side in [&self.source, &self.target] {
+            let auth = side.client.auth();
+            let users = side.check(auth.user_list(Default::default()).await)?.users;
+            let roles = side.check(auth.role_list(Default::default()).await)?.roles;
+            if !users.is_empty() || !roles.is_empty() {
+                return self.copy_users().await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_users(&self) -> Result<()> {
+        cli::say("Copying users and roles from a new snapshot.");
+        let (_, head) = Snapshot::download(&self.source).await?;
+        self.replace_users(head.users).await
+    }
+
+    async fn replace_users(&self, users: FollowUsers) -> Result<()> {
+        self.step(Step::Users(users)).await?;
+        self.target.check(self.target.client.login().await)
+    }
+}
+
+fn revision_of(record: &FollowRecord) -> i64 {
+    record.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}

@@ -1,0 +1,249 @@
+//! Writes the changes of the source to an etcd, which has only its public API.
+//!
+//! etcd gives each transaction the next revision. So one transaction for each revision of the source produces the same
+//! revisions and versions, as long as nothing else writes. An expired lease would write, so [`Renewer`] renews them all.
+
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use tokio::sync::mpsc;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+
+use super::side::Result;
+use super::side::Side;
+use super::side::Stop;
+use crate::cli;
+use crate::client;
+use crate::client::Config;
+use crate::error::ApiError;
+use crate::proto::etcdserverpb::compare::CompareResult;
+use crate::proto::etcdserverpb::compare::CompareTarget;
+use crate::proto::etcdserverpb::compare::TargetUnion;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::*;
+use crate::proto::mvccpb::KeyValue;
+use crate::runtime::task;
+
+/// Operations on each level of a nested transaction. etcd's default limit of 128 applies to the sum over the levels.
+const OPS_PER_LEVEL: usize = 32;
+
+/// The pause between two rounds of renewals, and the timeout of one renewal. Together they are below 2 s, the lowest TTL
+/// that etcd grants by default.
+const RENEWAL_PAUSE: Duration = Duration::from_millis(500);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// If no round of renewals succeeds for this long, leases have probably expired.
+const EXPIRED_AFTER: Duration = Duration::from_secs(3);
+
+/// Writes the first of `revisions`, and as many of the next ones as possible. Returns their number. Their leases have to
+/// exist.
+///
+/// The transactions are sent together, so that they share writes to etcd's disk. etcd may reorder them. So each one
+/// requires a put of the one before, and has no effect if it comes too early.
+pub async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Result<usize> {
+    let mut requests = vec![txn(&revisions[0])];
+    if let Some(range) = deleted_range(target, &revisions[0]).await? {
+        requests[0].success = vec![op(Request::RequestDeleteRange(range))];
+    }
+    for [before, changes] in revisions.array_windows() {
+        let put = before.iter().find(|kv| kv.version > 0);
+        let Some(put) = put.filter(|_| changes.len() <= OPS_PER_LEVEL) else {
+            break;
+        };
+        let mut request = txn(changes);
+        request.compare.push(Compare {
+            target: CompareTarget::Mod as i32,
+            key: put.key.to_vec(),
+            target_union: Some(TargetUnion::ModRevision(put.mod_revision)),
+            ..Compare::default()
+        });
+        requests.push(request);
+    }
+    let kv = target.slow().kv();
+    let responses = join_all(requests.into_iter().map(|request| kv.txn(request))).await;
+    let responses = target.check(responses.into_iter().collect::<client::Result<Vec<_>>>())?;
+    let applied = responses.iter().filter(|it| it.succeeded);
+    let applied: Vec<i64> = applied
+        .map(|it| it.header.unwrap_or_default().revision)
+        .collect();
+    let first = revisions[0][0].mod_revision;
+    if !applied.is_empty() && applied.iter().zip(first..).all(|(is, due)| *is == due) {
+        return Ok(applied.len());
+    }
+    // The next attempt compares the clusters.
+    Err(Stop::Retry(format!(
+        "{target} has changed unexpectedly after revision {}",
+        first - 1
+    )))
+}
+
+/// A transaction that has timed out may still be applied. The comparison then rejects its repetition.
+fn txn(changes: &[&KeyValue]) -> TxnRequest {
+    let (result, version) = match changes[0].version {
+        0 => (CompareResult::Greater, 0),
+        version => (CompareResult::Equal, version - 1),
+    };
+    let compare = Compare {
+        result: result as i32,
+        key: changes[0].key.to_vec(),
+        target_union: Some(TargetUnion::Version(version)),
+        ..Compare::default()
+    };
+    TxnRequest {
+        compare: vec![compare],
+        success: nest(changes.iter().copied().map(change).collect()),
+        failure: Vec::new(),
+    }
+}
+
+/// Returns the range whose deletion gives these changes, if they are many. Single deletions may not fit into a request.
+async fn deleted_range(target: &Side, changes: &[&KeyValue]) -> Result<Option<DeleteRangeRequest>> {
+    let only_deletes = changes.iter().all(|kv| kv.version == 0);
+    if changes.len() <= OPS_PER_LEVEL || !only_deletes || !changes.is_sorted_by_key(|kv| &kv.key) {
+        return Ok(None);
+    }
+    let key = changes[0].key.to_vec();
+    let range_end = [&changes[changes.len() - 1].key[..], &[0]].concat();
+    let count = RangeRequest {
+        key: key.clone(),
+        range_end: range_end.clone(),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    let is_whole = target.range(count).await?.count == changes.len() as i64;
+    Ok(is_whole.then_some(DeleteRangeRequest {
+        key,
+        range_end,
+        prev_kv: false,
+    }))
+}
+
+fn change(kv: &KeyValue) -> RequestOp {
+    let key = kv.key.to_vec();
+    op(match kv.version {
+        0 => Request::RequestDeleteRange(DeleteRangeRequest {
+            key,
+            ..DeleteRangeRequest::default()
+        }),
+        _ => Request::RequestPut(PutRequest {
+            key,
+            value: kv.value.to_vec(),
+            lease: kv.lease,
+            ..PutRequest::default()
+        }),
+    })
+}
+
+fn nest(mut ops: Vec<RequestOp>) -> Vec<RequestOp> {
+    while ops.len() > OPS_PER_LEVEL {
+        let txn = |part: &[RequestOp]| {
+            op(Request::RequestTxn(TxnRequest {
+                success: part.to_vec(),
+                ..TxnRequest::default()
+            }))
+        };
+        ops = ops.chunks(OPS_PER_LEVEL).map(txn).collect();
+    }
+    ops
+}
+
+fn op(request: Request) -> RequestOp {
+    let request = Some(request);
+    RequestOp { request }
+}
+
+/// Grants a lease, unless it exists.
+pub async fn grant(target: &Side, id: i64, ttl: i64) -> Result<()> {
+    match target
+        .client
+        .lease()
+        .grant(LeaseGrantRequest { id, ttl })
+        .await
+    {
+        Err(error) if error.is(ApiError::LeaseExist) => Ok(()),
+        granted => target.check(granted).map(drop),
+    }
+}
+
+/// Revokes a lease, unless it has keys: their deletion is a revision of the source, which arrives later.
+pub async fn revoke(target: &Side, id: i64) -> Result<()> {
+    let leases = target.client.lease();
+    let lease = leases.time_to_live(LeaseTimeToLiveRequest { id, keys: true });
+    if !target.check(lease.await)?.keys.is_empty() {
+        return Ok(());
+    }
+    match leases.revoke(LeaseRevokeRequest { id }).await {
+        Err(error) if error.is(ApiError::LeaseNotFound) => Ok(()),
+        revoked => target.check(revoked).map(drop),
+    }
+}
+
+pub async fn compact(target: &Side, revision: i64) -> Result<()> {
+    let request = CompactionRequest {
+        revision,
+        physical: false,
+    };
+    match target.client.kv().compact(request).await {
+        Err(error) if error.is(ApiError::Compacted) => Ok(()),
+        compacted => target.check(compacted).map(drop),
+    }
+}
+
+/// Renews all leases of a cluster until the process ends, also while the source is down.
+pub struct Renewer {
+    /// Changes after each round that has renewed all leases.
+    rounds: watch::Receiver<()>,
+}
+
+impl Renewer {
+    pub fn start(config: Config) -> Renewer {
+        let (sender, rounds) = watch::channel(());
+        task::spawn(async move {
+            loop {
+                renew(&config, &sender).await;
+                tokio::time::sleep(RENEWAL_PAUSE).await;
+            }
+        });
+        Renewer { rounds }
+    }
+
+    /// Waits until no lease has expired. A lease that has expired behind a fence is revoked as soon as the fence is
+    /// cleared, and cannot be renewed. Only a new leader resets it.
+    pub async fn wait(&mut self, target: &Side) {
+        self.rounds.mark_unchanged();
+        if timeout(EXPIRED_AFTER, self.rounds.changed()).await.is_err() {
+            cli::remark(format_args!(
+                "Cannot renew the leases of {target}: some have probably expired since the cut-over. Restart its leader, \
+                 or run `kv ctl move-leader` there: a new leader resets all leases. Waiting."
+            ));
+            self.rounds.changed().await.ok();
+        }
+    }
+}
+
+/// Returns at the first error. The renewal of an expired lease gets no response.
+async fn renew(config: &Config, rounds: &watch::Sender<()>) -> Option<()> {
+    let target = Side::connect(config).await.ok()?;
+    let (requests, queued) = mpsc::unbounded_channel();
+    let mut responses = target
+        .client
+        .lease()
+        .renewals(UnboundedReceiverStream::new(queued));
+    loop {
+        let ids = target.leases().await.ok()?;
+        for id in ids.iter().copied() {
+            requests.send(LeaseKeepAliveRequest { id }).ok()?;
+        }
+        for _ in &ids {
+            timeout(RENEWAL_TIMEOUT, responses.next())
+                .await
+                .ok()??
+                .ok()?;
+        }
+        rounds.send_replace(());
+        tokio::time::sleep(RENEWAL_PAUSE).await;
+    }
+}

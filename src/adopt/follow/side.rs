@@ -1,0 +1,209 @@
+//! One of the two clusters, and the errors of a migration.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use tonic::Code;
+
+use crate::client;
+use crate::client::Client;
+use crate::client::Config;
+use crate::error::ApiError;
+use crate::machine::follow::Fence;
+use crate::proto::etcdserverpb::AlarmRequest;
+use crate::proto::etcdserverpb::AlarmType;
+use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
+use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::etcdserverpb::RangeResponse;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+
+/// The timeout of calls whose duration grows with the data.
+const LONG_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub type Result<T> = std::result::Result<T, Stop>;
+
+/// Why an attempt has ended.
+#[derive(Debug, thiserror::Error)]
+pub enum Stop {
+    /// Another attempt may succeed.
+    #[error("{0}")]
+    Retry(String),
+    #[error("{0}")]
+    Fatal(String),
+}
+
+/// A connection to one member. Leases, users and snapshots are read locally, and another member may lag behind.
+#[derive(Clone)]
+pub struct Side {
+    endpoint: String,
+    /// The cluster ID.
+    pub id: u64,
+    pub client: Client,
+}
+
+impl fmt::Display for Side {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.endpoint)
+    }
+}
+
+impl Side {
+    /// Connects to the first endpoint that serves a linearizable read.
+    pub async fn connect(config: &Config) -> Result<Side> {
+        let mut failure = Stop::Fatal("the list of endpoints is empty".into());
+        for endpoint in &config.endpoints {
+            let connect = async {
+                let endpoints = vec![endpoint.clone()];
+                let client = Client::connect(Config {
+                    endpoints,
+                    ..config.clone()
+                })
+                .await?;
+                let header = client.kv().range(probe(0)).await?.header;
+                Ok(Side {
+                    endpoint: endpoint.clone(),
+                    id: header.unwrap_or_default().cluster_id,
+                    client: client.with_required_leader(),
+                })
+            };
+            match connect.await {
+                Ok(side) => return Ok(side),
+                Err(error) => failure = stop(endpoint, &error),
+            }
+        }
+        Err(failure)
+    }
+
+    /// Adds the endpoint to the error of a call, and decides whether to retry.
+    pub fn check<T>(&self, result: client::Result<T>) -> Result<T> {
+        result.map_err(|error| stop(&self.endpoint, &error))
+    }
+
+    /// The client for calls whose duration grows with the data.
+    pub fn slow(&self) -> Client {
+        self.client.with_timeout(Some(LONG_TIMEOUT))
+    }
+
+    /// The ID alone does not decide this: it follows from flags, and an export keeps it.
+    pub async fn is_same_cluster(&self, other: &Side) -> Result<bool> {
+        let members = async |side: &Side| {
+            let listed = side.client.cluster().list(Default::default()).await;
+            Ok::<_, Stop>(side.check(listed)?.members)
+        };
+        Ok(self.id == other.id
+            && members(self).await? == members(other).await?
+            && self.is_kv().await? == other.is_kv().await?)
+    }
+
+    pub async fn is_kv(&self) -> Result<bool> {
+        let probed = self.client.maintenance().follow(Default::default()).await;
+        Ok(self.implemented(probed)?.is_some())
+    }
+
+    /// Returns whether authentication is on, and the revision of users and roles. etcd 3.4 does not report them.
+    pub async fn auth_status(&self) -> Result<Option<(bool, u64)>> {
+        let status = self.implemented(self.client.auth().status(Default::default()).await)?;
+        Ok(status.map(|status| (status.enabled, status.auth_revision)))
+    }
+
+    fn implemented<T>(&self, result: client::Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(error) if error.code() == Code::Unimplemented => Ok(None),
+            result => self.check(result).map(Some),
+        }
+    }
+
+    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+        self.check(self.slow().kv().range(request).await)
+    }
+
+    /// The revision after all acknowledged writes. The member has applied them when this returns.
+    pub async fn revision(&self) -> Result<i64> {
+        let response = self.check(self.client.kv().range(probe(0)).await)?;
+        Ok(response.header.unwrap_or_default().revision)
+    }
+
+    pub async fn has_compacted(&self, revision: i64) -> Result<bool> {
+        match self.client.kv().range(probe(revision)).await {
+            Err(error) if error.is(ApiError::Compacted) => Ok(true),
+            result => self.check(result).map(|_| false),
+        }
+    }
+
+    pub async fn leases(&self) -> Result<BTreeSet<i64>> {
+        let listed = self.check(self.client.lease().list().await)?;
+        Ok(listed.leases.iter().map(|lease| lease.id).collect())
+    }
+
+    /// The TTL with which a lease was granted; `None` if it does not exist.
+    pub async fn ttl(&self, id: i64) -> Result<Option<i64>> {
+        let request = LeaseTimeToLiveRequest { id, keys: false };
+        let lease = self.check(self.client.lease().time_to_live(request).await)?;
+        Ok(Some(lease.granted_ttl).filter(|ttl| *ttl > 0))
+    }
+
+    /// Fails if the cluster has a real CORRUPT alarm.
+    pub async fn fences(&self) -> Result<Vec<Fence>> {
+        let alarms = self.client.maintenance().alarm(Default::default()).await;
+        let alarms = self.check(alarms)?.alarms;
+        let corrupt = alarms.iter().filter(|it| it.alarm() == AlarmType::Corrupt);
+        let fences: Option<Vec<Fence>> = corrupt.map(Fence::of).collect();
+        fences.ok_or_else(|| {
+            Stop::Fatal(format!(
+                "{self} has a CORRUPT alarm: its members have different data. Repair it first:  kv doctor --endpoints={self}"
+            ))
+        })
+    }
+
+    pub async fn raise(&self, fence: Fence) -> Result<()> {
+        self.alarm(fence.request(AlarmAction::Activate)).await
+    }
+
+    pub async fn clear(&self, fence: Fence) -> Result<()> {
+        self.alarm(fence.request(AlarmAction::Deactivate)).await
+    }
+
+    async fn alarm(&self, request: AlarmRequest) -> Result<()> {
+        let response = self.client.maintenance().alarm(request).await;
+        self.check(response).map(drop)
+    }
+}
+
+/// The request for all keys at `revision`.
+pub fn all_keys(revision: i64) -> RangeRequest {
+    RangeRequest {
+        key: vec![0],
+        range_end: vec![0],
+        revision,
+        ..RangeRequest::default()
+    }
+}
+
+/// The cheapest read at `revision`.
+fn probe(revision: i64) -> RangeRequest {
+    RangeRequest {
+        range_end: Vec::new(),
+        count_only: true,
+        ..all_keys(revision)
+    }
+}
+
+fn stop(endpoint: &str, error: &client::Error) -> Stop {
+    use Code::*;
+    let reason = format!("{endpoint}: {error}");
+    match error.code() {
+        Unavailable | DeadlineExceeded | Cancelled | Aborted | Unknown | Internal => {
+            Stop::Retry(reason)
+        }
+        _ if error.is(ApiError::Compacted) || error.is(ApiError::InvalidAuthToken) => {
+            Stop::Retry(reason)
+        }
+        _ if error.is(ApiError::RequestTooLarge) || error.message().contains("larger than max") => {
+            Stop::Fatal(format!(
+                "{reason}. One revision of the source does not fit into a request; restart the copy with a higher --max-request-bytes"
+            ))
+        }
+        _ => Stop::Fatal(reason),
+    }
+}
