@@ -118,7 +118,7 @@ fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
         format!("entries that are not in the database yet: {later}"),
     ));
     report.extend(estimates(database, contents.as_ref(), needed, free));
-    let warnings = import::warnings(&directory).into_iter();
+    let warnings = import::warnings(&directory, dirs).into_iter();
     report.extend(warnings.map(|warning| row("Warning", warning)));
     report.push(match members {
         1 => "Stop etcd, and start `kv server` with the same flags.".into(),
@@ -152,8 +152,8 @@ fn file(path: &Path) -> Result<Vec<String>, Fault> {
     report.extend(estimates(&database, Some(&contents), needed, None));
     let mut restore = format!("kv utl snapshot restore {} --data-dir=DIR", path.display());
     if saved.digest().is_none() {
-        let warning =
-            "the file has no SHA-256, so a changed byte in a key or a value goes unnoticed";
+        let warning = "without a SHA-256, a changed byte in a key or a value goes unnoticed. A database also lacks the last \
+                       writes: if you have its data directory, check that instead";
         report.push(row("Warning", warning.into()));
         restore += " --skip-hash-check";
     }

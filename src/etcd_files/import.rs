@@ -14,7 +14,7 @@
 use std::fs;
 use std::fs::File;
 use std::io::Read;
-use std::path;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -111,13 +111,20 @@ impl Dirs {
 
     /// The directories of kv after the import. None of them is in `member`, which the operator deletes.
     pub fn own(&self) -> Dirs {
-        let absolute = |path: &Path| path::absolute(path).unwrap_or_default();
-        let member = absolute(&self.data.join("member"));
+        let (data, member) = (
+            self.data.join(OWN_DIR),
+            self.data.join("member").canonicalize(),
+        );
+        let is_in_member = |wal: &Path| match (wal.canonicalize(), &member) {
+            (Ok(wal), Ok(member)) => wal.starts_with(member),
+            _ => false,
+        };
         let wal = self.wal.as_ref();
-        let wal = wal.filter(|wal| !absolute(wal).starts_with(&member));
+        // `member` may be gone, so the place of the existing log decides.
+        let wal = wal.filter(|wal| !is_in_member(wal) && !data.join(WAL_DIR).exists());
         Dirs {
-            data: self.data.join(OWN_DIR),
             wal: wal.map(|wal| wal.join(OWN_WAL_DIR)),
+            data,
         }
     }
 
@@ -128,9 +135,9 @@ impl Dirs {
     /// The shell command that deletes etcd's files.
     fn removal(&self) -> String {
         let wal = self.own().wal.and(self.wal.as_ref());
-        let wal = wal.map(|wal| format!(" {}", wal.join("*.wal").display()));
+        let wal = wal.map(|wal| format!(" {}/*.wal", shell_word(wal)));
         let member = self.data.join("member");
-        format!("rm -r {}{}", member.display(), wal.unwrap_or_default())
+        format!("rm -r {}{}", shell_word(&member), wal.unwrap_or_default())
     }
 
     /// After an import, fails if etcd runs on its old files, or has added to them.
@@ -140,7 +147,7 @@ impl Dirs {
         }
         let own = self.own().data;
         let imported = disk::read_text(&RealDisk, &own.join(MARKER))?.unwrap_or_default();
-        let (data, own, removal) = (self.data.display(), own.display(), self.removal());
+        let (data, own, removal) = (self.data.display(), shell_word(&own), self.removal());
         let change = match wal::read::fingerprint(&self.etcd_wal()) {
             Ok(None) => return Ok(()),
             Ok(Some(found)) if found == imported.trim() => {
@@ -161,6 +168,18 @@ impl Dirs {
     }
 }
 
+/// Quotes a path for a command that the operator will paste into a shell.
+fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    match text
+        .chars()
+        .all(|c| c.is_alphanumeric() || "/._-".contains(c))
+    {
+        true => text.into(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
+    }
+}
+
 /// The first bytes of a file; none if it cannot be read.
 fn head(path: &Path) -> Vec<u8> {
     let mut head = Vec::new();
@@ -174,16 +193,16 @@ pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
         return dirs.check_one_history();
     }
     import(dirs, options).map_err(|fault| {
-        let advice = match fault {
-            Fault::Damaged { .. } => {
-                ". If the other members are healthy, start this one with empty directories and \
-                 --initial-cluster-state=existing once they run kv; otherwise restore a snapshot"
-            }
-            _ if fault.is_full() => ". Free some disk space, and start again",
-            _ => "",
+        let reason = match fault {
+            Fault::Damaged { place, reason } => format!(
+                "damage in {place}: {reason}. If the other members are healthy, start this one with empty \
+                 directories and --initial-cluster-state=existing once they run kv; otherwise restore a snapshot"
+            ),
+            _ if fault.is_full() => format!("{fault}. Free some disk space, and start again"),
+            _ => fault.to_string(),
         };
         Fault::Misconfigured(format!(
-            "cannot import etcd's data directory {}: {fault}{advice}. etcd's files were not changed",
+            "cannot import etcd's data directory {}: {reason}. etcd's files were not changed",
             dirs.data.display()
         ))
     })
@@ -277,20 +296,29 @@ fn announce(directory: &Directory, dirs: &Dirs) {
         log.last_index - directory.applied.index,
         dirs.own().data.display()
     ));
-    for warning in warnings(directory) {
+    for warning in warnings(directory, dirs) {
         warn!("{warning}");
     }
 }
 
 /// What an operator should know before the import of `directory`.
-pub fn warnings(directory: &Directory) -> Vec<String> {
+pub fn warnings(directory: &Directory, dirs: &Dirs) -> Vec<String> {
     let torn = format!(
         "etcd's log ends with an incomplete write after entry {}, which is ignored. That is normal after a crash, but \
          not after a copy",
         directory.log.last_index
     );
     let alarm = "etcd has an active alarm, which stays active; see `kv ctl alarm list`";
+    let disk = |path: &Path| path.metadata().ok().map(|it| it.dev());
+    let other_disk = format!(
+        "etcd's database is on another disk than {}, where kv stores its files; make sure that this disk is persistent",
+        dirs.data.display()
+    );
     let all = [
+        (
+            disk(&dirs.data) != disk(directory.database.path()),
+            other_disk,
+        ),
         (directory.has_v2_keys, V2_WARNING.into()),
         (directory.log.is_torn, torn),
         (directory.database.cluster.has_alarms(), alarm.into()),

@@ -9,9 +9,11 @@ use super::saved::Saved;
 use crate::cli;
 use crate::cli::failure::Failure;
 use crate::error::Fault;
+use crate::etcd_files::DATABASE;
 use crate::etcd_files::database;
 use crate::etcd_files::database::Contents;
 use crate::etcd_files::database::Database;
+use crate::etcd_files::import;
 use crate::etcd_files::wal;
 
 pub struct EtcdFile {
@@ -29,7 +31,14 @@ impl EtcdFile {
         database.check_without_log().map_err(failure)?;
         let log = path.parent().map(|snap| snap.with_file_name("wal"));
         let has_log = |log: &&Path| wal::read::files(log).is_ok_and(|files| !files.is_empty());
-        if let Some(log) = log.as_deref().filter(has_log) {
+        let data_dir = path.ancestors().nth(3).filter(|_| path.ends_with(DATABASE));
+        let own = data_dir.map(|dir| import::own_dirs(dir, None).0);
+        if let Some(own) = own.filter(|own| Some(&**own) != data_dir) {
+            cli::remark(format_args!(
+                "Warning: this database is outdated, because kv has imported it. The current one is {}.",
+                own.join(DATABASE).display()
+            ));
+        } else if let Some(log) = log.as_deref().filter(has_log) {
             cli::remark(format_args!(
                 "Warning: the write-ahead log in {} may have changes that are not in this database. To include them, \
                  start `kv server` on the data directory.",
