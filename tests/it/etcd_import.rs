@@ -15,8 +15,15 @@ use kv::error::Fault;
 use kv::etcd_files::database::Database;
 use kv::etcd_files::directory::Directory;
 use kv::etcd_files::directory::Rules;
+use kv::machine;
+use kv::machine::Context;
 use kv::machine::Machine;
+use kv::proto::etcdserverpb::AuthRoleAddRequest;
+use kv::proto::etcdserverpb::CompactionRequest;
+use kv::proto::etcdserverpb::DeleteRangeRequest;
+use kv::proto::etcdserverpb::LeaseRevokeRequest;
 use kv::proto::kvpb::LogEntry;
+use kv::proto::kvpb::RequestHeader;
 use kv::storage::Write;
 
 use crate::support::Server;
@@ -231,11 +238,15 @@ fn bumped_revision_is_imported() {
 #[test]
 fn writes_survive_a_restart_and_the_removal_of_etcds_files() {
     let fixture = Fixture::new("3.6");
-    for wal in ["log", "data/member/wal"] {
+    for wal in ["a log", "data/member/wal", "link"] {
         let mut server = fixture.server("early");
         let home = server.data_dir().with_file_name("");
-        if wal == "log" {
-            fixture.sh(&format!("cd {}; mv data/member/wal log", home.display()));
+        std::os::unix::fs::symlink("data/member/wal", home.join("link")).expect("a link");
+        if wal == "a log" {
+            fixture.sh(&format!(
+                "cd {}; mv data/member/wal 'a log'",
+                home.display()
+            ));
             assert_refused(
                 &mut server,
                 "if etcd ran with --wal-dir, pass the same flag",
@@ -267,6 +278,11 @@ fn member_does_not_start_after_etcd_has_run_again() {
     server.restart();
     server.stop();
     let data = server.data_dir();
+    let old = fixture.kv(&["utl", "hashkv", &data.join(DB).to_string_lossy()]);
+    assert!(
+        String::from_utf8_lossy(&old.stderr).contains("outdated"),
+        "{old:?}"
+    );
     fixture.sh(&format!("cp -r late/member {}", data.display()));
     assert_refused(&mut server, "Choose one history");
     fs::remove_dir_all(data.join("kv")).expect("removed");
@@ -600,6 +616,61 @@ fn snapshots_of_etcd_are_described_and_restored() {
     }
 }
 
+#[test]
+fn imported_requests_get_etcds_permission_checks() {
+    let fixture = Fixture::new("3.7");
+    let database = Database::open(&fixture.path("snapshot.db")).expect("a database");
+    let view = database.view().expect("its tables");
+    let delete = |key: &str| {
+        machine::Command::DeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            ..Default::default()
+        })
+    };
+    let revoke = || machine::Command::LeaseRevoke(LeaseRevokeRequest { id: 11 });
+    let add_role = || machine::Command::AuthRoleAdd(AuthRoleAddRequest { name: "new".into() });
+    let compact = machine::Command::Compaction(CompactionRequest {
+        revision: 20,
+        physical: false,
+    });
+    let cases = [
+        // user, changes of users since the proposal, command, applied
+        ("user3", 0, delete("user3/allowed"), true),
+        ("user3", 1, delete("user3/allowed"), false),
+        ("user3", 0, delete("a"), false),
+        ("root", 1, delete("a"), false),
+        ("user3", 0, revoke(), false),
+        ("root", 1, revoke(), true),
+        ("user3", 0, add_role(), false),
+        ("root", 1, add_role(), true),
+        // An automatic compaction has no user.
+        ("", 0, compact, true),
+    ];
+    for (user, changes, command, is_applied) in cases {
+        let mut machine = Machine::restore(&view, &Default::default()).expect("valid tables");
+        let header = RequestHeader {
+            username: user.into(),
+            auth_revision: if user.is_empty() {
+                0
+            } else {
+                machine.auth.revision() - changes
+            },
+            from_etcd: true,
+            ..Default::default()
+        };
+        let proposal =
+            machine::command::proposal(0, Some(header), command.clone(), Default::default());
+        let effect = machine
+            .apply(Context::default(), &[proposal], None)
+            .expect("no fault");
+        assert_eq!(
+            effect.outcomes[0].reply.is_ok(),
+            is_applied,
+            "{user} {changes} {command:?}"
+        );
+    }
+}
+
 /// Starts the member that has `role` in the fixture of three, on the directory `dir`.
 fn spawn_member(fixture: &Fixture, role: &str, dir: &str) -> Server {
     let (name, _) = &fixture.json::<BTreeMap<String, (String, u64)>>("members")[role];
@@ -678,6 +749,20 @@ fn late_member_drops_its_uncommitted_entries_of_the_last_term() {
 #[test]
 fn longer_log_of_an_earlier_term_loses_the_election() {
     cluster_continues_etcds_log(["stale", "ahead", "behind"]);
+}
+
+#[test]
+fn entries_that_etcd_has_replaced_are_not_replayed() {
+    let fixture = Fixture::new("three");
+    fixture.sh(&format!(
+        "cp stale/{DB} rejoined/{DB}; grep -q lost/ rejoined/{WAL}"
+    ));
+    let mut server = fixture.server("rejoined");
+    server.add_flag("--force-new-cluster".into());
+    server.restart();
+    let keys = ctl(&server, &["get", "", "--prefix", "--keys-only"]);
+    assert_eq!(keys.matches("acknowledged/").count(), 21, "{keys}");
+    assert!(keys.contains("second") && !keys.contains("lost/"), "{keys}");
 }
 
 #[test]

@@ -12,6 +12,7 @@ import signal
 import tarfile
 import tempfile
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from support import KV, REAL, SOURCES, Cluster, post, run, until
@@ -151,9 +152,11 @@ def single(version, top, out):
 
 def three(version, top, out):
     """Three members whose logs differ. `stale` has the uncommitted writes `lost/` of an earlier term, `ahead` has the
-    uncommitted write `maybe`, and `behind` has neither. `continued` is `ahead` after etcd has run again."""
+    uncommitted write `maybe`, and `behind` has neither. After etcd has run again, `continued` is `ahead`, and `rejoined` is `stale`."""
     cluster = cluster_in(top, 3)
-    cluster.flags = ["--snapshot-count=12"]
+    # A leader without a quorum accepts writes for one election timeout.
+    cluster.flags = ["--election-timeout=3000", "--snapshot-count=12"]
+    pool = ThreadPoolExecutor(10)
 
     def kill(*members):
         for member in members:
@@ -172,10 +175,13 @@ def three(version, top, out):
         return leader, *(it for it in members if it != leader)
 
     def put_without_quorum(member, key):
-        try:
-            post(member.url, "kv/put", timeout=0.03, key=key, value=b"x")
-        except TimeoutError:
-            until(lambda: any(key in path.read_bytes() for path in member.data.glob("member/wal/*.wal")))
+        def is_in_log():
+            with next(member.data.glob("member/wal/*.wal")).open("rb") as file:
+                return key in file.read(1 << 20)
+
+        # The request fails when the member is killed.
+        pool.submit(post, member.url, "kv/put", key=key, value=b"x")
+        until(is_in_log)
 
     cluster.start(version)
     for number in range(20):
@@ -185,6 +191,7 @@ def three(version, top, out):
     for number in range(8):
         put_without_quorum(stale, b"lost/%d" % number)
     kill(stale)
+    cluster.flags.pop()
     restart(*others)
     ahead, behind = leader_first(others)
     cluster.kv("put", "acknowledged/20", "x", at=ahead)
@@ -198,8 +205,10 @@ def three(version, top, out):
     cluster.kv("put", "second", "history", at=ahead)
     ids = {it["name"]: it["ID"] for it in cluster.json("member", "list", at=ahead)["members"]}
     (out / "members.json").write_text(json.dumps({role: [it.name, ids[it.name]] for role, it in roles.items()}))
+    restart(stale)
     cluster.stop()
     keep(ahead, out / "continued")
+    keep(stale, out / "rejoined")
 
 
 def archive(name, write, version):

@@ -123,6 +123,41 @@ class Import(Test):
 
         self.each(SOURCES, check)
 
+    def test_promoted_member_votes_and_learner_does_not(self):
+        def check(version):
+            cluster = self.cluster(3)
+            first, promoted, learner = cluster.members
+            cluster.members, cluster.flags = [first], ["--snapshot-count=7"]
+            cluster.start(version)
+            cluster.flags.append("--initial-cluster-state=existing")
+            for member in (promoted, learner):
+                added = until(lambda: cluster.json("member", "add", member.name, "--learner", f"--peer-urls={member.peer_url}"))
+                cluster.members.append(member)
+                start(cluster, version, member)
+                until(lambda: "unstarted" not in cluster.kv("member", "list"))
+                promote = ["member", "promote", f"{added['member']['ID']:x}"]
+                if member is promoted:
+                    until(lambda: cluster.kv(*promote))
+            members = cluster.kv("member", "list")
+            stop(*cluster.members)
+            start(cluster, "kv", first, promoted)
+            until(lambda: serves(first))
+            self.assertEqual(cluster.kv("member", "list"), members)
+            start(cluster, "kv", learner)
+            until(lambda: cluster.kv(*promote))
+            self.assert_same_on_all(cluster, set())
+
+        self.each(SOURCES, check)
+
+    def test_member_without_its_directory_joins_the_imported_ones(self):
+        cluster = self.cluster(3)
+        cluster.start("3.7")
+        cluster.kv("put", "key/old", "x")
+        stop(*cluster.members)
+        shutil.rmtree(cluster.members[2].data)
+        cluster.start("kv")
+        self.assert_same_on_all(cluster, {"key/old"})
+
     def test_member_that_got_a_snapshot_from_etcds_leader(self):
         cluster = self.cluster(3)
         cluster.flags = ["--snapshot-count=10", "--snapshot-catchup-entries=5"]
