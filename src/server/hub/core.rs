@@ -10,7 +10,6 @@
 //! changes its state.
 
 use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -38,7 +37,6 @@ use crate::proto::KeyRanges;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
-use crate::proto::ranges::first_within;
 use crate::rpc::WatchIds;
 use crate::rpc::charge_watch;
 
@@ -51,6 +49,10 @@ const WATCHERS_PER_SLICE: usize = 512;
 /// Maximum number of watcher-event pairs matched in one step. Matching a large deletion against all its watchers at
 /// once could take seconds and gigabytes.
 const MAX_PAIRS: usize = 1_000_000;
+
+/// A revision with this many pairs or fewer is dispatched even after [`MAX_PAIRS`]. That takes less than a millisecond,
+/// and watchers of quiet keys stay synced.
+const MIN_PAIRS: usize = 256;
 
 /// A watcher that has missed fewer revisions than this is queued separately, and does not wait for long histories.
 const SHORT_HISTORY_REVISIONS: i64 = 10_000;
@@ -103,11 +105,13 @@ pub struct Core {
     /// The unsynced watchers, by how much they have missed. The queues get slices of history in rotation.
     behind: [Backlog; 3],
     /// The queue in `behind` that gets the current slice.
-    turn: usize,
+    current_queue: usize,
     /// The last revision of a slice with too many events to serve `WATCHERS_PER_SLICE` watchers at once.
     large: i64,
     /// The revision of the last compaction.
     compacted: i64,
+    /// What the current step has left of [`MAX_PAIRS`].
+    pairs_left: usize,
 }
 
 impl Core {
@@ -122,10 +126,16 @@ impl Core {
             streams: HashMap::new(),
             matching: Matching::new(),
             behind: Default::default(),
-            turn: LONG_HISTORY,
+            current_queue: LONG_HISTORY,
             large: 0,
             compacted: 0,
+            pairs_left: MAX_PAIRS,
         }
+    }
+
+    /// Starts a step: the work that the hub does before it yields to other tasks.
+    pub fn begin_step(&mut self) {
+        self.pairs_left = MAX_PAIRS;
     }
 
     pub fn is_idle(&self) -> bool {
@@ -178,7 +188,7 @@ impl Core {
             self.prev_kvs -= usize::from(watcher.prev_kv);
             set_state(&mut self.streams, &mut watcher, State::Dead);
             self.matching.remove(id);
-            let behind = &mut self.behind[watcher.part];
+            let behind = &mut self.behind[watcher.queue];
             behind.remove(watcher.outbox.stream, watcher.next, id);
         }
     }
@@ -295,12 +305,12 @@ impl Core {
             self.matching.add(id, watcher.range.clone())
         } else {
             set_state(&mut self.streams, watcher, State::Unsynced);
-            watcher.part = match watcher.next {
+            watcher.queue = match watcher.next {
                 next if next <= self.tip - SHORT_HISTORY_REVISIONS => LONG_HISTORY,
                 next if next <= self.large => LARGE_REVISIONS,
                 _ => SHORT_HISTORY,
             };
-            let behind = &mut self.behind[watcher.part];
+            let behind = &mut self.behind[watcher.queue];
             behind.insert(watcher.outbox.stream, watcher.next, id)
         };
         debug_assert!(is_new, "watcher {id} is already listed");
@@ -355,9 +365,9 @@ impl Core {
             let busy = std::mem::take(&mut watcher.busy);
             if watcher.progress && !busy && watcher.is_synced(self.tip) && of.outbox.has_capacity()
             {
-                let told =
+                let progress =
                     Frame::control(header.clone(), watcher.watch_id, &WatchResponse::default());
-                of.outbox.push(told);
+                of.outbox.push(progress);
             }
         }
     }
@@ -394,7 +404,7 @@ impl Core {
         }
         let mut ranges = KeyRanges::default();
         let most = watchers_per_slice(events.len());
-        let behind = &mut self.behind[self.turn];
+        let behind = &mut self.behind[self.current_queue];
         for (next, id) in behind.take(to, most) {
             let watcher = &self.watchers[id];
             if watcher.prev_kv && watcher.outbox.has_capacity() {
@@ -420,13 +430,9 @@ impl Core {
     fn dispatch_revision(&mut self, events: &[Arc<Event>], previous: &mut Previous<'_>) {
         let mut hits: Vec<(usize, usize)> = Vec::new();
         for (at, event) in events.iter().enumerate() {
-            if hits.len() > MAX_PAIRS {
-                // Too many matches for one step: the affected watchers become unsynced, and catch up in groups.
-                let keys: BTreeSet<&[u8]> = events.iter().map(|it| &it.kv.key[..]).collect();
-                return self.leave_tip(self.tip, |watcher| {
-                    let range = &watcher.range;
-                    first_within(&keys, &range.start, &range.end).is_some()
-                });
+            if hits.len() > self.pairs_left.max(MIN_PAIRS) {
+                self.pairs_left = 0;
+                return self.unsync_watchers_of(events);
             }
             self.matching
                 .matching(&event.kv.key, |id| hits.push((id, at)));
@@ -434,6 +440,7 @@ impl Core {
         if hits.is_empty() {
             return;
         }
+        self.pairs_left = self.pairs_left.saturating_sub(hits.len());
         hits.sort_unstable();
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
@@ -444,9 +451,9 @@ impl Core {
                 continue;
             };
             debug_assert_eq!(watcher.state, State::Synced, "watcher {id} is matched");
-            let told = hit.iter().map(|(_, at)| *at);
+            let matched = hit.iter().map(|(_, at)| *at);
             wanted.clear();
-            wanted.extend(told.filter(|at| watcher.wants(&events[*at])));
+            wanted.extend(matched.filter(|at| watcher.wants(&events[*at])));
             if wanted.is_empty() {
                 continue;
             }
@@ -468,20 +475,36 @@ impl Core {
     pub fn fall_behind(&mut self, tip: i64) {
         let missed = self.tip + 1;
         self.tip = self.tip.max(tip);
-        self.leave_tip(missed, |_| true);
+        let synced = self
+            .watchers
+            .iter()
+            .filter(|(_, it)| it.state == State::Synced);
+        for id in synced.map(|(id, _)| id).collect::<Vec<_>>() {
+            self.matching.remove(id);
+            self.continue_at(id, missed);
+        }
     }
 
-    /// Marks the synced watchers that `is_selected` selects as unsynced, from revision `missed` on.
-    fn leave_tip(&mut self, missed: i64, is_selected: impl Fn(&Watcher) -> bool) {
-        let mut moved = Vec::new();
-        for (id, watcher) in &mut self.watchers {
-            if watcher.state == State::Synced && is_selected(watcher) {
-                watcher.next = watcher.next.max(missed);
-                moved.push(id);
+    /// Marks the synced watchers of these events as unsynced. They then catch up in groups.
+    fn unsync_watchers_of(&mut self, events: &[Arc<Event>]) {
+        let mut ids = Vec::new();
+        for event in events {
+            let known = ids.len();
+            self.matching.matching(&event.kv.key, |id| ids.push(id));
+            for id in &ids[known..] {
+                self.matching.remove(*id);
             }
         }
-        for id in moved {
-            self.matching.remove(id);
+        for id in ids {
+            self.continue_at(id, self.tip);
+        }
+    }
+
+    /// Queues a watcher that was removed from `matching`, and has received everything before `revision`.
+    fn continue_at(&mut self, id: usize, revision: i64) {
+        if let Some(watcher) = self.watchers.get_mut(id) {
+            // `next` may be lower, because it advances only with changes that match the watcher.
+            watcher.next = watcher.next.max(revision);
             self.place(id);
         }
     }
@@ -497,8 +520,8 @@ impl Core {
     /// if no watcher can receive history now.
     pub fn wanted(&mut self) -> Option<i64> {
         for _ in 0..self.behind.len() {
-            self.turn = (self.turn + 1) % self.behind.len();
-            let behind = &mut self.behind[self.turn];
+            self.current_queue = (self.current_queue + 1) % self.behind.len();
+            let behind = &mut self.behind[self.current_queue];
             while let Some((next, stream)) = behind.first() {
                 let of = self.streams.get(&stream);
                 if of.is_some_and(|of| of.outbox.is_light()) {
@@ -516,7 +539,7 @@ impl Core {
         let most = watchers_per_slice(events.len());
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
-        for (next, id) in self.behind[self.turn].take(to, most) {
+        for (next, id) in self.behind[self.current_queue].take(to, most) {
             let Some(watcher) = self.watchers.get_mut(id) else {
                 continue;
             };
@@ -537,7 +560,7 @@ impl Core {
             watcher.next = to.max(next);
             self.place(id);
         }
-        if self.turn == SHORT_HISTORY && most < WATCHERS_PER_SLICE {
+        if self.current_queue == SHORT_HISTORY && most < WATCHERS_PER_SLICE {
             // Move the remaining watchers of this large slice to the `LARGE_REVISIONS` queue. In `SHORT_HISTORY`, they
             // would delay all watchers of later revisions.
             self.large = self.large.max(to - 1);
@@ -563,7 +586,7 @@ impl Core {
     /// after a compaction, clients can continue with the following revision.
     pub fn end_damaged(&mut self, revision: i64) {
         let next = revision + 1;
-        for (_, id) in self.behind[self.turn].take(next, usize::MAX) {
+        for (_, id) in self.behind[self.current_queue].take(next, usize::MAX) {
             self.end_compacted(id, next);
         }
     }

@@ -250,7 +250,7 @@ impl HubTask {
     /// Runs until `stop`, or until the store cannot be read.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), Fault> {
         loop {
-            let busy = self.turn().await? | self.read_back().await?;
+            let busy = self.step().await? | self.read_back().await?;
             self.core.measure();
             if busy {
                 tokio::task::yield_now().await;
@@ -274,7 +274,8 @@ impl HubTask {
     }
 
     /// Handles a bounded number of changes and requests. Returns true if more are waiting.
-    async fn turn(&mut self) -> Result<bool, Fault> {
+    async fn step(&mut self) -> Result<bool, Fault> {
+        self.core.begin_step();
         let leader = match self.leader_in_headers {
             true => self.node.status().leader,
             false => 0,
@@ -567,7 +568,7 @@ mod tests {
                 .create(request.clone(), Ok(Who::Anonymous), 1)
                 .await
                 .expect("a hub");
-            task.turn().await.expect("the store is readable");
+            task.step().await.expect("the store is readable");
             let puts = (0..4 * ITEMS_PER_STEP).map(|_| {
                 let put = Command::Put(PutRequest {
                     key: "k".into(),
@@ -581,7 +582,7 @@ mod tests {
             let now = node.machine().store.revision();
             let created = late.create(request, Ok(Who::Anonymous), now).await;
             created.expect("a hub");
-            while task.turn().await.expect("the store is readable") {}
+            while task.step().await.expect("the store is readable") {}
             let count = frames(&stream).len();
             assert_eq!(count, 1, "the watch is created, and receives no old put");
         })
@@ -607,11 +608,11 @@ mod tests {
                     let compacted = node.propose(compaction, Caller::default()).await;
                     compacted.expect("compacted");
                 }
-                while task.turn().await.expect("the store is readable") {}
+                while task.step().await.expect("the store is readable") {}
                 while task.read_back().await.expect("the store is readable") {}
                 assert_eq!(frames(&stream).len(), 2, "compacted: {is_compacted}");
                 put_names(node, 1).await;
-                while task.turn().await.expect("the store is readable") {}
+                while task.step().await.expect("the store is readable") {}
                 assert_eq!(frames(&stream).len(), 1, "the stream stays open");
             }
         })
@@ -664,7 +665,7 @@ mod tests {
         let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
         let created = watch.create(in_full(0), Ok(Who::Anonymous), 1).await;
         created.expect("a hub");
-        task.turn().await.expect("the store is readable");
+        task.step().await.expect("the store is readable");
         (task, stream)
     }
 
@@ -717,7 +718,7 @@ mod tests {
                 let created = watch.create(in_full(start_revision), Ok(Who::Anonymous), 4);
                 created.await.expect("a hub");
             }
-            while task.turn().await.expect("the store is readable") {}
+            while task.step().await.expect("the store is readable") {}
             while task
                 .read_back()
                 .await
@@ -741,16 +742,16 @@ mod tests {
             let (early, synced_count) = hub.open(None, Arc::default()).await.expect("a hub");
             let created = early.create(in_full(0), Ok(Who::Anonymous), 1).await;
             created.expect("a hub");
-            task.turn().await.expect("the store is readable");
+            task.step().await.expect("the store is readable");
             put_names(node, KEYS).await;
             delete_names(node).await;
-            while task.turn().await.expect("the store is readable") {}
+            while task.step().await.expect("the store is readable") {}
             assert_eq!(deletions_received(&synced_count), KEYS);
 
             let (late, behind) = hub.open(None, Arc::default()).await.expect("a hub");
             let created = late.create(in_full(2), Ok(Who::Anonymous), 1).await;
             created.expect("a hub");
-            while task.turn().await.expect("the store is readable") {}
+            while task.step().await.expect("the store is readable") {}
             while task.read_back().await.expect("the store is readable") {}
             assert_eq!(deletions_received(&behind), KEYS);
         })
@@ -767,7 +768,7 @@ mod tests {
                 put_names(node, keys).await;
                 held.reads.store(true, Ordering::SeqCst);
                 delete_names(node).await;
-                while task.turn().await.expect("the store is readable") {}
+                while task.step().await.expect("the store is readable") {}
                 held.reads.store(false, Ordering::SeqCst);
                 assert_eq!(deletions_received(&stream), keys);
             }
@@ -810,7 +811,7 @@ mod tests {
             put_names(node, 3).await;
             held.reads.store(true, Ordering::SeqCst);
             delete_names(node).await;
-            let dispatch = async { while task.turn().await.expect("the store is readable") {} };
+            let dispatch = async { while task.step().await.expect("the store is readable") {} };
             let let_go = async {
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 held.reads.store(false, Ordering::SeqCst);

@@ -42,7 +42,7 @@ pub struct Watcher {
     pub next: i64,
     pub state: State,
     /// The index of the watcher's queue in `Core::behind`.
-    pub part: usize,
+    pub queue: usize,
     puts: bool,
     deletes: bool,
     pub prev_kv: bool,
@@ -83,7 +83,7 @@ impl Watcher {
                 start => start,
             },
             state: State::Unsynced,
-            part: 0,
+            queue: 0,
             puts: !filters(FilterType::Noput),
             deletes: !filters(FilterType::Nodelete),
             prev_kv: request.prev_kv,

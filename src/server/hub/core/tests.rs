@@ -369,6 +369,39 @@ fn a_short_history_does_not_wait_for_a_long_one() {
     assert_eq!(bench.core.wanted(), Some(2));
 }
 
+#[test]
+fn many_revisions_together_are_limited_like_one_large_revision() {
+    const WATCHERS: usize = 1000;
+    const KEYS: usize = 100;
+    let mut bench = Bench::new();
+    let deaf = WatchCreateRequest {
+        filters: vec![FilterType::Noput as i32],
+        ..Bench::request("k", 0)
+    };
+    for _ in 0..WATCHERS {
+        bench.core.create(1, &deaf, None, 1);
+    }
+    bench.create("a", 0);
+    bench.read();
+    let keys: Vec<String> = (0..KEYS).map(|key| format!("k{key}")).collect();
+    for _ in 0..MAX_PAIRS / (WATCHERS * KEYS) {
+        bench.write(&keys.join(" "));
+    }
+    assert_eq!(bench.core.matching.len(), WATCHERS + 1);
+    bench.write(&keys.join(" "));
+    bench.write("a");
+    assert_eq!(
+        bench.core.matching.len(),
+        1,
+        "the watcher of a stays synced"
+    );
+    bench.catch_up(10);
+    assert_eq!(bench.read(), [format!("{WATCHERS} a@13 rev 13")]);
+    bench.core.begin_step();
+    bench.write(&keys.join(" "));
+    assert_eq!(bench.core.matching.len(), WATCHERS + 1);
+}
+
 /// One watch starts at an old revision, many have missed a large deletion, and the last has missed only one put.
 #[test]
 fn a_short_history_does_not_wait_for_a_large_deletion() {
