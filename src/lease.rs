@@ -357,8 +357,9 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(id) else {
             return Renewal::NotFound;
         };
-        // After a pause of the leader, check for expiry at the time of the last scan, as `scan` does.
-        let checked = paused_since.filter(|_| !lease.is_postponed).unwrap_or(now);
+        // After a pause of the leader, check for expiry at the time of the last scan, as `scan` does. The renewal
+        // may have waited since then.
+        let checked = paused_since.unwrap_or(now);
         if lease.deadline.is_some_and(|deadline| deadline <= checked) {
             return Renewal::Expired;
         }
@@ -439,6 +440,7 @@ impl Lessor {
         for (deadline, id) in &order {
             if let Some(lease) = self.leases.get_mut(*id) {
                 lease.deadline = Some(*deadline);
+                lease.is_postponed = false;
                 lease.checkpoint_at = next_checkpoint(now, deadline.saturating_sub(now));
                 checkpoints.extend(lease.checkpoint_at.map(|at| (at, *id)));
             }

@@ -61,6 +61,16 @@ fn pause_of_the_leader_postpones_expiry_once() {
 }
 
 #[test]
+fn renewal_that_waited_through_two_pauses_of_the_leader_succeeds() {
+    let mut lessor = granted(&[(1, 2)]);
+    lessor.promote(at(0), Duration::ZERO);
+    lessor.scan(at(0), Duration::from_secs(1));
+    lessor.scan(at(3), Duration::from_secs(1));
+    let renewal = lessor.renew(LeaseId(1), at(6));
+    assert!(matches!(renewal, Renewal::Renewed { .. }), "{renewal:?}");
+}
+
+#[test]
 fn grants_are_checked_in_etcds_order() {
     let cases = [
         // Columns: ID, TTL, expected result.

@@ -33,6 +33,7 @@ const CHECKPOINTS_PER_ENTRY: usize = 1000;
 /// Revokes expired leases and deletes expired v2 keys while this member is the leader, until `stop`.
 pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     let checkpoints = member.config.gate("LeaseCheckpoint");
+    let mut leadership = member.node.leadership();
     loop {
         let mut has_backlog = false;
         if let Some(term) = term(&member) {
@@ -50,6 +51,8 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
+            // A new leader scans at once, because a pause is measured from the last scan.
+            Ok(()) = leadership.changed() => {}
         }
     }
 }
@@ -78,12 +81,7 @@ async fn propose(node: &Node, term: u64, command: Command) -> Result<(), Error> 
 
 /// Revokes as many expired leases as fit into one entry. Returns true if more have expired.
 async fn revoke(member: &Member, term: u64) -> bool {
-    let now = {
-        let mut machine = member.node.machine_mut();
-        let now = member.node.clock().uptime();
-        machine.lessor.scan(now, member.config.election);
-        now
-    };
+    let now = member.node.scan_leases();
     let ended = expired(&member.node, now);
     if ended.is_empty() {
         return false;

@@ -21,12 +21,16 @@ use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::peers::wire::Lane;
 use crate::raft::role::Route;
+use crate::runtime::clock::Uptime;
 
 /// The pause before a lease request is retried, because no leader has handled it. A leader change ends the pause early.
 const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How often to check whether an expired lease was revoked, in case no applied entry wakes the waiter.
 const REVOKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum number of late renewals that are recorded, which limits their memory to a few megabytes.
+const MAX_LATE_RENEWALS: usize = 100_000;
 
 impl Node {
     /// Renews a lease and returns its TTL, which is 0 if it does not exist. `epoch` is the version of the users and
@@ -156,6 +160,27 @@ impl Node {
                 Renewal::NotPrimary => return Err(ApiError::NoLeader.into()),
             }
         }
+    }
+
+    /// Records a forwarded renewal that this member was too busy to handle in time. Does not take the store's lock.
+    pub(super) fn record_late_renewal(&self, id: LeaseId) {
+        let mut late = self.0.late_renewals.lock();
+        if late.len() < MAX_LATE_RENEWALS {
+            late.insert(id);
+        }
+    }
+
+    /// Prepares a check for expired leases, and returns its time. Late renewals are applied first, so that no lease
+    /// expires only because this member was busy.
+    pub fn scan_leases(&self) -> Uptime {
+        let late = std::mem::take(&mut *self.0.late_renewals.lock());
+        let mut machine = self.machine_mut();
+        let now = self.clock().uptime();
+        for id in late {
+            machine.lessor.renew(id, now);
+        }
+        machine.lessor.scan(now, self.timing().election);
+        now
     }
 
     /// Rejects a request that was authorized with an outdated version of the users and roles.

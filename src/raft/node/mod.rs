@@ -20,6 +20,7 @@ mod stalls;
 mod view;
 mod watches;
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -81,6 +82,7 @@ use super::state::install::Installer;
 use super::state::purger::Purger;
 use super::tasks::Tasks;
 use crate::error::Fault;
+use crate::lease::LeaseId;
 use crate::proto::kvpb::Introduction;
 use crate::runtime::blocking::blocking;
 use crate::runtime::clock::Clock;
@@ -133,6 +135,8 @@ struct Inner {
     missed: AtomicU64,
     /// Like `missed`, for the short waits of lease renewals.
     missed_soon: AtomicU64,
+    /// Leases whose forwarded renewals timed out on this member. See [`Node::scan_leases`].
+    late_renewals: Mutex<BTreeSet<LeaseId>>,
     /// The leader's last response about the start revision of watches. Locked while a request is in flight.
     watch_answer: tokio::sync::Mutex<Option<watches::LeaderAnswer>>,
 
@@ -270,6 +274,7 @@ impl Node {
             without_space: RwLock::default(),
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),
+            late_renewals: Mutex::default(),
             watch_answer: tokio::sync::Mutex::default(),
             max_request_bytes: options.max_request_bytes,
             queues,

@@ -21,6 +21,7 @@ use super::reads;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
+use crate::lease::LeaseId;
 use crate::machine::command;
 use crate::metrics;
 use crate::proto::kvpb::Append;
@@ -368,7 +369,9 @@ impl Connection {
             Ask::Hello(_) => Answer::Greeting(node.greet(self.from)),
             Ask::Renew(request) => {
                 let renewed = self.on_main(async move |node| node.renew_here(request).await);
-                Answer::Renewed(self.with_timeout(renewed).await?)
+                let late = || node.record_late_renewal(LeaseId(request.id));
+                let renewed = self.with_timeout(async { Ok(renewed.await) }).await;
+                Answer::Renewed(renewed.inspect_err(|_| late())??)
             }
             Ask::TimeToLive(request) => {
                 let left = self.on_main(async move |node| node.time_to_live_here(&request).await);

@@ -6,7 +6,11 @@ use openraft::network::RPCOption;
 use openraft::raft::AppendEntriesRequest;
 
 use super::*;
+use crate::lease::LeaseId;
+use crate::proto::etcdserverpb::LeaseGrantRequest;
+use crate::proto::kvpb;
 use crate::raft::log::entry::Peer;
+use crate::raft::peers::link::Ask;
 use crate::raft::peers::link::Links;
 use crate::raft::peers::network::Network;
 use crate::raft::placement::Placement;
@@ -39,6 +43,32 @@ async fn blocked_main_threads_cause_no_election() {
         put_at(node, "k", "w").await;
         assert_eq!(node.vote(), vote);
     }
+    for node in nodes {
+        net.stop(node).await;
+    }
+}
+
+#[tokio::test]
+async fn forwarded_renewal_counts_although_the_leader_was_too_busy_to_answer() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let nodes = net.found_with(&scratch, 3, long_election_timeout).await;
+    let at = leader(&nodes).await;
+    let (leader, follower) = (&nodes[at], &nodes[(at + 1) % 3]);
+    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 100 });
+    let granted = leader.propose(grant, Caller::default()).await;
+    granted.expect("granted");
+
+    let renewal = Ask::Renew(kvpb::Renewal { id: 7, epoch: None });
+    let link = follower
+        .links()
+        .to(leader.identity().member_id, Lane::Clients);
+    let answer = link.ask(renewal);
+    block_main_threads(&nodes, leader);
+    answer.await.expect("an open connection");
+
+    let now = leader.scan_leases();
+    let remaining = leader.machine().lessor.remaining(LeaseId(7), now);
+    assert!(remaining >= Some(99), "{remaining:?}");
     for node in nodes {
         net.stop(node).await;
     }
