@@ -10,6 +10,9 @@ use std::net::SocketAddr;
 use std::net::ToSocketAddrs;
 use std::time::Duration;
 
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 use tokio::net::UdpSocket;
 
 /// Overrides the system's name servers, as `address:port,…`. Some servers, such as Consul, use another port.
@@ -25,6 +28,11 @@ const SRV: u16 = 33;
 const OPT: u16 = 41;
 const CLASS_IN: u16 = 1;
 const HEADER_BYTES: usize = 12;
+/// Bits in the flags of a response, and the two response codes that are an answer.
+const TRUNCATED: u16 = 0x200;
+const RESPONSE_CODE: u16 = 0xf;
+const NO_ERROR: u16 = 0;
+const NO_SUCH_NAME: u16 = 3;
 /// The maximum response size, which is announced to the server with EDNS.
 const MAX_RESPONSE_BYTES: usize = 4096;
 /// The maximum length of a name. Also limits the number of labels.
@@ -79,7 +87,7 @@ async fn srv_records_from(servers: &[SocketAddr], service: &str) -> io::Result<V
     let records = read(&answer).into_iter().flatten();
     let records = records.filter(|record| record.kind == SRV);
     let records: Vec<SrvRecord> = records
-        .filter_map(|record| place(&answer, record.at))
+        .filter_map(|record| srv_record(&answer, record.at))
         .collect();
     match records.is_empty() {
         true => Err(io::Error::new(io::ErrorKind::NotFound, "no such host")),
@@ -119,7 +127,7 @@ fn servers() -> Vec<SocketAddr> {
 
 async fn query_servers(servers: &[SocketAddr], name: &str, kind: u16) -> io::Result<Vec<u8>> {
     let question = question(fastrand::u16(..), name, kind);
-    let bad = || io::Error::new(io::ErrorKind::InvalidInput, "no name of a host");
+    let bad = || io::Error::new(io::ErrorKind::InvalidInput, "invalid host name");
     let question = question.ok_or_else(bad)?;
     let mut failed = io::Error::new(io::ErrorKind::NotFound, "no name server is known");
     for server in servers {
@@ -162,10 +170,29 @@ async fn query(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
         let length = socket.recv(&mut answer).await?;
         if answer[..length].starts_with(&question[..2]) {
             answer.truncate(length);
-            let bad = || io::Error::new(io::ErrorKind::InvalidData, "a bad answer");
-            return read(&answer).map(|_| answer.clone()).ok_or_else(bad);
+            break;
         }
     }
+    if number(&answer, 2).is_some_and(|flags| flags & TRUNCATED != 0) {
+        answer = query_over_tcp(server, question).await?;
+    }
+    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "invalid DNS response");
+    match number(&answer, 2).ok_or_else(invalid)? & RESPONSE_CODE {
+        NO_ERROR | NO_SUCH_NAME if read(&answer).is_some() => Ok(answer),
+        NO_ERROR | NO_SUCH_NAME => Err(invalid()),
+        code => Err(io::Error::other(format!(
+            "name server {server} failed with response code {code}"
+        ))),
+    }
+}
+
+async fn query_over_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+    let mut stream = TcpStream::connect(server).await?;
+    let length = (question.len() as u16).to_be_bytes();
+    stream.write_all(&[&length, question].concat()).await?;
+    let mut answer = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut answer).await?;
+    Ok(answer)
 }
 
 /// The name to query for a reverse lookup.
@@ -233,7 +260,7 @@ fn read(bytes: &[u8]) -> Option<Vec<Record>> {
     Some(records)
 }
 
-fn place(bytes: &[u8], at: usize) -> Option<SrvRecord> {
+fn srv_record(bytes: &[u8], at: usize) -> Option<SrvRecord> {
     Some(SrvRecord {
         priority: number(bytes, at)?,
         weight: number(bytes, at + 2)?,
@@ -302,6 +329,42 @@ mod tests {
         assert!(read(&circle).is_none());
     }
 
+    /// Answers one query without records, and with these flags.
+    async fn answer_with_flags(server: &UdpSocket, flags: u16) {
+        let mut asked = [0; 512];
+        let (length, from) = server.recv_from(&mut asked).await.expect("a question");
+        let mut answer = answer(&asked[..length], SRV, &[]);
+        answer[2..4].copy_from_slice(&flags.to_be_bytes());
+        server.send_to(&answer, from).await.expect("sent");
+    }
+
+    #[tokio::test]
+    async fn failed_server_is_skipped_and_truncated_response_is_fetched_over_tcp() {
+        let failing = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let (udp, tcp) = loop {
+            let tcp = tokio::net::TcpListener::bind("127.0.0.1:0")
+                .await
+                .expect("a port");
+            if let Ok(udp) = UdpSocket::bind(tcp.local_addr().expect("bound")).await {
+                break (udp, tcp);
+            }
+        };
+        let addresses = [&failing, &udp].map(|it| it.local_addr().expect("bound"));
+        tokio::spawn(async move {
+            const SERVER_FAILURE: u16 = 2;
+            answer_with_flags(&failing, SERVER_FAILURE).await;
+            answer_with_flags(&udp, TRUNCATED).await;
+            let (mut stream, _) = tcp.accept().await?;
+            let mut asked = vec![0; stream.read_u16().await?.into()];
+            stream.read_exact(&mut asked).await?;
+            let answer = answer(&asked, SRV, &[b"\0\x0a\0\x05\x09\x4b\x02m1\xc0\x0c"]);
+            stream.write_u16(answer.len() as u16).await?;
+            stream.write_all(&answer).await
+        });
+        let records = srv_records_from(&addresses, "_e._tcp.x").await;
+        assert_eq!(records.expect("an answer")[0].target, "m1._e._tcp.x.");
+    }
+
     #[tokio::test]
     async fn srv_records_come_from_the_first_server_that_responds() {
         let server = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
@@ -332,17 +395,17 @@ mod tests {
 
     #[test]
     fn weights_order_records_of_equal_priority() {
-        let place = |priority, weight, port| SrvRecord {
+        let srv_record = |priority, weight, port| SrvRecord {
             priority,
             weight,
             port,
             target: String::new(),
         };
         let all = [
-            place(2, 0, 1),
-            place(1, 10, 2),
-            place(1, 90, 3),
-            place(1, 0, 4),
+            srv_record(2, 0, 1),
+            srv_record(1, 10, 2),
+            srv_record(1, 90, 3),
+            srv_record(1, 0, 4),
         ];
         let cases: [(u32, [u16; 4]); 3] =
             [(0, [4, 2, 3, 1]), (10, [2, 3, 4, 1]), (100, [3, 2, 4, 1])];
