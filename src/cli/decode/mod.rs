@@ -13,9 +13,6 @@ const MAX_DECOMPRESSED_BYTES: u64 = 64 << 20;
 
 /// Returns the decoded value, or `None` if its format is not recognised.
 pub fn decode(value: &[u8]) -> Option<Json> {
-    if let Some(object) = kubernetes::decode(value) {
-        return Some(object);
-    }
     if value.starts_with(&[0x1f, 0x8b]) {
         let mut unpacked = Vec::new();
         let read = MultiGzDecoder::new(value)
@@ -23,7 +20,15 @@ pub fn decode(value: &[u8]) -> Option<Json> {
             .read_to_end(&mut unpacked);
         read.ok()
             .filter(|length| (*length as u64) < MAX_DECOMPRESSED_BYTES)?;
-        return decode(&unpacked).or_else(|| text(&unpacked).map(Json::text));
+        // Only one level: a gzip file can contain itself.
+        return decode_plain(&unpacked).or_else(|| text(&unpacked).map(Json::text));
+    }
+    decode_plain(value)
+}
+
+fn decode_plain(value: &[u8]) -> Option<Json> {
+    if let Some(object) = kubernetes::decode(value) {
+        return Some(object);
     }
     let begins = value.iter().find(|byte| !byte.is_ascii_whitespace())?;
     match begins {
