@@ -13,6 +13,7 @@ use crate::etcdctl::doctor::cluster::Cluster;
 use crate::etcdctl::doctor::cluster::Node;
 use crate::etcdctl::doctor::cluster::REFUSED;
 use crate::etcdctl::doctor::cluster::without_scheme;
+use crate::net::Url;
 use crate::proto::etcdserverpb::Member;
 
 /// Returns the endpoints that did not answer, unless their member answered at another endpoint.
@@ -174,8 +175,8 @@ pub fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
 
 /// Returns true for a loopback or unspecified address, which does not work from other machines.
 fn is_local(url: &str) -> bool {
-    let hosts = ["localhost", "127.0.0.1", "[::1]", "0.0.0.0"];
-    hosts.iter().any(|host| url.contains(host))
+    let hosts = ["localhost", "127.0.0.1", "::1", "0.0.0.0"];
+    Url::parse(url).is_ok_and(|url| hosts.contains(&url.host()))
 }
 
 pub fn local_address(cluster: &Cluster) -> Vec<Finding> {
