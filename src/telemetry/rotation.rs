@@ -82,11 +82,10 @@ impl Rotating {
     }
 
     fn rotate(&mut self, now: jiff::Timestamp) -> io::Result<()> {
-        let zone = match self.rotation.local_time {
-            true => jiff::tz::TimeZone::system(),
-            false => jiff::tz::TimeZone::UTC,
-        };
-        let stamp = now.to_zoned_datetime(zone).strftime(STAMP).to_string();
+        let stamp = now
+            .to_zoned_datetime(self.rotation.zone())
+            .strftime(STAMP)
+            .to_string();
         let backup = Names::of(&self.path).backup(&stamp);
         fs::rename(&self.path, backup)?;
         *self = Rotating::open(&self.path, self.rotation)?;
@@ -96,6 +95,16 @@ impl Rotating {
         // The thread ends when the cleanup is done.
         thread::Builder::new().name("logs".into()).spawn(clean_up)?;
         Ok(())
+    }
+}
+
+impl Rotation {
+    /// The time zone of the timestamps in file names.
+    fn zone(&self) -> jiff::tz::TimeZone {
+        match self.local_time {
+            true => jiff::tz::TimeZone::system(),
+            false => jiff::tz::TimeZone::UTC,
+        }
     }
 }
 
@@ -155,7 +164,7 @@ fn clean_up(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result
         })
         .collect();
     backups.sort_by(|one, other| other.cmp(one));
-    let oldest = now.to_zoned_datetime(jiff::tz::TimeZone::UTC).datetime()
+    let oldest = now.to_zoned_datetime(rotation.zone()).datetime()
         - jiff::Span::new().days(rotation.max_days);
     for (at, (stamp, path)) in backups.into_iter().enumerate() {
         let too_many = rotation.max_files > 0 && at >= rotation.max_files;
