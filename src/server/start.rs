@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -76,6 +77,7 @@ pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, 
         let ended = old_proxy::run(&config, None, &mut signals).await;
         return ended.map_err(Fault::Misconfigured);
     }
+    let watched = exit_on_signal_if_stalled(&threads)?;
     import::redirect(&mut config);
     let directories = Directories::of(&config);
     repair::prepare(&config, &directories);
@@ -101,7 +103,7 @@ pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, 
         }
         Err(StartError::Fault(fault)) => return Err(fault),
     };
-    exit_on_signal_if_stalled(&node)?;
+    watched.get_or_init(|| node.clone());
     let (peer, metrics) = (sockets.peer, sockets.metrics);
     let mut running = Running::new(config, node, security, peer, metrics);
     let member = running.member.clone();
@@ -118,18 +120,21 @@ pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, 
 }
 
 /// Makes the monitor thread end the process if the shutdown hangs, waiting for the disk or the main thread. As in a
-/// crash, no acknowledged write is lost.
-fn exit_on_signal_if_stalled(node: &Node) -> Result<(), Fault> {
-    let monitor = &node.threads().monitor;
-    let _on_monitor = monitor.enter();
+/// crash, no acknowledged write is lost. The caller puts the node into the returned cell once it has started.
+fn exit_on_signal_if_stalled(threads: &Threads) -> Result<Arc<OnceLock<Node>>, Fault> {
+    let _on_monitor = threads.monitor.enter();
     let mut signals = Signals::new().map_err(|error| Fault::Misconfigured(error.to_string()))?;
-    let node = node.clone();
+    let watched = Arc::new(OnceLock::<Node>::new());
+    let node = watched.clone();
     task::spawn(async move {
         let ending = signals.next().await;
         tokio::time::sleep(SHUTDOWN_GRACE).await;
-        let reason = match tokio::time::timeout(SHUTDOWN_TIMEOUT, node.stalled()).await {
-            Ok(stall) => stall.to_string(),
-            Err(_) => "the shutdown takes too long".to_string(),
+        let reason = match node.get() {
+            None => "the startup is waiting for the disk".to_string(),
+            Some(node) => match tokio::time::timeout(SHUTDOWN_TIMEOUT, node.stalled()).await {
+                Ok(stall) => stall.to_string(),
+                Err(_) => "the shutdown takes too long".to_string(),
+            },
         };
         error!(
             signal = ending.name(),
@@ -138,7 +143,7 @@ fn exit_on_signal_if_stalled(node: &Node) -> Result<(), Fault> {
         ending.end_process();
         std::process::exit(1);
     });
-    Ok(())
+    Ok(watched)
 }
 
 /// A running Raft node, with everything else that is needed to serve clients.

@@ -175,6 +175,30 @@ async fn single_member_with_a_hanging_disk_reports_it_and_obeys_sigterm() {
     assert_eq!(status.signal(), Some(15));
 }
 
+/// A key file that is a FIFO blocks the main thread, as a hanging disk does.
+#[tokio::test]
+async fn member_obeys_sigterm_if_a_read_hangs_during_startup() {
+    let dir = TempDir::new("hang");
+    let key = dir.path().join("key");
+    rustix::fs::mkfifoat(rustix::fs::CWD, &key, rustix::fs::Mode::RWXU).expect("a FIFO");
+    let token = format!(
+        "--auth-token=jwt,sign-method=HS256,priv-key={}",
+        key.display()
+    );
+    let mut server = Server::prepare(dir.path(), &[&token]);
+    server.spawn();
+    // Returns when the member has opened the file.
+    let _writer = std::fs::File::options()
+        .write(true)
+        .open(&key)
+        .expect("the FIFO");
+
+    server.signal("-TERM");
+    let status = server.wait_exit(Duration::from_secs(60));
+    assert_eq!(status.signal(), Some(15));
+    assert!(server.log().contains("exiting without a clean shutdown"));
+}
+
 #[tokio::test]
 async fn follower_with_a_hanging_disk_serves_reads_and_recovers() {
     let dir = TempDir::new("hang");
