@@ -23,6 +23,7 @@ use tonic::Status;
 
 use crate::client::Client;
 use crate::client::Endpoint;
+use crate::net::RequestBody;
 use crate::rpc::RetryPolicy;
 use crate::rpc::paths;
 
@@ -34,7 +35,7 @@ impl Client {
     }
 
     /// Forwards a request to the best server that accepts it. The response may begin before the request body has ended.
-    pub async fn forward(&self, request: Request<Incoming>) -> io::Result<Response<Forwarded>> {
+    pub async fn forward(&self, request: Request<RequestBody>) -> io::Result<Response<Forwarded>> {
         let (head, body) = request.into_parts();
         let route = paths::find(head.uri.path());
         let is_read = route.is_none_or(|route| route.method.repeats() == RetryPolicy::Read);
@@ -103,7 +104,7 @@ fn relayed(
 #[derive(Clone)]
 struct SharedBody {
     /// The body, shared by all attempts. Only the attempt that reaches a server reads it.
-    body: Arc<Mutex<Incoming>>,
+    body: Arc<Mutex<RequestBody>>,
     /// True if a server may have received part of the request.
     is_started: Arc<AtomicBool>,
 }

@@ -30,6 +30,10 @@ use super::stream::FIRST_BYTES;
 use super::stream::Stream;
 use super::tls;
 use super::tls::Acceptor;
+use super::unread::FRAME_OVERHEAD;
+use super::unread::Reader;
+use super::unread::RequestBody;
+use super::unread::Unread;
 use crate::runtime::task::Executor;
 
 /// How long a client may take to send its first byte, and then the rest of the bytes that identify the protocol.
@@ -46,7 +50,7 @@ const FRAME_BYTES: u32 = 64 << 10;
 const PENDING_RESETS: usize = 4096;
 /// Limit on the concurrent streams of a connection, if the flag sets none. Each stream uses a few kilobytes.
 const STREAMS: u32 = 1 << 14;
-const _: () = assert!(CONNECTION_WINDOW / 2 >= STREAMS * 256);
+const _: () = assert!(CONNECTION_WINDOW / 2 >= STREAMS * FRAME_OVERHEAD as u32);
 /// Size limit for the request line and headers in HTTP/1. The v2 API has values in its URLs.
 const HEAD_BYTES: usize = 128 << 10;
 
@@ -56,12 +60,12 @@ pub trait Service: Send + Sync + 'static {
 
     fn call(
         &self,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
         remote: Arc<Remote>,
     ) -> impl Future<Output = Response<Self::Body>> + Send;
 
     /// Returns true for health checks and metrics, which are answered even if the connection threads are blocked.
-    fn is_probe(&self, _: &Request<Incoming>) -> bool {
+    fn is_probe(&self, _: &Request<RequestBody>) -> bool {
         false
     }
 }
@@ -226,14 +230,16 @@ impl<S: Service> Connection<S> {
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let (service, remote) = (self.service, self.remote);
-        let handler = service_fn(move |request| {
+        let unread = http2.then(Arc::<Unread>::default);
+        let (service, remote, counter) = (self.service, self.remote.clone(), unread.clone());
+        let handler = service_fn(move |request: Request<Incoming>| {
+            let request = request.map(|body| RequestBody::new(body, counter.clone()));
             let (service, remote) = (service.clone(), remote.clone());
             async move { Ok::<_, std::convert::Infallible>(service.call(request, remote).await) }
         });
         let stopped = self.stop.cancelled();
-        if http2 {
-            let (io, sender) = outgoing::gather(io);
+        if let Some(unread) = unread {
+            let (io, sender) = outgoing::gather(Reader::new(io, self.remote, unread));
             let connection = self
                 .settings
                 .http2()

@@ -15,6 +15,7 @@ mod pool;
 mod remote;
 mod stream;
 pub mod tls;
+mod unread;
 mod url;
 
 pub use dial::Dialer;
@@ -31,6 +32,7 @@ pub use listen::serve;
 pub use pool::Pool;
 pub use remote::Remote;
 pub use stream::Stream;
+pub use unread::RequestBody;
 pub use url::Address;
 pub use url::Scheme;
 pub use url::Target;

@@ -16,7 +16,6 @@ use http_body::Frame;
 use http_body_util::BodyExt;
 use http_body_util::Either;
 use http_body_util::StreamBody;
-use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -32,6 +31,7 @@ use super::http::Connection;
 use super::http::Failure;
 use super::listen;
 use super::listen::Accepted;
+use super::unread::RequestBody;
 use crate::runtime::task;
 use crate::runtime::task::boxed;
 use crate::runtime::threads::run_on;
@@ -140,7 +140,11 @@ impl<S> Fallback<S> {
 impl<S: Service> Service for Fallback<S> {
     type Body = Either<S::Body, Piped<S::Body>>;
 
-    async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Self::Body> {
+    async fn call(
+        &self,
+        request: Request<RequestBody>,
+        remote: Arc<Remote>,
+    ) -> Response<Self::Body> {
         if self.service.is_probe(&request) {
             return self.service.call(request, remote).await.map(Either::Left);
         }
@@ -202,13 +206,13 @@ mod tests {
     impl Service for ThreadName {
         type Body = UnsyncBoxBody<Bytes, Infallible>;
 
-        async fn call(&self, _: Request<Incoming>, _: Arc<Remote>) -> Response<Self::Body> {
+        async fn call(&self, _: Request<RequestBody>, _: Arc<Remote>) -> Response<Self::Body> {
             let name = |()| format!("<{}>", thread::current().name().unwrap_or_default());
             let frames = stream::iter([()]).map(move |()| Ok(Frame::data(name(()).into())));
             Response::new(StreamBody::new(frames).boxed_unsync())
         }
 
-        fn is_probe(&self, request: &Request<Incoming>) -> bool {
+        fn is_probe(&self, request: &Request<RequestBody>) -> bool {
             request.uri().path() == "/health"
         }
     }

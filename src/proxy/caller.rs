@@ -6,13 +6,13 @@ use std::sync::Arc;
 use http::HeaderMap;
 use http::HeaderValue;
 use http::Request;
-use hyper::body::Incoming;
 use tonic::Status;
 use tonic::metadata::Ascii;
 use tonic::metadata::MetadataValue;
 
 use crate::client::Client;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::memory::Charge;
 use crate::rpc::Encoding;
 use crate::rpc::Inbound;
@@ -58,11 +58,11 @@ impl Caller {
 pub const MAX_REQUEST_BYTES: usize = 4 << 20;
 
 /// The requests that a client sends on a stream.
-pub type Requests = Inbound<Incoming>;
+pub type Requests = Inbound<RequestBody>;
 
 /// Splits a streaming call into its caller, its requests, and the guard that counts it as an open stream.
 pub fn messages(
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     remote: &Arc<Remote>,
 ) -> Result<(Caller, Requests, Charge), Status> {
     let (head, body) = request.into_parts();

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http::Request;
 use http::Response;
-use hyper::body::Incoming;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::info;
@@ -27,6 +26,7 @@ use crate::cli::headers;
 use crate::client::Client;
 use crate::error::Unlisted;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::Service;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::rpc::Encoding;
@@ -59,7 +59,7 @@ pub struct Front {
 impl Service for Front {
     type Body = Body;
 
-    async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         headers::show(&request);
         let kind = request.headers().get(http::header::CONTENT_TYPE);
         let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
@@ -78,13 +78,13 @@ pub struct MetricsService(pub Arc<Front>);
 impl Service for MetricsService {
     type Body = Body;
 
-    async fn call(&self, request: Request<Incoming>, _: Arc<Remote>) -> Response<Body> {
+    async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
         self.0.pages.show(&request.into_parts().0).await
     }
 }
 
 impl Front {
-    async fn answer(&self, request: Request<Incoming>, remote: &Arc<Remote>) -> Response<Body> {
+    async fn answer(&self, request: Request<RequestBody>, remote: &Arc<Remote>) -> Response<Body> {
         let timeout = match head::check(&request) {
             Ok(timeout) => timeout,
             Err(refusal) => return refusal.map(|()| Body::Done),
@@ -115,7 +115,7 @@ impl Front {
     async fn call_single(
         &self,
         method: Method,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
         let (head, mut body) = request.into_parts();

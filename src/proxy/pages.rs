@@ -10,7 +10,6 @@ use http::Response;
 use http::StatusCode;
 use http::header;
 use http::request::Parts;
-use hyper::body::Incoming;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
@@ -20,6 +19,7 @@ use crate::client::Client;
 use crate::client::Config;
 use crate::error::ApiError;
 use crate::metrics;
+use crate::net::RequestBody;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 
@@ -49,7 +49,7 @@ pub struct Pages {
 }
 
 impl Pages {
-    pub async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
+    pub async fn answer(&self, request: Request<RequestBody>) -> Response<Body> {
         let path = request.uri().path();
         let is_call = self.has_gateway && path.starts_with("/v3/");
         let mut pages = MEMBER_PAGES.into_iter();
@@ -74,7 +74,7 @@ impl Pages {
     }
 
     /// Forwards the request to a member. Each request uses its own connection.
-    async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
+    async fn forward(&self, request: Request<RequestBody>) -> Response<Body> {
         let Ok(permit) = self.permits.clone().try_acquire_owned() else {
             let status = StatusCode::SERVICE_UNAVAILABLE;
             return page(

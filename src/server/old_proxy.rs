@@ -47,6 +47,7 @@ use crate::net;
 use crate::net::Bound;
 use crate::net::Dialer;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::Settings;
 use crate::net::Target;
 use crate::net::Url;
@@ -235,7 +236,7 @@ async fn fetch_members(dialer: &Dialer, peers: &[Url]) -> Option<(Vec<Url>, Vec<
 impl net::Service for Proxy {
     type Body = Body;
 
-    async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         match request.uri().path() {
             "/metrics" => {
                 let mut response = Response::new(Body::text(metrics::text()));
@@ -302,7 +303,7 @@ impl Proxy {
         }
     }
 
-    async fn forward(&self, request: Request<Incoming>, remote: &Remote) -> Response<Body> {
+    async fn forward(&self, request: Request<RequestBody>, remote: &Remote) -> Response<Body> {
         let ready = self.ready();
         if ready.is_empty() {
             let text = "zero endpoints currently available";

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use ::http::Request;
 use ::http::Response;
-use hyper::body::Incoming;
 
 use super::body::Body;
 use super::config::Config;
@@ -14,6 +13,7 @@ use super::http::Http;
 use crate::cli::headers;
 use crate::net;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::Settings;
 use crate::net::Url;
 use crate::telemetry;
@@ -27,11 +27,11 @@ pub struct Router {
 impl net::Service for Router {
     type Body = Body;
 
-    fn is_probe(&self, request: &Request<Incoming>) -> bool {
+    fn is_probe(&self, request: &Request<RequestBody>) -> bool {
         self.http.is_some() && http::is_probe(request.uri().path())
     }
 
-    async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         headers::show(&request);
         remote.calls.inc();
         // Over TLS, browsers also use HTTP/2, so the content type decides.
@@ -50,7 +50,7 @@ impl net::Service for Router {
     }
 }
 
-fn is_grpc(request: &Request<Incoming>) -> bool {
+fn is_grpc(request: &Request<RequestBody>) -> bool {
     let kind = request.headers().get(::http::header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use http::Request;
 use http::Response;
 use http::StatusCode;
-use hyper::body::Incoming;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -19,6 +18,7 @@ use super::http::peer;
 use crate::net;
 use crate::net::Bound;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::Settings;
 use crate::raft::Newcomer;
 
@@ -84,7 +84,7 @@ struct Peers {
 impl net::Service for Peers {
     type Body = Body;
 
-    async fn call(&self, request: Request<Incoming>, _: Arc<Remote>) -> Response<Body> {
+    async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
         if request.uri().path() != dial::PATH {
             let text = "this member is still starting; try again later";
             return error(StatusCode::SERVICE_UNAVAILABLE, text);
@@ -108,7 +108,7 @@ struct Probes;
 impl net::Service for Probes {
     type Body = Body;
 
-    async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         remote.calls.inc();
         remote.memory.caught_up().await;
         let page = pages(None, &request, request.uri().path()).await;

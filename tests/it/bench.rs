@@ -18,11 +18,11 @@ use http_body_util::BodyExt;
 use http_body_util::Full;
 use http_body_util::StreamBody;
 use http_body_util::combinators::UnsyncBoxBody;
-use hyper::body::Incoming;
 use kv::client::Client;
 use kv::client::Config;
 use kv::net::Bound;
 use kv::net::Remote;
+use kv::net::RequestBody;
 use kv::net::Service;
 use kv::net::Settings;
 use kv::net::Url;
@@ -364,7 +364,7 @@ impl FaultyProxy {
     async fn unary(
         &self,
         method: Method,
-        request: Request<Incoming>,
+        request: Request<RequestBody>,
         remote: &Remote,
     ) -> Response<Body> {
         let (head, mut body) = request.into_parts();
@@ -410,7 +410,7 @@ impl FaultyProxy {
     }
 
     /// Forwards one watch stream and injects the faults into its responses.
-    fn watch(self: &Arc<Self>, request: Request<Incoming>) -> Response<Body> {
+    fn watch(self: &Arc<Self>, request: Request<RequestBody>) -> Response<Body> {
         let decoder = ProstDecoder::<WatchRequest>::new(BufferSettings::default());
         let mut requests =
             Streaming::new_request(decoder, request.into_body(), None, Some(MAX_MESSAGE_BYTES));
@@ -487,7 +487,7 @@ fn reply<M: prost::Message>(message: &M) -> Response<Body> {
 impl Service for FaultyProxy {
     type Body = Body;
 
-    async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         match Method::find(request.uri().path()) {
             Some(Method::Watch) => Arc::new(self.for_stream()).watch(request),
             Some(method) => self.unary(method, request, &remote).await,

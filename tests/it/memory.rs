@@ -7,6 +7,7 @@ use std::net::TcpStream;
 
 use kv::error::ApiError;
 use kv::proto::etcdserverpb::DeleteRangeRequest;
+use kv::proto::etcdserverpb::LeaseKeepAliveRequest;
 use kv::proto::etcdserverpb::PutRequest;
 use kv::proto::etcdserverpb::RangeRequest;
 use kv::proto::etcdserverpb::RequestOp;
@@ -119,10 +120,16 @@ fn everything() -> RangeRequest {
 
 /// An HTTP/2 connection with this flow-control window and one call.
 fn call(window: u32, path: &str, request: &impl Message) -> Vec<u8> {
-    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
-        let length = (payload.len() as u32).to_be_bytes();
-        [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-    };
+    let message = message::encode(request, Encoding::Identity).expect("a frame");
+    [preface(window), headers(1, path), frame(0, 1, 1, &message)].concat()
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = (payload.len() as u32).to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+fn headers(stream: u32, path: &str) -> Vec<u8> {
     let field = |name: &[u8], value: &str| [name, &[value.len() as u8], value.as_bytes()].concat();
     // POST, http, and then the path, the authority and the content type, by their numbers in the static table.
     let head = [
@@ -131,14 +138,15 @@ fn call(window: u32, path: &str, request: &impl Message) -> Vec<u8> {
         field(&[0x01], "x"),
         field(&[0x0f, 0x10], "application/grpc"),
     ];
-    let message = message::encode(request, Encoding::Identity).expect("a frame");
+    frame(1, 4, stream, &head.concat())
+}
+
+fn preface(window: u32) -> Vec<u8> {
     [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
         // The window of each stream, and that of the connection.
         frame(4, 0, 0, &[&[0, 4], &window.to_be_bytes()[..]].concat()),
         frame(8, 0, 0, &window.max(1).to_be_bytes()),
-        frame(1, 4, 1, &head.concat()),
-        frame(0, 1, 1, &message),
     ]
     .concat()
 }
@@ -207,6 +215,37 @@ async fn unread_history_stays_below_the_limit() {
         let call = call(0, "/etcdserverpb.Watch/Watch", &create(request));
         stream.write_all(&call).expect("an open connection");
     }
+    member.check(flood).await;
+}
+
+/// With a window of zero, no renewal is answered, so the member stops reading the streams.
+#[tokio::test]
+async fn request_data_that_no_call_reads_stays_below_the_limit() {
+    let member = Limited::start("memory-requests", &[]).await;
+    let renewal = message::encode(&LeaseKeepAliveRequest { id: 1 }, Encoding::Identity);
+    let renewals = renewal.expect("a frame").repeat(2000);
+    let mut bytes = preface(0);
+    for stream in (1..16).step_by(2) {
+        bytes.extend(headers(stream, "/etcdserverpb.Lease/LeaseKeepAlive"));
+        bytes.extend(frame(0, 0, stream, &renewals).repeat(130));
+    }
+    let port = member.server.client_port();
+    let send = || {
+        let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("a connection");
+        stream
+            .write_all(&bytes[..preface(0).len()])
+            .expect("an open connection");
+        // The member's settings raise the flow-control windows. They apply once they are acknowledged.
+        std::io::Read::read_exact(&mut stream, &mut [0; 9]).expect("settings");
+        let rest = [&frame(4, 1, 0, &[]), &bytes[preface(0).len()..]];
+        // Fails when the member closes the connection.
+        let _ = rest.iter().try_for_each(|part| stream.write_all(part));
+        stream
+    };
+    let flood = std::thread::scope(|scope| {
+        let senders: Vec<_> = (0..member.connections).map(|_| scope.spawn(send)).collect();
+        senders.into_iter().flat_map(|it| it.join()).collect()
+    });
     member.check(flood).await;
 }
 

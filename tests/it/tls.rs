@@ -9,13 +9,13 @@ use bytes::Bytes;
 use http::Request;
 use http::Response;
 use http_body_util::Full;
-use hyper::body::Incoming;
 use kv::client::Client;
 use kv::client::Config;
 use kv::net::Address;
 use kv::net::Bound;
 use kv::net::Dialer;
 use kv::net::Remote;
+use kv::net::RequestBody;
 use kv::net::Service;
 use kv::net::Settings;
 use kv::net::Target;
@@ -152,7 +152,7 @@ struct Greeter;
 impl Service for Greeter {
     type Body = Full<Bytes>;
 
-    async fn call(&self, _: Request<Incoming>, remote: Arc<Remote>) -> Response<Full<Bytes>> {
+    async fn call(&self, _: Request<RequestBody>, remote: Arc<Remote>) -> Response<Full<Bytes>> {
         let name = remote.common_name.clone().unwrap_or_default();
         Response::new(Full::new(name.into()))
     }

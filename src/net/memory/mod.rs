@@ -10,6 +10,7 @@
 //! | responses | reserved before they are built, until the socket has taken them | 50 % | wait for 30 s, then rejected |
 //! | watches | 1 KiB and five times the key, until the watch ends | 15 % | rejected |
 //! | events | queued for a watch stream, until they are sent | 10 % | the watcher catches up later |
+//! | unread | HTTP/2 request data, until a call reads it (`net/unread.rs`) | 5 % | the socket is not read |
 //!
 //! Each connection has an [`Account`]. An account must leave at least as much of a share free as it holds
 //! ([`Charge::headroom`] has the exceptions). Its first [`FREE_BYTES`] of each kind are always granted, without
@@ -46,16 +47,19 @@ pub enum Kind {
     Responses,
     Watches,
     Events,
+    Unread,
 }
 
 /// For each kind of memory: its name in metrics, its share in percent, and its backlog limit in bytes per account. An
 /// account over the backlog limit gets no new charges, even if the share has space.
-const TABLE: [(&str, usize, usize); 5] = [
+const TABLE: [(&str, usize, usize); 6] = [
     ("requests", 20, usize::MAX),
     ("proposals", 5, 256 << 20),
     ("responses", 50, 128 << 20),
     ("watches", 15, usize::MAX),
     ("events", 10, 512 << 20),
+    // Not part of the 100 %: it comes from the memory that `limit.rs` sets aside for buffers.
+    ("unread", 5, usize::MAX),
 ];
 
 /// The backlog limit does not apply to an account with this many charges or fewer. So a client can send other requests

@@ -27,7 +27,6 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http::Request;
 use http::Response;
-use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -45,6 +44,7 @@ use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::machine::follow;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::memory::Charge;
 use crate::net::memory::SMALL_BYTES;
 use crate::net::memory::call_bytes;
@@ -105,7 +105,7 @@ impl Grpc {
         Grpc(member)
     }
 
-    pub async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
+    pub async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         let timeout = match head::check(&request) {
             Ok(timeout) => timeout,
             Err(refusal) => return refusal.map(|()| Body::empty()),

@@ -20,7 +20,6 @@ use http::Response;
 use http::StatusCode;
 use http::Version;
 use http::header;
-use hyper::body::Incoming;
 use hyper::ext::ReasonPhrase;
 
 use self::checks::Root;
@@ -34,6 +33,7 @@ use super::body::Body;
 use super::grpc::Grpc;
 use super::member::Member;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::Service;
 use crate::release::VERSION;
 
@@ -60,7 +60,7 @@ const NOSNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
 impl Service for Http {
     type Body = Body;
 
-    async fn call(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
+    async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         remote.calls.inc();
         self.answer(request, remote).await
     }
@@ -86,7 +86,11 @@ impl Http {
         }
     }
 
-    pub async fn answer(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
+    pub async fn answer(
+        &self,
+        request: Request<RequestBody>,
+        remote: Arc<Remote>,
+    ) -> Response<Body> {
         let headers = request.headers();
         if request.version() == Version::HTTP_11 && !headers.contains_key(header::HOST) {
             return missing_host();
@@ -130,7 +134,7 @@ impl Http {
     }
 
     /// Rejects a host name that is not in `--host-whitelist`, to prevent DNS rebinding attacks.
-    fn host_refusal(&self, request: &Request<Incoming>) -> Option<Response<Body>> {
+    fn host_refusal(&self, request: &Request<RequestBody>) -> Option<Response<Body>> {
         let given = request
             .headers()
             .get(header::HOST)
@@ -157,7 +161,7 @@ impl Http {
         Some(error(StatusCode::MISDIRECTED_REQUEST, &text))
     }
 
-    async fn route(&self, request: Request<Incoming>, remote: Arc<Remote>) -> Response<Body> {
+    async fn route(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         let path = match request.uri().path().strip_prefix("/v3beta/") {
             Some(rest) => format!("/v3/{rest}"),
             None => request.uri().path().to_string(),
@@ -195,7 +199,7 @@ impl Http {
 
     async fn route_client(
         &self,
-        request: &Request<Incoming>,
+        request: &Request<RequestBody>,
         path: &str,
         surface: Surface,
     ) -> Response<Body> {
@@ -219,7 +223,7 @@ pub fn is_probe(path: &str) -> bool {
 /// Serves metrics and health checks, on metrics and client addresses. `member` is `None` during startup.
 pub async fn pages(
     member: Option<&Arc<Member>>,
-    request: &Request<Incoming>,
+    request: &Request<RequestBody>,
     path: &str,
 ) -> Response<Body> {
     // In etcd, `/metrics` accepts any method.

@@ -13,7 +13,6 @@ use http::StatusCode;
 use http::header;
 use http_body_util::BodyExt;
 use http_body_util::Limited;
-use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use prost::Message;
 use serde_json::Value;
@@ -30,6 +29,7 @@ use super::method_not_allowed;
 use super::not_found;
 use crate::error::ApiError;
 use crate::error::Error;
+use crate::net::RequestBody;
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 use crate::proto::etcdserverpb::MemberPromoteRequest;
 use crate::proto::kvpb::MemberChange;
@@ -57,7 +57,7 @@ const MAX_BODY: usize = 64 << 10;
 /// Runs on the consensus thread, which handles only connection upgrades. Other requests are passed to the main thread.
 pub async fn serve(
     member: Arc<Member>,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     path: String,
 ) -> Response<Body> {
     if path == dial::PATH {
@@ -67,7 +67,7 @@ pub async fn serve(
     run_on(&main, async move { route(&member, request, &path).await }).await
 }
 
-async fn route(member: &Member, request: Request<Incoming>, path: &str) -> Response<Body> {
+async fn route(member: &Member, request: Request<RequestBody>, path: &str) -> Response<Body> {
     let allowed = match path {
         "/version"
         | "/members"
@@ -132,7 +132,7 @@ fn members(member: &Member) -> Response<Body> {
     with_cluster(member.identity(), answer(StatusCode::OK, JSON, text))
 }
 
-async fn hash(member: &Member, request: Request<Incoming>) -> Response<Body> {
+async fn hash(member: &Member, request: Request<RequestBody>) -> Response<Body> {
     let own = format!("{:x}", member.identity().cluster_id);
     let asked = request.headers().get(CLUSTER_ID).cloned();
     if asked.is_some_and(|asked| asked != own.as_str()) {
@@ -179,7 +179,7 @@ async fn downgrade(member: &Member) -> Response<Body> {
     with_cluster(member.identity(), response)
 }
 
-pub fn read_id(request: &Request<Incoming>, name: HeaderName) -> Option<u64> {
+pub fn read_id(request: &Request<RequestBody>, name: HeaderName) -> Option<u64> {
     let value = request.headers().get(name)?.to_str().ok()?;
     u64::from_str_radix(value, 16).ok()
 }
@@ -191,7 +191,7 @@ pub fn read_id(request: &Request<Incoming>, name: HeaderName) -> Option<u64> {
 fn accept_peer(
     node: &Node,
     peer_connections: &TaskTracker,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
 ) -> Response<Body> {
     let own = node.identity();
     if read_id(&request, CLUSTER_ID) != Some(own.cluster_id)
@@ -213,7 +213,7 @@ fn accept_peer(
 /// unless the sender `is_removed`.
 pub fn wire<S>(
     own: Identity,
-    mut request: Request<Incoming>,
+    mut request: Request<RequestBody>,
     peer_connections: &TaskTracker,
     is_removed: impl FnOnce(u64) -> bool,
     serve: impl FnOnce(u64, Box<dyn Wire>) -> S + Send + 'static,
@@ -273,7 +273,7 @@ fn probe() -> Response<Body> {
 }
 
 /// Serves a lease renewal that another member forwarded.
-async fn lease(member: &Member, request: Request<Incoming>) -> Response<Body> {
+async fn lease(member: &Member, request: Request<RequestBody>) -> Response<Body> {
     let Ok(body) = Limited::new(request.into_body(), MAX_BODY).collect().await else {
         return error(
             StatusCode::PAYLOAD_TOO_LARGE,
@@ -354,15 +354,15 @@ mod tests {
 
     /// Opens a port that answers each request with `respond`, one at a time.
     async fn listen(
-        respond: impl Fn(Request<Incoming>) -> Response<Body> + Clone + Send + 'static,
+        respond: impl Fn(Request<RequestBody>) -> Response<Body> + Clone + Send + 'static,
     ) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let respond = respond.clone();
-                let service = service_fn(move |request| {
-                    let response = respond(request);
+                let service = service_fn(move |request: Request<hyper::body::Incoming>| {
+                    let response = respond(request.map(RequestBody::from));
                     ready(Ok::<_, Infallible>(response))
                 });
                 let served = http1::Builder::new().serve_connection(TokioIo::new(stream), service);

@@ -22,7 +22,6 @@ use http::request::Parts;
 use http_body_util::BodyExt;
 use http_body_util::Full;
 use http_body_util::combinators::UnsyncBoxBody;
-use hyper::body::Incoming;
 use tokio::sync::Semaphore;
 use tonic::Code;
 use tonic::Status;
@@ -33,6 +32,7 @@ use super::answer;
 use crate::error::Unlisted;
 use crate::net;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::json;
@@ -74,7 +74,7 @@ pub struct Gateway {
 pub async fn serve(
     gateway: &Arc<Gateway>,
     path: String,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     remote: Arc<Remote>,
 ) -> Response<Body> {
     if websocket::is_wanted(request.headers()) {

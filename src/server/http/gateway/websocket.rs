@@ -20,7 +20,6 @@ use http::request::Parts;
 use http_body::Frame;
 use http_body_util::BodyExt;
 use http_body_util::StreamBody;
-use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
@@ -41,6 +40,7 @@ use super::super::error;
 use super::super::origins::origin_allowed;
 use super::Gateway;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::memory::Kind;
 use crate::runtime::task::boxed;
 use crate::server::body::Body;
@@ -77,7 +77,7 @@ fn lists(headers: &HeaderMap, name: header::HeaderName, word: &str) -> bool {
 pub fn accept(
     gateway: &Arc<Gateway>,
     path: String,
-    mut request: Request<Incoming>,
+    mut request: Request<RequestBody>,
     remote: Arc<Remote>,
 ) -> Response<Body> {
     let key = match key(&request) {

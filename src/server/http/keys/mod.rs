@@ -20,7 +20,6 @@ use http::StatusCode;
 use http::header;
 use http::request::Parts;
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use tonic::Status;
 
 use self::request::KeyRequest;
@@ -32,6 +31,7 @@ use super::gateway::within;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
@@ -75,7 +75,7 @@ impl Client<'_> {
 pub async fn answer_for(
     gateway: &Gateway,
     key: &str,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     remote: &Arc<Remote>,
 ) -> Response<Body> {
     let (parts, body) = request.into_parts();
@@ -157,7 +157,7 @@ fn empty(status: StatusCode, revision: i64) -> Response<Body> {
 async fn put(
     client: &Client<'_>,
     asked: &KeyRequest,
-    body: Incoming,
+    body: RequestBody,
 ) -> Result<Response<Body>, Status> {
     if asked.prefix {
         return Err(Unlisted::ValueForPrefix.into());
@@ -177,7 +177,7 @@ async fn put(
 }
 
 /// Reads a value. An oversized one is read and discarded, so that the client can receive the error.
-async fn receive(mut body: Incoming, client: &Client<'_>) -> Result<Bytes, Status> {
+async fn receive(mut body: RequestBody, client: &Client<'_>) -> Result<Bytes, Status> {
     /// Reading stops at this multiple of the size limit. Most oversized requests are complete by then.
     const MAX_TIMES_LONGEST: usize = 16;
     let longest = client.gateway.longest_request();

@@ -25,7 +25,6 @@ use http::Request;
 use http::Response;
 use http::StatusCode;
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use serde_json::json;
 use tonic::Status;
 
@@ -39,6 +38,7 @@ use crate::error::Error;
 use crate::machine::Command;
 use crate::machine::Reply;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::net::memory::Kind;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
@@ -60,7 +60,7 @@ const MAX_FORM_BYTES: usize = 10 << 20;
 pub type BufferedRequest = Request<Option<Bytes>>;
 
 /// Reads the body of a request. This can take a minute, so permissions are checked afterwards.
-pub async fn read_request(request: Request<Incoming>, remote: &Remote) -> BufferedRequest {
+pub async fn read_request(request: Request<RequestBody>, remote: &Remote) -> BufferedRequest {
     let (head, body) = request.into_parts();
     let body = match head.method {
         Method::GET | Method::HEAD => None,
@@ -151,7 +151,7 @@ fn no_credentials() -> Response<Body> {
 
 /// Reads a whole body. Returns `None` if it exceeds the form limit, arrives too slowly, or the memory budget for requests
 /// is exhausted.
-pub async fn read_body(mut body: Incoming, remote: &Remote) -> Option<Bytes> {
+pub async fn read_body(mut body: RequestBody, remote: &Remote) -> Option<Bytes> {
     let (mut bytes, mut charge) = (BytesMut::new(), remote.memory.charge(Kind::Requests));
     let read = async {
         while let Some(frame) = body.frame().await {

@@ -11,13 +11,13 @@ use http::Response;
 use http::StatusCode;
 use http::Uri;
 use http::header;
-use hyper::body::Incoming;
 
 use super::BufferedRequest;
 use super::form::Form;
 use super::propose;
 use super::read_request;
 use crate::net::Remote;
+use crate::net::RequestBody;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Request;
 use crate::server::body::Body;
@@ -67,7 +67,7 @@ pub fn is_list(path: &str) -> bool {
 
 pub async fn serve(
     member: &Arc<Member>,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     remote: Arc<Remote>,
 ) -> Response<Body> {
     let mut request = read_request(request, &remote).await;

@@ -1,0 +1,302 @@
+//! Charges the request data that an HTTP/2 connection has received, but that no call has read yet.
+//!
+//! The HTTP/2 library buffers up to a whole flow-control window for each connection, and does not report how much it
+//! holds. So [`Reader`] counts the DATA frames that come from the socket, and [`RequestBody`] subtracts those that a call
+//! takes. If the budget does not allow the difference, the socket is not read until the calls have caught up.
+//!
+//! The count is too high if data arrives for a call that has ended. It is reset when the connection has no open calls.
+
+use std::future::Future;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::Context;
+use std::task::Poll;
+use std::task::Waker;
+use std::task::ready;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body::Body;
+use http_body::Frame;
+use http_body::SizeHint;
+use hyper::body::Incoming;
+use tokio::io::AsyncRead;
+use tokio::io::AsyncWrite;
+use tokio::io::ReadBuf;
+use tokio::time::Instant;
+use tokio::time::Sleep;
+use tracing::warn;
+
+use super::memory::Charge;
+use super::memory::Kind;
+use super::memory::SMALL_BYTES;
+use super::remote::Remote;
+
+/// What the HTTP/2 library needs for each buffered frame, in addition to its payload.
+pub const FRAME_OVERHEAD: usize = 256;
+
+const PREFACE_BYTES: usize = 24;
+const HEADER_BYTES: usize = 9;
+const DATA: u8 = 0;
+
+/// How often a paused connection checks whether it may read again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A paused connection is closed if its calls read nothing for this long. They may be waiting for a frame that is still
+/// in the socket.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The unread request data of one connection.
+#[derive(Default)]
+pub struct Unread {
+    bytes: AtomicUsize,
+    open_bodies: AtomicUsize,
+}
+
+fn frame_bytes(payload: usize) -> usize {
+    match payload {
+        0 => 0,
+        _ => payload + FRAME_OVERHEAD,
+    }
+}
+
+/// The body of a request.
+pub struct RequestBody {
+    body: Incoming,
+    /// `None` with HTTP/1, where the socket is read only on demand.
+    unread: Option<Arc<Unread>>,
+}
+
+impl RequestBody {
+    pub(super) fn new(body: Incoming, unread: Option<Arc<Unread>>) -> RequestBody {
+        if let Some(unread) = &unread {
+            unread.open_bodies.fetch_add(1, Relaxed);
+        }
+        RequestBody { body, unread }
+    }
+}
+
+impl From<Incoming> for RequestBody {
+    /// Wraps a body whose unread data is not counted.
+    fn from(body: Incoming) -> RequestBody {
+        RequestBody::new(body, None)
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if let (Some(Ok(frame)), Some(unread)) = (&frame, &self.unread) {
+            let taken = frame_bytes(frame.data_ref().map_or(0, Bytes::len));
+            let subtract = |bytes: usize| bytes.saturating_sub(taken);
+            unread.bytes.update(Relaxed, Relaxed, subtract);
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        let Some(unread) = &self.unread else {
+            return;
+        };
+        if unread.open_bodies.fetch_sub(1, Relaxed) == 1 {
+            unread.bytes.store(0, Relaxed);
+        } else if unread.bytes.load(Relaxed) > 0 && !self.is_end_stream() {
+            // The buffered frames of this body are freed with it. Take them, so that they are subtracted.
+            let mut cx = Context::from_waker(Waker::noop());
+            while let Poll::Ready(Some(Ok(_))) = Pin::new(&mut *self).poll_frame(&mut cx) {}
+        }
+    }
+}
+
+/// Finds the DATA frames in the bytes that a client sends.
+struct Scanner {
+    /// The bytes that are left of the preface, or of the payload of the current frame.
+    skip: usize,
+    /// The size of the current frame. It counts only once the frame is complete, because no call can take it earlier.
+    pending: usize,
+    header: [u8; HEADER_BYTES],
+    header_len: usize,
+}
+
+impl Scanner {
+    fn new() -> Scanner {
+        Scanner {
+            skip: PREFACE_BYTES,
+            pending: 0,
+            header: [0; HEADER_BYTES],
+            header_len: 0,
+        }
+    }
+
+    /// Returns the size of the DATA frames that end in `bytes`.
+    fn scan(&mut self, mut bytes: &[u8]) -> usize {
+        let mut total = 0;
+        while let Some(rest) = bytes.get(self.skip..) {
+            total += std::mem::take(&mut self.pending);
+            self.skip = 0;
+            let count = rest.len().min(HEADER_BYTES - self.header_len);
+            self.header[self.header_len..][..count].copy_from_slice(&rest[..count]);
+            self.header_len += count;
+            bytes = &rest[count..];
+            if self.header_len < HEADER_BYTES {
+                break;
+            }
+            let [high, middle, low, kind, ..] = self.header;
+            self.header_len = 0;
+            self.skip = u32::from_be_bytes([0, high, middle, low]) as usize;
+            if kind == DATA {
+                self.pending = frame_bytes(self.skip);
+            }
+        }
+        self.skip -= bytes.len();
+        total
+    }
+}
+
+/// The stream of an HTTP/2 connection. Reads only while the budget allows the connection's unread data.
+pub struct Reader<IO> {
+    io: IO,
+    remote: Arc<Remote>,
+    unread: Arc<Unread>,
+    scanner: Scanner,
+    charge: Charge,
+    pause: Option<Box<Pause>>,
+}
+
+struct Pause {
+    /// The unread bytes at the last progress of the calls, and the time by which they must make more.
+    unread: usize,
+    deadline: Instant,
+    retry: Pin<Box<Sleep>>,
+}
+
+impl<IO> Reader<IO> {
+    pub fn new(io: IO, remote: Arc<Remote>, unread: Arc<Unread>) -> Reader<IO> {
+        Reader {
+            io,
+            charge: remote.memory.charge(Kind::Unread),
+            remote,
+            unread,
+            scanner: Scanner::new(),
+            pause: None,
+        }
+    }
+
+    /// Waits until the unread data is charged. Fails after [`PAUSE_TIMEOUT`] without progress.
+    fn poll_charge(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        loop {
+            let unread = self.unread.bytes.load(Relaxed);
+            // Rounded, so that small requests do not change the charge.
+            if self.charge.resize(unread - unread % SMALL_BYTES).is_ok() {
+                self.pause = None;
+                return Poll::Ready(Ok(()));
+            }
+            let now = Instant::now();
+            self.pause.take_if(|pause| unread < pause.unread);
+            let pause = self.pause.get_or_insert_with(|| {
+                Box::new(Pause {
+                    unread,
+                    deadline: now + PAUSE_TIMEOUT,
+                    retry: Box::pin(tokio::time::sleep(RETRY_INTERVAL)),
+                })
+            });
+            if now >= pause.deadline {
+                warn!(
+                    remote = self.remote.address,
+                    "closing a connection: the client sends requests but does not read its responses, and memory is short"
+                );
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+            ready!(pause.retry.as_mut().poll(cx));
+            pause.retry.as_mut().reset(now + RETRY_INTERVAL);
+        }
+    }
+}
+
+impl<IO: AsyncRead + Unpin> AsyncRead for Reader<IO> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.poll_charge(cx))?;
+        let start = buffer.filled().len();
+        ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
+        let received = self.scanner.scan(&buffer.filled()[start..]);
+        self.unread.bytes.fetch_add(received, Relaxed);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<IO: AsyncWrite + Unpin> AsyncWrite for Reader<IO> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn frame(kind: u8, length: usize) -> Vec<u8> {
+        let header = [&(length as u32).to_be_bytes()[1..], &[kind, 0, 0, 0, 0, 1]];
+        [header.concat(), vec![0; length]].concat()
+    }
+
+    #[test]
+    fn data_frames_count_when_complete_however_the_bytes_are_split() {
+        let frames = [(4, 0), (DATA, 5), (DATA, 0), (1, 30), (DATA, 300)];
+        let frames = frames.map(|(kind, length)| frame(kind, length));
+        let bytes = [vec![b'P'; PREFACE_BYTES], frames.concat()].concat();
+        let (last, before) = bytes.split_last().expect("not empty");
+        for size in 1..=before.len() {
+            let mut scanner = Scanner::new();
+            let counted: usize = before.chunks(size).map(|it| scanner.scan(it)).sum();
+            assert_eq!(counted, 5 + FRAME_OVERHEAD, "{size} bytes at a time");
+            assert_eq!(scanner.scan(&[*last]), 300 + FRAME_OVERHEAD);
+        }
+    }
+}
