@@ -139,6 +139,7 @@ impl Cluster {
     /// Sets the incarnation. An existing incarnation changes only if `replaces` is set, and is then recorded as given
     /// up.
     pub fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
+        debug_assert_ne!(number, 0, "0 is reserved for an unknown incarnation");
         if self.incarnation != 0 && !replaces {
             return;
         }
@@ -276,6 +277,10 @@ impl Cluster {
 
     fn write_member(&self, batch: &mut Batch, id: u64) {
         let member = self.member(id).cloned();
+        debug_assert!(
+            member.is_some() || !self.has_started(id),
+            "only a current member has a start number"
+        );
         let record = MemberRecord {
             removed: member.is_none(),
             start: self.last_start(id),

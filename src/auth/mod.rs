@@ -4,7 +4,8 @@
 //! every request is allowed. While it is on, a request is checked against the current state. A revoked permission
 //! therefore applies to all later log entries.
 //!
-//! A user has the permissions of all its roles together. The role `root` has all permissions.
+//! A user has the permissions of all its roles together. The role `root` has all permissions. While
+//! authentication is on, neither the user `root` nor the role `root` can be deleted.
 
 mod rights;
 mod roles;
@@ -254,6 +255,10 @@ impl Auth {
             Table::Users => self.users.get(name).map(|it| it.record.encode_to_vec()),
             _ => self.roles.get(name).map(Role::encode_to_vec),
         };
+        debug_assert!(
+            record.is_some() || !self.enabled || name != ROOT,
+            "root cannot be deleted while authentication is on"
+        );
         let now = record.as_ref().map_or(0, Vec::len);
         debug_assert!(before <= self.bytes, "{before} bytes of {}", self.bytes);
         self.bytes = self.bytes + now - before;

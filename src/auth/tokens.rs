@@ -66,6 +66,14 @@ impl Tokens {
         };
         self.queue.push_back(text.clone());
         self.tokens.insert(text, token);
+        debug_assert!(
+            self.tokens.len() <= self.queue.len(),
+            "every token is queued for expiry"
+        );
+        debug_assert!(
+            self.queue.len() <= self.limit + 1,
+            "only the newest token may exceed the limit"
+        );
     }
 
     fn sweep(&mut self, now: Uptime) {

@@ -3,6 +3,9 @@
 //! The same state and entry give the same result on all members. No I/O happens here: [`Machine::apply`] returns what
 //! the caller has to write, publish and reply, in this order. The applied index, the membership and a running hash of
 //! the state are in the same batch as the changes, so they are always consistent with the data.
+//!
+//! Entries are applied without gaps. A rejected command changes nothing. The revision advances if and only if a command
+//! has events, unless the command copies another cluster (`follow.rs`).
 
 mod access;
 pub mod command;
@@ -344,6 +347,7 @@ impl Machine {
         let who = header.map_or(Who::Anonymous, Who::of);
         let origin = proposal.origin.as_ref().unwrap_or(&NO_ORIGIN);
         let (before, known) = (batch.writes.len(), self.store.events_so_far().len());
+        let revision_before = self.store.revision();
         let allowed = match header.is_some_and(|header| header.from_etcd) {
             false => self.check_access(&who, command),
             true => self.check_as_etcd(&who, command),
@@ -356,6 +360,18 @@ impl Machine {
             "a refused command left changes"
         );
         let events = self.store.events_so_far()[known..].to_vec();
+        debug_assert!(
+            matches!(command, Command::Follow(_))
+                || events.is_empty() == (self.store.revision() == revision_before),
+            "the revision advances if and only if a command has events"
+        );
+        debug_assert!(
+            matches!(command, Command::Follow(_))
+                || events
+                    .last()
+                    .is_none_or(|last| last.revision() == self.store.revision()),
+            "the last event of a command has the store's revision"
+        );
         // A lease revocation has already detached its keys.
         if !matches!(command, Command::LeaseRevoke(_) | Command::LeaseExpire(_)) {
             self.follow(&events);

@@ -89,6 +89,11 @@ impl SoleVoter {
     /// Records an appended membership, which takes effect at once.
     pub fn appended(&self, index: u64, membership: &Membership) {
         let mut memberships = self.memberships.lock();
+        // The oldest membership is exempt, because it stays after a truncation.
+        debug_assert!(
+            memberships.len() <= 1 || memberships[memberships.len() - 1].0 < index,
+            "memberships are recorded in log order"
+        );
         memberships.push((index, self.standing(membership)));
         self.publish(&memberships);
     }
@@ -165,7 +170,8 @@ pub struct InFlight<'a>(&'a SoleVoter);
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
+        let before = self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
+        debug_assert!(before > 0, "each guard is counted as in flight");
         metrics::PROPOSALS_PENDING.dec();
     }
 }

@@ -72,6 +72,10 @@ pub struct History {
 impl History {
     /// Appends an event, and returns the indexes of the events that it evicted.
     pub fn push(&mut self, change: Change) -> Vec<u64> {
+        debug_assert!(
+            self.changes.back().map_or(0, Change::index) < change.index(),
+            "events are appended in index order"
+        );
         self.bytes += change.event.encoded_len();
         self.changes.push_back(change);
         let mut gone = Vec::new();

@@ -221,7 +221,17 @@ impl Store {
         now_ms: i64,
     ) -> Result<Arc<V2Event>, Refusal> {
         let action = request.action();
+        let (index, writes) = (self.index, batch.writes.len());
         let done = self.change(batch, request, now_ms);
+        debug_assert_eq!(
+            self.index - index,
+            u64::from(done.is_ok()),
+            "a write takes one index, and a rejected write takes none"
+        );
+        debug_assert!(
+            done.is_ok() || batch.writes.len() == writes,
+            "a rejected write changes nothing"
+        );
         self.stats.note(action, done.is_ok());
         done
     }
@@ -354,9 +364,14 @@ impl Store {
     pub fn expire(&mut self, batch: &mut Batch, now_ms: i64) -> usize {
         let mut expired = 0;
         while expired < EXPIRE_BATCH && self.has_expired(now_ms) {
-            let Some((_, node_path)) = self.deadlines.first().cloned() else {
+            let Some((deadline, node_path)) = self.deadlines.first().cloned() else {
                 break;
             };
+            debug_assert_eq!(
+                self.nodes.get(&node_path).map(|node| node.expires_ms),
+                Some(deadline),
+                "each deadline belongs to a node that expires at that time"
+            );
             let Some(previous) = self.nodes.get(&node_path).cloned() else {
                 break;
             };

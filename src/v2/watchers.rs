@@ -106,6 +106,11 @@ impl Watchers {
     /// Notifies all watchers that match the event. `removed` lists the paths that were deleted with a directory.
     pub fn notify(&self, change: &Change, removed: &[NodePath]) {
         let mut waiting = self.0.lock();
+        debug_assert_eq!(
+            waiting.count == 0,
+            waiting.paths.is_empty(),
+            "a path is listed only while it has a counted watcher"
+        );
         if waiting.count == 0 {
             return;
         }

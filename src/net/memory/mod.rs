@@ -486,7 +486,11 @@ impl Charge {
                 return false;
             }
         } else if after < before {
-            pool.used.fetch_sub(before - after, SeqCst);
+            let used = pool.used.fetch_sub(before - after, SeqCst);
+            debug_assert!(
+                used >= before,
+                "a pool counts all shared bytes of an account"
+            );
         }
         let was_behind = held.is_behind(self.kind, 1);
         held.bytes[kind] = others + bytes;
@@ -498,6 +502,15 @@ impl Charge {
             held.unsent[kind] = held.unsent[kind] + bytes - self.bytes;
             held.least_unsent[kind] = held.least_unsent[kind].min(held.unsent[kind]);
         }
+        debug_assert_eq!(
+            held.charges[kind] == 0,
+            held.bytes[kind] == 0,
+            "an account holds bytes if and only if it has charges"
+        );
+        debug_assert!(
+            held.large[kind].max(held.unsent[kind]) <= held.bytes[kind],
+            "large and unsent bytes are part of the bytes of an account"
+        );
         drop(held);
         if after < before && pool.waiters.load(SeqCst) > 0 {
             pool.released.notify_waiters();

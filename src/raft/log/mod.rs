@@ -304,6 +304,11 @@ impl Log {
             .tail
             .back()
             .filter(|(it, _)| sole_voter::is_lone(it))?;
+        debug_assert_eq!(
+            newest.log_id.index(),
+            self.last_index(),
+            "the entries in memory end at the last index"
+        );
         self.raise_committed(newest.log_id.index());
         Some(newest.clone())
     }
@@ -325,6 +330,11 @@ impl Log {
             let (_, size) = state.tail.pop_front().expect("it has a front");
             state.bytes -= size;
         }
+        debug_assert_eq!(
+            state.tail.is_empty(),
+            state.bytes == 0,
+            "only the entries in memory count against the limit"
+        );
     }
 
     /// Returns the memory limit in bytes above which `oldest` is evicted.

@@ -94,6 +94,10 @@ impl Queue {
     }
 
     pub fn push_forwarded(&mut self, forwarded: Forwarded) {
+        debug_assert!(
+            self.can_queue_forwarded(),
+            "the caller checks the capacity before it queues a forwarded batch"
+        );
         self.forwarded.push_back(forwarded);
     }
 
@@ -156,6 +160,11 @@ impl Queue {
             encoded.extend_from_slice(&next.encoded);
             taken.push(next.taken);
         }
+        debug_assert!(
+            taken.len() <= 1
+                || (proposals.len() - own <= ENTRY_PROPOSALS && encoded.len() <= ENTRY_BYTES),
+            "only a single forwarded batch may exceed the limits of an entry"
+        );
         if proposals.is_empty() {
             return None;
         }

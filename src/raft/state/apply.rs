@@ -147,11 +147,20 @@ impl Applier {
                 }
                 responders.extend(items.pop_front().and_then(|(_, responder)| responder));
             }
+            debug_assert_eq!(
+                pause.is_none(),
+                items.is_empty(),
+                "a run leaves entries unapplied if and only if it pauses"
+            );
             if !matches!(pause, Some(Pause::Load(_))) {
                 let is_blocked = matches!(pause, Some(Pause::Blocked));
                 state.is_blocked.store(is_blocked, Ordering::Relaxed);
             }
             changed = !outcome.changes.is_empty();
+            debug_assert!(
+                outcome.applied || !changed,
+                "a run with changes publishes them"
+            );
             // Publish only after the run has taken its waiters. A new term makes `take_lost` requeue all proposals that
             // still have a waiter from an earlier term, and those of this run must not be repeated.
             let push = |history: &History| history.push(outcome.changes);
@@ -266,6 +275,11 @@ impl Applier {
         let proposals = batch.proposals();
         let start = self.clock.uptime();
         let effect = machine.apply(context, proposals, values)?;
+        debug_assert_eq!(
+            effect.outcomes.len(),
+            proposals.len(),
+            "each proposal has one outcome"
+        );
         for outcome in &effect.outcomes {
             if let Err(Error::Fault(fault)) = &outcome.reply {
                 self.state.tables.note_damage(fault);

@@ -2,6 +2,8 @@
 //!
 //! While its outbox is full, a stream is skipped ("parked"). This is tracked per stream, because a stream may have very
 //! many watchers.
+//!
+//! A stream is in `ready` exactly once if it has watchers and is not parked, and otherwise not at all.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -67,11 +69,13 @@ impl Backlog {
     fn change<T>(&mut self, stream: u64, change: impl FnOnce(&mut Queue) -> T) -> T {
         let queue = self.queues.entry(stream).or_default();
         if let Some(position) = queue.position(stream) {
-            self.ready.remove(&position);
+            let was_ready = self.ready.remove(&position);
+            debug_assert!(was_ready, "a stream is ready at its lowest revision");
         }
         let changed = change(queue);
         if let Some(position) = queue.position(stream) {
-            self.ready.insert(position);
+            let is_new = self.ready.insert(position);
+            debug_assert!(is_new, "a stream is in `ready` at most once");
         }
         if queue.watchers.is_empty() {
             self.queues.remove(&stream);

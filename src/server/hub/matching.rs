@@ -29,10 +29,11 @@ impl Matching {
         if self.watching.contains_key(&id) {
             return false;
         }
-        match single(&range) {
+        let is_new = match single(&range) {
             Some(key) => self.keys.entry(key.to_vec()).or_default().insert(id),
             None => self.ranges.insert(&range, id),
         };
+        debug_assert!(is_new, "a removed watcher is not listed for any key");
         self.watching.insert(id, range);
         true
     }

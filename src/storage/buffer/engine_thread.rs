@@ -124,6 +124,7 @@ impl Shared {
             if buffer.active.is_empty() {
                 return None;
             }
+            debug_assert!(buffer.frozen.is_none(), "at most one generation is frozen");
             let successor = buffer.active.successor();
             let frozen = Arc::new(std::mem::replace(&mut buffer.active, successor));
             buffer.frozen = Some(frozen.clone());
@@ -201,11 +202,22 @@ impl Shared {
         {
             // Update the counts and drop the generation under one lock, so that `Tables::live` does not count it twice.
             let mut buffer = self.buffer.write();
+            debug_assert!(
+                buffer
+                    .frozen
+                    .as_ref()
+                    .is_some_and(|it| Arc::ptr_eq(it, &generation)),
+                "a generation stays readable until the engine has it"
+            );
             *self.live.lock() = live;
             buffer.frozen = None;
         }
         self.flushed.store(generation.applied, Ordering::Release);
-        self.control.lock().persisted = generation.batches;
+        let before = std::mem::replace(&mut self.control.lock().persisted, generation.batches);
+        debug_assert!(
+            before < generation.batches,
+            "generations are flushed in order, each once"
+        );
         self.done.notify_all();
         Ok(())
     }

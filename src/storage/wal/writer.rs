@@ -1,6 +1,8 @@
 //! Writes the log: collects records into a group, writes and syncs the group, then runs the callbacks.
 //!
 //! This file has no threads and no waiting. The owner of the writer decides when to flush.
+//!
+//! A group never spans two segments. A callback runs only when all earlier records are durable and readable.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -186,6 +188,10 @@ impl Writer {
             self.write_group()?;
             self.publish();
         }
+        debug_assert!(
+            self.changes.is_empty(),
+            "records are readable before their callbacks run"
+        );
         for done in self.waiting.drain(..) {
             done(Ok(()));
         }
@@ -267,6 +273,7 @@ impl Writer {
     }
 
     fn roll(&mut self) -> Result<()> {
+        debug_assert!(self.changes.is_empty(), "a group never spans two segments");
         let header = Header {
             sequence: self.active.sequence + 1,
             first_index: next_index(&self.state),
