@@ -26,13 +26,11 @@ fn urls(urls: &[Url]) -> Value {
     urls.iter().map(|url| url.to_string()).collect()
 }
 
-fn nanos(config: &Config, name: &str) -> Value {
-    let nanos = u64::try_from(config.typed.duration(name)).unwrap_or(0);
-    text::format_duration(Duration::from_nanos(nanos)).into()
+fn duration(duration: Duration) -> Value {
+    text::format_duration(duration).into()
 }
 
 fn identity_fields(config: &Config, initialized: bool) -> Fields {
-    let typed = &config.typed;
     let wal_dir = config
         .wal_dir
         .as_ref()
@@ -56,27 +54,21 @@ fn identity_fields(config: &Config, initialized: bool) -> Fields {
             config.data_dir.join("member").display().to_string().into(),
         ),
         ("force-new-cluster", config.force_new_cluster.into()),
-        (
-            "heartbeat-interval",
-            text::format_duration(config.heartbeat).into(),
-        ),
-        (
-            "election-timeout",
-            text::format_duration(config.election).into(),
-        ),
+        ("heartbeat-interval", duration(config.heartbeat)),
+        ("election-timeout", duration(config.election)),
         (
             "initial-election-tick-advance",
-            typed.bool("initial-election-tick-advance").into(),
+            config.logged.tick_advance.into(),
         ),
         ("snapshot-count", config.snapshot_count.into()),
         ("max-wals", config.max_wals.into()),
-        ("max-snapshots", typed.uint("max-snapshots").into()),
+        ("max-snapshots", config.logged.max_snapshots.into()),
         ("snapshot-catchup-entries", config.catchup_entries.into()),
     ]
 }
 
 fn cluster_fields(config: &Config) -> Fields {
-    let typed = &config.typed;
+    let state = if config.existing { "existing" } else { "new" };
     vec![
         ("initial-advertise-peer-urls", urls(&config.advertise_peer)),
         ("listen-peer-urls", urls(&config.listen_peer)),
@@ -93,16 +85,12 @@ fn cluster_fields(config: &Config) -> Fields {
         ("cors", config.cors.clone().into()),
         ("host-whitelist", config.host_whitelist.clone().into()),
         ("initial-cluster", config.initial_cluster.clone().into()),
-        (
-            "initial-cluster-state",
-            typed.text("initial-cluster-state").into(),
-        ),
+        ("initial-cluster-state", state.into()),
         ("initial-cluster-token", config.token.clone().into()),
     ]
 }
 
 fn limit_fields(config: &Config) -> Fields {
-    let typed = &config.typed;
     let retention = match config.retention {
         Retention::Disabled => Duration::ZERO,
         Retention::Period(period) => period,
@@ -117,63 +105,29 @@ fn limit_fields(config: &Config) -> Fields {
             config.max_concurrent_streams.into(),
         ),
         ("pre-vote", config.pre_vote.into()),
-        (
-            "feature-gates",
-            typed.list("feature-gates").join(",").into(),
-        ),
+        ("feature-gates", config.logged.feature_gates.clone().into()),
         (
             "initial-corrupt-check",
             config.gate("InitialCorruptCheck").into(),
         ),
         (
             "corrupt-check-time-interval",
-            nanos(config, "corrupt-check-time"),
+            duration(config.corrupt_check),
         ),
         (
             "compact-check-time-interval",
-            nanos(config, "compact-hash-check-time"),
+            duration(config.compact_hash_check),
         ),
         (
             "auto-compaction-mode",
-            typed.text("auto-compaction-mode").into(),
+            config.logged.compaction_mode.clone().into(),
         ),
         ("auto-compaction-retention", retention.clone().into()),
         ("auto-compaction-interval", retention.into()),
     ];
-    for name in [
-        "discovery-dial-timeout",
-        "discovery-request-timeout",
-        "discovery-keepalive-time",
-        "discovery-keepalive-timeout",
-    ] {
-        fields.push((name, nanos(config, name)));
-    }
-    for name in [
-        "discovery-token",
-        "discovery-cert",
-        "discovery-key",
-        "discovery-cacert",
-        "discovery-user",
-    ] {
-        fields.push((name, typed.text(name).into()));
-    }
+    fields.extend(config.logged.discovery.iter().cloned());
     fields.extend([
-        (
-            "discovery-endpoints",
-            typed.list("discovery-endpoints").join(",").into(),
-        ),
-        (
-            "discovery-insecure-transport",
-            typed.bool("discovery-insecure-transport").into(),
-        ),
-        (
-            "discovery-insecure-skip-tls-verify",
-            typed.bool("discovery-insecure-skip-tls-verify").into(),
-        ),
-        (
-            "downgrade-check-interval",
-            nanos(config, "downgrade-check-time"),
-        ),
+        ("downgrade-check-interval", duration(config.downgrade_check)),
         ("max-learners", config.max_learners.into()),
         ("v2-deprecation", "write-only".into()),
         ("storage-engine", config.storage_engine.name().into()),

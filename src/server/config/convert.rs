@@ -8,6 +8,7 @@ use super::Config;
 use super::FlagValues;
 use super::Retention;
 use super::gates;
+use super::logged::Logged;
 use super::proxy;
 use super::proxy::Mode;
 use super::source::Directory;
@@ -159,7 +160,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
             count => count.min(threads::MAX_CONNECTION_THREADS),
         },
         checkpoint_records: typed.uint("index-checkpoint-records").max(1),
-        typed: typed.clone(),
+        logged: Logged::read(typed),
     })
 }
 

@@ -12,12 +12,14 @@
 //! | [`source`] | discovery of the initial members |
 //! | [`proxy`] | options of the v2 proxy mode |
 //! | `logging` | logging flags, which are read first |
+//! | `logged` | flags that only the startup log line shows |
 
 mod bootstrap;
 mod check;
 mod convert;
 mod defaults;
 mod gates;
+mod logged;
 mod logging;
 pub mod proxy;
 mod retention;
@@ -35,6 +37,7 @@ pub use self::logging::LogRefusal;
 pub use self::logging::logging;
 pub use self::retention::Retention;
 
+use self::logged::Logged;
 use self::source::Source;
 use super::flags::FlagValues;
 use super::traces;
@@ -141,8 +144,7 @@ pub struct Config {
     pub checkpoint_records: u64,
     /// Threads for client connections; at least one.
     pub threads: usize,
-    /// The raw flags, for the startup log line.
-    pub typed: FlagValues,
+    pub logged: Logged,
 }
 
 /// A validated configuration and its warnings.

@@ -1,0 +1,57 @@
+//! The flags that the startup log line shows as entered. No other code uses these values.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use super::FlagValues;
+use crate::text;
+
+#[derive(Clone, Debug)]
+pub struct Logged {
+    pub tick_advance: bool,
+    pub max_snapshots: u64,
+    pub feature_gates: String,
+    pub compaction_mode: String,
+    /// The fields for the `--discovery-*` flags, in the order of the line. They are logged even if discovery is off.
+    pub discovery: Vec<(&'static str, Value)>,
+}
+
+impl Logged {
+    pub fn read(typed: &FlagValues) -> Logged {
+        let mut discovery: Vec<(&'static str, Value)> = Vec::new();
+        for name in [
+            "discovery-dial-timeout",
+            "discovery-request-timeout",
+            "discovery-keepalive-time",
+            "discovery-keepalive-timeout",
+        ] {
+            let time = Duration::from_nanos(u64::try_from(typed.duration(name)).unwrap_or(0));
+            discovery.push((name, text::format_duration(time).into()));
+        }
+        for name in [
+            "discovery-token",
+            "discovery-cert",
+            "discovery-key",
+            "discovery-cacert",
+            "discovery-user",
+        ] {
+            discovery.push((name, typed.text(name).into()));
+        }
+        let name = "discovery-endpoints";
+        discovery.push((name, typed.list(name).join(",").into()));
+        for name in [
+            "discovery-insecure-transport",
+            "discovery-insecure-skip-tls-verify",
+        ] {
+            discovery.push((name, typed.bool(name).into()));
+        }
+        Logged {
+            tick_advance: typed.bool("initial-election-tick-advance"),
+            max_snapshots: typed.uint("max-snapshots"),
+            feature_gates: typed.list("feature-gates").join(","),
+            compaction_mode: typed.text("auto-compaction-mode").to_string(),
+            discovery,
+        }
+    }
+}
