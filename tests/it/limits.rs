@@ -71,7 +71,7 @@ struct Call<'a> {
     headers: &'a [(&'a str, &'a str)],
     body: Vec<u8>,
     /// Runs after the headers are sent and before the body is.
-    meanwhile: Pin<Box<dyn Future<Output = ()> + Send + 'a>>,
+    meanwhile: Pin<Box<dyn Future<Output = ()> + 'a>>,
 }
 
 impl<'a> Call<'a> {
@@ -154,7 +154,8 @@ fn permissions_are_checked_when_the_request_body_arrives() {
     let server = Server::start(dir.path(), &["--bcrypt-cost=4"]);
     let enable = async {
         // Wait until the server has received the headers.
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        let started = r#"grpc_server_started_total{grpc_method="Snapshot",grpc_service="etcdserverpb.Maintenance",grpc_type="server_stream"}"#;
+        eventually(started, async || metric(&server, started).await >= 1.0).await;
         let channel = server.channel();
         let root = AuthUserAddRequest {
             name: "root".into(),
