@@ -143,6 +143,8 @@ refusals! {
     SessionExpired Unknown "mutex: session is expired",
     NotSent Unavailable "there is no connection available",
     WronglyCompressed Internal "grpc: compressed flag set with identity or empty encoding",
+    PrefixCutShort Unknown "EOF",
+    MessageCutShort Unknown "unexpected EOF",
     NoSuchPath NotFound "Not Found",
     MethodNotAllowed Unimplemented "Method Not Allowed",
     // Errors that etcd does not have.
@@ -153,6 +155,7 @@ refusals! {
     UsersTooLarge ResourceExhausted "etcdserver: users and roles exceed their size limit; remove some roles or permissions first",
     WatcherUnknown Unavailable "etcdserver: watch stream closed: credentials are no longer valid; authenticate again",
     RequestUnfinished DeadlineExceeded "request timed out: the client did not send all of it; try again",
+    TooManyHeaders ResourceExhausted "too many header fields",
     AnswerNotJson Internal "cannot convert the response to JSON; use gRPC for this request",
     NotEmpty FailedPrecondition "etcdserver: this cluster has keys or leases of its own, and cannot follow another one; use a new cluster with empty data directories",
     NotFollowing FailedPrecondition "etcdserver: this cluster does not follow that source any more; its alarm was cleared, or it has taken over",

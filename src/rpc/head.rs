@@ -12,6 +12,7 @@ use tonic::Status;
 
 use super::message::Encoding;
 use super::method::is_service;
+use crate::error::Unlisted;
 
 /// Maximum number of header fields in a request. A few compressed bytes can expand to hundreds of fields in memory.
 const MAX_HEADER_FIELDS: usize = 128;
@@ -38,7 +39,7 @@ pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> 
     if request.headers().len() > MAX_HEADER_FIELDS {
         return Err(refuse_with(
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-            &Status::resource_exhausted("too many header fields"),
+            &Status::from(Unlisted::TooManyHeaders),
         ));
     }
     if request.method() != http::Method::POST {

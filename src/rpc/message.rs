@@ -180,9 +180,9 @@ where
 
 /// Returns the error for a body that ends after `length` bytes of a message.
 fn cut_short(length: usize) -> Status {
-    Status::unknown(match length < PREFIX {
-        true => "EOF",
-        false => "unexpected EOF",
+    Status::from(match length < PREFIX {
+        true => Unlisted::PrefixCutShort,
+        false => Unlisted::MessageCutShort,
     })
 }
 

@@ -1,5 +1,5 @@
-//! Checks of the source tree: modules import only lower layers, core modules are deterministic, and no to-do markers
-//! remain.
+//! Checks of the source tree: modules import only lower layers, core modules are deterministic, fixed error
+//! texts are in one table, and no to-do markers remain.
 
 use std::fs;
 use std::path::Path;
@@ -149,4 +149,92 @@ fn grpc_services_do_not_lock_the_store() {
         let locks = text.contains(".machine()") || text.contains(".machine_mut()");
         assert!(!locks, "{}", path.display());
     }
+}
+
+/// Returns the numbers of the lines that build a `Status` or an `Error::other` from a fixed text.
+fn lines_with_fixed_errors(code: &str) -> Vec<usize> {
+    let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let is_literal = |text: &str| {
+        text.trim_start()
+            .trim_start_matches(['r', '#'])
+            .starts_with('"')
+    };
+    let mut lines = Vec::new();
+    for (at, _) in code
+        .match_indices("Status::")
+        .chain(code.match_indices("Error::other"))
+    {
+        let (before, call) = code.split_at(at);
+        let Some((function, arguments)) = call.split_once('(') else {
+            continue;
+        };
+        let is_other_type = before.ends_with(is_name) || before.ends_with("io::");
+        let is_call = function.chars().all(|c| is_name(c) || c == ':');
+        if is_other_type || !is_call || function == "Status::ok" {
+            continue;
+        }
+        // These constructors take the code first.
+        let text = match function {
+            "Status::new" | "Error::other" => arguments.split_once(',').unwrap_or_default().1,
+            _ => arguments,
+        };
+        let is_fixed = match text.trim_start().split(|c| !is_name(c)).next() {
+            Some("match") => text.split("=>").nth(1).is_some_and(is_literal),
+            Some(name) => {
+                let binding = before.rsplit_once(format!("let {name} =").as_str());
+                // Only a binding in the previous statement counts: an earlier one may be in another function.
+                is_literal(text)
+                    || binding.is_some_and(|(_, value)| {
+                        is_literal(value) && value.matches(";\n").count() == 1
+                    })
+            }
+            None => false,
+        };
+        if is_fixed {
+            lines.push(before.matches('\n').count() + 1);
+        }
+    }
+    lines
+}
+
+#[test]
+fn fixed_error_texts_are_detected() {
+    let cases = [
+        (r#"Status::internal("a")"#, true),
+        ("Error::other(\nCode::Unknown,\n\"a\")", true),
+        ("let text = \"a\";\nErr(Status::new(code, text))", true),
+        (r#"Status::unknown(match a { true => "a" })"#, true),
+        ("let text = format!(\"{a}\");\nStatus::unknown(text)", false),
+        (r#"Status::internal(format!("{a}"))"#, false),
+        (r#"Status::ok("")"#, false),
+        (r#"io::Error::other("a, b")"#, false),
+    ];
+    for (code, is_fixed) in cases {
+        let lines = lines_with_fixed_errors(code);
+        assert_eq!(lines.len(), usize::from(is_fixed), "{code}");
+    }
+}
+
+/// With one table, a text has the same code everywhere, and clients can look it up.
+#[test]
+fn fixed_error_texts_are_only_in_the_error_table() {
+    let mut found = Vec::new();
+    for path in rust_files(Path::new("src")) {
+        let is_test = path
+            .iter()
+            .any(|part| part == "tests" || part == "tests.rs");
+        if is_test || module(&path) == "error" {
+            continue;
+        }
+        let text = fs::read_to_string(&path).expect("readable source");
+        let code = text.split("mod tests {").next().unwrap_or_default();
+        for line in lines_with_fixed_errors(code) {
+            found.push(format!("{}:{line}", path.display()));
+        }
+    }
+    assert!(
+        found.is_empty(),
+        "move these texts to `Unlisted` in src/error.rs:\n{}",
+        found.join("\n")
+    );
 }
