@@ -34,10 +34,12 @@ impl Logged {
             "discovery-cert",
             "discovery-key",
             "discovery-cacert",
-            "discovery-user",
         ] {
             discovery.push((name, typed.text(name).into()));
         }
+        // The flag can include a password, after a colon.
+        let user = typed.text("discovery-user").split(':').next();
+        discovery.push(("discovery-user", user.into()));
         let name = "discovery-endpoints";
         discovery.push((name, typed.list(name).join(",").into()));
         for name in [
