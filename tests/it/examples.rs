@@ -47,7 +47,7 @@ const BEFORE: &[(&str, &str)] = &[
     ),
     (
         "kv member promote",
-        "env $(grep -E '^ETCD_(NAME|INITIAL_CLUSTER)' added | tr -d '\"') kv server --port=42379 2>infra4.log &",
+        "env $(grep -E '^ETCD_(NAME|INITIAL_CLUSTER)' added | tr -d '\"') kv server --port=12379 2>infra4.log &",
     ),
 ];
 
