@@ -171,7 +171,7 @@ async fn one_lease(
     let [word] = words else {
         return Err(Failure::args(missing));
     };
-    if let Some(id) = lease_of_key(word, context).await {
+    if let Some(id) = lease_of_key(word, context).await? {
         return Ok(id);
     }
     go::parse_int(&word.to_string_lossy(), 16)
@@ -182,27 +182,36 @@ async fn one_lease(
 ///
 /// Returns `None` if the caller must read `word` as an ID. An existing lease takes precedence over a key that looks like
 /// its ID, and 0 always means no lease.
-pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Option<i64> {
+pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Result<Option<i64>, Failure> {
     /// All commands print lease IDs with this many digits. Scripts pass them on, and need no lookup.
     const ID_DIGITS: usize = 16;
     let id = go::parse_int(&word.to_string_lossy(), 16).ok();
-    if context.voice == Voice::Etcd || id.is_some_and(|id| id == 0 || word.len() == ID_DIGITS) {
-        return None;
+    let is_id = id.is_some_and(|id| id == 0 || word.len() == ID_DIGITS);
+    if context.voice == Voice::Etcd || word.is_empty() || is_id {
+        return Ok(None);
     }
-    let client = context.client().await.ok()?;
+    let client = context.client().await?;
     // With `keys_only`, etcd 3.7 omits the lease.
     let request = RangeRequest {
         key: word.as_bytes().to_vec(),
         ..Default::default()
     };
-    let lease = client.kv().range(request).await.ok()?.kvs.first()?.lease;
-    if let Some(id) = id {
-        let request = LeaseTimeToLiveRequest { id, keys: false };
-        if client.lease().time_to_live(request).await.ok()?.granted_ttl > 0 {
-            return None;
+    let lease = client.kv().range(request).await;
+    let lease = lease.map(|it| it.kvs.first().map(|kv| kv.lease).filter(|id| *id != 0));
+    match (id, lease) {
+        (None, lease) => lease?.map(Some).ok_or_else(|| {
+            Failure::args(format!(
+                "bad lease ID: {word:?} is not hexadecimal, and no key with this name has a lease"
+            ))
+        }),
+        (Some(id), Ok(Some(lease))) => {
+            let request = LeaseTimeToLiveRequest { id, keys: false };
+            let exists = client.lease().time_to_live(request).await?.granted_ttl > 0;
+            Ok((!exists).then_some(lease))
         }
+        // The user may have no permission for a key with this name.
+        (Some(_), _) => Ok(None),
     }
-    (lease != 0).then_some(lease)
 }
 
 /// Like etcdctl, `list`, `timetolive` and `keep-alive --once` exit with code 2 if their request fails.

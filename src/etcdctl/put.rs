@@ -73,7 +73,7 @@ impl Put {
                 "--ttl creates a new lease, so it cannot be combined with --lease or --ignore-lease",
             ));
         }
-        if has_lease && let Some(id) = lease_of_key(self.lease.as_ref(), context).await {
+        if has_lease && let Some(id) = lease_of_key(self.lease.as_ref(), context).await? {
             self.lease = go::lease_id(id);
         }
         let mut request = self.into_request(&mut context.input())?;

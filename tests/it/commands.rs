@@ -100,6 +100,11 @@ fn a_key_with_a_ttl_expires_and_names_its_lease() {
             128,
             "a key that has a lease",
         ),
+        (
+            "kv ttl plain --endpoints=127.0.0.1:1 --command-timeout=1s",
+            1,
+            "127.0.0.1:1",
+        ),
         ("kv put x y --ttl=0", 128, "invalid --ttl"),
         ("kv put x y --ttl=soon", 128, "invalid --ttl"),
         ("kv put x y --ttl=5 --lease=1", 128, "cannot be combined"),
