@@ -109,15 +109,15 @@ impl Database {
     }
 
     /// Reads the whole database, and returns its hash, revision, key count and size.
-    pub fn status(&self) -> Result<Status, Failure> {
-        let read = self.read(&ProgressBar::hidden(), &mut |_| Ok(()));
+    pub fn status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
+        let read = self.read(bar, &mut |_| Ok(()));
         read.map_err(read_failure)
     }
 
     /// Like [`Database::status`], with the revision that etcdutl prints.
-    pub fn printed_status(&self) -> Result<Status, Failure> {
+    pub fn printed_status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
         let Database::Etcd(file) = self else {
-            return self.status();
+            return self.status(bar);
         };
         self.check_etcd_digest()?;
         let contents = file.contents()?;

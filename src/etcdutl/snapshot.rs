@@ -64,8 +64,11 @@ fn status(words: &[OsString], globals: &Globals) -> Result<(), Failure> {
     database::stat(path)?;
     globals.format()?;
     let database = Database::open(path, globals.timeout)?;
-    let bar = progress::time(globals.voice, format!("reading {}", path.display()));
-    let status = database.printed_status();
+    let bar = match (&database, path.metadata()) {
+        (Database::Saved(_), Ok(file)) => progress::bytes(globals.voice, "verifying", file.len()),
+        _ => progress::time(globals.voice, format!("reading {}", path.display())),
+    };
+    let status = database.printed_status(&bar);
     bar.finish_and_clear();
     super::print(&status?, globals)
 }
@@ -199,11 +202,15 @@ impl Restore {
         log_step("restoring snapshot");
         let database = Database::open(path, globals.timeout)?;
         if !self.skip_hash_check {
+            let bar = progress::time(globals.voice, "checking the SHA-256".into());
             database.check_digest()?;
+            bar.finish_and_clear();
         }
         // Verify the whole snapshot before writing anything.
-        let status = database.status()?;
         let size = path.metadata().map_or(0, |file| file.len());
+        let bar = progress::bytes(globals.voice, "verifying", size);
+        let status = database.status(&bar)?;
+        bar.finish_and_clear();
         let bar = progress::bytes(globals.voice, "restoring", size);
         let made = planned.run_from(&status, &mut |keep| database.read(&bar, keep));
         bar.finish_and_clear();
