@@ -12,6 +12,8 @@ use clap::Args;
 use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::progress;
+use crate::cli::terminal;
+use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
 use crate::error::Fault;
 use crate::etcd_files::DATABASE;
@@ -67,7 +69,8 @@ impl Check {
         bar.finish_and_clear();
         let report =
             report.map_err(|fault| Failure::error(format!("cannot import {shown}: {fault}")))?;
-        cli::write(format!("{shown} {}\n", report.join("\n")).as_bytes())
+        let report = format!("{shown} {}\n", report.join("\n"));
+        cli::write(terminal::wrap(&report, Terminal::output()).as_bytes())
     }
 }
 

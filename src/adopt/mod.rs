@@ -64,6 +64,7 @@ fn run(args: &[OsString]) -> Result<(), Failure> {
     if line.wants_help() || line.path.len() == 1 {
         return cli::write(help::help(&line.path).as_bytes());
     }
+    parse::check_extra_words(&line)?;
     let matches = root.clone().try_get_matches_from(line.normal());
     let adopt = matches.and_then(|matches| Adopt::from_arg_matches(&matches));
     let adopt = adopt.map_err(|error| {
