@@ -14,6 +14,7 @@
 //! The position of a key is relative to its element. The value follows the key.
 
 pub mod read;
+pub mod write;
 
 pub const MAGIC: u32 = 0xED0C_DAED;
 pub const VERSION: u32 = 2;

@@ -5,6 +5,7 @@
 //! The checksum is a CRC-32C of the data of all records so far, and continues from one file to the next.
 
 pub mod read;
+pub mod write;
 
 /// The types of records, and the message in their data.
 pub mod record {
