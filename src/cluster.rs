@@ -206,6 +206,12 @@ impl Cluster {
     pub fn is_removed(&self, id: u64) -> bool {
         self.removed.contains(&id)
     }
+
+    /// The IDs of all removed members.
+    pub fn removed(&self) -> impl Iterator<Item = u64> {
+        self.removed.iter().copied()
+    }
+
     pub fn voters(&self) -> impl Iterator<Item = &Member> {
         self.members.values().filter(|member| !member.is_learner)
     }

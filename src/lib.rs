@@ -4,9 +4,10 @@
 //!
 //! | row | modules | |
 //! |---|---|---|
-//! | 10 | `main` | picks a program by its name or first argument |
-//! | 9 | [`adopt`] | migration from etcd and back, with parts of the other programs |
-//! | 8 | [`server`] [`etcdctl`] [`etcdutl`] [`proxy`] [`bench`] [`local`] | the programs |
+//! | 11 | `main` | picks a program by its name or first argument |
+//! | 10 | [`adopt`] | migration from etcd and back, with parts of the other programs |
+//! | 9 | [`server`] [`etcdctl`] [`proxy`] [`bench`] [`local`] | the programs |
+//! | 8 | [`etcdutl`] | the program for files; `etcdctl` converts snapshots with it |
 //! | 7 | [`etcd_files`] | reads and writes etcd's data directories and snapshot files |
 //! | 6 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
 //! | 5 | [`machine`] | one `Command`, one `apply`, queries, one snapshot |

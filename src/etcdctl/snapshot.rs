@@ -9,6 +9,7 @@ use std::fs::TryLockError;
 use std::io;
 use std::io::Seek;
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -25,14 +26,17 @@ use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 use crate::cli::log;
 use crate::cli::progress;
+use crate::cli::voice;
 use crate::cli::voice::Voice;
 use crate::client::Responses;
 use crate::etcdctl::backup_source;
 use crate::etcdctl::context::Context;
+use crate::etcdutl::export;
 use crate::machine::snapshot::DIGEST_BYTES;
 use crate::machine::snapshot::has_digest;
 use crate::proto::etcdserverpb::SnapshotResponse;
 use crate::proto::json::Json;
+use crate::storage::engine;
 use crate::text::format_duration;
 use crate::text::human_size;
 
@@ -58,17 +62,30 @@ enum Command {
 struct Save {
     #[arg(value_name = "filename")]
     words: Vec<OsString>,
+
+    /// Format of the file: `native` is the server's own, and `etcd` can be restored by etcd 3.5 to 3.7 and by kv
+    #[arg(long, value_name = "string", default_value = "native", help_heading = voice::OWN)]
+    format: String,
 }
 
 impl Snapshot {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let Command::Save(Save { words }) = self.command;
+        let Command::Save(Save { words, format }) = self.command;
         let [path] = &words[..] else {
             return Err(Failure::args(
                 "snapshot save expects one argument <filename>",
             ));
         };
-        let version = save(Path::new(path), context).await?;
+        let for_etcd = match &format[..] {
+            "native" => false,
+            "etcd" => true,
+            _ => {
+                return Err(Failure::args(format!(
+                    "unknown snapshot format {format:?}: use native or etcd"
+                )));
+            }
+        };
+        let version = save(Path::new(path), for_etcd, context).await?;
         context.line(format_args!("Snapshot saved at {}", path.to_string_lossy()))?;
         if !version.is_empty() {
             context.line(format_args!("Server version {version}"))?;
@@ -78,7 +95,7 @@ impl Snapshot {
 }
 
 /// Downloads a snapshot to `path`. Returns the server's storage version.
-async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
+async fn save(path: &Path, for_etcd: bool, context: &mut Context) -> Result<String, Failure> {
     let mut endpoints = context.settings()?.config.endpoints.clone();
     if context.voice == Voice::Own && endpoints.len() > 1 {
         endpoints = vec![backup_source::choose(context).await?];
@@ -126,6 +143,10 @@ async fn save(path: &Path, context: &mut Context) -> Result<String, Failure> {
             .unwrap_or_else(|_| Err(interrupted("context deadline exceeded")))?,
         None => fetch.await?,
     };
+    part.verify()?;
+    if for_etcd {
+        part = part.into_etcd_format(voice)?;
+    }
     let size = part.finish(path)?;
     let took = format_duration(start.elapsed());
     log_info(
@@ -202,9 +223,8 @@ impl Part {
         self.file.write_all(bytes)
     }
 
-    /// Verifies the length and the digest, syncs the file and renames it to `target`. Returns its size.
-    fn finish(&mut self, target: &Path) -> Result<u64, Failure> {
-        let refused = |error: io::Error| interrupted(cli::reason(&error));
+    /// Verifies the length and the digest of the received data.
+    fn verify(&mut self) -> Result<(), Failure> {
         let size = self.file.stream_position().map_err(refused)?;
         if !has_digest(size) {
             return Err(interrupted(format!(
@@ -216,6 +236,25 @@ impl Part {
                 "sha256 checksum does not match the received data; save the snapshot again",
             ));
         }
+        Ok(())
+    }
+
+    /// Converts a snapshot of kv into a second temporary file. Returns a snapshot of etcd unchanged.
+    fn into_etcd_format(self, voice: Voice) -> Result<Part, Failure> {
+        let mut head = [0; 64];
+        self.file.read_exact_at(&mut head, 0).map_err(refused)?;
+        if engine::is_bbolt(&head) {
+            return Ok(self);
+        }
+        let converted = Part::create(&self.path.with_extension("etcd"))?;
+        export::convert_snapshot(voice, &self.path, &converted.file, &converted.path)
+            .map_err(interrupted)?;
+        Ok(converted)
+    }
+
+    /// Syncs the file and renames it to `target`. Returns its size.
+    fn finish(&mut self, target: &Path) -> Result<u64, Failure> {
+        let size = self.file.stream_position().map_err(refused)?;
         self.file.sync_all().map_err(refused)?;
         fs::rename(&self.path, target).map_err(|error| {
             let (part, target) = (self.path.display(), target.display());
@@ -246,6 +285,7 @@ impl Drop for Part {
 /// Opens and locks a file, so that no other save writes to it. Discards data left by an earlier attempt.
 fn open_exclusive(path: &Path) -> io::Result<File> {
     let file = OpenOptions::new()
+        .read(true)
         .write(true)
         .create(true)
         .truncate(false)
@@ -271,6 +311,10 @@ fn status_text(error: &crate::client::Error) -> String {
         crate::client::Error::Status { .. } => error.status_text(),
         other => other.to_string(),
     }
+}
+
+fn refused(error: io::Error) -> Failure {
+    interrupted(cli::reason(&error))
 }
 
 fn interrupted(message: impl std::fmt::Display) -> Failure {
@@ -300,7 +344,7 @@ mod tests {
             for piece in received.chunks(500).chain(digest.as_ref().chunks(20)) {
                 part.write(piece).expect("written");
             }
-            let size = part.finish(&target);
+            let size = part.verify().and_then(|()| part.finish(&target));
             let path = part.path.clone();
             drop(part);
             assert!(!path.exists());

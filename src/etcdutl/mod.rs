@@ -3,6 +3,7 @@
 pub(crate) mod database;
 mod defrag;
 mod etcd;
+pub mod export;
 mod hashkv;
 mod migrate;
 pub(crate) mod saved;
@@ -79,6 +80,7 @@ struct Globals {
 #[derive(Debug, Subcommand)]
 enum Command {
     Defrag(defrag::Defrag),
+    Export(export::Export),
     Hashkv(hashkv::Hashkv),
     Migrate(migrate::Migrate),
     Snapshot(snapshot::Snapshot),
@@ -170,6 +172,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     globals.is_default_format = !line.flags.contains_key("write-out");
     match command {
         Command::Defrag(command) => command.run(&globals),
+        Command::Export(command) => command.run(&globals),
         Command::Hashkv(command) => command.run(&globals),
         Command::Migrate(command) => command.run(&globals),
         Command::Snapshot(command) => command.run(&globals),

@@ -25,6 +25,7 @@ use super::pending_deletes::PendingDeletes;
 use super::pin::Pin;
 use super::pin::Pins;
 use super::record;
+use super::record::Record;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
@@ -195,6 +196,18 @@ impl Store {
     /// The revision below which nothing can be read; -1 if there never was a compaction.
     pub fn compacted(&self) -> i64 {
         self.compactor.compacted
+    }
+
+    /// Returns true if etcd keeps `record` in the last compaction. Other records only wait to be reclaimed.
+    pub fn survives_compaction(&self, record: &Record) -> bool {
+        let (at, compacted) = (record.at, self.compacted());
+        if at.main > compacted {
+            return true;
+        }
+        match self.index.get_at(&record.kv.key, compacted) {
+            Some((live, _)) => live.modified == at,
+            None => at.main == compacted && record.is_tombstone(),
+        }
     }
 
     /// The revision of the last compaction whose records are all deleted.

@@ -59,6 +59,7 @@ pub use start::initial::InitialState;
 pub use start::newcomer::KnownMember;
 pub use start::newcomer::Newcomer;
 pub use start::restore::Restore;
+pub use start::stopped::Stopped;
 pub use state::hashes::diverged_members;
 pub use tail::Slice;
 pub use tail::Tail;

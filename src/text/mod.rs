@@ -127,6 +127,18 @@ pub fn human_size(bytes: u64) -> String {
     }
 }
 
+/// Quotes a word for a shell, if needed. Control characters are replaced, because a terminal would interpret them.
+pub fn quote_for_shell(word: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-+=:,@".contains(letter);
+    match !word.is_empty() && word.chars().all(is_plain) {
+        true => word.into(),
+        false => format!(
+            "'{}'",
+            word.replace(char::is_control, "?").replace('\'', r"'\''")
+        ),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

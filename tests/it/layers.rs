@@ -22,7 +22,8 @@ const LAYERS: &[&[&str]] = &[
     &["machine"],
     &["raft"],
     &["etcd_files"],
-    &["server", "etcdctl", "etcdutl", "proxy", "bench", "local"],
+    &["etcdutl"],
+    &["server", "etcdctl", "proxy", "bench", "local"],
     &["adopt"],
     &["main"],
 ];

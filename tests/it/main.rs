@@ -21,6 +21,7 @@ mod durability;
 mod error_messages;
 mod etcd_import;
 mod examples;
+mod export;
 mod follow;
 mod fuse_disk;
 mod fuzz_credentials;

@@ -9,3 +9,4 @@ pub mod open;
 mod pair;
 pub mod restore;
 pub mod starts;
+pub mod stopped;

@@ -251,7 +251,7 @@ fn open_wal(
 
 /// Detects a partial flush. The state machine's applied index is written first and the engine's count record last, so
 /// both must name the same entry.
-fn check_complete_flush(
+pub(super) fn check_complete_flush(
     engine: &Path,
     applied: Option<entry::LogId>,
     recorded: u64,

@@ -1,0 +1,227 @@
+//! `export`: writes data directories for the real etcd. Also converts the file of `snapshot save --format=etcd`.
+
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::Globals;
+use super::database;
+use super::saved::Saved;
+use crate::cli;
+use crate::cli::failure::Failure;
+use crate::cli::progress;
+use crate::cli::voice;
+use crate::cli::voice::Voice;
+use crate::error::Fault;
+use crate::etcd_files;
+use crate::etcd_files::export;
+use crate::etcd_files::import;
+use crate::machine::Machine;
+use crate::machine::snapshot::ReadError;
+use crate::proto::etcdserverpb::AlarmType;
+use crate::raft::Stopped;
+use crate::storage::View;
+use crate::text::human_size;
+use crate::text::quote_for_shell;
+use crate::v2;
+
+/// etcd's default `--quota-backend-bytes`.
+const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+
+/// Write a data directory on which etcd 3.5, 3.6 and 3.7 start
+///
+/// Revisions, leases, users, alarms, members and IDs are preserved, including writes that are only in the log. The data
+/// of kv does not change.
+///
+/// For a cluster, stop all members and compare their logs with --dry-run. Choose the log with the highest term, and
+/// then the highest index, and pass its end in --log-end. The export writes a directory for each member.
+#[derive(Debug, Args)]
+#[command(
+    override_usage = "export --data-dir {directory of kv} --to {new directory} [options]",
+    next_help_heading = voice::OWN
+)]
+pub(super) struct Export {
+    /// Data directory of a stopped member
+    #[arg(long, value_name = "string")]
+    data_dir: String,
+
+    /// Directory of its write-ahead log (default: inside the data directory)
+    #[arg(long, value_name = "string", default_value = "")]
+    wal_dir: String,
+
+    /// Directory to write; it must be empty or missing
+    #[arg(long, value_name = "string", default_value = "")]
+    to: String,
+
+    /// For a cluster: the end of the newest log of all members, as TERM:INDEX
+    #[arg(long, value_name = "string", default_value = "")]
+    log_end: String,
+
+    /// Only print where the log of this member ends
+    #[arg(long)]
+    dry_run: bool,
+
+    /// Export the other data if there are keys or users of the v2 API, which cannot be exported
+    #[arg(long)]
+    skip_v2: bool,
+}
+
+impl Export {
+    pub(super) fn run(self, globals: &Globals) -> Result<(), Failure> {
+        let target = Path::new(&self.to);
+        if !self.dry_run {
+            if self.to.is_empty() {
+                return Err(Failure::args("export needs a new directory: pass --to"));
+            }
+            export::check_target(target).map_err(Failure::error)?;
+        }
+        let wal_dir = Some(Path::new(&self.wal_dir)).filter(|_| !self.wal_dir.is_empty());
+        let (data_dir, wal_dir) = import::own_dirs(Path::new(&self.data_dir), wal_dir);
+        check_owner(&data_dir)?;
+        let open = || Stopped::open(&data_dir, wal_dir.as_deref());
+        let member = database::retry_while_in_use(globals.timeout, open)?;
+        cli::say(format_args!(
+            "Member {:x} of cluster {:x}: the log ends at term {}, index {}.",
+            member.identity.member_id,
+            member.identity.cluster_id,
+            member.last.term,
+            member.last.index
+        ));
+        if self.dry_run {
+            return Ok(());
+        }
+        // etcd cannot reconcile exports of different logs: it takes all their entries as committed.
+        let own_end = format!("{}:{}", member.last.term, member.last.index);
+        if !self.log_end.is_empty() && self.log_end != own_end {
+            return Err(Failure::error(format!(
+                "cannot export this member: its log does not end at --log-end={}; export the member whose log does",
+                self.log_end
+            )));
+        }
+        let bar = progress::time(globals.voice, format!("reading {}", self.data_dir));
+        let loaded = member.load();
+        bar.finish_and_clear();
+        let (machine, view) = loaded.map_err(Failure::error)?;
+        if machine.cluster.members().len() > 1 && self.log_end.is_empty() {
+            return Err(Failure::error(
+                "cannot export yet: another member may have a newer log; run --dry-run on each stopped member, choose \
+                 the highest term and then the highest index, and pass them as --log-end=TERM:INDEX",
+            ));
+        }
+        if has_v2_data(&machine) && !self.skip_v2 {
+            return Err(Failure::error(
+                "cannot export the keys and users of the v2 API: etcd 3.6 and later reject them; pass --skip-v2 to \
+                 export all other data",
+            ));
+        }
+        let cluster_id = member.identity.cluster_id;
+        let dirs = with_progress(globals.voice, &machine, &view, |it| {
+            it.directories(cluster_id, target)
+        });
+        cli::show(&summary(&machine, &dirs.map_err(Failure::error)?));
+        Ok(())
+    }
+}
+
+/// The storage engine creates files when it is opened. The member could not read them if another user owned them.
+fn check_owner(data_dir: &Path) -> Result<(), Failure> {
+    match data_dir.join("member").metadata().map(|it| it.uid()) {
+        Ok(owner) if owner != rustix::process::geteuid().as_raw() => Err(Failure::error(format!(
+            "cannot open {}: it belongs to another user; run the export with `sudo -u '#{owner}'`",
+            data_dir.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Describes the export, and how to start etcd on `dirs`.
+fn summary(machine: &Machine, dirs: &[PathBuf]) -> String {
+    let database = dirs
+        .first()
+        .and_then(|dir| dir.join(etcd_files::DATABASE).metadata().ok());
+    let size = database.map_or(0, |file| file.len());
+    let mut text = format!(
+        "Exported revision {}: {} keys, {} leases, {} users, {}.\n",
+        machine.store.revision(),
+        machine.store.live_keys(),
+        machine.lessor.len(),
+        machine.auth.users().len(),
+        human_size(size),
+    );
+    if !machine.cluster.alarms(AlarmType::None as i32).is_empty() {
+        text += "An alarm is raised. etcd rejects writes until `etcdctl alarm disarm`.\n";
+    }
+    if dirs.len() > 1 {
+        text += "Copy each directory to the machine of its member.\n";
+    }
+    text += "Never merge an export with an old data directory or --wal-dir of etcd.\n\
+             Start etcd with the same URLs and certificates, and with:\n";
+    let quota = match size > DEFAULT_QUOTA_BYTES / 2 {
+        true => format!(
+            " --quota-backend-bytes={}",
+            (2 * size).next_multiple_of(1 << 30)
+        ),
+        false => String::new(),
+    };
+    for (member, dir) in machine.cluster.members().zip(dirs) {
+        let name = match member.name.is_empty() {
+            true => String::new(),
+            false => format!(" --name={}", quote_for_shell(&member.name)),
+        };
+        let dir = quote_for_shell(&dir.to_string_lossy());
+        text += &format!("  --data-dir={dir}{name}{quota}\n");
+    }
+    text
+}
+
+/// Converts kv's snapshot at `from` to etcd's format. `file` is the empty file at `to`.
+pub fn convert_snapshot(
+    voice: Voice,
+    from: &Path,
+    file: &File,
+    to: &Path,
+) -> Result<(), ReadError> {
+    let saved = Saved::open(from)?;
+    let bar = progress::time(voice, "verifying".into());
+    let loaded = saved.view().and_then(|(view, status)| {
+        let machine = Machine::restore(&view, &Default::default())?;
+        status.check_keys(&machine.store)?;
+        Ok((machine, view))
+    });
+    bar.finish_and_clear();
+    let (machine, view) = loaded?;
+    if has_v2_data(&machine) {
+        cli::remark(
+            "Warning: the keys and users of the v2 API are not saved: etcd's snapshots cannot contain them.",
+        );
+    }
+    Ok(with_progress(voice, &machine, &view, |it| {
+        it.snapshot(file, to)
+    })?)
+}
+
+fn with_progress<T>(
+    voice: Voice,
+    machine: &Machine,
+    view: &dyn View,
+    write: impl FnOnce(&export::Export<'_>) -> Result<T, Fault>,
+) -> Result<T, Fault> {
+    let bar = progress::bytes(voice, "writing", machine.store.live_bytes());
+    let progress = &|bytes| bar.inc(bytes);
+    let written = write(&export::Export {
+        machine,
+        view,
+        progress,
+    });
+    bar.finish_and_clear();
+    written
+}
+
+fn has_v2_data(machine: &Machine) -> bool {
+    [v2::KEYS, v2::AUTH]
+        .iter()
+        .any(|path| !machine.v2.names(path).is_empty())
+}

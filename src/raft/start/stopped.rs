@@ -1,0 +1,191 @@
+//! Reads the state of a stopped member, including the entries that are only in its log.
+//!
+//! All entries are applied, because the saved commit index can be behind acknowledged writes. The changes stay in
+//! memory: if the member starts again, a leader may still overwrite uncommitted entries.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::data_dir;
+use super::data_dir::DataDir;
+use super::open::check_complete_flush;
+use super::pair;
+use crate::error::Fault;
+use crate::machine::Context;
+use crate::machine::Machine;
+use crate::raft::identity::Identity;
+use crate::raft::log::entry;
+use crate::storage;
+use crate::storage::Batch;
+use crate::storage::Budget;
+use crate::storage::Engine;
+use crate::storage::Pair;
+use crate::storage::Table;
+use crate::storage::View;
+use crate::storage::buffer;
+use crate::storage::buffer::Tables;
+use crate::storage::disk::RealDisk;
+use crate::storage::engine;
+use crate::storage::engine::memory::Memory;
+use crate::storage::successor;
+use crate::storage::wal;
+use crate::storage::wal::Position;
+use crate::storage::wal::Wal;
+
+/// Log entries are read in steps of about this size.
+const READ_BYTES: usize = 4 << 20;
+
+/// The data directory of a stopped member. Its lock prevents the member from starting.
+pub struct Stopped {
+    pub identity: Identity,
+    /// The last entry of the log.
+    pub last: Position,
+    purged: Option<Position>,
+    wal: Wal,
+    dir: DataDir,
+}
+
+impl Stopped {
+    /// Locks the directory and opens the log. Fails if there is no member with data.
+    pub fn open(path: &Path, wal_dir: Option<&Path>) -> Result<Stopped, Fault> {
+        let refused =
+            |reason| Fault::Misconfigured(format!("cannot read {}: {reason}", path.display()));
+        let (_, wal, snap) = data_dir::member_dirs(path, wal_dir);
+        if engine::find(&snap)?.is_none() {
+            return Err(refused(
+                "it has no data of kv; pass the member's --data-dir",
+            ));
+        }
+        if !data_dir::has_log(&RealDisk, &wal)? {
+            return Err(refused("its log is missing; pass the member's --wal-dir"));
+        }
+        let dir = DataDir::open(&RealDisk, path, wal_dir)?;
+        pair::check(&RealDisk, &dir)?;
+        let options = wal::Options::default();
+        let (wal, found) = Wal::open(Arc::new(RealDisk), &dir.wal, options, Box::new(|_| {}))?;
+        let last = found.last.max(found.purged);
+        Ok(Stopped {
+            identity: Identity {
+                cluster_id: found.cluster_id,
+                member_id: found.member_id,
+            },
+            last: last.ok_or_else(|| refused("its log is empty; use another member"))?,
+            purged: found.purged,
+            wal,
+            dir,
+        })
+    }
+
+    /// Returns the state after the last entry of the log, and its tables.
+    pub fn load(&self) -> Result<(Machine, impl View + use<>), Fault> {
+        let snap = &self.dir.snap;
+        let was_replaced = successor::recover(&RealDisk, snap)?;
+        let engine = engine::open(engine::find(snap)?.unwrap_or_default(), snap)?;
+        let options = buffer::Options::default();
+        let tables = Tables::open(engine, options, Box::new(|| u64::MAX), Box::new(|_| {}))?;
+        tables.check()?;
+        let mut machine = Machine::restore(&tables, &Default::default())?;
+        let applied = machine.applied().as_ref().map(entry::log_id_from);
+        check_complete_flush(snap, applied, tables.flushed())?;
+        let log_id = |at: Position| entry::log_id(at.term, at.index);
+        let (last, purged) = (Some(log_id(self.last)), self.purged.map(log_id));
+        let term_at = |index| Ok(self.read(index)?[0].term);
+        data_dir::check_order(
+            &self.dir.member,
+            applied,
+            last,
+            purged,
+            was_replaced,
+            term_at,
+        )?;
+        let view = Overlay::new(tables)?;
+        let next = |machine: &Machine| machine.applied().map_or(0, |it| it.index + 1);
+        while next(&machine) <= self.last.index {
+            for record in self.read(next(&machine))? {
+                let writes = apply(&mut machine, &view, &record)?;
+                view.memory.commit(&writes)?;
+            }
+        }
+        Ok((machine, view))
+    }
+
+    /// Returns at least one entry, starting at `index`.
+    fn read(&self, index: u64) -> Result<Vec<wal::Entry>, Fault> {
+        let entries = self.wal.read(index..self.last.index + 1, READ_BYTES)?;
+        match entries.first().is_some_and(|first| first.index == index) {
+            true => Ok(entries),
+            false => Err(Fault::damaged(
+                "the log",
+                format!("entry {index} is missing"),
+            )),
+        }
+    }
+}
+
+fn apply(machine: &mut Machine, view: &dyn View, record: &wal::Entry) -> Result<Batch, Fault> {
+    let entry = entry::decode(record).map_err(|error| Fault::damaged("the log", error.to_string()));
+    let payload = entry?.payload;
+    let context = Context {
+        index: record.index,
+        term: record.term,
+        ..Context::default()
+    };
+    let Some(batch) = &payload.batch else {
+        let membership = payload.membership.as_ref().map(entry::membership_record);
+        return Ok(machine.skip(context, membership.as_ref(), payload.incarnation));
+    };
+    let values = machine.values(batch.proposals()).map(|it| it.load(view));
+    Ok(machine.apply(context, batch.proposals(), values)?.writes)
+}
+
+/// The stored revisions, followed by the newer ones in memory. All other tables are copied into memory.
+struct Overlay {
+    stored: Tables,
+    memory: Memory,
+}
+
+impl Overlay {
+    fn new(stored: Tables) -> Result<Overlay, Fault> {
+        let mut copy = Batch::default();
+        for table in Table::ALL
+            .into_iter()
+            .filter(|it| ![Table::Revisions, Table::Storage].contains(it))
+        {
+            for (key, value) in storage::whole_table(&stored, table)? {
+                copy.put(table, key, value);
+            }
+        }
+        let memory = Memory::new();
+        memory.commit(&copy)?;
+        Ok(Overlay { stored, memory })
+    }
+}
+
+impl View for Overlay {
+    fn get(&self, table: Table, key: &[u8]) -> storage::Result<Option<Bytes>> {
+        match self.memory.get(table, key)? {
+            None if table == Table::Revisions => self.stored.get(table, key),
+            found => Ok(found),
+        }
+    }
+
+    fn scan_page(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        mut budget: Budget,
+    ) -> storage::Result<Vec<Pair>> {
+        let mut pairs = match table {
+            Table::Revisions => self.stored.scan_page(table, from, to, budget)?,
+            _ => Vec::new(),
+        };
+        pairs
+            .iter()
+            .for_each(|(key, value)| budget.spend(key, value));
+        pairs.extend(self.memory.scan_page(table, from, to, budget)?);
+        Ok(pairs)
+    }
+}
