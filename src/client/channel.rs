@@ -104,16 +104,23 @@ impl Channel {
         channel
     }
 
-    /// Opens a second channel to the current endpoints, with separate connections.
+    /// Opens a second channel to the current endpoints, with separate connections and the same token.
     pub(super) fn reopen(&self) -> Result<Channel, Error> {
         let nodes = self.nodes.load();
-        Channel::open(&Config {
+        let channel = Channel::open(&Config {
             endpoints: nodes
                 .iter()
                 .map(|node| node.endpoint.text.clone())
                 .collect(),
             ..self.config.clone()
-        })
+        })?;
+        // Without a token, the server would take the user from the client certificate.
+        *channel.token.write() = self.token.read().clone();
+        Ok(channel)
+    }
+
+    pub(super) fn token(&self) -> Option<String> {
+        Some(self.token.read().as_ref()?.to_str().ok()?.to_string())
     }
 
     /// The number of endpoints.

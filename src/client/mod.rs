@@ -186,6 +186,11 @@ impl Client {
         self.channel.reach(limit).await
     }
 
+    /// Returns the token of the last login, if there was one.
+    pub fn login_token(&self) -> Option<String> {
+        self.channel.token()
+    }
+
     /// Returns the last connection error if no server is connected.
     pub fn problem(&self) -> Option<String> {
         self.channel.cause()
