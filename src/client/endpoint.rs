@@ -30,6 +30,7 @@ use crate::net::Dialer;
 use crate::net::Page;
 use crate::net::Stream;
 use crate::net::Target;
+use crate::net::tls::Summary;
 
 /// HTTP/2 connection window, in bytes. It is the maximum, so that unread responses do not block other calls.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
@@ -78,6 +79,13 @@ impl Endpoint {
     /// Fetches a plain HTTP page, such as `/metrics`.
     pub async fn http_get(&self, path: &str, timeout: Duration) -> io::Result<Page> {
         self.dialer.get(&self.target, path, timeout).await
+    }
+
+    /// Returns the certificate that the server presents, if it uses TLS.
+    pub async fn certificate(&self, timeout: Duration) -> Option<Summary> {
+        let target = Some(&self.target).filter(|it| it.is_secure)?;
+        let inspected = tokio::time::timeout(timeout, self.dialer.inspect(target));
+        inspected.await.ok()?.ok()
     }
 
     /// Forwards a plain HTTP request.

@@ -32,10 +32,9 @@ impl Metrics {
         labelled.collect()
     }
 
-    /// Returns the minimum over all labels.
-    pub fn least(&self, name: &str) -> Option<f64> {
-        let values = self.0.iter().filter(|sample| sample.name == name);
-        values.map(|sample| sample.value).min_by(f64::total_cmp)
+    /// Returns true if the name of any metric starts with `prefix`.
+    pub fn has_prefix(&self, prefix: &str) -> bool {
+        self.0.iter().any(|sample| sample.name.starts_with(prefix))
     }
 
     /// Returns the upper bound and cumulative count of each histogram bucket, summed over the other labels.

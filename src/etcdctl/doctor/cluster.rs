@@ -78,12 +78,34 @@ pub struct Node {
     pub before: Metrics,
     /// How far the server's clock is ahead of ours, in seconds.
     pub clock: Option<i64>,
+    /// The certificate at the endpoint. Only fetched from etcd, which has no metric for its expiry.
+    pub certificate: Option<Summary>,
 }
 
 impl Node {
     pub fn id(&self) -> Option<u64> {
         let status = self.status.as_ref()?;
         Some(status.header.unwrap_or_default().member_id)
+    }
+
+    /// Returns true if the metrics show that the server is kv.
+    pub fn is_kv(&self) -> bool {
+        self.metrics.has_prefix("kv_")
+    }
+
+    /// Returns the name of the certificate that expires first, and its remaining days.
+    pub fn certificate_days(&self) -> Option<(String, f64)> {
+        let mut days = self
+            .metrics
+            .by_label("kv_tls_certificate_days_left", "file");
+        days.extend(self.certificate.iter().map(|it| {
+            let seconds = it.not_after.as_second() - Timestamp::now().as_second();
+            (
+                format!("{}: {it}", self.endpoint),
+                seconds as f64 / 86_400.0,
+            )
+        }));
+        days.into_iter().min_by(|(_, a), (_, b)| a.total_cmp(b))
     }
 
     /// Returns the increase of a counter per second.
@@ -134,6 +156,14 @@ impl Node {
         if let Ok(page) = endpoint.http_get("/metrics", REQUEST_TIMEOUT).await {
             self.metrics = Metrics::parse(&page.text());
         }
+        if !self.is_kv() {
+            self.certificate = endpoint.certificate(REQUEST_TIMEOUT).await;
+        }
+        // Before 3.6, etcd reports its quota only as a metric.
+        if let Some(status) = self.status.as_mut().filter(|it| it.db_size_quota == 0) {
+            let quota = self.metrics.get("etcd_server_quota_backend_bytes");
+            status.db_size_quota = quota.unwrap_or_default() as i64;
+        }
     }
 }
 
@@ -168,6 +198,18 @@ async fn client_of(endpoint: &str, config: &Config) -> client::Result<Client> {
         ..config.clone()
     })
     .await
+}
+
+/// Returns `config` with a token, so that its connections need not log in: each login costs the cluster a password hash
+/// and a log entry. Returns `config` unchanged if it has no user, or if the login fails.
+pub async fn logged_in(config: &Config) -> Config {
+    let client = connect(config).await.ok();
+    Config {
+        token: client
+            .and_then(|it| it.login_token())
+            .or(config.token.clone()),
+        ..config.clone()
+    }
 }
 
 /// Returns true if a disk of the member is nearly full.
@@ -219,16 +261,21 @@ impl Cluster {
         cluster
     }
 
+    /// Fetches status, metrics and alarms. This reads no keys, so it can run every second.
+    pub async fn sample(config: &Config) -> Cluster {
+        let (cluster, alarms) = tokio::join!(Cluster::ask(config, true), alarms(config));
+        Cluster { alarms, ..cluster }
+    }
+
     /// Fetches status, metrics, alarms, auth status and the dominant key prefix, and times a linearizable read.
     pub async fn inspect(config: &Config) -> Cluster {
-        let (mut cluster, read, alarms, auth_enabled, heaviest) = tokio::join!(
-            Cluster::ask(config, true),
+        let (mut cluster, read, auth_enabled, heaviest) = tokio::join!(
+            Cluster::sample(config),
             read(config),
-            alarms(config),
             auth_enabled(config),
             heaviest(config),
         );
-        (cluster.read, cluster.alarms) = (Some(read), alarms);
+        cluster.read = Some(read);
         (cluster.auth_enabled, cluster.heaviest) =
             (auth_enabled.ok(), heaviest.unwrap_or_default());
         cluster

@@ -11,6 +11,7 @@ use clap::Args;
 pub use cluster::Cluster;
 pub use cluster::Node;
 pub use cluster::has_full_disk;
+pub use cluster::logged_in;
 pub use cluster::own_certificate;
 
 use crate::cli::failure::Exit;

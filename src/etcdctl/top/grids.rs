@@ -64,7 +64,7 @@ fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<Strin
     let behind = newest
         .unwrap_or_default()
         .saturating_sub(status.raft_applied_index);
-    let days = node.metrics.least("kv_tls_certificate_days_left");
+    let days = node.certificate_days().map(|(_, days)| days);
     let memory = now("process_resident_memory_bytes");
     vec![
         cluster.name_of(node),
@@ -91,22 +91,35 @@ fn figures(cluster: &Cluster, node: &Node, status: &StatusResponse) -> Vec<Strin
     ]
 }
 
-/// Returns each client's calls per second, summed over all members. etcd servers do not export this metric.
+/// Returns each client's calls per second, summed over all members. etcd has no metric per client, so there it returns
+/// the requests of each method that was ever called, including those on streams.
 pub fn clients(cluster: &Cluster) -> Grid {
-    const CALLS: &str = "kv_client_calls_total";
+    let is_etcd = |(node, _): (&Node, _)| node.metrics.has_prefix("etcd_") && !node.is_kv();
+    let (metric, label, heading): (_, _, &[_]) = match cluster.alive().any(is_etcd) {
+        false => ("kv_client_calls_total", "client", &["CALLS/S", "CLIENT"]),
+        true => (
+            "grpc_server_msg_received_total",
+            "grpc_method",
+            &["CALLS/S", "METHOD (etcd does not name its clients)"],
+        ),
+    };
     let mut rates: HashMap<String, f64> = HashMap::new();
     for (node, _) in cluster.alive() {
-        for (client, calls) in node.metrics.by_label(CALLS, "client") {
-            let before = node.before.by_label(CALLS, "client");
-            let before = before.into_iter().find(|(known, _)| *known == client);
-            *rates.entry(client).or_default() += calls - before.map_or(0.0, |(_, calls)| calls);
+        let now = node.metrics.by_label(metric, label);
+        let mut before = HashMap::<String, f64>::new();
+        for (name, calls) in node.before.by_label(metric, label) {
+            *before.entry(name).or_default() += calls;
+        }
+        for (name, calls) in now.into_iter().filter(|(_, calls)| *calls > 0.0) {
+            let earlier = before.remove(&name).unwrap_or_default();
+            *rates.entry(name).or_default() += calls - earlier;
         }
     }
     let mut rates: Vec<(String, f64)> = rates.into_iter().collect();
     rates.sort_by(|a, b| b.1.total_cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
     let row = |(client, rate): (String, f64)| vec![format!("{rate:.0}"), client];
     Grid {
-        heading: &["CALLS/S", "CLIENT"],
+        heading,
         rows: rates.into_iter().map(row).collect(),
     }
 }

@@ -10,6 +10,7 @@ mod view;
 use std::io;
 use std::io::IsTerminal;
 use std::time::Duration;
+use std::time::Instant;
 
 use clap::Args;
 use tokio::sync::mpsc;
@@ -29,6 +30,7 @@ use crate::cli::voice;
 use crate::client::Config;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::doctor::Cluster;
+use crate::etcdctl::doctor::logged_in;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::text::table::Grid;
 
@@ -37,6 +39,12 @@ const BUSIEST_ROWS: usize = 10;
 
 /// Delay between polls while no member answers. Also the timeout for starting the watch.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long one login is used. Tokens expire after five minutes by default.
+const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A configuration with a token, and the time of its login.
+type Login = (Config, Instant);
 
 /// Show live statistics of all members
 ///
@@ -62,7 +70,7 @@ impl Top {
                 self.follow(terminal, config, changes, context).await
             }
             _ => {
-                let cluster = Cluster::inspect(&config).await;
+                let cluster = Cluster::sample(&logged_in(&config).await).await;
                 let terminal = Terminal::output();
                 let mut text = table::draw(&members(&cluster), terminal) + "\n";
                 let mut others = vec![clients(&cluster)];
@@ -89,7 +97,7 @@ impl Top {
         let (mut cluster, mut keys) = (Cluster::default(), Grid::default());
         let _screen = Screen::open().map_err(Failure::error)?;
         let mut typed = read_keys();
-        let mut poll = Box::pin(poll(&config));
+        let mut poll = Box::pin(poll(&config, None));
         loop {
             if view.list == List::Keys && !watches {
                 // If no member answers, the next iteration tries again.
@@ -103,10 +111,10 @@ impl Top {
             };
             cli::write(overwrite(&view.draw(&cluster, grid, terminal)).as_bytes())?;
             tokio::select! {
-                seen = &mut poll => {
+                (seen, login) = &mut poll => {
                     cluster = seen;
                     keys = changes.take(&view.prefix);
-                    poll.set(self::poll(&config));
+                    poll.set(self::poll(&config, login));
                 }
                 key = typed.recv() => {
                     if !key.is_some_and(|key| view.press(key, &cluster, &keys)) {
@@ -119,12 +127,19 @@ impl Top {
 }
 
 /// Polls the cluster. This takes at least a second, so the caller needs no timer.
-async fn poll(config: &Config) -> Cluster {
-    let cluster = Cluster::inspect(config).await;
+///
+/// Also returns the login for the next poll, unless a member did not answer: its restart invalidates the token.
+async fn poll(config: &Config, login: Option<Login>) -> (Cluster, Option<Login>) {
+    let login = match login.filter(|(_, at)| at.elapsed() < LOGIN_INTERVAL) {
+        Some(login) => login,
+        None => (logged_in(config).await, Instant::now()),
+    };
+    let cluster = Cluster::sample(&login.0).await;
     if cluster.alive().next().is_none() {
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
-    cluster
+    let all_answered = cluster.nodes.iter().all(|node| node.status.is_some());
+    (cluster, all_answered.then_some(login))
 }
 
 /// Counts the changes of all keys from now on.

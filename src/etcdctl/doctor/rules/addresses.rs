@@ -247,10 +247,7 @@ pub fn unguarded(cluster: &Cluster) -> Vec<Finding> {
 pub fn certificate(cluster: &Cluster) -> Vec<Finding> {
     const CERTIFICATE_DAYS: f64 = 30.0;
     each(cluster, |node, _, name| {
-        let days = node
-            .metrics
-            .by_label("kv_tls_certificate_days_left", "file");
-        let (file, days) = days.into_iter().min_by(|(_, a), (_, b)| a.total_cmp(b))?;
+        let (file, days) = node.certificate_days()?;
         let (level, what) = match days {
             ..0.0 => (Level::Broken, "has expired".to_string()),
             ..1.0 => (Level::Broken, "expires today".to_string()),

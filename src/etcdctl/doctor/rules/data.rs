@@ -134,11 +134,17 @@ pub fn not_compared(cluster: &Cluster) -> Vec<Finding> {
     if lines.is_empty() {
         return Vec::new();
     }
+    let is_denied = |line: &String| line.contains("permission denied") || line.contains("user ");
     vec![finding(
         Level::Note,
         "It is unknown whether all members have the same data",
         lines.join("\n"),
-        "To compare them with more time:  kv endpoint hashkv --cluster --command-timeout=1m",
+        match lines.iter().all(is_denied) {
+            true => "Only a user with the role root can compare them:  --user=root",
+            false => {
+                "To compare them with more time:  kv endpoint hashkv --cluster --command-timeout=1m"
+            }
+        },
     )]
 }
 
