@@ -4,6 +4,7 @@
 
 mod check;
 mod follow;
+mod plan;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -35,6 +36,7 @@ struct Adopt {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    Plan(plan::Plan),
     Check(check::Check),
     Follow(follow::Follow),
 }
@@ -42,6 +44,7 @@ enum Command {
 impl Command {
     async fn run(self, context: &mut Context) -> Result<(), Failure> {
         match self {
+            Command::Plan(command) => command.run(context).await,
             Command::Check(command) => command.run(),
             Command::Follow(command) => command.run(context).await,
         }
