@@ -11,7 +11,7 @@ JOBS    ?= 4
 # The names under which the program is installed.
 NAMES   := kv etcd etcdctl etcdutl benchmark
 
-.PHONY: build test run bench bench-growth bench-stalls bench-engines bench-report guards crash growth flips sim chaos soak hostile memory mistakes threads lint deny golden conformance conformance-proxy golden-proxy bench-proxy install image clients clients-proxy chart monitoring kubernetes completions man
+.PHONY: build test run bench bench-growth bench-stalls bench-engines bench-report guards crash growth flips sim chaos soak hostile memory mistakes threads lint deny golden conformance conformance-proxy golden-proxy bench-proxy install image clients clients-proxy chart monitoring kubernetes migration completions man
 
 build:
 	$(CARGO) build --release
@@ -139,6 +139,17 @@ kubernetes: links
 		-o $(CURDIR)/target/kubernetes/ . k8s.io/kubernetes/cmd/kube-apiserver
 	target/kubernetes/kubernetes -etcd $(CURDIR)/target/links/etcd -apiserver target/kubernetes/kube-apiserver \
 		-objects $${OBJECTS:-3000}
+
+# Moves data between kv and the real etcd 3.4 to 3.7, and runs kv's tools against it. KEYS=20000 and MEGABYTES=80 set
+# the size, and KILLS=6 how often an import is killed. The first run builds etcd with Go, which takes several minutes,
+# unless REAL_ETCD names a directory that has the programs: see tests/migration/build.sh.
+REAL_ETCD ?= target/etcd
+migration: export KV_BIN = $(abspath $(RELEASE))
+migration: export KV_REAL_ETCD = $(abspath $(REAL_ETCD))
+migration: build
+	tests/migration/build.sh $(REAL_ETCD)
+	$(CARGO) test --test it -- --ignored real_etcd --nocapture --test-threads=1
+	python3 -m unittest discover -v tests/migration
 
 # Replays the transcripts about keys, watches, leases and users, with a proxy in front of each member.
 THROUGH = kv txn watch lease lock_elect auth_user_role formats

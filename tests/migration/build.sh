@@ -1,0 +1,31 @@
+#!/bin/sh
+# Builds the real etcd programs from the Go module proxy: build.sh DIR. Keeps the programs that DIR already has.
+set -eu
+
+# build VERSION MODULES NAME=PACKAGE…
+build() {
+    dir=$top/$1 modules=$2
+    shift 2
+    for program; do
+        name=${program%%=*}
+        test -x "$dir/$name" && continue
+        mkdir -p "$dir/module"
+        # `go install` rejects etcd's modules because of their replace directives. Those of a dependency are ignored.
+        (
+            cd "$dir/module"
+            test -e go.mod || go mod init real-etcd
+            go get $modules
+            go build -mod=mod -o "../$name" "${program#*=}"
+        )
+    done
+}
+
+mkdir -p "$1"
+top=$(cd "$1" && pwd)
+etcd=go.etcd.io/etcd
+
+# The tags of 3.4 are not valid module versions. This is the commit of 3.4.13 that Kubernetes 1.20 depends on.
+build 3.4 $etcd@v0.5.0-alpha.5.0.20200910180754-dd1b699fc489 etcd=$etcd etcdctl=$etcd/etcdctl
+for version in 3.5.36 3.6.17 3.7.1; do
+    build "${version%.*}" "$etcd/server/v3@v$version $etcd/etcdutl/v3@v$version" etcd=$etcd/server/v3 etcdutl=$etcd/etcdutl/v3
+done

@@ -1,0 +1,115 @@
+"""Follows the steps of `kv adopt plan` on three members of the real etcd, while clients write."""
+
+import itertools
+import os
+import shlex
+import subprocess
+import threading
+import time
+
+from support import KV, SOURCES, Test, post, run, secure_cluster, until
+
+KEYS = int(os.environ.get("KEYS", 20_000))
+
+
+class Writer(threading.Thread):
+    """Writes new keys through one member, and records the revision and the time of each acknowledged write."""
+
+    def __init__(self, member):
+        super().__init__(daemon=True)
+        self.member, self.revisions, self.times, self.stopping = member, {}, [], False
+
+    def run(self):
+        for number in itertools.takewhile(lambda _: not self.stopping, itertools.count()):
+            key = f"written/{self.member.name}/{number}"
+            try:
+                reply = post(self.member.url, "kv/put", timeout=1, key=key.encode(), value=b"x")
+                self.revisions[key] = int(reply["header"]["revision"])
+                self.times.append(time.monotonic())
+            except Exception:
+                # The outcome is unknown, so the key may exist or not.
+                pass
+            time.sleep(0.02)
+
+
+class Plan(Test):
+    def switch(self, writers, title, change):
+        """Calls `change` between two periods of writes, and prints the longest time without an acknowledged write."""
+
+        def more_writes():
+            counts = [len(it.times) for it in writers]
+            until(lambda: all(len(it.times) > count + 10 for it, count in zip(writers, counts)))
+
+        more_writes()
+        start = time.monotonic()
+        change()
+        more_writes()
+        times = [start, *sorted(at for it in writers for at in it.times if at > start)]
+        print(f"\n{title}: no write for {max(b - a for a, b in zip(times, times[1:])):.1f} s", end=" ", flush=True)
+
+    def test_no_acknowledged_write_is_lost_there_and_back(self):
+        def check(version):
+            cluster = self.cluster(3)
+            cluster.start(version)
+            for first in range(0, KEYS, 125):
+                puts = [{"request_put": {"key": b"bulk/%09d" % it, "value": b"v" * 1000}} for it in range(first, first + 125)]
+                post(cluster.members[0].url, "kv/txn", success=puts)
+            writers = [Writer(member) for member in cluster.members]
+            for writer in writers:
+                writer.start()
+                self.addCleanup(setattr, writer, "stopping", True)
+
+            # Runs the printed commands with a `systemctl` that does nothing. This test stops and starts the members.
+            def execute(commands, member):
+                units = cluster.top / f"units-{member.name}"
+                script = "\n".join(commands).replace("/etc/systemd/system", str(units))
+                run("bash", "-ec", f'cd {cluster.top}; kv() {{ {KV} "$@"; }}; systemctl() {{ :; }}\n{script}')
+                return units
+
+            paragraphs = cluster.kv("adopt", "plan", "--installation=systemd").split("\n\n")
+            step = lambda title: next(it for it in paragraphs if it.lstrip().startswith(title)).splitlines()[1:]
+            execute(step("1."), cluster.members[0])
+            for member in cluster.members:
+                execute(step(f"On {member.name} "), member)
+
+            def to_kv():
+                cluster.stop()
+                cluster.program = "kv"
+                for member in cluster.members:
+                    unit = (execute(step("4."), member) / "etcd.service.d/kv.conf").read_text()
+                    with open(member.log, "a") as log:
+                        member.process = subprocess.Popen([KV, *shlex.split(unit.splitlines()[-1])[1:]], stderr=log)
+
+            def to_etcd():
+                cluster.stop()
+                cluster.export(cluster.top / "back")
+                cluster.start(max(version, "3.5"))
+
+            self.switch(writers, f"etcd {version} to kv, {KEYS} keys", to_kv)
+            until(lambda: execute(step("5."), cluster.members[0]))
+            self.assertIn("already runs kv", cluster.kv("adopt", "plan"))
+            self.switch(writers, f"kv to etcd, {KEYS} keys", to_etcd)
+            for writer in writers:
+                writer.stopping = True
+                writer.join()
+            acknowledged = {key: revision for it in writers for key, revision in it.revisions.items()}
+            for member in cluster.members:
+                lines = cluster.kv("get", "written/", "--prefix", "-w=fields", at=member).splitlines()
+                field = lambda name: [line.split(" : ")[1].strip('"') for line in lines if line.startswith(f'"{name}"')]
+                stored = dict(zip(field("Key"), map(int, field("ModRevision"))))
+                self.assertEqual({key: stored.get(key) for key in acknowledged}, acknowledged)
+
+        self.each(SOURCES, check)
+
+    def test_the_plan_repeats_the_credentials_without_the_password(self):
+        cluster = secure_cluster(self, "3.6", size=1)
+        plan = cluster.kv("adopt", "plan")
+        self.assertIn(f"kv doctor {cluster.endpoints()} {' '.join(cluster.client[:3])} --user=root\n", plan)
+        self.assertIn(f"kv adopt check {cluster.members[0].data} &&\n", plan)
+        self.assertNotIn("secret", plan)
+
+    def test_a_missing_member_stops_the_plan(self):
+        cluster = self.cluster(3)
+        cluster.start("3.5")
+        cluster.members[2].process.kill()
+        self.assertIn("c: it does not answer", cluster.kv("adopt", "plan", codes=[1]))
