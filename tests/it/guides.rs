@@ -159,6 +159,34 @@ fn backup_guide_works() {
     run_guide("backup.md");
 }
 
+/// Runs a guide in which `etcd` and `etcdutl` are the real programs.
+fn run_guide_with_real_etcd(name: &str) {
+    let programs =
+        std::env::var("KV_REAL_ETCD").expect("KV_REAL_ETCD, which `make migration` sets");
+    let before = format!(
+        "export PATH={programs}/3.6:$PATH ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_DIAL_TIMEOUT=60s"
+    );
+    run_page(&read(&format!("docs/guides/{name}")), &before);
+}
+
+#[test]
+#[ignore = "needs the real etcd: make migration"]
+fn back_to_real_etcd_guide_works() {
+    run_guide_with_real_etcd("back-to-etcd.md");
+}
+
+#[test]
+#[ignore = "needs the real etcd: make migration"]
+fn cluster_from_real_etcd_guide_works() {
+    run_guide_with_real_etcd("cluster-from-etcd.md");
+}
+
+#[test]
+#[ignore = "needs the real etcd: make migration"]
+fn tools_for_real_etcd_guide_works() {
+    run_guide_with_real_etcd("etcd-tools.md");
+}
+
 #[test]
 fn from_etcd_guide_works() {
     let root = env!("CARGO_MANIFEST_DIR");
