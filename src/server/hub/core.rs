@@ -50,9 +50,8 @@ const WATCHERS_PER_SLICE: usize = 512;
 /// once could take seconds and gigabytes.
 const MAX_PAIRS: usize = 1_000_000;
 
-/// A revision with this many pairs or fewer is dispatched even after [`MAX_PAIRS`]. That takes less than a millisecond,
-/// and watchers of quiet keys stay synced.
-const MIN_PAIRS: usize = 256;
+/// After this many pairs, which take about ten milliseconds, the hub yields before it dispatches the next revision.
+const PAIRS_PER_YIELD: usize = 100_000;
 
 /// A watcher that has missed fewer revisions than this is queued separately, and does not wait for long histories.
 const SHORT_HISTORY_REVISIONS: i64 = 10_000;
@@ -62,9 +61,15 @@ const LONG_HISTORY: usize = 0;
 const LARGE_REVISIONS: usize = 1;
 const SHORT_HISTORY: usize = 2;
 
-/// The number of watchers that are served from one slice with this many events.
-fn watchers_per_slice(events: usize) -> usize {
-    (MAX_PAIRS / events.max(1)).clamp(1, WATCHERS_PER_SLICE)
+/// The number of pairs that one match of this event counts as. Long keys take longer to compare.
+fn weight(event: &Event) -> usize {
+    1 + event.kv.key.len() / 256
+}
+
+/// The number of watchers that are served from one slice with these events.
+fn watchers_per_slice(events: &[Arc<Event>]) -> usize {
+    let pairs: usize = events.iter().map(|event| weight(event)).sum();
+    (MAX_PAIRS / pairs.max(1)).clamp(1, WATCHERS_PER_SLICE)
 }
 
 struct Stream {
@@ -110,8 +115,8 @@ pub struct Core {
     large: i64,
     /// The revision of the last compaction.
     compacted: i64,
-    /// What the current step has left of [`MAX_PAIRS`].
-    pairs_left: usize,
+    /// The pairs that were matched since [`Core::dispatch`] last asked the hub to yield.
+    pairs: usize,
 }
 
 impl Core {
@@ -129,13 +134,8 @@ impl Core {
             current_queue: LONG_HISTORY,
             large: 0,
             compacted: 0,
-            pairs_left: MAX_PAIRS,
+            pairs: 0,
         }
-    }
-
-    /// Starts a step: the work that the hub does before it yields to other tasks.
-    pub fn begin_step(&mut self) {
-        self.pairs_left = MAX_PAIRS;
     }
 
     pub fn is_idle(&self) -> bool {
@@ -375,7 +375,7 @@ impl Core {
     /// Returns the events for which a synced watcher needs the previous value. After [`MAX_PAIRS`] matches, all
     /// remaining events are included without a check.
     pub fn with_previous<'a>(
-        &self,
+        &mut self,
         events: impl Iterator<Item = &'a Arc<Event>>,
     ) -> Vec<Arc<Event>> {
         if self.prev_kvs == 0 {
@@ -388,13 +388,15 @@ impl Core {
             }
             let mut is_wanted = false;
             let visit = |id: usize| {
-                pairs += 1;
+                pairs += weight(event);
                 is_wanted |= self.watchers[id].prev_kv;
             };
             self.matching.matching(&event.kv.key, visit);
             is_wanted
         });
-        wanted.cloned().collect()
+        let wanted = wanted.cloned().collect();
+        self.pairs += pairs;
+        wanted
     }
 
     /// Returns the events whose previous value the next unsynced watchers need. `events` is the history before `to`.
@@ -403,7 +405,7 @@ impl Core {
             return Vec::new();
         }
         let mut ranges = KeyRanges::default();
-        let most = watchers_per_slice(events.len());
+        let most = watchers_per_slice(events);
         let behind = &mut self.behind[self.current_queue];
         for (next, id) in behind.take(to, most) {
             let watcher = &self.watchers[id];
@@ -416,31 +418,45 @@ impl Core {
         wanted.cloned().collect()
     }
 
-    /// Sends a change to the synced watchers, with one response for each revision.
-    pub fn dispatch(&mut self, events: &[Arc<Event>], revision: i64, previous: &mut Previous<'_>) {
+    /// Sends a change to the synced watchers, with one response for each revision. Returns false if the hub must yield
+    /// first, and then call this again with the same change.
+    #[must_use]
+    pub fn dispatch(
+        &mut self,
+        events: &[Arc<Event>],
+        revision: i64,
+        previous: &mut Previous<'_>,
+    ) -> bool {
         for group in events.chunk_by(|a, b| a.revision() == b.revision()) {
-            if group[0].revision() > self.tip {
-                self.tip = group[0].revision();
-                self.dispatch_revision(group, previous);
+            if group[0].revision() <= self.tip {
+                continue;
             }
+            if self.pairs >= PAIRS_PER_YIELD {
+                self.pairs = 0;
+                return false;
+            }
+            self.tip = group[0].revision();
+            self.dispatch_revision(group, previous);
         }
         self.tip = self.tip.max(revision);
+        true
     }
 
     fn dispatch_revision(&mut self, events: &[Arc<Event>], previous: &mut Previous<'_>) {
         let mut hits: Vec<(usize, usize)> = Vec::new();
+        let limit = self.pairs + MAX_PAIRS;
         for (at, event) in events.iter().enumerate() {
-            if hits.len() > self.pairs_left.max(MIN_PAIRS) {
-                self.pairs_left = 0;
+            if self.pairs > limit {
                 return self.unsync_watchers_of(events);
             }
+            let known = hits.len();
             self.matching
                 .matching(&event.kv.key, |id| hits.push((id, at)));
+            self.pairs += (hits.len() - known) * weight(event);
         }
         if hits.is_empty() {
             return;
         }
-        self.pairs_left = self.pairs_left.saturating_sub(hits.len());
         hits.sort_unstable();
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
@@ -536,7 +552,7 @@ impl Core {
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
     /// [`Core::wanted`] up to but not including `to`.
     pub fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
-        let most = watchers_per_slice(events.len());
+        let most = watchers_per_slice(events);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
         for (next, id) in self.behind[self.current_queue].take(to, most) {

@@ -275,7 +275,6 @@ impl HubTask {
 
     /// Handles a bounded number of changes and requests. Returns true if more are waiting.
     async fn step(&mut self) -> Result<bool, Fault> {
-        self.core.begin_step();
         let leader = match self.leader_in_headers {
             true => self.node.status().leader,
             false => 0,
@@ -371,7 +370,9 @@ impl HubTask {
         let mut previous = Previous::new(&self.node, loaded);
         for change in &changes {
             let encode = &mut |event: &Event| previous.encode(event);
-            self.core.dispatch(&change.events, change.revision, encode);
+            while !self.core.dispatch(&change.events, change.revision, encode) {
+                tokio::task::yield_now().await;
+            }
         }
         previous.done()?;
         Ok(changes.len() == ITEMS_PER_STEP)

@@ -57,7 +57,8 @@ impl Bench {
     }
 
     /// Writes the space-separated `keys` in one transaction. `-a` deletes the key `a`.
-    fn write(&mut self, keys: &str) {
+    /// Returns how often the hub would have yielded.
+    fn write(&mut self, keys: &str) -> usize {
         let revision = self.next_revision();
         let events: Vec<_> = keys
             .split(' ')
@@ -65,7 +66,8 @@ impl Bench {
             .collect();
         self.history.extend(events.clone());
         let encode = &mut |event: &Event| event.encoded();
-        self.core.dispatch(&events, revision, encode);
+        let attempts = std::iter::repeat_with(|| self.core.dispatch(&events, revision, encode));
+        attempts.take_while(|is_done| !is_done).count()
     }
 
     fn next_revision(&self) -> i64 {
@@ -279,9 +281,9 @@ fn previous_values_are_loaded_only_for_prev_kv_watchers() {
     bench.write("a b c");
     let wanted = |bench: &mut Bench| -> String {
         bench.core.wanted();
-        let synced_count = bench.core.with_previous(bench.history[3..].iter());
+        let synced = bench.core.with_previous(bench.history[3..].iter());
         let behind = bench.core.with_previous_behind(&bench.history, 4);
-        let events = synced_count.iter().chain(&behind);
+        let events = synced.iter().chain(&behind);
         let keys = events.map(|event| String::from_utf8_lossy(&event.kv.key));
         keys.collect()
     };
@@ -369,37 +371,29 @@ fn a_short_history_does_not_wait_for_a_long_one() {
     assert_eq!(bench.core.wanted(), Some(2));
 }
 
+/// Such watchers never fill their outboxes, so nothing else limits their cost.
 #[test]
-fn many_revisions_together_are_limited_like_one_large_revision() {
+fn hub_yields_between_revisions_whose_watchers_receive_nothing() {
     const WATCHERS: usize = 1000;
-    const KEYS: usize = 100;
-    let mut bench = Bench::new();
-    let deaf = WatchCreateRequest {
+    let filtered = WatchCreateRequest {
         filters: vec![FilterType::Noput as i32],
         ..Bench::request("k", 0)
     };
-    for _ in 0..WATCHERS {
-        bench.core.create(1, &deaf, None, 1);
+    let future = Bench::request("k", 1_000_000);
+    let long_key = "k".repeat(9 * 256);
+    for (request, key, weight) in [
+        (&filtered, "k", 1),
+        (&future, "k", 1),
+        (&filtered, &*long_key, 10),
+    ] {
+        let mut bench = Bench::new();
+        for _ in 0..WATCHERS {
+            bench.core.create(1, request, None, 1);
+        }
+        let revisions = 2 * PAIRS_PER_YIELD / WATCHERS / weight + 1;
+        let yields: usize = (0..revisions).map(|_| bench.write(key)).sum();
+        assert_eq!(yields, 2, "a key of {} bytes", key.len());
     }
-    bench.create("a", 0);
-    bench.read();
-    let keys: Vec<String> = (0..KEYS).map(|key| format!("k{key}")).collect();
-    for _ in 0..MAX_PAIRS / (WATCHERS * KEYS) {
-        bench.write(&keys.join(" "));
-    }
-    assert_eq!(bench.core.matching.len(), WATCHERS + 1);
-    bench.write(&keys.join(" "));
-    bench.write("a");
-    assert_eq!(
-        bench.core.matching.len(),
-        1,
-        "the watcher of a stays synced"
-    );
-    bench.catch_up(10);
-    assert_eq!(bench.read(), [format!("{WATCHERS} a@13 rev 13")]);
-    bench.core.begin_step();
-    bench.write(&keys.join(" "));
-    assert_eq!(bench.core.matching.len(), WATCHERS + 1);
 }
 
 /// One watch starts at an old revision, many have missed a large deletion, and the last has missed only one put.
