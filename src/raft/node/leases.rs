@@ -173,8 +173,8 @@ impl Node {
     /// Prepares a check for expired leases, and returns its time. Late renewals are applied first, so that no lease
     /// expires only because this member was busy.
     pub fn scan_leases(&self) -> Uptime {
-        let late = std::mem::take(&mut *self.0.late_renewals.lock());
         let mut machine = self.machine_mut();
+        let late = std::mem::take(&mut *self.0.late_renewals.lock());
         let now = self.clock().uptime();
         for id in late {
             machine.lessor.renew(id, now);
