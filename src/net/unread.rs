@@ -4,21 +4,25 @@
 //! holds. So [`Reader`] counts the DATA frames that come from the socket, and [`RequestBody`] subtracts those that a call
 //! takes. If the budget does not allow the difference, the socket is not read until the calls have caught up.
 //!
-//! The count is too high if data arrives for a call that has ended. It is reset when the connection has no open calls.
+//! The library discards data for a call that has ended, which makes the count too high. So the count is reset whenever
+//! all calls wait for more data, or have read everything: nothing is buffered then.
 
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Context;
 use std::task::Poll;
+use std::task::Wake;
 use std::task::Waker;
 use std::task::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::task::AtomicWaker;
 use http_body::Body;
 use http_body::Frame;
 use http_body::SizeHint;
@@ -53,7 +57,8 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct Unread {
     bytes: AtomicUsize,
-    open_bodies: AtomicUsize,
+    /// Not zero while a body may have buffered data: see [`RequestBody::is_active`] and [`Arrival::has_data`].
+    busy: AtomicUsize,
 }
 
 fn frame_bytes(payload: usize) -> usize {
@@ -68,14 +73,84 @@ pub struct RequestBody {
     body: Incoming,
     /// `None` with HTTP/1, where the socket is read only on demand.
     unread: Option<Arc<Unread>>,
+    /// False if the last poll found no data, or the end.
+    is_active: bool,
+    arrival: Option<Arc<Arrival>>,
 }
+
+/// The waker of a body that waits for data. It notices the data even if the call never polls the body again.
+struct Arrival {
+    unread: Arc<Unread>,
+    has_data: AtomicBool,
+    call: AtomicWaker,
+}
+
+impl Unread {
+    /// Updates `busy` for a flag that changes from `was` to `is`.
+    fn count(&self, was: bool, is: bool) {
+        match (was, is) {
+            (false, true) => drop(self.busy.fetch_add(1, Relaxed)),
+            (true, false) => drop(self.busy.fetch_sub(1, Relaxed)),
+            _ => {}
+        }
+    }
+}
+
+impl Arrival {
+    fn set(&self, has_data: bool) {
+        self.unread
+            .count(self.has_data.swap(has_data, Relaxed), has_data);
+    }
+}
+
+impl Wake for Arrival {
+    fn wake(self: Arc<Self>) {
+        self.set(true);
+        self.call.wake();
+    }
+}
+
+impl Drop for Arrival {
+    fn drop(&mut self) {
+        self.set(false);
+    }
+}
+
+type Polled = Poll<Option<Result<Frame<Bytes>, hyper::Error>>>;
 
 impl RequestBody {
     pub(super) fn new(body: Incoming, unread: Option<Arc<Unread>>) -> RequestBody {
-        if let Some(unread) = &unread {
-            unread.open_bodies.fetch_add(1, Relaxed);
+        let mut body = RequestBody {
+            body,
+            unread,
+            is_active: false,
+            arrival: None,
+        };
+        body.set_active(true);
+        body
+    }
+
+    fn set_active(&mut self, is_active: bool) {
+        if let Some(unread) = &self.unread {
+            unread.count(std::mem::replace(&mut self.is_active, is_active), is_active);
         }
-        RequestBody { body, unread }
+    }
+
+    /// Polls the body with an [`Arrival`] as the waker. Most bodies never wait, and need none.
+    fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Polled {
+        let Some(unread) = &self.unread else {
+            return Poll::Pending;
+        };
+        let arrival = self.arrival.get_or_insert_with(|| {
+            Arc::new(Arrival {
+                unread: unread.clone(),
+                has_data: AtomicBool::new(false),
+                call: AtomicWaker::new(),
+            })
+        });
+        arrival.call.register(cx.waker());
+        let waker = Waker::from(arrival.clone());
+        Pin::new(&mut self.body).poll_frame(&mut Context::from_waker(&waker))
     }
 }
 
@@ -90,17 +165,24 @@ impl Body for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        if let (Some(Ok(frame)), Some(unread)) = (&frame, &self.unread) {
-            let taken = frame_bytes(frame.data_ref().map_or(0, Bytes::len));
-            let subtract = |bytes: usize| bytes.saturating_sub(taken);
-            unread.bytes.update(Relaxed, Relaxed, subtract);
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        self.set_active(true);
+        if let Some(arrival) = &self.arrival {
+            arrival.set(false);
         }
-        Poll::Ready(frame)
+        let mut polled = Pin::new(&mut self.body).poll_frame(cx);
+        if polled.is_pending() {
+            polled = self.poll_arrival(cx);
+        }
+        match (&polled, &self.unread) {
+            (Poll::Ready(Some(Ok(frame))), Some(unread)) => {
+                let taken = frame_bytes(frame.data_ref().map_or(0, Bytes::len));
+                let subtract = |bytes: usize| bytes.saturating_sub(taken);
+                unread.bytes.update(Relaxed, Relaxed, subtract);
+            }
+            _ => self.set_active(false),
+        }
+        polled
     }
 
     fn is_end_stream(&self) -> bool {
@@ -114,16 +196,7 @@ impl Body for RequestBody {
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        let Some(unread) = &self.unread else {
-            return;
-        };
-        if unread.open_bodies.fetch_sub(1, Relaxed) == 1 {
-            unread.bytes.store(0, Relaxed);
-        } else if unread.bytes.load(Relaxed) > 0 && !self.is_end_stream() {
-            // The buffered frames of this body are freed with it. Take them, so that they are subtracted.
-            let mut cx = Context::from_waker(Waker::noop());
-            while let Poll::Ready(Some(Ok(_))) = Pin::new(&mut *self).poll_frame(&mut cx) {}
-        }
+        self.set_active(false);
     }
 }
 
@@ -180,6 +253,8 @@ pub struct Reader<IO> {
     scanner: Scanner,
     charge: Charge,
     pause: Option<Box<Pause>>,
+    /// True if the last read had to wait. Only then has the library created the bodies of all counted frames.
+    has_waited: bool,
 }
 
 struct Pause {
@@ -198,6 +273,7 @@ impl<IO> Reader<IO> {
             unread,
             scanner: Scanner::new(),
             pause: None,
+            has_waited: false,
         }
     }
 
@@ -238,9 +314,13 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Reader<IO> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if std::mem::replace(&mut self.has_waited, true) && self.unread.busy.load(Relaxed) == 0 {
+            self.unread.bytes.store(0, Relaxed);
+        }
         ready!(self.poll_charge(cx))?;
         let start = buffer.filled().len();
         ready!(Pin::new(&mut self.io).poll_read(cx, buffer))?;
+        self.has_waited = false;
         let received = self.scanner.scan(&buffer.filled()[start..]);
         self.unread.bytes.fetch_add(received, Relaxed);
         Poll::Ready(Ok(()))

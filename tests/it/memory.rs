@@ -157,6 +157,7 @@ async fn unread(name: &str, flags: &[&str], bytes: &[u8]) {
 }
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
+const PUT: &str = "/etcdserverpb.KV/Put";
 const NO_CACHE: &str = "--value-cache-bytes=0";
 
 #[tokio::test]
@@ -247,6 +248,41 @@ async fn request_data_that_no_call_reads_stays_below_the_limit() {
         senders.into_iter().flat_map(|it| it.join()).collect()
     });
     member.check(flood).await;
+}
+
+/// The rest of a rejected request still arrives, and no call reads it.
+#[tokio::test]
+async fn rejected_requests_do_not_close_a_connection_with_an_open_watch() {
+    let dir = TempDir::new("memory-rejected");
+    let server = Server::start(dir.path(), &["--memory-limit=256MiB", LONG_REQUESTS]);
+    let mut stream = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a connection");
+    stream
+        .write_all(&preface(1 << 20))
+        .expect("an open connection");
+    std::io::Read::read_exact(&mut stream, &mut [0; 9]).expect("settings");
+    let mut send = |frames: &[&[u8]]| {
+        stream
+            .write_all(&frames.concat())
+            .expect("an open connection")
+    };
+    send(&[
+        &frame(4, 1, 0, &[]),
+        &headers(1, "/etcdserverpb.Watch/Watch"),
+    ]);
+    // Each announces a message that is too long. Together they exceed the share for unread data.
+    let part = [0; 16_000];
+    for call in (3..27).step_by(2) {
+        let prefix = frame(0, 0, call, &[0, 1, 0, 0, 0]);
+        send(&[
+            &headers(call, PUT),
+            &prefix,
+            &frame(0, 0, call, &part).repeat(60),
+        ]);
+    }
+    let message = message::encode(&put("last", 1), Encoding::Identity).expect("a frame");
+    send(&[&headers(27, PUT), &frame(0, 1, 27, &message)]);
+    let keys = async || metric(&server, "etcd_debugging_mvcc_keys_total").await;
+    eventually("the last put is applied", async || keys().await == 1.0).await;
 }
 
 /// A small window lets HTTP/2 take the event from the outbox, and keep it.
