@@ -2,6 +2,7 @@
 //!
 //! `make memory` runs the tests at full size: 300 connections request 100 MB each, with a limit of 1 GiB.
 
+use std::io::Read;
 use std::io::Write;
 use std::net::TcpStream;
 
@@ -129,6 +130,21 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
+const RESET: u8 = 3;
+const SETTINGS: u8 = 4;
+
+/// Reads frames until one has this type.
+fn read_until(stream: &mut TcpStream, kind: u8) {
+    let mut head = [!kind; 9];
+    while head[3] != kind {
+        stream.read_exact(&mut head).expect("an open connection");
+        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+        stream
+            .read_exact(&mut vec![0; length as usize])
+            .expect("a whole frame");
+    }
+}
+
 fn headers(stream: u32, path: &str) -> Vec<u8> {
     let field = |name: &[u8], value: &str| [name, &[value.len() as u8], value.as_bytes()].concat();
     // POST, http, and then the path, the authority and the content type, by their numbers in the static table.
@@ -237,7 +253,7 @@ async fn request_data_that_no_call_reads_stays_below_the_limit() {
             .write_all(&bytes[..preface(0).len()])
             .expect("an open connection");
         // The member's settings raise the flow-control windows. They apply once they are acknowledged.
-        std::io::Read::read_exact(&mut stream, &mut [0; 9]).expect("settings");
+        stream.read_exact(&mut [0; 9]).expect("settings");
         let rest = [&frame(4, 1, 0, &[]), &bytes[preface(0).len()..]];
         // Fails when the member closes the connection.
         let _ = rest.iter().try_for_each(|part| stream.write_all(part));
@@ -256,31 +272,26 @@ async fn rejected_requests_do_not_close_a_connection_with_an_open_watch() {
     let dir = TempDir::new("memory-rejected");
     let server = Server::start(dir.path(), &["--memory-limit=256MiB", LONG_REQUESTS]);
     let mut stream = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a connection");
-    stream
-        .write_all(&preface(1 << 20))
-        .expect("an open connection");
-    std::io::Read::read_exact(&mut stream, &mut [0; 9]).expect("settings");
+    let mut answers = stream.try_clone().expect("a socket");
     let mut send = |frames: &[&[u8]]| {
         stream
             .write_all(&frames.concat())
             .expect("an open connection")
     };
+    send(&[&preface(1 << 20)]);
+    read_until(&mut answers, SETTINGS);
     send(&[
-        &frame(4, 1, 0, &[]),
+        &frame(SETTINGS, 1, 0, &[]),
         &headers(1, "/etcdserverpb.Watch/Watch"),
     ]);
-    // Each announces a message that is too long. Together they exceed the share for unread data.
-    let part = [0; 16_000];
-    for call in (3..27).step_by(2) {
-        let prefix = frame(0, 0, call, &[0, 1, 0, 0, 0]);
-        send(&[
-            &headers(call, PUT),
-            &prefix,
-            &frame(0, 0, call, &part).repeat(60),
-        ]);
+    // Each call announces a message that is too long. Together they exceed the share for unread data.
+    for call in (3..43).step_by(2) {
+        send(&[&headers(call, PUT), &frame(0, 0, call, &[0, 1, 0, 0, 0])]);
+        read_until(&mut answers, RESET);
+        send(&[&frame(0, 0, call, &[0; 60_000]).repeat(15)]);
     }
     let message = message::encode(&put("last", 1), Encoding::Identity).expect("a frame");
-    send(&[&headers(27, PUT), &frame(0, 1, 27, &message)]);
+    send(&[&headers(43, PUT), &frame(0, 1, 43, &message)]);
     let keys = async || metric(&server, "etcd_debugging_mvcc_keys_total").await;
     eventually("the last put is applied", async || keys().await == 1.0).await;
 }
@@ -298,7 +309,9 @@ async fn an_event_is_charged_until_the_client_has_read_it() {
     let call = call(1000, "/etcdserverpb.Watch/Watch", &create(request));
     stream.write_all(&call).expect("an open connection");
     // Only the event can fill the window.
-    std::io::Read::read_exact(&mut stream, &mut [0; 1000]).expect("the start of the event");
+    stream
+        .read_exact(&mut [0; 1000])
+        .expect("the start of the event");
     let charged = async || metric(&server, r#"kv_budget_used_bytes{budget="events"}"#).await;
     eventually("it is charged", async || charged().await > 900e3).await;
     drop(stream);
