@@ -113,6 +113,7 @@ struct Slot {
     ranking: Arc<Ranking>,
     /// Why the last connection broke or could not be opened.
     problem: Mutex<String>,
+    /// Set if the last connection attempt was refused.
     refusal: Mutex<Option<Refusal>>,
 }
 

@@ -27,7 +27,7 @@ pub const WAL_DIR: &str = "member/wal";
 
 /// The buckets of the database, in the order of their names.
 pub mod bucket {
-    /// `AlarmMember` → nothing.
+    /// Each key is an encoded `AlarmMember`. The values are empty.
     pub const ALARM: &[u8] = b"alarm";
     /// [`super::key::AUTH_ENABLED`] and [`super::key::AUTH_REVISION`].
     pub const AUTH: &[u8] = b"auth";

@@ -17,7 +17,7 @@ use crate::etcd_files::import;
 use crate::etcd_files::wal;
 
 pub struct EtcdFile {
-    /// The same file, for its digest.
+    /// The database file as raw bytes, to check its digest.
     pub saved: Saved,
     pub database: Database,
     _lock: File,

@@ -98,8 +98,8 @@ enum Note {
     Suspected(String),
     /// Damage was found twice.
     Damaged(String),
-    /// The data was replaced by an older copy, or lost. Reading it again would find no error, so this note stays until
-    /// the other members have replaced the data.
+    /// The data is lost, or is an older copy. A restart cannot detect this, so the repair marker stays until this member
+    /// has new data from the cluster.
     Outdated(String),
     /// The cluster has another member in place of this one.
     Removed,

@@ -115,6 +115,7 @@ pub struct Options {
 
 static LEVEL: AtomicU8 = AtomicU8::new(Level::Info as u8);
 
+/// The outputs of the log. The lock keeps the lines of different threads apart.
 fn sink() -> &'static Mutex<Sink> {
     static SINK: OnceLock<Mutex<Sink>> = OnceLock::new();
     SINK.get_or_init(|| {

@@ -375,7 +375,7 @@ impl<const N: usize> Leaf<N> {
 
 #[cfg(test)]
 impl<const N: usize> Leaf<N> {
-    /// Bytes of the leaf and on the heap.
+    /// The size of the leaf in bytes, including its heap allocations.
     pub(super) fn bytes(&self) -> usize {
         let long: usize = self.long.iter().map(|key| key.len() + 16).sum();
         let histories: usize = self.entries.iter().map(Entry::heap_bytes).sum();

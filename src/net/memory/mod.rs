@@ -170,6 +170,7 @@ impl Budget {
 /// The memory that is charged to one connection.
 pub struct Account {
     budget: &'static Budget,
+    /// The sums of this account's charges. Locked while a charge changes, so that they match the shared pools.
     held: Mutex<Held>,
     /// Bytes that the client has read since the last check for a stall.
     sent: AtomicUsize,

@@ -16,6 +16,7 @@ type Accepted = (u64, u64);
 
 #[derive(Debug, Default)]
 pub struct Followed {
+    /// The number of the last request sent, and the last request that each follower accepted.
     requests: Mutex<Requests>,
     changed: Notify,
 }

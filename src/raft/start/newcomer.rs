@@ -264,7 +264,8 @@ impl Newcomer {
         self.note_non_founder(has_id || self.is_alone());
     }
 
-    /// Records that a member other than the founders has connected. Then no founder may found the cluster.
+    /// Records that a member outside the initial cluster has connected. The cluster therefore exists, and must not be
+    /// bootstrapped again.
     fn note_non_founder(&self, met: bool) {
         if met && !self.met_non_founder.swap(true, Ordering::Relaxed) {
             self.changed.notify_one();

@@ -74,6 +74,7 @@ impl Queue {
 }
 
 pub(super) struct Shared {
+    /// The operations that wait to be written, in order.
     pub(super) queue: Mutex<Queue>,
     /// Notified when there is something to write.
     pub(super) work: Condvar,

@@ -25,7 +25,7 @@ const SETTINGS: &str = "durability_cookie";
 const HEAD: usize = 8;
 const TAIL: usize = 4;
 
-/// Verifies the metadata of the sled directory `db`. It must be complete at least up to `flush`.
+/// Checks that sled's metadata in `db` contains everything that was written up to the recorded flush.
 pub(super) fn verify(db: &Path, flush: Flush) -> Result<()> {
     let dir = db.join("metadata");
     let (snapshots, logs) = list(&dir)?;
@@ -36,7 +36,7 @@ pub(super) fn verify(db: &Path, flush: Flush) -> Result<()> {
     // An empty log may be missing after a crash, because its directory entry may not be durable yet.
     let recorded = if flush.log_bytes > 0 { flush.log } else { 0 };
     let newest = logs.last().copied().unwrap_or(0).max(recorded);
-    // A snapshot holds every log up to its own number.
+    // sled's metadata snapshot N includes the log files up to N, so only later ones must exist.
     for log in snapshot + 1..=newest {
         let path = log_path(&dir, log);
         if !logs.contains(&log) {
