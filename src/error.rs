@@ -157,7 +157,7 @@ refusals! {
     RequestUnfinished DeadlineExceeded "request timed out: the client did not send all of it; try again",
     TooManyHeaders ResourceExhausted "too many header fields",
     AnswerNotJson Internal "cannot convert the response to JSON; use gRPC for this request",
-    NotEmpty FailedPrecondition "etcdserver: this cluster has keys or leases of its own, and cannot follow another one; use a new cluster with empty data directories",
+    NotEmpty FailedPrecondition "etcdserver: this cluster has keys, leases or users of its own, and cannot follow another one; use a new cluster with empty data directories",
     NotFollowing FailedPrecondition "etcdserver: this cluster does not follow that source any more; its alarm was cleared, or it has taken over",
     OtherRevision Aborted "etcdserver: this cluster is at another revision than the step expects; read the revision again",
     OtherHistory FailedPrecondition "etcdserver: the changes do not continue the history of this cluster; follow again with a new cluster with empty data directories",

@@ -4,6 +4,7 @@
 //! of a migration is a [`Fence`]. It is an alarm, so it is replicated, and survives restarts and snapshots.
 
 use super::Machine;
+use crate::auth::ROOT;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Unlisted;
@@ -19,6 +20,7 @@ use crate::proto::kvpb::Origin;
 use crate::proto::kvpb::follow_request::Step;
 use crate::runtime::clock::Uptime;
 use crate::storage::Batch;
+use crate::v2;
 
 /// Bytes by which a step may exceed `--max-request-bytes`. A revision cannot be split, and one short request can delete
 /// many keys. This is enough for 400,000 keys of 60 bytes.
@@ -85,9 +87,8 @@ impl Machine {
         let fences: Option<Vec<Fence>> = alarms.iter().map(Fence::of).collect();
         let fences = fences.ok_or(ApiError::Corrupt)?;
         let following = Fence::new(Stage::Following, request.source);
-        let is_empty = self.store.revision() == 1 && self.lessor.is_empty();
         match step {
-            Step::Begin(_) if fences.is_empty() && !is_empty => Err(Unlisted::NotEmpty),
+            Step::Begin(_) if fences.is_empty() && !self.is_unused() => Err(Unlisted::NotEmpty),
             Step::Begin(_) => Ok(()),
             _ if fences != [following] => Err(Unlisted::NotFollowing),
             _ => Ok(()),
@@ -107,6 +108,15 @@ impl Machine {
             }
         }
         Ok(())
+    }
+
+    /// Returns true if the cluster has no data. The user root may exist, to protect a new cluster.
+    fn is_unused(&self) -> bool {
+        let names = [self.auth.users(), self.auth.roles()].concat();
+        self.store.revision() == 1
+            && self.lessor.is_empty()
+            && self.v2.index() == v2::FIRST_INDEX
+            && names.iter().all(|name| name == ROOT)
     }
 
     fn replace_fences(

@@ -182,7 +182,10 @@ pub async fn move_leader(
 }
 
 pub async fn follow(session: &mut Session, request: FollowRequest) -> Result<FollowResponse> {
-    session.submit(Command::Follow(request)).await?;
+    // Without a step, the client only checks that this is kv. Members of an older version would not know the entry.
+    if request.step.is_some() {
+        session.submit(Command::Follow(request)).await?;
+    }
     let header = Some(session.member.header());
     Ok(FollowResponse { header })
 }
