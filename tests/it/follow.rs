@@ -577,13 +577,14 @@ async fn interrupted_cut_over_is_cancelled_or_completed() {
     assert!(old.rejects_writes().await);
     old.follow(&new, &[]).prints("accepts writes again");
     old.put("b", 0).await.unwrap();
+    old.grant(1, 1000).await;
     raise(Stage::Retired).await;
     for _ in 0..2 {
         old.follow(&new, &[]).ends(0, "The cut-over is complete");
     }
     assert!(old.rejects_writes().await);
     assert_eq!(new.all().await.2, old.all().await.2);
-    new.put("c", 0).await.unwrap();
+    new.put("c", 1).await.unwrap();
     let third = Cluster::kv().await;
     old.follow(&third, &["--cut-over"])
         .ends(1, "was replaced in an earlier cut-over");
@@ -600,9 +601,15 @@ async fn wrong_clusters_are_rejected_and_stay_unchanged() {
     other.put("b", 0).await.unwrap();
     old.follow(&old, &[]).ends(1, "are the same cluster");
     old.follow(&other, &[])
-        .ends(1, "has keys or leases of its own");
+        .ends(1, "has keys, leases or users of its own");
     old.follow(&other, &["--to-etcd"])
         .ends(1, "differ in the key \"a\"");
+    new.follow(&old, &["--to-etcd"])
+        .ends(1, "Check the order of --from and --to");
+    new.ctl("user add alice:password");
+    old.follow(&new, &[])
+        .ends(1, "has keys, leases or users of its own");
+    new.ctl("user delete alice");
     let mut follow = old.follow(&new, &[]);
     follow.prints("Equal at revision");
     old.follow(&new, &["--cut-over"])
@@ -675,6 +682,48 @@ async fn foreign_write_to_a_following_etcd_ends_the_return() {
     follow.ends(1, "cannot take over");
     assert!(old.rejects_writes().await);
     new.put("b", 0).await.unwrap();
+}
+
+/// The test raises the fences of a command on another machine.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn follower_ends_when_another_process_has_cut_over() {
+    let (old, new) = (Cluster::kv().await, Cluster::kv().await);
+    let (id, ..) = new.all().await;
+    let alarm = async |other, action| {
+        let request = Fence::new(Stage::Retired, other).request(action);
+        old.client.maintenance().alarm(request).await.unwrap();
+    };
+    let mut follow = old.follow(&new, &[]);
+    follow.prints("Equal at revision");
+    follow.signal("-STOP");
+    alarm(id ^ 1, AlarmAction::Activate).await;
+    follow.signal("-USR1");
+    follow.signal("-CONT");
+    follow.ends(1, "another process has cut over");
+    assert!(new.rejects_writes().await, "a second copy has taken over");
+    old.ctl("alarm disarm");
+
+    let mut follow = old.follow(&new, &["--to-etcd"]);
+    follow.prints("Equal at revision");
+    alarm(id, AlarmAction::Activate).await;
+    new.grant(1, 1000).await;
+    follow.ends(0, "The cut-over is complete");
+    new.put("leased", 1).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn stopped_return_blocks_writes_to_etcd_again() {
+    let (old, new) = (Cluster::kv().await, Cluster::kv().await);
+    let mut follow = new.follow(&old, &["--to-etcd"]);
+    follow.prints("Equal at revision");
+    // If the tests run under nohup, only the second signal has an effect.
+    follow.signal("-HUP");
+    Command::new("kill")
+        .arg(follow.child.id().to_string())
+        .status()
+        .unwrap();
+    follow.ends(5, "The copy rejects writes again");
+    assert!(old.rejects_writes().await);
 }
 
 mod real_etcd {

@@ -18,6 +18,7 @@ use super::Trigger;
 use super::compare;
 use super::copy::Snapshot;
 use super::replay;
+use super::say;
 use super::side::Result;
 use super::side::Side;
 use super::side::Stop;
@@ -26,7 +27,9 @@ use crate::cli::progress;
 use crate::cli::voice::Voice;
 use crate::client;
 use crate::client::Watcher;
+use crate::machine::follow::Fence;
 use crate::machine::follow::PROVISIONAL_TTL;
+use crate::machine::follow::Stage;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::kvpb::FollowChanges;
@@ -73,6 +76,8 @@ pub struct Follower {
     /// The auth status of the source when its users were last handled. At first it is that of the copy.
     auth: Option<(bool, u64)>,
     watcher: Option<Watcher>,
+    /// The fence with which this cut-over has retired the source.
+    retired: Option<Fence>,
 }
 
 impl Follower {
@@ -83,6 +88,7 @@ impl Follower {
             leases: BTreeSet::new(),
             auth: target.auth_status().await?,
             watcher: None,
+            retired: None,
             source,
             target,
             is_kv,
@@ -114,8 +120,11 @@ impl Follower {
     async fn source_revision(&self) -> Result<i64> {
         let (ours, theirs) = (self.source.revision().await?, self.revision());
         if ours < theirs {
-            let what = format!("their revisions, {ours} and {theirs}");
-            return Err(compare::differ(&self.source, &self.target, what));
+            return Err(Stop::Fatal(format!(
+                "{} is at revision {theirs}, ahead of {} at {ours}, so it is no copy. Check the order of --from and \
+                 --to. If that is right, something else has written to it, and it cannot take over",
+                self.target, self.source
+            )));
         }
         Ok(ours)
     }
@@ -128,7 +137,7 @@ impl Follower {
         if self.revision() > 1 && !self.source.has_compacted(self.revision()).await? {
             return Ok(());
         }
-        cli::say(format_args!(
+        say(format_args!(
             "Copying a snapshot of {} to {}.",
             self.source, self.target
         ));
@@ -159,12 +168,12 @@ impl Follower {
             self.target.clone(),
             self.revision.clone(),
         );
-        cli::say(format_args!(
+        say(format_args!(
             "Following {source} from revision {}.",
             revision.get()
         ));
         if !cut_over.is_set.get() {
-            cli::say(format_args!(
+            say(format_args!(
                 "To cut over:  kill -USR1 {}",
                 std::process::id()
             ));
@@ -176,7 +185,7 @@ impl Follower {
                 let pause = match compare::compare(&source, &target, at).await {
                     Ok(()) => {
                         let lag = source.revision().await? - revision.get();
-                        cli::say(format_args!(
+                        say(format_args!(
                             "Equal at revision {at}; the copy is {} revisions behind.",
                             lag.max(0)
                         ));
@@ -214,7 +223,7 @@ impl Follower {
                     return Ok(());
                 }
                 if has_final_users && !std::mem::replace(&mut has_reported_lag, true) {
-                    cli::say("The cut-over waits until the copy keeps up with the source.");
+                    say("The cut-over waits until the copy keeps up with the source.");
                 }
                 let next_poll = polled + POLL_PAUSE.max((polled - start) * PAUSE_FACTOR);
                 while !is_due() && Instant::now() < next_poll {
@@ -234,14 +243,7 @@ impl Follower {
 
     /// Brings the copy to the final state of a blocked source.
     pub async fn drain(&mut self) -> Result<()> {
-        self.catch_up().await?;
-        if !self.poll_leases().await? {
-            return Err(Stop::Retry(format!(
-                "{} lists a lease that its leader does not know",
-                self.source
-            )));
-        }
-        self.poll_users().await?;
+        self.copy_rest().await?;
         // A watch can lose a deletion that is compacted at the same time.
         compare::compare_count(&self.source, &self.target, self.revision()).await?;
         match self.target.revision().await? == self.revision() {
@@ -254,15 +256,36 @@ impl Follower {
         }
     }
 
-    /// Lets the copy accept writes, after the source is retired.
-    pub async fn finish(&mut self) -> Result<()> {
-        // Another process may have cancelled the cut-over between the drain and the retirement.
-        if self.source_revision().await? > self.revision() {
-            self.drain().await?;
+    /// Copies what has changed since [`Follower::drain`]: another process may have unblocked the source before it was
+    /// retired. Fails if the source is also retired for another copy.
+    pub async fn drain_retired(&mut self) -> Result<()> {
+        self.retired = Some(Fence::new(Stage::Retired, self.target.id));
+        self.copy_rest().await
+    }
+
+    async fn copy_rest(&mut self) -> Result<()> {
+        self.catch_up().await?;
+        if !self.poll_leases().await? {
+            return Err(Stop::Retry(format!(
+                "{} lists a lease that its leader does not know",
+                self.source
+            )));
         }
-        match self.is_kv {
-            true => self.step(Step::Open(true)).await,
-            false => Ok(()),
+        self.poll_users().await
+    }
+
+    /// Fails if another process has completed a cut-over. The next attempt finds out to which cluster.
+    async fn check_retirement(&self) -> Result<()> {
+        let fences = self.source.fences().await?.into_iter();
+        match fences
+            .filter(|it| it.stage == Stage::Retired)
+            .eq(self.retired)
+        {
+            true => Ok(()),
+            false => Err(Stop::Retry(format!(
+                "another process has cut over from {}",
+                self.source
+            ))),
         }
     }
 
@@ -421,10 +444,13 @@ impl Follower {
         Ok(())
     }
 
-    /// Grants and revokes leases on the copy. Returns false if the TTL of a listed lease could not be read.
+    /// Grants and revokes leases on the copy. Returns false if the TTL of a listed lease could not be read. Fails if
+    /// another process has cut over.
     async fn poll_leases(&mut self) -> Result<bool> {
         let (source, target) = (&self.source, &self.target);
         let (ours, theirs) = tokio::try_join!(source.leases(), target.leases())?;
+        // After the lists: once the copy has taken over, it has leases of its own, which must not be revoked.
+        self.check_retirement().await?;
         self.leases
             .retain(|id| ours.contains(id) && theirs.contains(id));
         let unknown = stream::iter(ours.difference(&self.leases).copied());
@@ -502,7 +528,7 @@ impl Follower {
     }
 
     async fn copy_users(&self) -> Result<()> {
-        cli::say("Copying users and roles from a new snapshot.");
+        say("Copying users and roles from a new snapshot.");
         let (_, head) = Snapshot::download(&self.source).await?;
         self.replace_users(head.users).await
     }

@@ -16,6 +16,8 @@ use std::os::unix::net::UnixListener;
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::future::OptionFuture;
+use tokio::signal::unix::Signal;
 use tokio::signal::unix::SignalKind;
 use tokio::signal::unix::signal;
 use tokio::sync::Notify;
@@ -80,6 +82,9 @@ impl Follow {
         let (from, to) = self.configs(context)?;
         let mut interrupt = listen(SignalKind::interrupt())?;
         let mut terminate = listen(SignalKind::terminate())?;
+        let mut hangup = (!is_under_nohup())
+            .then(|| listen(SignalKind::hangup()))
+            .transpose()?;
         let cut_over = Trigger::default();
         cut_over.is_set.set(self.cut_over);
         let mut migration = Migration {
@@ -92,6 +97,7 @@ impl Follow {
             renewer: None,
             unfenced: None,
             blocked: None,
+            has_retired: false,
         };
         let on_signal = async {
             user.recv().await;
@@ -104,6 +110,9 @@ impl Follow {
             outcome = migration.run(&cut_over) => outcome.map_err(Failure::error),
             outcome = on_signal => outcome,
             _ = interrupt.recv() => Err(Failure::new(Exit::Interrupted, stopped)),
+            Some(_) = OptionFuture::from(hangup.as_mut().map(Signal::recv)) => {
+                Err(Failure::new(Exit::Interrupted, stopped))
+            }
             _ = terminate.recv() => Err(Failure::new(Exit::Interrupted, stopped)),
         };
         if outcome.is_err() {
@@ -163,6 +172,8 @@ struct Migration {
     unfenced: Option<Fence>,
     /// The source's fence during a cut-over that can still be cancelled.
     blocked: Option<Fence>,
+    /// This process has begun to retire the source, or to complete such a cut-over.
+    has_retired: bool,
 }
 
 impl Migration {
@@ -190,7 +201,22 @@ impl Migration {
         }
         let retired = check_source(&source).await?;
         let target = Side::connect(&self.to).await?;
-        if source.is_same_cluster(&target).await? {
+        // Some calls have a long timeout, and would wait for the failed member although others run.
+        tokio::select! {
+            outcome = self.migrate(&source, &target, &retired, cut_over) => outcome,
+            lost = source.lost() => Err(lost),
+            lost = target.lost() => Err(lost),
+        }
+    }
+
+    async fn migrate(
+        &mut self,
+        source: &Side,
+        target: &Side,
+        retired: &[Fence],
+        cut_over: &Trigger,
+    ) -> Result<()> {
+        if source.is_same_cluster(target).await? {
             return Err(Stop::Fatal(format!(
                 "{source} and {target} are the same cluster; check --from and --to"
             )));
@@ -203,15 +229,16 @@ impl Migration {
         if !retired.is_empty() {
             let is_ours = retired == [Fence::new(Stage::Retired, target.id)];
             if is_ours && fences == [following] {
+                self.has_retired = true;
                 self.begin(&follower, &fences).await?;
-                follower.finish().await?;
+                self.finish(&mut follower).await?;
             } else if !is_ours || !fences.is_empty() || follower.is_behind().await? {
                 return Err(Stop::Fatal(format!(
                     "{source} was replaced in an earlier cut-over, and its data may be outdated. If no other cluster \
                      accepts its clients, put it back into service:  kv ctl alarm disarm --endpoints={source}"
                 )));
             }
-            cli::say(format_args!(
+            say(format_args!(
                 "The cut-over is complete. Move the clients to {target}."
             ));
             return Ok(());
@@ -237,7 +264,7 @@ impl Migration {
         let (source, target) = (&follower.source, &follower.target);
         let renewer = match &mut self.renewer {
             Some(renewer) => renewer,
-            none => none.insert(Renewer::start(self.to.clone())),
+            none => none.insert(Renewer::start(&self.to)),
         };
         renewer.wait(target).await;
         self.unfenced = Some(Fence::new(Stage::Following, source.id));
@@ -249,7 +276,7 @@ impl Migration {
 
     async fn cut_over(&mut self, follower: &mut Follower) -> Result<()> {
         let (source, target) = (follower.source.clone(), follower.target.clone());
-        cli::say(format_args!("Blocking writes to {source}."));
+        say(format_args!("Blocking writes to {source}."));
         let (start, blocked) = (Instant::now(), Fence::new(Stage::Blocked, target.id));
         self.blocked = Some(blocked);
         let drained = tokio::time::timeout(self.timeout, async {
@@ -261,10 +288,10 @@ impl Migration {
             return Err(Stop::Fatal(format!("the cut-over is cancelled: {reason}")));
         }
         // The next request may be applied even if it fails, so the source stays blocked from here on.
-        self.blocked = None;
+        (self.blocked, self.has_retired) = (None, true);
         source.raise(Fence::new(Stage::Retired, target.id)).await?;
-        follower.finish().await?;
-        cli::say(format_args!(
+        self.finish(follower).await?;
+        say(format_args!(
             "Cut over at revision {} in {} ms. Move the clients to {target}.",
             follower.revision(),
             start.elapsed().as_millis()
@@ -272,21 +299,45 @@ impl Migration {
         Ok(())
     }
 
+    /// Lets the copy take over from the retired source. Its leases get their full TTL from now on.
+    async fn finish(&mut self, follower: &mut Follower) -> Result<()> {
+        follower.drain_retired().await?;
+        match self.renewer.as_mut().filter(|_| !follower.is_kv) {
+            Some(renewer) => renewer.wait(&follower.target).await,
+            None => follower.step(Step::Open(true)).await?,
+        }
+        Ok(())
+    }
+
     /// Leaves only the source writable, as far as that is safe. Connects again, because a member may have failed.
     async fn clean_up(&self) {
         if let Some(fence) = self.blocked {
-            let cleared = async { Side::connect(&self.from).await?.clear(fence).await };
+            let cleared = async {
+                let source = Side::connect(&self.from).await?;
+                source.clear(fence).await?;
+                source.fences().await
+            };
             cli::remark(match cleared.await {
-                Ok(()) => "The source accepts writes again.".into(),
+                Ok(left) if left.is_empty() => "The source accepts writes again.".into(),
+                Ok(_) => "Another cut-over has blocked the source.".into(),
                 Err(reason) => format!(
                     "Writes may still be blocked: {reason}. Run the command again to unblock them."
                 ),
             });
         }
         if let Some(fence) = self.unfenced {
-            let raised = async { Side::connect(&self.to).await?.raise(fence).await };
+            let fences = async { Side::connect(&self.from).await?.fences().await };
+            let fences = fences.await.unwrap_or_default();
+            let raised = async {
+                let target = Side::connect(&self.to).await?;
+                if !self.has_retired && fences.contains(&Fence::new(Stage::Retired, target.id)) {
+                    return Ok("Another process has cut over to the copy, so it stays open.");
+                }
+                target.raise(fence).await?;
+                Ok::<_, Stop>("The copy rejects writes again.")
+            };
             cli::remark(match raised.await {
-                Ok(()) => "The copy rejects writes again.".into(),
+                Ok(text) => text.into(),
                 Err(reason) => format!(
                     "The copy may still accept writes: {reason}. Keep clients away from it."
                 ),
@@ -307,11 +358,24 @@ async fn check_source(source: &Side) -> Result<Vec<Fence>> {
     let retired: Vec<Fence> = of(Stage::Retired).collect();
     for fence in of(Stage::Blocked).filter(|_| retired.is_empty()) {
         source.clear(fence).await?;
-        cli::say(format_args!(
+        say(format_args!(
             "A cut-over was interrupted. {source} accepts writes again."
         ));
     }
     Ok(retired)
+}
+
+/// Prints a line of progress. Unlike [`cli::say`], it does not exit if that fails: a fence may have to be restored.
+fn say(text: impl std::fmt::Display) {
+    cli::write(format!("{text}\n").as_bytes()).ok();
+}
+
+/// Returns true if the signal HUP is ignored. A handler would replace that.
+fn is_under_nohup() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & 1 == 1)
 }
 
 /// Excludes a second command for this source on this machine. The kernel frees the name when the process ends.

@@ -3,6 +3,7 @@
 //! etcd gives each transaction the next revision. So one transaction for each revision of the source produces the same
 //! revisions and versions, as long as nothing else writes. An expired lease would write, so [`Renewer`] renews them all.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -192,40 +193,54 @@ pub async fn compact(target: &Side, revision: i64) -> Result<()> {
     }
 }
 
-/// Renews all leases of a cluster until the process ends, also while the source is down.
+/// Renews all leases of a cluster until the process ends, also while the source is down. It uses all endpoints at
+/// the same time, because waiting for a member that hangs takes longer than a short TTL.
 pub struct Renewer {
-    /// Changes after each round that has renewed all leases.
-    rounds: watch::Receiver<()>,
+    /// The number of calls of [`Renewer::wait`]. A change ends the pause between two rounds.
+    requested: watch::Sender<u64>,
+    /// The highest such number at the start of a round that has renewed all leases.
+    renewed: watch::Receiver<u64>,
 }
 
 impl Renewer {
-    pub fn start(config: Config) -> Renewer {
-        let (sender, rounds) = watch::channel(());
-        task::spawn(async move {
-            loop {
-                renew(&config, &sender).await;
-                tokio::time::sleep(RENEWAL_PAUSE).await;
-            }
-        });
-        Renewer { rounds }
+    pub fn start(config: &Config) -> Renewer {
+        let (requested, (done, renewed)) = (watch::Sender::new(0), watch::channel(0));
+        for endpoint in &config.endpoints {
+            let (mut config, mut requested, done) =
+                (config.clone(), requested.subscribe(), done.clone());
+            config.endpoints = vec![endpoint.clone()];
+            task::spawn(async move {
+                loop {
+                    renew(&config, &mut requested, &done).await;
+                    tokio::time::sleep(RENEWAL_PAUSE).await;
+                }
+            });
+        }
+        Renewer { requested, renewed }
     }
 
-    /// Waits until no lease has expired. A lease that has expired behind a fence is revoked as soon as the fence is
-    /// cleared, and cannot be renewed. Only a new leader resets it.
+    /// Waits until each lease has been renewed after this call. A lease that has expired behind a fence is revoked as soon
+    /// as the fence is cleared, and cannot be renewed. Only a new leader resets it.
     pub async fn wait(&mut self, target: &Side) {
-        self.rounds.mark_unchanged();
-        if timeout(EXPIRED_AFTER, self.rounds.changed()).await.is_err() {
+        self.requested.send_modify(|number| *number += 1);
+        let number = *self.requested.borrow();
+        let mut renewed = pin!(self.renewed.wait_for(|it| *it >= number));
+        if timeout(EXPIRED_AFTER, &mut renewed).await.is_err() {
             cli::remark(format_args!(
                 "Cannot renew the leases of {target}: some have probably expired since the cut-over. Restart its leader, \
                  or run `kv ctl move-leader` there: a new leader resets all leases. Waiting."
             ));
-            self.rounds.changed().await.ok();
+            renewed.await.ok();
         }
     }
 }
 
 /// Returns at the first error. The renewal of an expired lease gets no response.
-async fn renew(config: &Config, rounds: &watch::Sender<()>) -> Option<()> {
+async fn renew(
+    config: &Config,
+    requested: &mut watch::Receiver<u64>,
+    done: &watch::Sender<u64>,
+) -> Option<()> {
     let target = Side::connect(config).await.ok()?;
     let (requests, queued) = mpsc::unbounded_channel();
     let mut responses = target
@@ -233,6 +248,9 @@ async fn renew(config: &Config, rounds: &watch::Sender<()>) -> Option<()> {
         .lease()
         .renewals(UnboundedReceiverStream::new(queued));
     loop {
+        let number = *requested.borrow_and_update();
+        // The list is local to the member, which has to catch up first.
+        target.revision().await.ok()?;
         let ids = target.leases().await.ok()?;
         for id in ids.iter().copied() {
             requests.send(LeaseKeepAliveRequest { id }).ok()?;
@@ -243,7 +261,10 @@ async fn renew(config: &Config, rounds: &watch::Sender<()>) -> Option<()> {
                 .ok()??
                 .ok()?;
         }
-        rounds.send_replace(());
-        tokio::time::sleep(RENEWAL_PAUSE).await;
+        done.send_modify(|highest| *highest = number.max(*highest));
+        timeout(RENEWAL_PAUSE, requested.changed())
+            .await
+            .unwrap_or(Ok(()))
+            .ok()?;
     }
 }

@@ -21,6 +21,8 @@ use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 /// The timeout of calls whose duration grows with the data.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
 pub type Result<T> = std::result::Result<T, Stop>;
 
 /// Why an attempt has ended.
@@ -73,6 +75,16 @@ impl Side {
             }
         }
         Err(failure)
+    }
+
+    /// Returns when the connection has failed, and a new one cannot be opened.
+    pub async fn lost(&self) -> Stop {
+        loop {
+            if let Some(problem) = self.client.problem() {
+                return Stop::Retry(format!("{self}: {problem}"));
+            }
+            tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
+        }
     }
 
     /// Adds the endpoint to the error of a call, and decides whether to retry.
