@@ -264,7 +264,10 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
         Some((own, _)) => (own, &line.words[..line.dash.unwrap_or(line.words.len())]),
         None => (usage, &line.words[..]),
     };
-    let (name, allowed) = (names(&line.path), placeholders(usage).len());
+    // Without positional arguments, the placeholders are values of flags.
+    let positional = line.command().get_positionals().next();
+    let allowed = positional.map_or(0, |_| placeholders(usage).len());
+    let name = names(&line.path);
     // `help` takes a path of commands, and `member add` has a more specific error.
     let is_exempt =
         usage.contains("...") || name.ends_with(" help") || name.ends_with("member add");

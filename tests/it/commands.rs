@@ -56,6 +56,7 @@ fn extra_arguments_are_rejected_with_a_suggestion() {
         ("kv put msg \"it's\" me", 128, r"'it'\''s me'"),
         ("kv get my long key", 128, "'my long key'"),
         ("kv watch my long key -- true", 128, "'my long key'"),
+        ("kv adopt follow --from=a:1 b:1", 128, "takes no arguments"),
         ("kv defrag now", 128, "`kv ctl defrag` takes no arguments"),
         (r#"echo 'put msg {"a": 1}' | kv shell"#, 1, r#"'{"a": 1}'"#),
         (r"printf '\nput msg a b\n\n\n' | kv txn", 3, "in quotes"),
