@@ -115,7 +115,7 @@ pub struct Core {
     large: i64,
     /// The revision of the last compaction.
     compacted: i64,
-    /// The pairs that were matched since [`Core::dispatch`] last asked the hub to yield.
+    /// The pairs that were matched since the hub last yielded. A watcher that is checked for progress counts as one.
     pairs: usize,
 }
 
@@ -338,6 +338,9 @@ impl Core {
             return;
         };
         debug_assert!(of.synced_count <= of.ids.len());
+        if of.latest > self.tip {
+            self.pairs += of.ids.len();
+        }
         let is_synced = |id: &usize| self.watchers[*id].is_synced(self.tip);
         // A stream may have very many watchers. They are checked one by one only if one of them starts in the future.
         let are_synced = of.synced_count == of.ids.len()
@@ -418,6 +421,15 @@ impl Core {
         wanted.cloned().collect()
     }
 
+    /// Returns true once after each [`PAIRS_PER_YIELD`].
+    pub fn should_yield(&mut self) -> bool {
+        let is_due = self.pairs >= PAIRS_PER_YIELD;
+        if is_due {
+            self.pairs = 0;
+        }
+        is_due
+    }
+
     /// Sends a change to the synced watchers, with one response for each revision. Returns false if the hub must yield
     /// first, and then call this again with the same change.
     #[must_use]
@@ -431,8 +443,7 @@ impl Core {
             if group[0].revision() <= self.tip {
                 continue;
             }
-            if self.pairs >= PAIRS_PER_YIELD {
-                self.pairs = 0;
+            if self.should_yield() {
                 return false;
             }
             self.tip = group[0].revision();

@@ -132,9 +132,9 @@ impl Node {
             .map(|child| &child.furthest)
             .chain([&self.range.end])
             .max_by_key(|end| (end.is_none(), end.as_deref()));
-        let furthest = furthest.expect("the node has its own end").clone();
-        if furthest != self.furthest {
-            self.furthest = furthest;
+        let furthest = furthest.expect("the node has its own end");
+        if *furthest != self.furthest {
+            self.furthest = furthest.clone();
         }
     }
 }

@@ -291,6 +291,9 @@ impl HubTask {
             self.read_history().await?;
             self.handle(command);
             busy |= handled + 1 == ITEMS_PER_STEP;
+            if self.core.should_yield() {
+                tokio::task::yield_now().await;
+            }
         }
         let drained = self.drained.take();
         self.core.resume(&drained);
