@@ -107,6 +107,8 @@ each_file() {
 # The completion scripts of the programs differ only in the name.
 copy_file() {
     mkdir -p "$(dirname "$root/share/$2")"
+    [ ! -L "$files/$1" ] || fail "$files/$1 is a symbolic link" "Use the archive of a release."
+    rm -f "$root/share/$2"
     sed "s/kv/$3/g" "$files/$1" >"$root/share/$2"
 }
 
@@ -114,7 +116,17 @@ remove_file() {
     rm -f "$root/share/$2"
 }
 
+# Another program can also be called kv. This script installs the manual page together with the binary.
+check_own_binary() {
+    [ ! -e "$root/bin/kv" ] || [ -n "$(sed -n /etcd/p "$root/share/man/man1/kv.1" 2>/dev/null)" ] ||
+        fail "$root/bin/kv was not installed by this script" "Remove it, or choose another directory with --prefix."
+}
+
 install_all() {
+    # Without a source, the files next to this script are trusted. A directory such as /tmp has those of other users.
+    [ -n "$source" ] || { [ -f "$0" ] && [ -f "$files/man/kv.1" ] && [ -z "$(find "$files/." -prune -perm -002)" ]; } ||
+        fail "this script is not in an unpacked archive" "Pass an archive or a mirror (see --help)."
+    check_own_binary
     [ -f "$binary" ] || fail "there is no binary $binary" \
         "Pass an archive or a mirror (see --help), or build kv with: make build"
     { mkdir -p "$root/bin" 2>/dev/null && [ -w "$root/bin" ]; } ||
@@ -152,6 +164,7 @@ install_all() {
 uninstall_all() {
     [ -e "$root/bin/kv" ] || fail "kv is not installed in $root" "Pass the --prefix of the installation."
     [ -w "$root/bin" ] || fail "cannot write to $root/bin" "Run this with sudo."
+    check_own_binary
     for name in $etcd_names; do
         is_link_to_kv "$root/bin/$name" || continue
         each_file remove_file "$name"

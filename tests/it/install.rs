@@ -78,6 +78,29 @@ fn installed_etcd_is_not_replaced_hidden_or_removed() {
 }
 
 #[test]
+fn other_program_called_kv_is_not_run_replaced_or_removed() {
+    let output = run(
+        "mkdir -p out/bin; echo 'echo it ran' >kv; chmod +x kv; cp kv out/bin
+        sh install.sh --prefix=new; sh -s -- --prefix=new <install.sh
+        sh install.sh --prefix=out .; sh install.sh --prefix=out --uninstall; cmp kv out/bin/kv",
+    );
+    assert_eq!(
+        output.matches("is not in an unpacked archive").count(),
+        2,
+        "{output}"
+    );
+    assert_eq!(
+        output.matches("was not installed by this script").count(),
+        2,
+        "{output}"
+    );
+    assert!(
+        !output.contains("it ran") && !output.contains("cmp"),
+        "{output}"
+    );
+}
+
+#[test]
 fn binary_that_does_not_run_leaves_the_installed_one() {
     let output = run("sh install.sh --prefix=out . >log; echo 'exit 1' >broken
         tar -xzf $name.tar.gz; sh $name/install.sh --prefix=out --binary=broken
