@@ -111,7 +111,11 @@ async fn grant(words: Vec<OsString>, context: &mut Context) -> Result<(), Failur
 }
 
 async fn revoke(words: Vec<OsString>, context: &mut Context) -> Result<(), Failure> {
-    let id = one_lease(&words, "lease revoke command needs 1 argument", context).await?;
+    let id = match &words[..] {
+        // Never read an ID as a key here: if its lease has expired, that would delete the keys of another lease.
+        [word] if let Ok(id) = go::parse_int(&word.to_string_lossy(), 16) => id,
+        _ => one_lease(&words, "lease revoke command needs 1 argument", context).await?,
+    };
     let lease = context.client().await?.lease();
     let response = lease.revoke(LeaseRevokeRequest { id }).await;
     let response =

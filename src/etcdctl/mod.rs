@@ -135,7 +135,6 @@ commands! {
 /// Words that users know from other tools, and the commands that `kv` runs for them.
 const ALIASES: &[(&str, &str)] = &[
     ("set", "put"),
-    ("rm", "del"),
     ("ls", "keys"),
     ("ttl", "lease timetolive"),
     ("status", "endpoint status --cluster"),

@@ -115,7 +115,8 @@ fn a_key_with_a_ttl_expires_and_names_its_lease() {
             3,
             "invalid txn",
         ),
-        ("kv lease revoke a && kv put short x --ttl=1", 0, "OK\n"),
+        ("kv lease revoke a", 1, "lease not found"),
+        ("kv lease revoke same && kv put short x --ttl=1", 0, "OK\n"),
     ]);
     ask_until(|| fixture.sh("kv keys").1, |keys| keys == "long\nplain\n");
 }
@@ -133,7 +134,7 @@ fn words_from_other_tools_run_the_right_command() {
             0,
             "all user:1 user:2\n",
         ),
-        ("kv rm user:1 && kv ls", 0, "1\nuser:2\nz\n"),
+        ("kv del user:1 && kv ls", 0, "1\nuser:2\nz\n"),
         ("kv -w json status", 0, "\"dbSize\""),
         ("kv health", 0, "is healthy"),
         ("kv backup b.db && kv restore b.db && ls", 0, "default.etcd"),
