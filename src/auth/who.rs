@@ -78,6 +78,7 @@ impl Who {
             auth_revision: self.revision(),
             member: *self == Who::Member,
             from_etcd: false,
+            from_etcd_3_4: false,
         }
     }
 }

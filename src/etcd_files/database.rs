@@ -182,6 +182,12 @@ impl Database {
         }
     }
 
+    /// Activates an alarm in the converted tables.
+    pub fn raise(&mut self, request: &AlarmRequest) {
+        // Only an unknown action fails.
+        self.cluster.alarm(&mut self.small, request).ok();
+    }
+
     fn pairs(&self, name: &[u8]) -> impl Iterator<Item = Result<Pair>> + use<> {
         let found = self.buckets.iter().find(|(it, _)| it == name);
         found.map(|(_, pairs)| pairs.clone()).into_iter().flatten()
@@ -254,7 +260,7 @@ impl Database {
                     member_id: alarm.member_id,
                     alarm: AlarmType::try_from(alarm.alarm).ok()?.into(),
                 };
-                self.cluster.alarm(&mut self.small, &request).ok()?;
+                self.raise(&request);
             }
             (bucket::MEMBERS, _) => {
                 let member: Member = serde_json::from_slice(&value).ok()?;

@@ -1,5 +1,6 @@
 //! Reads etcd's data directory: the database, the members at its last entry, and the log entries after that.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -17,6 +18,7 @@ use super::wal::read::Log;
 use crate::error::Fault;
 use crate::machine::Command;
 use crate::machine::command;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::kvpb::LogEntry;
 use crate::proto::kvpb::Origin;
 use crate::proto::kvpb::RequestHeader;
@@ -54,6 +56,10 @@ pub struct Directory {
     pub log_bytes: u64,
     /// Keys of the v2 API exist, or were written recently.
     pub has_v2_keys: bool,
+    /// The database file has an alarm.
+    pub has_alarms: bool,
+    /// An entry that is not known to be committed changes the members.
+    pub changes_members: bool,
     rules: Rules,
 }
 
@@ -81,6 +87,8 @@ impl Directory {
         let term = log.term_at(index)?;
         let (from, members, has_v2_keys) = earlier_members(&snap, &database, &log)?;
         let mut directory = Directory {
+            has_alarms: database.cluster.has_alarms(),
+            changes_members: false,
             database,
             log,
             applied: Position { term, index },
@@ -97,11 +105,14 @@ impl Directory {
     fn follow_log(&mut self, from: u64) -> Result<()> {
         let own = self.log.metadata.member_id;
         let (mut members, mut bytes, mut has_v2_keys) = (self.members.clone(), 0, false);
+        let (mut alarms, mut changes_members) = (BTreeMap::new(), false);
         self.log.entries(from, &mut |entry| {
             let request = self.decode(&entry)?;
             has_v2_keys |= matches!(request, Request::V2Key);
             if entry.index > self.applied.index {
                 bytes += entry.data.len() as u64;
+                changes_members |=
+                    entry.kind == Entry::CONF_CHANGE && entry.index > self.log.state.commit;
                 return Ok(());
             }
             match request {
@@ -116,12 +127,26 @@ impl Directory {
                 Request::Command(_, Command::ClusterMemberAttrSet(request)) => {
                     members.set_attributes(&request);
                 }
+                Request::Command(_, Command::Alarm(request))
+                    if request.action() != AlarmAction::Get =>
+                {
+                    alarms.insert((request.member_id, request.alarm), request);
+                }
                 _ => {}
             }
             Ok(())
         })?;
         (self.members, self.log_bytes) = (members, bytes);
         self.has_v2_keys |= has_v2_keys;
+        self.changes_members = changes_members;
+        // In 3.4, a later entry may already have cleared an alarm in the database. The entries before that one must fail
+        // again.
+        for request in alarms
+            .values()
+            .filter(|it| it.action() == AlarmAction::Activate)
+        {
+            self.database.raise(request);
+        }
         if self.members.removed.contains(&own) {
             return Err(Fault::Misconfigured(format!(
                 "member {own:x} was removed from its etcd cluster, so its data is outdated; use the data of another \
@@ -168,6 +193,7 @@ impl Directory {
                         id: 0,
                         member: false,
                         from_etcd: true,
+                        from_etcd_3_4: self.database.cluster_version.starts_with("3.4."),
                         ..header
                     };
                     let proposal = command::proposal(0, Some(header), command, Origin::default());

@@ -16,6 +16,7 @@ use crate::lease::LeaseId;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::etcdserverpb::RequestOp;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -30,8 +31,19 @@ impl Machine {
 
     /// Like [`Machine::check_access`], for a command from etcd's log. It must have the result that it had in etcd, which
     /// checks most callers before it proposes, and rejects writes that were proposed before a change of users or roles.
-    pub(super) fn check_as_etcd(&self, who: &Who, command: &Command) -> Result<(), ApiError> {
-        self.check_alarms(command)?;
+    pub(super) fn check_as_etcd(
+        &self,
+        who: &Who,
+        command: &Command,
+        is_3_4: bool,
+    ) -> Result<(), ApiError> {
+        let is_put = |op: &RequestOp| matches!(op.request, Some(Request::RequestPut(_)));
+        match (self.check_alarms(command), command) {
+            // 3.4 does not count the puts of nested transactions.
+            (Err(ApiError::NoSpace), Command::Txn(txn))
+                if is_3_4 && !txn.success.iter().chain(&txn.failure).any(is_put) => {}
+            (checked, _) => checked?,
+        }
         let is_outdated = self.auth.is_enabled() && who.revision() < self.auth.revision();
         let who = match who {
             Who::User(user) => Who::user(&user.name, EVERY_REVISION),

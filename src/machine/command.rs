@@ -101,6 +101,12 @@ pub fn of(proposal: &Proposal) -> Option<&Command> {
     proposal.request.as_ref()?.command.as_ref()
 }
 
+/// Returns true if a proposal was imported from etcd's log.
+pub fn is_from_etcd(proposal: &Proposal) -> bool {
+    let header = proposal.request.as_ref().and_then(|it| it.header.as_ref());
+    header.is_some_and(|header| header.from_etcd)
+}
+
 /// Bytes that a lease is charged against the quota.
 const LEASE_COST: u64 = 64;
 

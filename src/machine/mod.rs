@@ -194,7 +194,9 @@ impl Machine {
     /// Collects the stored values on which the next entry depends; `None` if there are none. The values cannot change
     /// before that entry is applied.
     pub fn values(&self, proposals: &[Proposal]) -> Option<Values> {
-        let mut values = None;
+        // An entry from etcd's log has one proposal. etcd has no limits, and may have acknowledged it.
+        let is_from_etcd = matches!(proposals, [only] if command::is_from_etcd(only));
+        let mut values = is_from_etcd.then(|| self.store.values(&[]).without_limits());
         for (at, command) in proposals.iter().map(command::of).enumerate() {
             let stored = command.map(command::stored).unwrap_or_default();
             if !stored.is_empty() {
@@ -348,13 +350,18 @@ impl Machine {
         let origin = proposal.origin.as_ref().unwrap_or(&NO_ORIGIN);
         let (before, known) = (batch.writes.len(), self.store.events_so_far().len());
         let revision_before = self.store.revision();
-        let allowed = match header.is_some_and(|header| header.from_etcd) {
+        let is_3_4 = header.is_some_and(|header| header.from_etcd_3_4);
+        let allowed = match command::is_from_etcd(proposal) {
             false => self.check_access(&who, command),
-            true => self.check_as_etcd(&who, command),
+            true => self.check_as_etcd(&who, command, is_3_4),
         };
         let allowed = allowed.map_err(Error::from);
-        let reply =
-            allowed.and_then(|()| self.dispatch(batch, context, &who, command, origin, values?));
+        let reply = allowed.and_then(|()| match command {
+            Command::AuthRoleGrantPermission(request) if is_3_4 => {
+                Ok(Reply::Auth(self.auth.role_grant_any_range(batch, request)?))
+            }
+            _ => self.dispatch(batch, context, &who, command, origin, values?),
+        });
         assert!(
             reply.is_ok() || batch.writes.len() == before,
             "a refused command left changes"

@@ -512,7 +512,10 @@ impl Store {
             revision,
             leases,
             values,
-            left: MAX_COMPARED_KEYS,
+            left: match values.is_none_or(|values| values.has_limits) {
+                true => MAX_COMPARED_KEYS,
+                false => usize::MAX,
+            },
             deleted: KeyRanges::default(),
             restored: BTreeSet::new(),
         };

@@ -37,9 +37,17 @@ pub struct Values {
     incomplete: Vec<(usize, Vec<Revision>)>,
     refused: BTreeMap<usize, Error>,
     reader: Reader,
+    /// False if a command may compare any number of keys and values.
+    pub(super) has_limits: bool,
 }
 
 impl Values {
+    /// Lifts the limits on what a command may compare. Call it before [`Values::add`].
+    pub fn without_limits(mut self) -> Values {
+        self.has_limits = false;
+        self
+    }
+
     /// The number of values that are still to be loaded. May be slightly too high.
     pub fn missing(&self) -> usize {
         let versions = self.incomplete.iter().map(|(_, versions)| versions.len());
@@ -72,14 +80,14 @@ impl Values {
                     Some(kv) => bytes += kv.value.len(),
                     None => is_complete = false,
                 }
-                match versions.len() > MAX_VALUES || bytes > MAX_BYTES {
+                match self.has_limits && (versions.len() > MAX_VALUES || bytes > MAX_BYTES) {
                     true => ControlFlow::Break(()),
                     false => ControlFlow::Continue(()),
                 }
             };
             store.index.walk(&range, store.revision(), &mut visit);
         }
-        if versions.len() > MAX_VALUES || bytes > MAX_BYTES {
+        if self.has_limits && (versions.len() > MAX_VALUES || bytes > MAX_BYTES) {
             self.refused.insert(command, ApiError::TooManyOps.into());
         } else if !is_complete {
             self.incomplete.push((command, versions));
@@ -108,7 +116,7 @@ impl Values {
                 }
             };
             bytes += kv.value.len();
-            if bytes > MAX_BYTES {
+            if self.has_limits && bytes > MAX_BYTES {
                 return Err(ApiError::TooManyOps.into());
             }
         }
@@ -148,6 +156,7 @@ impl Store {
             revision: self.revision(),
             pin: self.pin(self.revision()),
             kvs: HashMap::default(),
+            has_limits: true,
             incomplete: Vec::new(),
             refused: BTreeMap::new(),
             reader: self.cache.reader(),

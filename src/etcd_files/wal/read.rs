@@ -100,7 +100,13 @@ impl Log {
                 }
                 self.state = state;
             }
-            record::SNAPSHOT => self.snapshots.push(decode(record)?),
+            record::SNAPSHOT => {
+                let snapshot: WalSnapshot = decode(record)?;
+                if snapshot.term.max(snapshot.index) >= MAX_NUMBER {
+                    return Err("a record has an invalid term or index");
+                }
+                self.snapshots.push(snapshot);
+            }
             _ => return Err("a record has an unknown type"),
         }
         let newest = self.snapshots().next().map(|it| (it.index, it.term));
@@ -368,8 +374,9 @@ fn unframed(bytes: &[u8]) -> Option<Record> {
     Record::decode(&bytes[..bytes.len() - rest.len()]).ok()
 }
 
-/// Returns true if a state and then an entry follow somewhere after `offset`. A write ends with its state, and is
-/// synced before the next one begins. So the bytes at `offset` were once complete.
+/// Returns true if a state and then an entry follow somewhere after `offset`. A write with entries ends with its
+/// state, and is synced before the next one begins. So the bytes at `offset` were once complete, unless they are a state
+/// that was written alone. That rare case is reported as damage, which loses nothing.
 fn has_later_write(bytes: &[u8], offset: usize) -> bool {
     /// A state record has three numbers and a checksum.
     const MAX_STATE_BYTES: usize = 48;
