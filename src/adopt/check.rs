@@ -94,6 +94,7 @@ fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     }
     // A lock would delay an etcd that is restarted during the check.
     drop(lock);
+    import::check_target(dirs)?;
     let read = || Directory::read(&dirs.data, &dirs.etcd_wal(), Rules::default());
     let retries = if is_running { ATTEMPTS - 1 } else { 0 };
     let mut directory = (0..retries).fold(read(), |last, _| last.or_else(|_| read()))?;
@@ -121,7 +122,7 @@ fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
         format!("entries that are not in the database yet: {later}"),
     ));
     report.extend(estimates(database, contents.as_ref(), needed, free));
-    let warnings = import::warnings(&directory, dirs).into_iter();
+    let warnings = import::warnings(&directory).into_iter();
     report.extend(warnings.map(|warning| row("Warning", warning)));
     report.push(match members {
         1 => "Stop etcd, and start `kv server` with the same flags.".into(),

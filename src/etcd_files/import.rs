@@ -5,7 +5,8 @@
 //! DATA/kv.tmp/      an import that is running or was interrupted; the next start deletes it
 //! DATA/kv/          kv's data directory. It appears with one rename, when everything is synced
 //! DATA/kv/imported  the end of etcd's log at that time, to notice if etcd runs again
-//! WAL/kv-wal/       kv's log, if --wal-dir is set
+//! DATA/kv.imported  a copy of it, so that the loss of DATA/kv never causes a second import
+//! WAL/kv.wal/       kv's log, if --wal-dir is set
 //! ```
 //!
 //! The import applies nothing. The database becomes kv's tables, and the later entries become kv's log, so the member
@@ -50,8 +51,11 @@ use crate::text::human_size;
 
 const OWN_DIR: &str = "kv";
 const UNFINISHED_DIR: &str = "kv.tmp";
-const OWN_WAL_DIR: &str = "kv-wal";
 const MARKER: &str = "imported";
+const OUTER_MARKER: &str = "kv.imported";
+
+/// If etcd finds no name with this extension in its `--wal-dir`, it deletes that directory with all that is in it.
+const OWN_WAL_DIR: &str = "kv.wal";
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -71,6 +75,8 @@ pub struct Options {
     pub rules: Rules,
     /// `--enable-v2`: clients may need the keys of the v2 API.
     pub needs_v2: bool,
+    /// `--initial-cluster` lists other members, which can replace lost data.
+    pub has_others: bool,
 }
 
 /// Returns the directories with kv's files. They differ from the given ones after an import.
@@ -89,7 +95,26 @@ pub fn own_dirs(data_dir: &Path, wal_dir: Option<&Path>) -> (PathBuf, Option<Pat
 
 impl Dirs {
     pub fn is_imported(&self) -> bool {
-        self.data.join(OWN_DIR).join(MARKER).exists()
+        self.markers().iter().any(|marker| marker.exists())
+    }
+
+    fn markers(&self) -> [PathBuf; 2] {
+        [
+            self.data.join(OWN_DIR).join(MARKER),
+            self.data.join(OUTER_MARKER),
+        ]
+    }
+
+    /// The text of the first marker that exists.
+    fn marker(&self) -> Result<String> {
+        let texts = self.markers().map(|path| disk::read_text(&RealDisk, &path));
+        let first = texts.into_iter().find_map(Result::transpose);
+        Ok(first.transpose()?.unwrap_or_default())
+    }
+
+    /// Returns true if `--wal-dir` has the log of an imported member.
+    pub fn has_own_log(&self) -> bool {
+        self.own().wal.is_some_and(|wal| wal.exists())
     }
 
     /// Returns true if any of etcd's files is there, so that a damaged one does not hide the others.
@@ -135,9 +160,21 @@ impl Dirs {
     /// The shell command that deletes etcd's files.
     fn removal(&self) -> String {
         let wal = self.own().wal.and(self.wal.as_ref());
-        let wal = wal.map(|wal| format!(" {}/*.wal", shell_word(wal)));
+        let wal = wal.map(|wal| format!(" {}/0*.wal", shell_word(wal)));
         let member = self.data.join("member");
         format!("rm -r {}{}", shell_word(&member), wal.unwrap_or_default())
+    }
+
+    /// The shell command that deletes kv's files, so that the next start imports again.
+    fn undo(&self) -> String {
+        let own = self.own();
+        let paths = [own.data, self.data.join(OUTER_MARKER)]
+            .into_iter()
+            .chain(own.wal);
+        format!(
+            "rm -rf {}",
+            Vec::from_iter(paths.map(|it| shell_word(&it))).join(" ")
+        )
     }
 
     /// After an import, fails if etcd runs on its old files, or has added to them.
@@ -145,9 +182,8 @@ impl Dirs {
         if let Err(fault @ Fault::InUse(_)) = database::lock(&self.data.join(DATABASE)) {
             return Err(fault);
         }
-        let own = self.own().data;
-        let imported = disk::read_text(&RealDisk, &own.join(MARKER))?.unwrap_or_default();
-        let (data, own, removal) = (self.data.display(), shell_word(&own), self.removal());
+        let imported = self.marker()?;
+        let (data, undo, removal) = (self.data.display(), self.undo(), self.removal());
         let change = match wal::read::fingerprint(&self.etcd_wal()) {
             Ok(None) => return Ok(()),
             Ok(Some(found)) if found == imported.trim() => {
@@ -163,7 +199,7 @@ impl Dirs {
         };
         Err(Fault::Misconfigured(format!(
             "{change}, so each may have writes that the other lacks. Choose one history, the same on all members. To \
-             keep kv's data: {removal}. To import etcd's data again: rm -r {own}"
+             keep kv's data: {removal}. To import etcd's data again: {undo}"
         )))
     }
 }
@@ -189,23 +225,45 @@ fn head(path: &Path) -> Vec<u8> {
 
 /// Imports etcd's files, unless that was done before. After a failure, the directories are as they were. Blocks.
 pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
-    if dirs.is_imported() {
-        return dirs.check_one_history();
+    match dirs.is_imported() {
+        true => dirs.check_one_history()?,
+        false => import(dirs, options).map_err(|fault| explain(dirs, fault))?,
     }
-    import(dirs, options).map_err(|fault| {
-        let reason = match fault {
-            Fault::Damaged { place, reason } => format!(
-                "damage in {place}: {reason}. If the other members are healthy, start this one with empty \
+    if !dirs.data.join(OUTER_MARKER).exists() {
+        disk::replace_text(&RealDisk, &dirs.data, OUTER_MARKER, &dirs.marker()?)?;
+    }
+    let own = dirs.own();
+    if !options.has_others && raft::is_blank(&RealDisk, &own.data, own.wal.as_deref())? {
+        return Err(lost_data(dirs));
+    }
+    Ok(())
+}
+
+/// The error for an imported member whose files are gone. etcd's files lack its later writes and votes.
+fn lost_data(dirs: &Dirs) -> Fault {
+    Fault::Misconfigured(format!(
+        "kv has imported {} before, but its data in {} is missing. Put it back, or restore a snapshot there. To give \
+         up all writes since the import, on all members: {}",
+        dirs.data.display(),
+        dirs.own().data.display(),
+        dirs.undo()
+    ))
+}
+
+/// Adds advice to the error of an import.
+fn explain(dirs: &Dirs, fault: Fault) -> Fault {
+    let reason = match fault {
+        Fault::Damaged { place, reason } => format!(
+            "damage in {place}: {reason}. If the other members are healthy, start this one with empty \
                  directories and --initial-cluster-state=existing once they run kv; otherwise restore a snapshot"
-            ),
-            _ if fault.is_full() => format!("{fault}. Free some disk space, and start again"),
-            _ => fault.to_string(),
-        };
-        Fault::Misconfigured(format!(
-            "cannot import etcd's data directory {}: {reason}. etcd's files were not changed",
-            dirs.data.display()
-        ))
-    })
+        ),
+        _ if fault.is_full() => format!("{fault}. Free some disk space, and start again"),
+        _ => fault.to_string(),
+    };
+    Fault::Misconfigured(format!(
+        "cannot import etcd's data directory {}: {reason}. etcd's files were not changed",
+        dirs.data.display()
+    ))
 }
 
 fn import(dirs: &Dirs, options: &Options) -> Result<()> {
@@ -213,18 +271,14 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
         let reason = "the memory engine cannot store it; use --storage-engine=sled or redb";
         return Err(Fault::Misconfigured(reason.into()));
     }
+    check_target(dirs)?;
     let _locks = (
         disk::lock_dir(&dirs.data)?,
         database::lock(&dirs.data.join(DATABASE))?,
     );
+    // Another process may have finished an import before the lock was taken.
+    check_target(dirs)?;
     let own = dirs.own();
-    if fs::symlink_metadata(&own.data).is_ok() {
-        let reason = format!(
-            "{} is not a finished import; move it away",
-            own.data.display()
-        );
-        return Err(Fault::Misconfigured(reason));
-    }
     let start = Instant::now();
     let directory = Directory::read(&dirs.data, &dirs.etcd_wal(), options.rules)?;
     if directory.has_v2_keys && options.needs_v2 {
@@ -247,6 +301,8 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
         check_space(dirs, needed_bytes(&directory, Some(&contents)))?;
     }
     announce(&directory, dirs);
+    // Created before the log, because it shows that the log is unfinished.
+    RealDisk.create_dir(&unfinished.data)?;
     let contents = write(&directory, &unfinished, options.engine).inspect_err(|_| {
         // Report the original error. The next start deletes any files that remain.
         remove_unfinished().ok();
@@ -267,6 +323,28 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Fails unless the directories for kv's files are unused, and on the same disk as etcd's.
+pub fn check_target(dirs: &Dirs) -> Result<()> {
+    if dirs.has_own_log() && !dirs.data.join(UNFINISHED_DIR).exists() {
+        return Err(lost_data(dirs));
+    }
+    let own = dirs.own().data;
+    if fs::symlink_metadata(&own).is_ok() {
+        let reason = format!("kv needs {} for its files; move it away", own.display());
+        return Err(Fault::Misconfigured(reason));
+    }
+    // In a container, only etcd's disk may be persistent. Every restart would then import again.
+    let disk = |path: &Path| path.metadata().map(|it| it.dev());
+    match (disk(&dirs.data), disk(&dirs.data.join(SNAP_DIR))) {
+        (Ok(outer), Ok(inner)) if outer != inner => Err(Fault::Misconfigured(format!(
+            "etcd's database is on another disk than {}, where kv would store its files; mount that disk at the data \
+             directory, with etcd's files in its subdirectory member",
+            own.display()
+        ))),
+        _ => Ok(()),
+    }
 }
 
 pub const V2_WARNING: &str = "etcd has keys of the v2 API, and kv does not import those";
@@ -296,32 +374,25 @@ fn announce(directory: &Directory, dirs: &Dirs) {
         log.last_index - directory.applied.index,
         dirs.own().data.display()
     ));
-    for warning in warnings(directory, dirs) {
+    for warning in warnings(directory) {
         warn!("{warning}");
     }
 }
 
 /// What an operator should know before the import of `directory`.
-pub fn warnings(directory: &Directory, dirs: &Dirs) -> Vec<String> {
+pub fn warnings(directory: &Directory) -> Vec<String> {
     let torn = format!(
         "etcd's log ends with an incomplete write after entry {}, which is ignored. That is normal after a crash, but \
          not after a copy",
         directory.log.last_index
     );
     let alarm = "etcd has an active alarm, which stays active; see `kv ctl alarm list`";
-    let disk = |path: &Path| path.metadata().ok().map(|it| it.dev());
-    let other_disk = format!(
-        "etcd's database is on another disk than {}, where kv stores its files; make sure that this disk is persistent",
-        dirs.data.display()
-    );
+    let change = "etcd's log has a change of members that is not known to be committed; let etcd finish it first";
     let all = [
-        (
-            disk(&dirs.data) != disk(directory.database.path()),
-            other_disk,
-        ),
         (directory.has_v2_keys, V2_WARNING.into()),
         (directory.log.is_torn, torn),
-        (directory.database.cluster.has_alarms(), alarm.into()),
+        (directory.has_alarms, alarm.into()),
+        (directory.changes_members, change.into()),
     ];
     let warnings = all.into_iter().filter(|(applies, _)| *applies);
     warnings.map(|(_, text)| text).collect()

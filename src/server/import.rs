@@ -1,6 +1,7 @@
 //! Starts a member on etcd's data directory. [`crate::etcd_files::import`] does the work.
 
 use super::config::Config;
+use super::join;
 use crate::error::Fault;
 use crate::etcd_files::directory::Rules;
 use crate::etcd_files::import;
@@ -14,7 +15,7 @@ pub fn redirect(config: &mut Config) {
         data: config.data_dir.clone(),
         wal: config.wal_dir.clone(),
     };
-    if given.is_imported() || given.has_etcd_files() {
+    if given.is_imported() || given.has_own_log() || given.has_etcd_files() {
         let own = given.own();
         (config.data_dir, config.wal_dir) = (own.data, own.wal);
         config.etcd_dirs = Some(given);
@@ -35,6 +36,7 @@ pub async fn run(config: &Config) -> Result<(), Fault> {
             bcrypt_cost: config.bcrypt_cost,
         },
         needs_v2: config.needs_v2,
+        has_others: !join::others(config).is_empty(),
     };
     blocking(move || import::run(&dirs, &options)).await
 }

@@ -179,6 +179,13 @@ fn assert_refused(server: &mut Server, reason: &str) {
     assert!(contents(&server.data_dir()) == before, "{reason}");
 }
 
+/// Returns the shell command that follows `text` in the log.
+fn logged_command(server: &Server, text: &str) -> String {
+    let log = server.log();
+    let (_, rest) = log.split_once(text).expect("the log has the command");
+    rest.split('"').next().unwrap_or_default().into()
+}
+
 fn seeded() -> fastrand::Rng {
     let seed = number("SEED").unwrap_or_else(|| fastrand::u64(..));
     println!("SEED={seed}");
@@ -257,12 +264,7 @@ fn writes_survive_a_restart_and_the_removal_of_etcds_files() {
         ctl(&server, &["put", "new", "value"]);
         server.kill();
         server.restart();
-        let log = server.log();
-        let removal = log
-            .split("To delete them: ")
-            .nth(1)
-            .and_then(|it| it.split('"').next());
-        fixture.sh(removal.expect("the log has the command"));
+        fixture.sh(&logged_command(&server, "To delete them: "));
         server.kill();
         server.restart();
         assert_eq!(ctl(&server, &["get", "new"]), "new\nvalue\n");
@@ -285,9 +287,45 @@ fn member_does_not_start_after_etcd_has_run_again() {
     );
     fixture.sh(&format!("cp -r late/member {}", data.display()));
     assert_refused(&mut server, "Choose one history");
-    fs::remove_dir_all(data.join("kv")).expect("removed");
+    fixture.sh(&logged_command(&server, "data again: "));
     server.restart();
     fixture.compare(&server, "late");
+}
+
+#[test]
+fn lost_data_of_kv_is_not_imported_again() {
+    let fixture = Fixture::new("3.6");
+    let mut server = fixture.server("early");
+    server.restart();
+    server.kill();
+    fixture.sh(&format!("rm -r {}/kv/*", server.data_dir().display()));
+    assert_refused(&mut server, "but its data in");
+
+    // The data disk is restored from before the import, and only the log has the later writes.
+    let mut server = fixture.server("early");
+    let log = server.data_dir().with_file_name("log");
+    fs::rename(server.data_dir().join("member/wal"), &log).expect("moved");
+    server.add_flag(format!("--wal-dir={}", log.display()));
+    server.restart();
+    server.kill();
+    fixture.sh(&format!("rm -r {}/kv*", server.data_dir().display()));
+    let before = contents(&log);
+    assert_refused(&mut server, "but its data in");
+    assert!(contents(&log) == before);
+}
+
+#[test]
+fn member_that_lost_the_data_of_kv_gets_it_from_the_others() {
+    let fixture = Fixture::new("three");
+    let mut servers = start_members(&fixture, &["ahead", "behind", "stale"]);
+    ctl(&servers[0], &["put", "new", "x"]);
+    let member = &mut servers[2];
+    member.kill();
+    fixture.sh(&format!("rm -r {}/kv", member.data_dir().display()));
+    member.add_flag("--wait-for-disk=0s".into());
+    member.restart();
+    assert!(!member.log().contains("Importing"));
+    assert_eq!(ctl(member, &["get", "new"]), "new\nx\n");
 }
 
 #[test]
@@ -374,6 +412,19 @@ fn full_disk_is_reported_before_the_import() {
         &mut server.behind(wrapper.into()),
         "of free disk space, but only",
     );
+}
+
+#[test]
+fn database_on_another_disk_is_refused() {
+    let fixture = Fixture::new("3.7");
+    let server = fixture.server("late");
+    let mount = format!(
+        "mount -t tmpfs none {0}/member && cp -r {1}/member {0} && exec \"$0\" \"$@\"",
+        server.data_dir().display(),
+        fixture.path("late").display()
+    );
+    let wrapper = ["unshare", "-rm", "sh", "-c", &mount].map(String::from);
+    assert_refused(&mut server.behind(wrapper.into()), "is on another disk");
 }
 
 #[test]
@@ -491,10 +542,10 @@ fn damaged_directory_is_rejected_or_read_completely() {
         let fixture = Fixture::new(version);
         let data = fixture.path("late");
         let whole = read(&data).expect("the directory is valid");
-        let snaps = contents(&data)
+        let mut snaps = contents(&data)
             .into_keys()
             .filter(|it| it.extension().is_some_and(|it| it == "snap"));
-        let (db, snap) = (data.join(DB), snaps.last().expect("a .snap file"));
+        let (db, snap) = (data.join(DB), snaps.next_back().expect("a .snap file"));
         let files = [&db, &db, &data.join(WAL), &data.join(WAL), &snap];
         for _ in 0..number("DAMAGED").unwrap_or(200) / 4 {
             let path = files[random.usize(..files.len())];

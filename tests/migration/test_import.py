@@ -194,6 +194,71 @@ class Import(Test):
 
         self.each(SOURCES, check)
 
+    def test_etcd_does_not_delete_the_log_of_kv(self):
+        def check(version):
+            cluster = self.cluster()
+            member, log = cluster.members[0], cluster.top / "log"
+            cluster.flags = [f"--wal-dir={log}"]
+            for program in (version, "kv"):
+                cluster.start(program)
+                cluster.kv("put", "key", program)
+                stop(member)
+            run("sh", "-c", f"rm -r {member.data}/member {log}/0*.wal")
+            start(cluster, version, member)
+            self.assertNotEqual(member.process.wait(60), 0)
+            cluster.start("kv")
+            self.assertEqual(cluster.kv("get", "key"), "key\nkv\n")
+
+        self.each(SOURCES, check)
+
+    def assert_replayed_alike(self, version, write, how=signal.SIGKILL):
+        """Calls `write` on etcd. With SIGKILL, kv gets the database from before that."""
+        cluster = self.cluster()
+        member = cluster.members[0]
+        cluster.start(version)
+        cluster.kv("role", "add", "role")
+        cluster.stop()
+        before = (member.data / "member/snap/db").read_bytes()
+        cluster.start(version)
+        write(lambda path, **request: post(member.url, path, **request))
+
+        def state():
+            return cluster.json("get", "", "--prefix").get("kvs"), cluster.kv("role", "get", "role")
+
+        expected = state()
+        stop(member, how=how)
+        if how == signal.SIGKILL:
+            (member.data / "member/snap/db").write_bytes(before)
+        cluster.start("kv")
+        self.assertEqual(state(), expected)
+
+    def test_write_that_3_4_rejected_during_an_alarm_stays_rejected(self):
+        def write(call):
+            call("kv/put", key=b"old")
+            call("maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=1)
+            call("kv/deleterange", key=b"old")
+            self.assertRaises(OSError, call, "kv/put", key=b"rejected")
+            call("maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE", memberID=1)
+
+        self.assert_replayed_alike("3.4", write, signal.SIGTERM)
+
+    def test_requests_that_only_3_4_accepts_are_replayed(self):
+        def write(call):
+            call("auth/role/grant", name="role", perm={"key": b"z", "range_end": b"a"})
+            call("maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=1)
+            call("kv/txn", success=[{"request_txn": {"success": [{"request_put": {"key": b"nested"}}]}}])
+
+        self.assert_replayed_alike("3.4", write)
+
+    def test_transactions_over_the_limits_of_kv_are_replayed(self):
+        def write(call):
+            for first in range(0, 12_800, 128):
+                call("kv/txn", success=[{"request_put": {"key": b"a%d" % key, "value": b"x"}} for key in range(first, first + 128)])
+            compare = {"key": b"a", "range_end": b"b", "target": "VALUE", "value": b"x"}
+            self.assertTrue(call("kv/txn", compare=[compare] * 8, success=[{"request_put": {"key": b"z"}}])["succeeded"])
+
+        self.assert_replayed_alike("3.6", write)
+
     def test_large_directory_with_interruptions(self):
         cluster = self.cluster()
         member = cluster.members[0]
@@ -229,6 +294,7 @@ class Import(Test):
         for _ in range(KILLS):
             stop(member)
             shutil.rmtree(own, ignore_errors=True)
+            (member.data / "kv.imported").unlink(missing_ok=True)
             start(cluster, "kv", member)
             time.sleep(delays.uniform(0, took))
             self.assertIsNone(member.process.poll())

@@ -146,8 +146,8 @@ impl Node {
         let fault = Fault::Misconfigured(
             "this member has committed entries that the leader lacks: etcd has run again after other members moved to \
              kv, so there are two histories. To keep that of kv, empty the directories of this member, and start it \
-             with --initial-cluster-state=existing. To keep that of etcd, stop all members, and delete the \
-             subdirectory kv of each data directory"
+             with --initial-cluster-state=existing. To keep that of etcd, stop all members, and delete kv, \
+             kv.imported and kv.wal from their directories"
                 .into(),
         );
         self.end(&fault);
