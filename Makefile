@@ -141,15 +141,16 @@ kubernetes: links
 		-objects $${OBJECTS:-3000}
 
 # Moves data between kv and the real etcd 3.4 to 3.7, and runs kv's tools against it. KEYS=20000 and MEGABYTES=80 set
-# the size, and KILLS=6 how often an import is killed. The first run builds etcd with Go, which takes several minutes,
-# unless REAL_ETCD names a directory that has the programs: see tests/migration/build.sh. If KUBE_APISERVER names that
-# program, it is moved there and back with OBJECTS=10000.
+# the size, KILLS=6 how often an import is killed, and DAMAGED=200 the number of damaged files. The first run builds etcd
+# with Go, which takes several minutes, unless REAL_ETCD names a directory that has the programs: see
+# tests/migration/build.sh. If KUBE_APISERVER names that program, it is moved there and back with OBJECTS=10000.
 REAL_ETCD ?= target/etcd
 migration: export KV_BIN = $(abspath $(RELEASE))
 migration: export KV_REAL_ETCD = $(abspath $(REAL_ETCD))
 migration: build
 	tests/migration/build.sh $(REAL_ETCD)
 	$(CARGO) test --test it -- --ignored real_etcd --nocapture --test-threads=1
+	$(CARGO) test --test it etcd_import
 	python3 -m unittest discover -v tests/migration
 
 # Replays the transcripts about keys, watches, leases and users, with a proxy in front of each member.
