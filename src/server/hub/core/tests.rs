@@ -572,7 +572,7 @@ fn a_stream_counts_its_synced_watchers() {
             3 => bench.catch_up(100),
             4 => bench.core.compact(bench.core.tip() / 2),
             5 if step % 3 == 0 => drop(bench.read()),
-            _ => bench.write("a"),
+            _ => _ = bench.write("a"),
         }
         let states = bench.core.watchers.iter().map(|(_, watcher)| watcher.state);
         let synced_count = states.filter(|state| *state == State::Synced).count();
