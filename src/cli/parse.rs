@@ -257,6 +257,9 @@ pub fn check_required(line: &Line<'_>) -> Result<(), Failure> {
 /// As `kv`, fails if there are more arguments than the usage line has placeholders. etcd's tools ignore most of them, so
 /// `put msg hello world` stores `hello`.
 pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
+    if Voice::of_program(line.path[0]) == Voice::Etcd {
+        return Ok(());
+    }
     let usage = line.command().clone().render_usage().to_string();
     // Parentheses contain a remark, and `[--]` separates another program's command line.
     let usage = usage.split(" (").next().unwrap_or_default();
@@ -271,7 +274,7 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
     // `help` takes a path of commands, and `member add` has a more specific error.
     let is_exempt =
         usage.contains("...") || name.ends_with(" help") || name.ends_with("member add");
-    if Voice::of_program(line.path[0]) == Voice::Etcd || is_exempt || words.len() <= allowed {
+    if is_exempt || words.len() <= allowed {
         return Ok(());
     }
     if allowed == 0 {

@@ -104,6 +104,14 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns the same settings for a single endpoint.
+    pub fn only(&self, endpoint: &str) -> Config {
+        Config {
+            endpoints: vec![endpoint.to_string()],
+            ..self.clone()
+        }
+    }
+
     /// Returns the default configuration for these endpoints.
     pub fn new<S: Into<String>>(endpoints: impl IntoIterator<Item = S>) -> Config {
         Config {

@@ -66,9 +66,8 @@ pub async fn choose(context: &mut Context) -> Result<String, Failure> {
 
 async fn probe(endpoint: &str, config: &Config) -> client::Result<Candidate> {
     let config = Config {
-        endpoints: vec![endpoint.to_string()],
         refused_limit: Some(Duration::ZERO),
-        ..config.clone()
+        ..config.only(endpoint)
     };
     let client = Client::connect(config).await?;
     let status = client.maintenance().status(StatusRequest {}).await?;

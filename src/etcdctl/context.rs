@@ -172,12 +172,8 @@ impl Context {
 
     /// Returns a client for a single endpoint.
     pub async fn client_of(&mut self, endpoint: &str) -> Result<Client, Failure> {
-        let config = self.settings()?.config.clone();
-        connect(Config {
-            endpoints: vec![endpoint.to_string()],
-            ..config
-        })
-        .await
+        let config = self.settings()?.config.only(endpoint);
+        connect(config).await
     }
 
     pub fn command_timeout(&mut self) -> Result<Duration, Failure> {

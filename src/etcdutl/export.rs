@@ -20,6 +20,7 @@ use crate::etcd_files;
 use crate::etcd_files::export;
 use crate::etcd_files::import;
 use crate::machine::Machine;
+use crate::machine::command::DEFAULT_QUOTA_BYTES;
 use crate::machine::snapshot::ReadError;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::raft::Stopped;
@@ -27,9 +28,6 @@ use crate::storage::View;
 use crate::text::human_size;
 use crate::text::quote_for_shell;
 use crate::v2;
-
-/// etcd's default `--quota-backend-bytes`.
-const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 /// Write a data directory on which etcd 3.5, 3.6 and 3.7 start
 ///

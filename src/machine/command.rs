@@ -221,10 +221,13 @@ pub fn proposal(
     }
 }
 
+/// The default of `--quota-backend-bytes`, as in etcd.
+pub const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
+
 /// Returns the quota for a `--quota-backend-bytes` value: 0 means 2 GiB, and a negative value means no quota.
 pub fn quota(configured: i64) -> Option<u64> {
     match configured {
-        0 => Some(2 << 30),
+        0 => Some(DEFAULT_QUOTA_BYTES),
         _ => u64::try_from(configured).ok(),
     }
 }

@@ -56,12 +56,7 @@ impl Side {
         let mut failure = Stop::Fatal("the list of endpoints is empty".into());
         for endpoint in &config.endpoints {
             let connect = async {
-                let endpoints = vec![endpoint.clone()];
-                let client = Client::connect(Config {
-                    endpoints,
-                    ..config.clone()
-                })
-                .await?;
+                let client = Client::connect(config.only(endpoint)).await?;
                 let header = client.kv().range(probe(0)).await?.header;
                 Ok(Side {
                     endpoint: endpoint.clone(),

@@ -16,7 +16,7 @@
 pub mod read;
 pub mod write;
 
-pub const MAGIC: u32 = 0xED0C_DAED;
+pub const MAGIC: u32 = crate::storage::engine::BBOLT_MAGIC;
 pub const VERSION: u32 = 2;
 
 pub const PAGE_HEADER_BYTES: usize = 16;

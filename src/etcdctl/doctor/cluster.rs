@@ -193,11 +193,7 @@ async fn connect(config: &Config) -> client::Result<Client> {
 }
 
 async fn client_of(endpoint: &str, config: &Config) -> client::Result<Client> {
-    connect(&Config {
-        endpoints: vec![endpoint.to_string()],
-        ..config.clone()
-    })
-    .await
+    connect(&config.only(endpoint)).await
 }
 
 /// Returns `config` with a token, so that its connections need not log in: each login costs the cluster a password hash

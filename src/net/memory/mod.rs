@@ -58,7 +58,7 @@ const TABLE: [(&str, usize, usize); 6] = [
     ("responses", 50, 128 << 20),
     ("watches", 15, usize::MAX),
     ("events", 10, 512 << 20),
-    // Not part of the 100 %: it comes from the memory that `limit.rs` sets aside for buffers.
+    // Not part of the 100 %: it comes from the memory that `limit.rs` reserves for buffers.
     ("unread", 5, usize::MAX),
 ];
 

@@ -19,6 +19,7 @@ use crate::storage::disk;
 use crate::storage::disk::DirLock;
 use crate::storage::disk::Disk;
 use crate::storage::disk::is_missing;
+use crate::storage::engine;
 use crate::storage::successor;
 
 /// A checked data directory, locked while this value lives.
@@ -37,9 +38,6 @@ pub struct DataDir {
 /// A file in the engine's directory with the cluster ID and member ID. It shows that kv wrote the directory, so the log
 /// need not be read for that check.
 const OWNER: &str = "owner";
-
-/// The magic number of etcd's database file, and its offset.
-const BBOLT_MAGIC: ([u8; 4], u64) = (0xED0C_DAED_u32.to_le_bytes(), 16);
 
 impl DataDir {
     /// Rejects another program's data in `path`, creates missing directories, and takes the lock. `wal` is the log's
@@ -203,12 +201,11 @@ fn refuse_foreign(disk: &dyn Disk, snap: &Path) -> Result<(), Fault> {
 /// Returns true if the file has the magic number of etcd's database. The name `db` is not enough: kv's engines use it
 /// too.
 fn starts_like_bbolt(disk: &dyn Disk, path: &Path) -> bool {
-    let (magic, offset) = BBOLT_MAGIC;
-    let mut found = [0; 4];
+    let mut head = [0; 20];
     let read = disk
         .open(path, false)
-        .and_then(|file| file.read_at(&mut found, offset));
-    matches!(read, Ok(4)) && found == magic
+        .and_then(|file| file.read_at(&mut head, 0));
+    read.is_ok_and(|length| engine::is_bbolt(&head[..length]))
 }
 
 /// Rejects an engine and a log in `dir` that cannot belong together. `last` and `purged` come from the log, `applied`

@@ -489,11 +489,8 @@ impl Core {
                 watcher.deliver(&header, events, self.fragment_bytes);
                 watcher.next = self.tip + 1;
             } else {
-                // The watcher has not received this revision, so it continues with it. `next` may still be lower,
-                // because it advances only with changes that match the watcher.
-                watcher.next = watcher.next.max(self.tip);
                 self.matching.remove(id);
-                self.place(id);
+                self.continue_at(id, self.tip);
             }
         }
     }

@@ -743,14 +743,14 @@ mod tests {
         const KEYS: usize = 4 * BLOCKING_LOAD_RECORDS;
         with_member("previous-values", async |node, _| {
             let (hub, mut task) = Hub::new(node, 1 << 20, false);
-            let (early, synced_count) = hub.open(None, Arc::default()).await.expect("a hub");
+            let (early, early_stream) = hub.open(None, Arc::default()).await.expect("a hub");
             let created = early.create(in_full(0), Ok(Who::Anonymous), 1).await;
             created.expect("a hub");
             task.step().await.expect("the store is readable");
             put_names(node, KEYS).await;
             delete_names(node).await;
             while task.step().await.expect("the store is readable") {}
-            assert_eq!(deletions_received(&synced_count), KEYS);
+            assert_eq!(deletions_received(&early_stream), KEYS);
 
             let (late, behind) = hub.open(None, Arc::default()).await.expect("a hub");
             let created = late.create(in_full(2), Ok(Who::Anonymous), 1).await;

@@ -321,9 +321,12 @@ fn create(kind: Kind, dir: &Path, path: &Path) -> Result<()> {
 /// The error text for an etcd database, to follow its path.
 const BBOLT: &str = "is an etcd database (bbolt), which kv does not change: import it first, with `kv server` or `kv utl snapshot restore`";
 
+/// The magic number in the meta pages of an etcd database.
+pub const BBOLT_MAGIC: u32 = 0xED0C_DAED;
+
 /// Returns true if `head` is the start of an etcd database: a page header, then the magic number of a meta page.
 pub fn is_bbolt(head: &[u8]) -> bool {
-    head.get(16..20) == Some(&0xED0C_DAED_u32.to_le_bytes())
+    head.get(16..20) == Some(&BBOLT_MAGIC.to_le_bytes())
 }
 
 /// For a directory without a marker: fails if `db` exists, and says which program wrote it.

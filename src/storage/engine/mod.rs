@@ -18,6 +18,7 @@ use std::panic::PanicHookInfo;
 use std::path::Path;
 use std::str::FromStr;
 
+pub use marker::BBOLT_MAGIC;
 pub use marker::is_bbolt;
 
 use self::packed::Packed;
