@@ -14,10 +14,12 @@
 
 use std::fs;
 use std::fs::File;
+use std::io;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
+use std::path::absolute;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -112,6 +114,12 @@ impl Dirs {
         Ok(first.transpose()?.unwrap_or_default())
     }
 
+    /// Returns true if the directory was imported, but kv's files are gone.
+    pub fn has_lost_data(&self) -> Result<bool> {
+        let own = self.own();
+        Ok(self.is_imported() && raft::is_blank(&RealDisk, &own.data, own.wal.as_deref())?)
+    }
+
     /// Returns true if `--wal-dir` has the log of an imported member.
     pub fn has_own_log(&self) -> bool {
         self.own().wal.is_some_and(|wal| wal.exists())
@@ -140,9 +148,11 @@ impl Dirs {
             self.data.join(OWN_DIR),
             self.data.join("member").canonicalize(),
         );
-        let is_in_member = |wal: &Path| match (wal.canonicalize(), &member) {
-            (Ok(wal), Ok(member)) => wal.starts_with(member),
-            _ => false,
+        let is_below = |wal: io::Result<PathBuf>, member: &io::Result<PathBuf>| matches!((wal, member), (Ok(wal), Ok(member)) if wal.starts_with(member));
+        // A symbolic link in `member` is deleted too, even if its target is elsewhere.
+        let is_in_member = |wal: &Path| {
+            is_below(wal.canonicalize(), &member)
+                || is_below(absolute(wal), &absolute(self.data.join("member")))
         };
         let wal = self.wal.as_ref();
         // `member` may be gone, so the place of the existing log decides.
@@ -187,9 +197,12 @@ impl Dirs {
         let change = match wal::read::fingerprint(&self.etcd_wal()) {
             Ok(None) => return Ok(()),
             Ok(Some(found)) if found == imported.trim() => {
-                info!(
-                    "etcd's files were imported earlier and are outdated. To delete them: {removal}"
-                );
+                // Without kv's data, they may be the only copy.
+                if !self.has_lost_data()? {
+                    info!(
+                        "etcd's files were imported earlier and are outdated. To delete them: {removal}"
+                    );
+                }
                 return Ok(());
             }
             Ok(Some(_)) => format!("etcd has run on {data} since kv imported it"),
@@ -232,9 +245,12 @@ pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
     if !dirs.data.join(OUTER_MARKER).exists() {
         disk::replace_text(&RealDisk, &dirs.data, OUTER_MARKER, &dirs.marker()?)?;
     }
-    let own = dirs.own();
-    if !options.has_others && raft::is_blank(&RealDisk, &own.data, own.wal.as_deref())? {
-        return Err(lost_data(dirs));
+    if dirs.has_lost_data()? {
+        if !options.has_others {
+            return Err(lost_data(dirs));
+        }
+        warn!("{}", lost_data(dirs));
+        warn!("trying to get the data from the other members");
     }
     Ok(())
 }

@@ -18,6 +18,9 @@ pub fn redirect(config: &mut Config) {
     if given.is_imported() || given.has_own_log() || given.has_etcd_files() {
         let own = given.own();
         (config.data_dir, config.wal_dir) = (own.data, own.wal);
+        // A member that has lost its imported data may join the others, but must not found an empty cluster with them.
+        // `run` reports an error of this check.
+        config.existing |= given.has_lost_data().unwrap_or(false);
         config.etcd_dirs = Some(given);
     }
 }

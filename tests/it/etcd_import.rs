@@ -315,6 +315,39 @@ fn lost_data_of_kv_is_not_imported_again() {
 }
 
 #[test]
+fn members_that_all_lost_the_data_of_kv_do_not_start_an_empty_cluster() {
+    let fixture = Fixture::new("three");
+    let mut servers = start_members(&fixture, &["ahead", "behind", "stale"]);
+    for server in &mut servers {
+        server.kill();
+        fixture.sh(&format!("rm -r {}/kv", server.data_dir().display()));
+        server.add_flag("--wait-for-disk=0s".into());
+    }
+    servers.iter_mut().for_each(Server::spawn);
+    for server in &mut servers {
+        assert!(server.wait_ready_or_end().is_err(), "{}", server.log());
+        assert!(server.log().contains("but its data in"), "{}", server.log());
+    }
+}
+
+#[test]
+fn log_survives_the_removal_of_a_symbolic_link_in_etcds_directory() {
+    let fixture = Fixture::new("3.6");
+    let mut server = fixture.server("early");
+    let data = server.data_dir();
+    let (link, target) = (data.join("member/wal"), data.with_file_name("log"));
+    fs::rename(&link, &target).expect("moved");
+    std::os::unix::fs::symlink(&target, &link).expect("a link");
+    server.add_flag(format!("--wal-dir={}", link.display()));
+    server.restart();
+    ctl(&server, &["put", "new", "x"]);
+    server.kill();
+    fixture.sh(&format!("rm -r {}/member", data.display()));
+    server.restart();
+    assert_eq!(ctl(&server, &["get", "new"]), "new\nx\n");
+}
+
+#[test]
 fn member_that_lost_the_data_of_kv_gets_it_from_the_others() {
     let fixture = Fixture::new("three");
     let mut servers = start_members(&fixture, &["ahead", "behind", "stale"]);
