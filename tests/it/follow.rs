@@ -568,7 +568,8 @@ async fn interrupted_cut_over_is_cancelled_or_completed() {
     let (old, new) = (Cluster::kv().await, Cluster::kv().await);
     old.put("a", 0).await.unwrap();
     old.follow(&new, &[]).prints("Equal at revision");
-    let (id, ..) = new.all().await;
+    let probed = new.client.maintenance().follow(Default::default()).await;
+    let id = new.all().await.0 ^ probed.unwrap().incarnation;
     let raise = async |stage| {
         let request = Fence::new(stage, id).request(AlarmAction::Activate);
         old.client.maintenance().alarm(request).await.unwrap();
@@ -588,6 +589,26 @@ async fn interrupted_cut_over_is_cancelled_or_completed() {
     let third = Cluster::kv().await;
     old.follow(&third, &["--cut-over"])
         .ends(1, "was replaced in an earlier cut-over");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn second_copy_with_the_same_cluster_id_does_not_take_over() {
+    let flags = [
+        support::LONG_REQUESTS,
+        "--initial-advertise-peer-urls=http://localhost:1",
+        "--initial-cluster=default=http://localhost:1",
+    ];
+    let old = Cluster::kv().await;
+    let rehearsal = Cluster::start(None, None, &flags).await;
+    let new = Cluster::start(None, None, &flags).await;
+    assert_eq!(rehearsal.all().await.0, new.all().await.0);
+    old.put("a", 0).await.unwrap();
+    old.follow(&rehearsal, &[]).prints("Equal at revision");
+    old.follow(&new, &["--cut-over"])
+        .ends(0, "Cut over at revision");
+    old.follow(&rehearsal, &[])
+        .ends(1, "was replaced in an earlier cut-over");
+    assert!(rehearsal.rejects_writes().await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -259,7 +259,7 @@ impl Follower {
     /// Copies what has changed since [`Follower::drain`]: another process may have unblocked the source before it was
     /// retired. Fails if the source is also retired for another copy.
     pub async fn drain_retired(&mut self) -> Result<()> {
-        self.retired = Some(Fence::new(Stage::Retired, self.target.id));
+        self.retired = Some(Fence::new(Stage::Retired, self.target.copy_id));
         self.copy_rest().await
     }
 

@@ -200,7 +200,10 @@ impl Migration {
             self.lock = Some(lock(&source)?);
         }
         let retired = check_source(&source).await?;
-        let target = Side::connect(&self.to).await?;
+        let mut target = Side::connect(&self.to).await?;
+        if !self.to_etcd {
+            target.identify_copy().await?;
+        }
         // Some calls have a long timeout, and would wait for the failed member although others run.
         tokio::select! {
             outcome = self.migrate(&source, &target, &retired, cut_over) => outcome,
@@ -227,7 +230,7 @@ impl Migration {
         let following = Fence::new(Stage::Following, source.id);
         let mut follower = Follower::new(source.clone(), target.clone(), is_kv).await?;
         if !retired.is_empty() {
-            let is_ours = retired == [Fence::new(Stage::Retired, target.id)];
+            let is_ours = retired == [Fence::new(Stage::Retired, target.copy_id)];
             if is_ours && fences == [following] {
                 self.has_retired = true;
                 self.begin(&follower, &fences).await?;
@@ -277,7 +280,7 @@ impl Migration {
     async fn cut_over(&mut self, follower: &mut Follower) -> Result<()> {
         let (source, target) = (follower.source.clone(), follower.target.clone());
         say(format_args!("Blocking writes to {source}."));
-        let (start, blocked) = (Instant::now(), Fence::new(Stage::Blocked, target.id));
+        let (start, blocked) = (Instant::now(), Fence::new(Stage::Blocked, target.copy_id));
         self.blocked = Some(blocked);
         let drained = tokio::time::timeout(self.timeout, async {
             source.raise(blocked).await?;
@@ -289,7 +292,9 @@ impl Migration {
         }
         // The next request may be applied even if it fails, so the source stays blocked from here on.
         (self.blocked, self.has_retired) = (None, true);
-        source.raise(Fence::new(Stage::Retired, target.id)).await?;
+        source
+            .raise(Fence::new(Stage::Retired, target.copy_id))
+            .await?;
         self.finish(follower).await?;
         say(format_args!(
             "Cut over at revision {} in {} ms. Move the clients to {target}.",
@@ -330,7 +335,8 @@ impl Migration {
             let fences = fences.await.unwrap_or_default();
             let raised = async {
                 let target = Side::connect(&self.to).await?;
-                if !self.has_retired && fences.contains(&Fence::new(Stage::Retired, target.id)) {
+                if !self.has_retired && fences.contains(&Fence::new(Stage::Retired, target.copy_id))
+                {
                     return Ok("Another process has cut over to the copy, so it stays open.");
                 }
                 target.raise(fence).await?;

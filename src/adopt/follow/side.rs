@@ -41,6 +41,8 @@ pub struct Side {
     endpoint: String,
     /// The cluster ID.
     pub id: u64,
+    /// Names this cluster in the fences of its source. See [`Side::identify_copy`].
+    pub copy_id: u64,
     pub client: Client,
 }
 
@@ -58,9 +60,11 @@ impl Side {
             let connect = async {
                 let client = Client::connect(config.only(endpoint)).await?;
                 let header = client.kv().range(probe(0)).await?.header;
+                let id = header.unwrap_or_default().cluster_id;
                 Ok(Side {
                     endpoint: endpoint.clone(),
-                    id: header.unwrap_or_default().cluster_id,
+                    id,
+                    copy_id: id,
                     client: client.with_required_leader(),
                 })
             };
@@ -101,6 +105,14 @@ impl Side {
         Ok(self.id == other.id
             && members(self).await? == members(other).await?
             && self.is_kv().await? == other.is_kv().await?)
+    }
+
+    /// Adds the incarnation of a kv cluster to `copy_id`. Two clusters with the same flags have the same ID, and both
+    /// would otherwise take over from a source that was retired for one of them.
+    pub async fn identify_copy(&mut self) -> Result<()> {
+        let probed = self.client.maintenance().follow(Default::default()).await;
+        self.copy_id = self.id ^ self.implemented(probed)?.map_or(0, |it| it.incarnation);
+        Ok(())
     }
 
     pub async fn is_kv(&self) -> Result<bool> {

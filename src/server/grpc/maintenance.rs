@@ -187,7 +187,14 @@ pub async fn follow(session: &mut Session, request: FollowRequest) -> Result<Fol
         session.submit(Command::Follow(request)).await?;
     }
     let header = Some(session.member.header());
-    Ok(FollowResponse { header })
+    let incarnation = session
+        .member
+        .node
+        .query_local(|machine| machine.cluster.incarnation());
+    Ok(FollowResponse {
+        header,
+        incarnation,
+    })
 }
 
 #[cfg(test)]
