@@ -114,7 +114,8 @@ impl http_body::Body for Body {
             Body::Text(text) => {
                 SizeHint::with_exact(text.as_ref().map_or(0, |text| text.remaining() as u64))
             }
-            // No content-length header: it is optional, and a mismatch would fail the call.
+            // Give no size hint for gRPC and streams, so that no content-length header is sent: a wrong length would
+            // fail the call.
             Body::Unary(_) | Body::Grpc(_) | Body::Stream(_) => SizeHint::default(),
         }
     }

@@ -42,10 +42,10 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 const PAGE_BYTES: u64 = 8 << 10;
 /// Minimum size of a record's deletion in the write buffer. Used to estimate the number of buffered deletions.
 const DROPPED_BYTES: u64 = 100;
-/// Retry interval for a flush while the disk is full.
+/// Interval between attempts to flush the write buffer while the disk is full.
 const SPACE_RETRY: Duration = Duration::from_secs(1);
 
-/// The schedule of periodic mode, which keeps one period of history.
+/// The schedule of auto compaction in periodic mode, which keeps one period of history.
 ///
 /// The revision is sampled ten times per period, or per hour if that is shorter. The oldest sample in the window is the
 /// revision of one period ago.
@@ -54,7 +54,7 @@ pub struct Periodic {
     window: VecDeque<i64>,
     last_revision: i64,
     last_success: Uptime,
-    /// Minimum time between compactions: a whole period before the first one, then at most an hour.
+    /// Minimum time between auto compactions: the whole retention period before the first one, then at most an hour.
     wait: Duration,
 }
 
@@ -69,7 +69,7 @@ impl Periodic {
         }
     }
 
-    /// Time between two samples.
+    /// Time between two samples of the store's revision.
     pub fn interval(&self) -> Duration {
         (self.period.min(HOUR) / 10).max(Duration::from_millis(1))
     }
@@ -101,7 +101,7 @@ impl Periodic {
     }
 }
 
-/// The schedule of revision mode, which keeps a fixed number of revisions. The mode runs every five minutes.
+/// The schedule of auto compaction in revision mode: every five minutes, compact all but the last `keep` revisions.
 pub struct Revisions {
     keep: i64,
     last: i64,
@@ -364,7 +364,7 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
                 return Ok(Some(hash.hash));
             }
             Ok(None) => tokio::task::yield_now().await,
-            // A snapshot replaced the data. In the snapshot, this compaction has started or finished.
+            // A snapshot replaced the data. No hash is needed: in the snapshot, this compaction has already started.
             Err(_) => return Ok(None),
         }
         scan = next;

@@ -15,11 +15,12 @@ use crate::net::memory::SMALL_BYTES;
 /// Pieces of this size or larger are shared. Copying a smaller piece is cheaper than tracking it separately.
 const SHARED_BYTES: usize = 512;
 
-/// A non-contiguous sequence of bytes: parts of `own`, alternating with shared pieces.
+/// Response bytes that are not contiguous: parts of the copy buffer `own`, alternating with pieces that are shared with
+/// other responses.
 #[derive(Default)]
 pub struct Data {
     own: Bytes,
-    /// Bytes of `own` before `next`.
+    /// Number of unread bytes of the copy buffer `own` that come before the shared piece `next`.
     gap: usize,
     next: Bytes,
     later: vec::IntoIter<Piece>,
@@ -29,7 +30,8 @@ pub struct Data {
     charge: Option<Charge>,
 }
 
-/// A shared piece. `gap` is the number of bytes of `own` between the previous piece and this one.
+/// A piece that is shared with other responses. `gap` is the number of copied bytes between the previous shared piece
+/// and this one.
 struct Piece {
     gap: usize,
     shared: Bytes,
@@ -115,7 +117,7 @@ impl Buf for Data {
 pub struct Joined {
     own: Vec<u8>,
     pieces: Vec<Piece>,
-    /// Bytes of `own` before the last piece. `shared` is the total size of the shared pieces.
+    /// Number of copied bytes before the last shared piece. `shared` is the total size of the shared pieces.
     before: usize,
     shared: usize,
 }

@@ -108,7 +108,8 @@ const SECTIONS: &[Section] = &[
     },
 ];
 
-/// Comma-separated settings that etcd decodes into its `configJSON` struct, like URLs. Error messages name the struct.
+/// Settings that are comma-separated strings in the file. etcd decodes them into its `configJSON` struct, so error
+/// messages name that struct.
 const TEXTS: &[&str] = &["cors", "host-whitelist"];
 
 /// Settings that must be YAML lists, not comma-separated strings.
@@ -302,7 +303,7 @@ fn set(
     let checked = match flag.kind() {
         Kind::Bool => Value::Bool(value.as_bool().ok_or_else(|| wrong("bool"))?),
         Kind::Int => Value::Int(value.as_i64().ok_or_else(|| wrong(int))?),
-        // As in etcd, 0 is the same as a missing key, and means one year.
+        // As in etcd, a certificate validity of 0 is the same as a missing key, and means one year.
         Kind::Uint if name == "self-signed-cert-validity" && value.as_u64() == Some(0) => {
             Value::Uint(1)
         }
@@ -333,7 +334,7 @@ fn set(
 fn text(name: &str, kind: Kind, given: &str) -> Result<Value, String> {
     match (name, given) {
         ("initial-cluster-state", "") => return Ok(Value::Text("new".into())),
-        // As in etcd, the value is ignored and the default applies. The default in 3.5 was `not-yet`.
+        // As in etcd, the file's `v2-deprecation` is ignored and the default applies. The default in 3.5 was `not-yet`.
         ("v2-deprecation", _) => return Ok(Value::Text("write-only".into())),
         // An empty list of origins or hosts allows all, like a missing key.
         ("cors" | "host-whitelist", "") => return Ok(Value::List(vec!["*".into()])),

@@ -18,8 +18,8 @@ pub fn redirect(config: &mut Config) {
     if given.is_imported() || given.has_own_log() || given.has_etcd_files() {
         let own = given.own();
         (config.data_dir, config.wal_dir) = (own.data, own.wal);
-        // A member that has lost its imported data may join the others, but must not found an empty cluster with them.
-        // `run` reports an error of this check.
+        // A member that has lost its imported data may join a running cluster, but must not found an empty one. An I/O
+        // error is ignored here, because `run` reports it.
         config.existing |= given.has_lost_data().unwrap_or(false);
         config.etcd_dirs = Some(given);
     }

@@ -146,7 +146,7 @@ async fn fetch_members(dialer: &Dialer, others: &[&Url]) -> Result<(u64, Vec<Row
     sorted.sort();
     for url in sorted {
         match dialer.get(&url.target(), "/members", REQUEST_TIMEOUT).await {
-            // The other member is still starting.
+            // Status 503 means that the other member is still starting: try the next one.
             Ok(page) if page.status == StatusCode::SERVICE_UNAVAILABLE => {}
             Ok(page) => {
                 let id = dial::cluster_id(&page);

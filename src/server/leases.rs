@@ -51,7 +51,8 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
-            // A new leader scans at once, because a pause is measured from the last scan.
+            // Wake up at once when the leadership changes, so that a new leader starts scanning for expired leases
+            // without delay.
             Ok(()) = leadership.changed() => {}
         }
     }

@@ -43,7 +43,7 @@ pub struct Member {
     pub node: Node,
     pub hub: Hub,
     pub tls: Tls,
-    /// `None` if distributed tracing is off.
+    /// The sampler of call spans. `None` if distributed tracing is off.
     pub traces: Option<Traces>,
     pub logins: Logins,
     pub services: Services,
@@ -58,7 +58,7 @@ pub struct Member {
     /// Peak database size in bytes since the last defragmentation. In etcd, compaction alone does not shrink the
     /// database, and operators expect the same here.
     pub allocated: AtomicU64,
-    /// The ID of the tables that `allocated` refers to, see [`Tables::id`](crate::storage::buffer::Tables::id).
+    /// The ID of the tables whose peak size is in `allocated`, see [`Tables::id`](crate::storage::buffer::Tables::id).
     pub allocated_by: AtomicU64,
     /// Revision of the last compaction whose records are all deleted.
     pub reclaimed: watch::Receiver<i64>,

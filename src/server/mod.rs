@@ -208,7 +208,7 @@ fn fail(reason: &str) -> ExitCode {
         return print_error(reason);
     }
     let message = match Voice::current() {
-        // etcd logs this text even if discovery was not used.
+        // etcd logs "discovery failed" for a failed start, even if discovery was not used.
         Voice::Etcd => "discovery failed",
         Voice::Own => "cannot start",
     };

@@ -26,7 +26,8 @@ use crate::text;
 
 /// How often open files are counted, as in etcd.
 const FILES_INTERVAL: Duration = Duration::from_secs(600);
-/// The pause after a failed attempt to publish this member's attributes. It is short, because clients must wait.
+/// The pause after a failed attempt to publish this member's attributes. It is short, because clients are not served
+/// until then.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Publishes this member's name and client URLs through Raft, once the cluster has a version. Retries until it
@@ -93,7 +94,7 @@ pub fn describe(member: &Member) {
     metrics::GO_VERSION.with_label_values(&["none"]).set(1);
     metrics::SERVER_ID.with_label_values(&[&id]).set(1);
     metrics::QUOTA.set(member.config.effective_quota());
-    // etcd uses its v2 store at startup, so these two series always exist.
+    // Create these two metric series now. They always exist in etcd, which uses its v2 store at startup.
     metrics::STORE_READS.with_label_values(&["getRecursive"]);
     metrics::STORE_WRITES.with_label_values(&["set"]);
     for (name, stage, _) in GATES {

@@ -384,7 +384,7 @@ fn remove_hop_headers(headers: &mut HeaderMap) {
     for name in HOP_BY_HOP_HEADERS {
         headers.remove(*name);
     }
-    // Each connection sets the body length itself.
+    // Remove the content length too: the outgoing connection sets it from the body.
     headers.remove(header::CONTENT_LENGTH);
 }
 

@@ -51,9 +51,9 @@ struct Leaderless {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Report {
-    /// There has been no leader for this long.
+    /// The cluster has had no leader for this duration.
     Missing(Duration),
-    /// There is a leader again, after this long. Only reported after a `Missing`.
+    /// The cluster has a leader again, after this duration without one. Only reported after a `Missing`.
     Restored(Duration),
 }
 

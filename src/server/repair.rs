@@ -110,7 +110,8 @@ pub async fn rejoin(config: &Config, dialer: &Dialer, node: &Node) {
 /// directory. Returns if a restart cannot help.
 pub fn restart_after(fault: &Fault) {
     if fault.is_full() && MEMBER.get().is_some() {
-        // No data is lost, but the log and the storage engine cannot continue after a write that failed.
+        // Restart after a full disk. No data is lost, but the log and the storage engine cannot continue after a failed
+        // write.
         warn!(error = %fault, "restarting this member because its disk is full; it then waits for free space");
         return replace_process(true);
     }
@@ -120,7 +121,8 @@ pub fn restart_after(fault: &Fault) {
         return;
     };
     if member.directories.are_covered() {
-        // Do not record the damage: that would mark the data on the newly mounted disk as damaged.
+        // A disk was mounted over the data directory. Restart without recording the damage, which would mark that
+        // disk's data as damaged.
         return restart();
     }
     if DAMAGE_REPORTED.swap(true, Ordering::SeqCst) {

@@ -34,7 +34,7 @@ impl net::Service for Router {
     async fn call(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
         headers::show(&request);
         remote.calls.inc();
-        // Over TLS, browsers also use HTTP/2, so the content type decides.
+        // Over TLS, browsers also use HTTP/2, so only the content type identifies a gRPC call.
         let grpc = request.version() == ::http::Version::HTTP_2
             && (!remote.is_secure || is_grpc(&request));
         match (&self.grpc, &self.http) {

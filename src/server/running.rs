@@ -56,7 +56,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a starting member waits for the right to vote before it serves clients anyway.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The means to authenticate clients and peers.
+/// The TLS configuration and the login settings, which authenticate clients and peers.
 pub struct Security {
     pub tls: Tls,
     pub logins: Logins,

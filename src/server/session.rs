@@ -100,7 +100,8 @@ impl Session {
     pub async fn submit(&mut self, command: Command) -> Result<Reply, Error> {
         let node = &self.member.node;
         if node.misses_entries() {
-            // After this error, clients retry on another member.
+            // This member lacks log entries because its disk is full. `NotSent` makes the client retry on another
+            // member.
             return Err(Unlisted::NotSent.into());
         }
         let allowed = |machine: &Machine| machine.check_access(&self.who, &command);
@@ -131,7 +132,7 @@ impl Session {
 #[derive(Clone)]
 pub struct Credentials {
     token: Option<HeaderValue>,
-    /// The connection, if its certificate names the client.
+    /// The client's connection, if its TLS certificate has a user name and the request was not forwarded by a gateway.
     certified: Option<Arc<Remote>>,
 }
 
@@ -169,7 +170,7 @@ impl Member {
         if method.access() == Access::RootUpToDate {
             Box::pin(self.update_permissions(method)).await?;
         }
-        // These methods also work with an invalid token.
+        // Logins and health checks also work with an invalid token.
         let is_open = matches!(
             method,
             Authenticate | HealthCheck | HealthList | HealthWatch

@@ -61,7 +61,7 @@ use crate::telemetry::raw;
 /// While another process has locked the data directory: the retry interval, and the interval between warnings.
 const LOCK_RETRY: Duration = Duration::from_millis(100);
 const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
-/// A file descriptor limit at or below this leaves none for connections.
+/// A file descriptor limit at or below this leaves none for connections, so the server does not start.
 const RESERVED_FILES: u64 = 150;
 
 /// How long a stalled member may try to shut down cleanly.
@@ -237,7 +237,7 @@ impl Sockets {
 async fn wait_for_directory(config: &Config) {
     let member = config.data_dir.join("member");
     let mut last_warning: Option<Instant> = None;
-    // Other errors are reported when the directory is opened.
+    // Ignore all errors except a held lock: they are reported when the directory is opened.
     while let Err(Fault::InUse(_)) = disk::lock_dir(&member) {
         if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= LOCK_WARN_INTERVAL) {
             last_warning = Some(Instant::now());
@@ -257,7 +257,7 @@ fn announce_data_dir(config: &Config) -> bool {
     if config.data_dir_defaulted && !telemetry::is_plain() {
         warn!("data-dir" = dir, "'data-dir' was empty; using default");
     }
-    // Errors are reported when the directory is opened.
+    // Ignore I/O errors here: they are reported when the directory is opened.
     let initialized = config.etcd_dirs.is_some() || config.data_dir.join("member").is_dir();
     if !initialized {
         info!(
@@ -387,7 +387,8 @@ async fn wait_for_signal_or_removal(signals: &mut Signals, member: &Member) -> S
     let node = &member.node;
     let removed = async {
         node.removed().await;
-        // Does not return if the member joins again.
+        // If a new member with the same address has replaced this one, `rejoin` restarts the process and does not
+        // return.
         repair::rejoin(&member.config, &member.tls.dialer, node).await;
     };
     tokio::select! {

@@ -29,7 +29,7 @@ pub struct StartupListener {
 }
 
 impl StartupListener {
-    /// Serves the connections of other members to a `newcomer`.
+    /// Serves connections from other members while this member, the `newcomer`, has no data and no Raft node yet.
     pub fn for_peers(
         newcomer: &Arc<Newcomer>,
         sockets: &[Bound],

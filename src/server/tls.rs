@@ -217,7 +217,7 @@ impl Side {
         if auto_tls && !options.is_empty() {
             warn!("ignoring {name} auto TLS since certs given");
         } else if auto_tls && !hosts.is_empty() {
-            // After an import, continue with etcd's certificates.
+            // After an import from etcd, keep using the self-signed certificates in etcd's directory.
             let dir = config
                 .etcd_dirs
                 .as_ref()
@@ -225,7 +225,7 @@ impl Side {
             let dir = dir.join("fixtures").join(name);
             let generated = make_certificate(&dir, &hosts, config.self_signed_years)?;
             (options.cert, options.key) = generated;
-            // The other members' certificates are self-signed too, so they cannot be verified.
+            // Skip verification, because the other members' certificates are self-signed too.
             options.skip_verify = true;
         }
         if !options.is_empty() {

@@ -42,7 +42,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 pub struct Settings {
     pub address: String,
     pub service: String,
-    /// The instance ID. May be empty.
+    /// The service instance ID that spans are exported with. May be empty.
     pub instance: String,
     /// Sampling rate per million, for calls without a `traceparent` header.
     pub rate: u32,

@@ -162,7 +162,7 @@ pub async fn follow(member: Arc<Member>, stop: CancellationToken) {
                 return;
             },
         }
-        // The version rarely changes, so do not check it after every applied entry.
+        // Sleep between checks instead of checking after every applied entry: the cluster version rarely changes.
         if !last.is_empty() {
             tokio::select! {
                 () = stop.cancelled() => return,

@@ -15,7 +15,7 @@ pub fn combinations(typed: &FlagValues) -> Result<(), String> {
     addresses(typed)?;
     bootstrap(typed)?;
     timing(typed)?;
-    // A proxy does not advertise client URLs.
+    // Only a member needs `--advertise-client-urls`. A v2 proxy does not.
     if typed.urls("advertise-client-urls").is_empty() && typed.text("proxy") == "off" {
         return Err(
             "--advertise-client-urls is required when --listen-client-urls is set explicitly"
@@ -114,7 +114,7 @@ fn timing(typed: &FlagValues) -> Result<(), String> {
 pub fn default_warnings(typed: &FlagValues) -> Vec<String> {
     texts_that_apply(&[
         (
-            // The advice is about Go's HTTP/2 server, and does not apply to kv.
+            // Only the `etcd` program logs this warning: it is about Go's HTTP/2 server, and does not apply to kv.
             typed.urls("listen-client-http-urls").is_empty() && Voice::current() == Voice::Etcd,
             "Running http and grpc server on single port. This is not recommended for production.",
         ),
@@ -164,7 +164,7 @@ pub fn warnings(typed: &FlagValues) -> Vec<String> {
     warnings
 }
 
-/// Returns the texts whose condition is true.
+/// Takes pairs of a condition and a warning, and returns the warnings whose condition is true.
 fn texts_that_apply(texts: &[(bool, &str)]) -> Vec<String> {
     let texts_that_apply = texts.iter().filter(|(holds, _)| *holds);
     texts_that_apply.map(|(_, text)| text.to_string()).collect()

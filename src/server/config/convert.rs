@@ -250,7 +250,7 @@ fn traces(typed: &FlagValues) -> Result<Option<traces::Settings>, String> {
         return Ok(None);
     }
     let refuse = |reason: &str| {
-        // The misspelling is etcd's.
+        // "configurition" is misspelled on purpose, to match etcd's message.
         Err(format!(
             "distributed tracing configurition is not valid: ({reason})"
         ))

@@ -13,7 +13,8 @@ pub struct Logged {
     pub max_snapshots: u64,
     pub feature_gates: String,
     pub compaction_mode: String,
-    /// The fields for the `--discovery-*` flags, in the order of the line. They are logged even if discovery is off.
+    /// The log fields for the `--discovery-*` flags, in the order of the startup log line. They are logged even if
+    /// discovery is off.
     pub discovery: Vec<(&'static str, Value)>,
 }
 
@@ -37,7 +38,7 @@ impl Logged {
         ] {
             discovery.push((name, typed.text(name).into()));
         }
-        // The flag can include a password, after a colon.
+        // Log only the user name: `--discovery-user` can include a password, after a colon.
         let user = typed.text("discovery-user").split(':').next();
         discovery.push(("discovery-user", user.into()));
         let name = "discovery-endpoints";

@@ -55,10 +55,11 @@ const GRPC_OVERHEAD: usize = 512 << 10;
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
-    /// True if `--data-dir` was not set.
+    /// True if `--data-dir` was not set, so that the default directory is used.
     pub data_dir_defaulted: bool,
     pub wal_dir: Option<PathBuf>,
-    /// The directories in the flags, if they are etcd's. `data_dir` and `wal_dir` are then subdirectories of them.
+    /// The directories that the flags name, if etcd created them. kv's own `data_dir` and `wal_dir` are then
+    /// subdirectories of them.
     pub etcd_dirs: Option<Dirs>,
     pub listen_peer: Vec<Url>,
     pub listen_client: Vec<Url>,
@@ -83,7 +84,7 @@ pub struct Config {
     pub snapshot_count: u64,
     pub catchup_entries: u64,
     pub max_wals: u64,
-    /// The raw flag value: 0 means the default, and a negative value means no limit.
+    /// The value of `--quota-backend-bytes`: 0 means the default, and a negative value means no limit.
     pub quota: i64,
     pub batch_interval: Duration,
     pub max_txn_ops: usize,
@@ -133,7 +134,7 @@ pub struct Config {
     pub cors: Vec<String>,
     pub host_whitelist: Vec<String>,
     pub unsafe_no_fsync: bool,
-    /// The token type and its options.
+    /// The value of `--auth-token`: the token type and its options.
     pub auth_token: String,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
@@ -224,7 +225,7 @@ pub mod tests {
         }
     }
 
-    /// Starts with the flags from each release's help text: all at once, and one by one.
+    /// The server must accept the flags in the help text of each earlier etcd release: all at once, and one by one.
     #[test]
     fn flags_of_earlier_releases_are_accepted() {
         let rows = include_str!("../../../tests/former-flags.txt").lines();

@@ -7,7 +7,7 @@ use std::time::Duration;
 pub enum Mode {
     Off,
     On,
-    /// Rejects writes.
+    /// The proxy forwards reads and rejects writes.
     ReadOnly,
 }
 
@@ -21,6 +21,6 @@ pub struct Options {
     pub failure_wait: Duration,
     pub refresh_interval: Duration,
     pub dial_timeout: Duration,
-    /// Zero means no timeout.
+    /// Timeout of the v2 proxy for reading a member's response. Zero means no timeout.
     pub read_timeout: Duration,
 }

@@ -147,7 +147,7 @@ async fn with_retries(join: impl AsyncFn() -> Result<String, Failure>) -> Result
     }
 }
 
-/// Returns `own` if this member still has to register. Fails if the cluster is already full.
+/// Returns this member's entry, `own`, if it is not registered yet. Fails if the cluster is already full.
 fn unregistered<'a>(
     members: &[(String, String)],
     size: usize,
@@ -161,7 +161,7 @@ fn unregistered<'a>(
 }
 
 /// Returns the first `size` registered members, or `None` if there are fewer. `members` is in registration order. Fails
-/// if `own` is given and is not among them.
+/// if this member's entry `own` is given and is not among them.
 fn cluster_of(
     members: &[(String, String)],
     size: usize,

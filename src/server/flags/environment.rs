@@ -25,7 +25,7 @@ pub enum Note {
 /// An error in the environment variables.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Conflict {
-    /// The flag was given on the command line too.
+    /// A flag is set both by its variable and on the command line.
     Shadowed(String),
     Invalid(String),
 }
@@ -67,7 +67,8 @@ pub fn read_environment(
         let Some((_, value)) = value.filter(|(_, value)| !value.is_empty()) else {
             continue;
         };
-        // Current etcd does not know this former variable, so a flag on the command line overrides it without an error.
+        // Current etcd does not know the variable of a former flag. So if the command line sets the current flag,
+        // ignore the variable without an error.
         if former.flag().is_some_and(|flag| typed.is_explicit(flag)) {
             notes.push(Note::Unknown(format!("{name}={value}")));
             continue;

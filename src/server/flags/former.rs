@@ -7,15 +7,15 @@ use super::Kind;
 /// The current equivalent of a former flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Now {
-    /// A renamed flag with the same type.
+    /// The flag was renamed, and has the same type.
     Flag(&'static str),
-    /// A feature gate.
+    /// The flag was replaced by this feature gate.
     Gate(&'static str),
-    /// A renamed flag, and a boolean flag that it also enables.
+    /// The flag was renamed to the first name. It also enables the boolean flag with the second name.
     With(&'static str, &'static str),
-    /// A flag, and the value to give it if the former flag is true.
+    /// If the former flag is true, the named flag is set to the given value.
     Means(&'static str, &'static str),
-    /// No effect. The text suggests an alternative.
+    /// The flag no longer has an effect. The text suggests an alternative.
     Nothing(&'static str),
 }
 
@@ -31,7 +31,7 @@ impl Former {
     pub fn flag(&self) -> Option<&'static str> {
         match self.now {
             Now::Flag(flag) | Now::With(flag, _) | Now::Means(flag, _) => Some(flag),
-            // Gates from several sources are merged, so they never conflict.
+            // A former flag that sets a feature gate conflicts with no flag, because gates are merged.
             Now::Gate(_) | Now::Nothing(_) => None,
         }
     }
@@ -93,7 +93,7 @@ pub const FORMER: &[Former] = &[
     flag("experimental-max-learners", Int, "max-learners"),
     flag("experimental-memory-mlock", Bool, "memory-mlock"),
     flag("experimental-peer-skip-client-san-verification", Bool, "peer-skip-client-san-verification"),
-    // Configuration files of 3.5 and 3.6 use this spelling of the next flag.
+    // Configuration files of etcd 3.5 and 3.6 spell `catchup` as `catch-up`.
     flag("experimental-snapshot-catch-up-entries", Uint, "snapshot-catchup-entries"),
     flag("experimental-snapshot-catchup-entries", Uint, "snapshot-catchup-entries"),
     flag("experimental-warning-apply-duration", Duration, "warning-apply-duration"),

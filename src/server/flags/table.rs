@@ -8,13 +8,13 @@ use super::parse_value;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Support {
     Full,
-    /// Accepted, but has no effect because this server does not need it.
+    /// The flag is accepted, but has no effect because this server does not need it.
     Inert,
-    /// Supported, but not listed in the help.
+    /// The flag is supported, but not listed in the help.
     Hidden,
-    /// Accepted only in a configuration file.
+    /// The flag is accepted only in a configuration file.
     InFiles,
-    /// Accepted with any value and ignored, as in etcd.
+    /// The flag is accepted with any value and ignored, as in etcd.
     Ignored,
 }
 

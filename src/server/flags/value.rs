@@ -18,7 +18,7 @@ pub enum Kind {
     Int,
     Uint,
     Uint32,
-    /// Bytes, with an optional unit.
+    /// A size in bytes, with an optional unit.
     Size,
     Duration,
     Urls,
@@ -40,7 +40,7 @@ pub enum Value {
     Bool(bool),
     Int(i64),
     Uint(u64),
-    /// Nanoseconds, may be negative.
+    /// A duration in nanoseconds. It may be negative.
     Duration(i64),
     Urls(Vec<Url>),
     List(Vec<String>),

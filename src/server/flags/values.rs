@@ -48,7 +48,7 @@ impl FoundFlag {
 pub struct FlagValues {
     values: BTreeMap<&'static str, Value>,
     explicit: BTreeSet<&'static str>,
-    /// The former names that were used.
+    /// The flags that were given under a name from an earlier etcd release.
     former: Vec<&'static Former>,
 }
 
@@ -119,7 +119,7 @@ impl FlagValues {
                 ("feature-gates", Value::List(vec![format!("{gate}={on}")]))
             }
             (Now::With(name, switch), value) => {
-                // As in earlier releases, an empty value does not enable the boolean flag.
+                // A former flag with an empty value does not enable its boolean flag, as in earlier etcd releases.
                 if value != Value::Text(String::new()) {
                     let switch = find(switch).expect("a flag of the table");
                     self.put(switch, Value::Bool(true));

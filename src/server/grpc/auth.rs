@@ -30,7 +30,8 @@ async fn change(session: &mut Session, command: Command) -> Result<Option<Respon
     Ok(Some(session.member.header()))
 }
 
-/// Defines methods that only submit their request. With `if fits`, the size of the named user and role is checked first.
+/// Defines the Auth methods that only propose their request. A method marked `if fits` first checks the size limits of
+/// its user and role.
 macro_rules! changes {
     ($($name:ident($request:ident) -> $response:ident = $command:ident $(if fits($it:ident: $user:expr, $role:expr))?;)*) => {
         $(pub async fn $name(session: &mut Session, request: $request) -> Result<$response> {
@@ -181,7 +182,7 @@ pub async fn authenticate(
             return Err(ApiError::AuthFailed.into());
         }
         match issue_token(session, name.clone(), revision).await {
-            // The password was changed during the check.
+            // The password was changed while it was verified: verify it again.
             Err(Error::Api(ApiError::AuthOldRevision)) => {}
             token => break token?,
         }

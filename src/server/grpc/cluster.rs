@@ -47,7 +47,7 @@ async fn change(session: &Session, change: Change, new_id: u64) -> Result<Vec<Me
     let node = &session.member.node;
     node.change_members(change).await?;
     let mut members = node.query_local(|machine| machine.member_list());
-    // A removed member still has itself in its list.
+    // A member that has removed itself is still in its own member list, so filter it out.
     members.retain(|member| Some(member.id) != removed);
     Ok(members)
 }

@@ -119,7 +119,7 @@ pub fn register() {
 /// Finds the length prefixes of messages in a stream of frames.
 #[derive(Default)]
 struct Prefixes {
-    /// The prefix of the next message, as far as it has arrived.
+    /// The five-byte length prefix of the next gRPC message. It may be incomplete.
     prefix: [u8; 5],
     seen: usize,
     /// Bytes of the current message that have not arrived yet.
@@ -376,7 +376,7 @@ impl http_body::Body for Received {
 
 /// A response body that counts the sent messages and records the end of the call.
 pub struct CountedResponse {
-    /// `None` once the trailers are sent.
+    /// The wrapped response body. `None` once the trailers are sent.
     inner: Option<Messages>,
     call: Call,
     prefixes: Prefixes,

@@ -42,7 +42,7 @@ pub async fn proclaim(session: &Session, request: ProclaimRequest) -> Result<Pro
     let put = PutRequest {
         key: leader.key,
         value: request.value,
-        // A key without a lease would stay the leader forever.
+        // Grant a lease if the request has none: a key without a lease would stay the leader forever.
         lease: client.lease(leader.lease).await?,
         ..PutRequest::default()
     };

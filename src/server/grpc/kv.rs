@@ -44,7 +44,8 @@ pub fn check_count(session: &Session, txn: &[u8]) -> Result<()> {
     }
 }
 
-/// Validates the request of a client that is not authorised.
+/// Validates the request of an unauthorised client: as in etcd, an invalid request is reported before a missing
+/// permission.
 pub fn check(session: &Session, method: Method, message: &[u8]) -> Result<()> {
     match method {
         Method::Range => mvcc::check_range(&decode(message)?)?,
@@ -192,7 +193,8 @@ pub async fn compact(
             let tables = node.tables().clone();
             blocking(move || tables.flush().map_err(Error::from))
         };
-        // Return the error if the flush fails on a full disk. Otherwise the wait below would never end.
+        // Flush before waiting for the deletion. On a full disk the flush returns an error, but the wait would never
+        // end.
         flush().await?;
         let mut reclaimed = session.member.reclaimed.clone();
         let done = reclaimed.wait_for(|finished| *finished >= revision);
@@ -213,7 +215,7 @@ mod tests {
     use crate::storage::Table;
     use crate::storage::View;
 
-    /// The test's own thread unblocks the engine, so a load on that thread would deadlock.
+    /// The test unblocks the storage engine from its own thread, so loading a value on that thread would deadlock.
     #[tokio::test]
     async fn a_value_is_loaded_on_a_blocking_thread_while_the_engine_blocks_reads() {
         let held = Held::default();

@@ -151,7 +151,8 @@ pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
 
 struct Renewals {
     session: Session,
-    /// The stream's user, set by the first renewal after authentication is enabled. Later renewals wait for the lock.
+    /// The user of the keep-alive stream. The first renewal after authentication is enabled identifies the user, and
+    /// later renewals wait for this mutex.
     who: Mutex<Who>,
 }
 

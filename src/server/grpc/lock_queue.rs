@@ -140,7 +140,7 @@ pub struct Acquired {
     /// The create revision of the key.
     pub revision: i64,
     pub lease: i64,
-    /// `queued` is the header of the response that created the key. `header` is that of the last response.
+    /// `queued` is the header of the response that created the lock's key. `header` is the header of the last response.
     pub queued: Option<ResponseHeader>,
     pub header: Option<ResponseHeader>,
 }
@@ -189,7 +189,7 @@ pub async fn acquire(
 /// The position of a key in the queue.
 enum Position {
     First(Acquired),
-    /// Another key is first. Includes the header of the response that created this call's key.
+    /// Another client's key is first in the lock queue. Holds the header of the response that created this call's key.
     Behind(QueueEntry<LocalClient>, Option<ResponseHeader>),
 }
 
@@ -198,7 +198,7 @@ struct Attempt<'a> {
     client: &'a LocalClient,
     key: Vec<u8>,
     lease: i64,
-    /// True if the lease was granted for this call.
+    /// True if the client gave no lease, so that the member granted one for this call.
     owns_lease: bool,
     cancelled: CancellationToken,
 }
@@ -396,7 +396,8 @@ impl Calls for LocalClient {
 
     async fn watch(&self, request: WatchCreateRequest) -> Result<LocalWatch, Status> {
         let (member, account) = (&self.0.member, self.0.remote.memory.clone());
-        // The member reads these events itself, so the client's unread events must not delay them.
+        // Open the stream without the client's event budget. The member reads these events itself, so the client's
+        // unread events must not delay them.
         let (requests, responses) = member.hub.open(None, account.clone()).await?;
         let now = member.node.query_local(|machine| machine.store.revision());
         requests

@@ -182,7 +182,8 @@ pub async fn move_leader(
 }
 
 pub async fn follow(session: &mut Session, request: FollowRequest) -> Result<FollowResponse> {
-    // Without a step, the client only checks that this is kv. Members of an older version would not know the entry.
+    // A request without a migration step only checks that the server is kv. Propose nothing for it: members of an older
+    // version could not apply the entry.
     if request.step.is_some() {
         session.submit(Command::Follow(request)).await?;
     }

@@ -99,7 +99,7 @@ async fn give_up_idle(export: Arc<Mutex<Export>>) {
     let (mut left, mut checks) = (None, 0);
     while checks < IDLE_CHECKS {
         tokio::time::sleep(IDLE_TIMEOUT / IDLE_CHECKS).await;
-        // A locked export is being read, which counts as progress.
+        // If the export is locked, another thread is reading it, which counts as progress.
         let now = export.try_lock().and_then(|export| export.remaining());
         checks = if now.is_some() && now == left {
             checks + 1

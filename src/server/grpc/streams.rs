@@ -82,7 +82,7 @@ impl Grpc {
 
 /// Returns a future that ends the stream: at its deadline, without a leader, or when the member stops.
 fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<EarlyEnd> {
-    // At shutdown, only endless streams are cancelled. Other streams may finish.
+    // At shutdown, cancel only the streams that never end by themselves. Other streams may finish.
     let is_endless = method.shape() == Shape::Bidirectional
         || matches!(method, Method::HealthWatch | Method::Observe);
     let (member, deadline) = (session.member.clone(), session.deadline);

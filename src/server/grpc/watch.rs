@@ -51,7 +51,7 @@ const RESPONSE_OVERHEAD: usize = 64;
 const REQUESTS_AHEAD: usize = 1024;
 const AHEAD_BYTES: usize = 64 << 10;
 
-/// The result of reading a request, and this member's state at that time.
+/// The result of reading a watch request, and this member's state when the request arrived.
 type Arrived = (Result<Option<WatchRequest>, Status>, Arrival);
 
 pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messages, Status> {
@@ -197,7 +197,7 @@ struct Arrivals {
     inbound: Inbound<Received>,
     node: Node,
     ahead: VecDeque<Arrived>,
-    /// Size of all requests that were read since `ahead` was last empty.
+    /// Bytes of all requests that were read since the read-ahead queue was last empty.
     ahead_bytes: usize,
     has_ended: bool,
 }
@@ -353,7 +353,7 @@ mod tests {
             let mut arrivals = Arrivals::new(inbound, node, node.arrival());
             let before = node.arrival().revision();
             let earlier = async {
-                // An empty message.
+                // Five zero bytes are an empty gRPC message.
                 client.send(Bytes::from_static(&[0; 5])).expect("a stream");
                 let put = Command::Put(PutRequest {
                     key: "k".into(),

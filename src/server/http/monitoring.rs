@@ -47,7 +47,8 @@ async fn scrape(member: Option<Arc<Member>>) -> String {
 pub async fn metrics(member: Option<&Arc<Member>>, headers: &HeaderMap) -> Response<Body> {
     let [good, ..] = ["200", "500", "503"].map(|code| metrics::SCRAPES.with_label_values(&[code]));
     let text = match member {
-        // Run on the monitor thread: any other thread could block while it holds the permit, and so stop all scrapes.
+        // Scrape on the monitor thread. Any other thread could block while it holds the only scrape permit, and so stop
+        // all scrapes.
         Some(member) => run_on(&member.node.threads().monitor, scrape(Some(member.clone()))).await,
         None => scrape(None).await,
     };

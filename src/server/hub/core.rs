@@ -50,7 +50,8 @@ const WATCHERS_PER_SLICE: usize = 512;
 /// once could take seconds and gigabytes.
 const MAX_PAIRS: usize = 1_000_000;
 
-/// After this many pairs, which take about ten milliseconds, the hub yields before it dispatches the next revision.
+/// The hub yields between revisions after it has matched this many watcher-event pairs. That takes about ten
+/// milliseconds.
 const PAIRS_PER_YIELD: usize = 100_000;
 
 /// A watcher that has missed fewer revisions than this is queued separately, and does not wait for long histories.
@@ -61,7 +62,8 @@ const LONG_HISTORY: usize = 0;
 const LARGE_REVISIONS: usize = 1;
 const SHORT_HISTORY: usize = 2;
 
-/// The number of pairs that one match of this event counts as. Long keys take longer to compare.
+/// Returns the cost of matching one watcher against this event, in watcher-event pairs. Long keys cost more, because
+/// they take longer to compare.
 fn weight(event: &Event) -> usize {
     1 + event.kv.key.len() / 256
 }
@@ -79,7 +81,7 @@ struct Stream {
     free: WatchIds,
     /// Number of the stream's watchers that are synced.
     synced_count: usize,
-    /// No watcher of the stream starts after this revision.
+    /// An upper bound on the start revisions of the stream's watchers.
     latest: i64,
 }
 
@@ -107,20 +109,21 @@ pub struct Core {
     prev_kvs: usize,
     streams: HashMap<u64, Stream>,
     matching: Matching,
-    /// The unsynced watchers, by how much they have missed. The queues get slices of history in rotation.
+    /// The unsynced watchers, in three queues by how much history they have missed. The queues are served in rotation.
     behind: [Backlog; 3],
-    /// The queue in `behind` that gets the current slice.
+    /// The index of the queue of unsynced watchers that gets the current slice of history.
     current_queue: usize,
     /// The last revision of a slice with too many events to serve `WATCHERS_PER_SLICE` watchers at once.
     large: i64,
     /// The revision of the last compaction.
     compacted: i64,
-    /// The pairs that were matched since the hub last yielded. A watcher that is checked for progress counts as one.
+    /// The number of watcher-event pairs that were matched since the hub last yielded. Checking a watcher for progress
+    /// counts as one pair.
     pairs: usize,
 }
 
 impl Core {
-    /// `identity` is the response header without its revision. `tip` is the store's revision.
+    /// Creates the core at the store's revision `tip`. `identity` is the response header without its revision.
     pub fn new(identity: ResponseHeader, fragment_bytes: usize, tip: i64) -> Core {
         Core {
             identity,
@@ -342,7 +345,8 @@ impl Core {
             self.pairs += of.ids.len();
         }
         let is_synced = |id: &usize| self.watchers[*id].is_synced(self.tip);
-        // A stream may have very many watchers. They are checked one by one only if one of them starts in the future.
+        // Check the watchers one by one only if one of them starts at a future revision, because a stream may have very
+        // many.
         let are_synced = of.synced_count == of.ids.len()
             && (of.latest <= self.tip || of.ids.values().all(is_synced));
         if of.ids.is_empty() || !are_synced {
@@ -421,7 +425,8 @@ impl Core {
         wanted.cloned().collect()
     }
 
-    /// Returns true once after each [`PAIRS_PER_YIELD`].
+    /// Returns true if the hub has matched [`PAIRS_PER_YIELD`] watcher-event pairs since it last yielded. Then resets
+    /// the count.
     pub fn should_yield(&mut self) -> bool {
         let is_due = self.pairs >= PAIRS_PER_YIELD;
         if is_due {
@@ -495,7 +500,8 @@ impl Core {
         }
     }
 
-    /// Skips to `tip`. All synced watchers become unsynced, and catch up from the history.
+    /// Skips to revision `tip` without dispatching the changes. All synced watchers become unsynced, and catch up from
+    /// the history.
     pub fn fall_behind(&mut self, tip: i64) {
         let missed = self.tip + 1;
         self.tip = self.tip.max(tip);
@@ -527,7 +533,7 @@ impl Core {
     /// Queues a watcher that was removed from `matching`, and has received everything before `revision`.
     fn continue_at(&mut self, id: usize, revision: i64) {
         if let Some(watcher) = self.watchers.get_mut(id) {
-            // `next` may be lower, because it advances only with changes that match the watcher.
+            // The watcher's `next` may be below `revision`, because only changes that match the watcher advance it.
             watcher.next = watcher.next.max(revision);
             self.place(id);
         }

@@ -57,7 +57,7 @@ const ITEMS_PER_STEP: usize = 256;
 /// Limits of one slice of history. The number of revisions is etcd's.
 const SLICE_REVISIONS: usize = 1000;
 const SLICE_BYTES: usize = 16 << 20;
-/// While memory for events is short, slices are smaller, but not smaller than this.
+/// Minimum bytes in a slice of history. Slices shrink to this size when the memory budget for events is low.
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
 /// Maximum bytes of previous values loaded on a blocking thread. The remaining values are loaded during dispatch.
@@ -71,7 +71,7 @@ enum Command {
     Tick(u64),
 }
 
-/// A create request, with its user or the reason to reject it.
+/// A request to create a watch, with its user or the reason to reject it.
 struct CreateRequest {
     request: WatchCreateRequest,
     who: Result<Who, ApiError>,
@@ -98,7 +98,7 @@ pub struct HubTask {
     drained: Arc<Drained>,
     /// Whether the headers of responses name the leader.
     leader_in_headers: bool,
-    /// Changes whenever a user or role changes, or authentication is turned on or off.
+    /// Signals each change of a user or role, and when authentication is turned on or off.
     auth: watch::Receiver<u64>,
 }
 
@@ -106,7 +106,8 @@ impl Hub {
     /// Creates a hub that follows `node` from its current revision on.
     pub fn new(node: &Node, fragment_bytes: usize, leader_in_headers: bool) -> (Hub, HubTask) {
         let (commands, received) = mpsc::channel(QUEUED_COMMANDS);
-        // Unbounded, because `Drop` sends to it and cannot wait. Each stream sends one number.
+        // This channel is unbounded, because a stream sends its ID from `Drop`, which cannot wait. Each stream sends
+        // only once.
         let (closed, ended) = mpsc::unbounded_channel();
         let drained = Arc::new(Drained::default());
         let identity = node.identity();
@@ -518,7 +519,7 @@ impl<'a> Previous<'a> {
                 }
             };
             match found.load(&**self.node.tables()) {
-                // A snapshot has replaced the store during the read.
+                // Discard the result if a snapshot has replaced the store during the read.
                 _ if pin.is_void() => {}
                 Ok(kv) => return Some(kv),
                 Err(fault) if fault.is_damage() => return None,

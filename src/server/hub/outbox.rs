@@ -27,7 +27,7 @@ use crate::net::memory::SMALL_BYTES;
 /// Limits on the queued responses and their bytes. A single response is accepted whatever its size.
 const MAX_FRAMES: usize = 1024;
 const MAX_BYTES: usize = 1 << 20;
-/// Below these limits the queue is almost empty, and the hub may add events from history.
+/// Below these limits a stream's outbox counts as almost empty, and the hub may add events from history.
 const LIGHT_FRAMES: usize = 16;
 const LIGHT_BYTES: usize = 64 << 10;
 const _: () = assert!(LIGHT_FRAMES < MAX_FRAMES && LIGHT_BYTES < MAX_BYTES);
@@ -63,8 +63,8 @@ impl Drained {
         std::mem::take(&mut streams.drained)
     }
 
-    /// Waits until there may be streams to take. Only the hub adds to `held`, so that set cannot change during this
-    /// wait.
+    /// Waits until an outbox has drained, or until streams that wait for memory must be checked again. Only the hub
+    /// adds such streams, so none is added during this wait.
     pub async fn wait(&self) {
         let retry = self.streams.lock().retry;
         match retry {
@@ -84,9 +84,9 @@ impl Drained {
 struct Queue {
     frames: VecDeque<Frame>,
     bytes: usize,
-    /// Bytes of the last batch that was taken. They count as unsent until the stream polls again.
+    /// Bytes of the last batch of responses that the stream took. They count as unsent until the stream polls again.
     sending: usize,
-    /// The memory charge for `bytes` and `sending`.
+    /// The memory charge for the queued responses and for the batch that is being sent.
     charge: Charge,
     reader: Option<Waker>,
     /// Woken when the queue can take another response, so that the client's next request is read.
@@ -215,8 +215,8 @@ impl Outbox {
     ) -> Poll<Option<Result<Vec<Frame>, Status>>> {
         let mut queue = self.queue.lock();
         if queue.charge.bytes() > 0 {
-            // Count at most `SMALL_BYTES` as sent. A larger batch has its own charge, which counts the bytes as the
-            // client reads them.
+            // Record at most `SMALL_BYTES` of the last batch as sent. A larger batch has its own memory charge, which
+            // records the bytes as the client reads them.
             self.events.note_sent(queue.sending.min(SMALL_BYTES));
         }
         queue.sending = 0;

@@ -62,7 +62,7 @@ struct Claims {
     nbf: Option<f64>,
 }
 
-/// Rejects `null`: if a time is present, it must be a number.
+/// Parses a time claim of a token. Rejects `null`: if the claim is present, it must be a number.
 fn seconds<'a, D: Deserializer<'a>>(from: D) -> Result<Option<f64>, D::Error> {
     f64::deserialize(from).map(Some)
 }
@@ -142,7 +142,7 @@ impl Jwt {
             && head.crit.is_none()
             && self.keys.verify(text.as_bytes(), &signature);
         let claims: Claims = good.then(|| decode(claims))??;
-        // A revision must fit into u64. A negative one becomes 0, which is valid for no user.
+        // The token's auth revision must fit into u64. A negative one becomes 0, which is valid for no user.
         (claims.revision < u64::MAX as f64).then_some(claims)
     }
 

@@ -17,7 +17,7 @@ const BAD_OPTIONS: &str = "auth: invalid auth options";
 
 /// The kind of tokens that this member issues and accepts.
 pub(super) enum Tokens {
-    /// Every login fails.
+    /// No tokens are issued, so every login fails.
     Off,
     Simple,
     Signed(Arc<Jwt>),
@@ -57,7 +57,7 @@ impl Logins {
 /// Returns the random letters for a new simple token.
 pub(super) fn random_letters() -> String {
     const ALPHABET: &[u8; 52] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    // Skip bytes of 208 (4 * 52) or more, because they would make some letters more likely than others.
+    // Skip random bytes of 208 (4 * 52 letters) or more, because they would make some letters more likely than others.
     let mut letters = String::new();
     while letters.len() < tokens::LETTERS {
         let bytes: [u8; 64] = random();

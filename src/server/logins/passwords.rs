@@ -277,7 +277,7 @@ mod tests {
             |from: &str| passwords.hasher.hash_one(client_key(from)) as usize % ADDRESS_GROUPS;
         let mut others = (1..).map(|host| format!("10.0.0.{host}:1"));
         let other = others.find(|it| group(it) != group("@")).expect("endless");
-        // No check of this group starts, so all of them wait.
+        // Take all permits of the address group, so that all of its password checks wait.
         passwords.groups[group("@")].0.forget_permits(usize::MAX);
         let login = || Box::pin(passwords.check("@", String::new(), Secret::default()));
         let mut waiting = Vec::new();

@@ -116,7 +116,7 @@ enum Public {
 /// The keys for one method.
 pub struct Keys {
     pub method: &'static str,
-    /// `None` if this member only verifies signatures.
+    /// The private key. `None` if this member only verifies signatures.
     private: Option<Private>,
     public: Public,
 }

@@ -204,7 +204,7 @@ impl http_body::Body for Messages {
 
 /// Splits a gRPC response body into messages.
 pub struct Answers {
-    /// `None` after the last message.
+    /// The gRPC response body. `None` after its last message.
     watched: Option<Box<CountedResponse>>,
     /// Bytes that were received but not taken yet.
     rest: BytesMut,
@@ -258,7 +258,8 @@ impl Answers {
 /// Formats response messages for a client, on a blocking thread if they are large.
 pub struct Written<T> {
     answers: Answers,
-    /// The client to charge for messages during their conversion, because many messages may wait for a thread.
+    /// The connection whose memory budget is charged for messages while they are converted. Many messages may wait for
+    /// a blocking thread.
     remote: Option<Arc<Remote>>,
     /// The conversion of received messages, while it runs on a blocking thread.
     writing: Option<Boxed<Result<T, Status>>>,

@@ -100,7 +100,8 @@ impl Values {
     /// Takes the value that ends `end` bytes after the scanned part.
     fn take(&mut self, end: usize) -> Result<Bytes, Status> {
         let value = self.text.split_to(self.seen + end).freeze();
-        // Copy a short remainder, which would otherwise keep the whole buffer allocated.
+        // If few bytes follow the value, copy them to a new buffer. Otherwise they would keep the large buffer
+        // allocated.
         if self.text.len() < value.len() {
             self.text = BytesMut::from(&self.text[..]);
         }
@@ -185,7 +186,7 @@ mod tests {
             "{found:?}"
         );
         assert_eq!(found[1], Ok(Bytes::from("{}")));
-        // Reading stops for a value that never ends.
+        // A JSON value that never ends must cause an error instead of being read forever.
         let endless = std::iter::repeat_n(piece("["), 1000);
         assert!(values(endless.collect(), 100)[0].is_err());
     }

@@ -212,7 +212,7 @@ async fn serve(
     };
     let reason = "".into();
     let close = Message::Close(Some(CloseFrame { code, reason }));
-    // The client may have closed the socket already.
+    // Ignore errors: the client may have closed the socket already.
     let _ = output.send(close).await;
     let _ = output.close().await;
 }
@@ -245,7 +245,7 @@ async fn read(
             Some(Err(Error::Protocol(_))) => return CloseCode::Protocol,
             Some(Err(_)) | None => return CloseCode::Normal,
         };
-        // The library answers pings.
+        // Skip control messages: the WebSocket library answers pings itself.
         if !message.is_text() && !message.is_binary() {
             continue;
         }
@@ -269,7 +269,7 @@ mod tests {
         let (server, client) = tokio::io::duplex(8 * FRAGMENT_BYTES);
         let mut server = WebSocketStream::from_raw_socket(server, Role::Server, None).await;
         let mut client = WebSocketStream::from_raw_socket(client, Role::Client, None).await;
-        // A character has three bytes, so a fragment ends within one.
+        // `€` has three bytes, so fragment boundaries fall inside a character.
         for (characters, count) in [(0, 1), (1, 1), (FRAGMENT_BYTES, 3), (FRAGMENT_BYTES + 1, 4)] {
             let text = "€".repeat(characters);
             assert_eq!(fragments(&text).count(), count);

@@ -247,7 +247,8 @@ mod tests {
         };
         let cases = [
             (true, ": watching at revision 7\nid: 7\n\n"),
-            // No ID: resuming after revision 7 would skip the events since the requested start revision.
+            // A watch with a start revision gets no event ID here: resuming after revision 7 would skip the older
+            // events.
             (false, ": watching at revision 7\n\n"),
         ];
         for (is_from_now, expected) in cases {

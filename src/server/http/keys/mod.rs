@@ -176,9 +176,11 @@ async fn put(
     Ok(empty(StatusCode::NO_CONTENT, revision))
 }
 
-/// Reads a value. An oversized one is read and discarded, so that the client can receive the error.
+/// Reads the value from a request body. An oversized value is read and discarded, so that the client can receive the
+/// error.
 async fn receive(mut body: RequestBody, client: &Client<'_>) -> Result<Bytes, Status> {
-    /// Reading stops at this multiple of the size limit. Most oversized requests are complete by then.
+    /// Reading an oversized value stops at this multiple of the size limit. Most oversized requests are complete by
+    /// then.
     const MAX_TIMES_LONGEST: usize = 16;
     let longest = client.gateway.longest_request();
     let mut charge = client.remote.memory.charge(Kind::Requests);

@@ -26,7 +26,7 @@ pub struct KeyRequest {
     pub limit: i64,
     /// The last key of the previous page.
     pub after: Option<Vec<u8>>,
-    /// 0 for the current revision.
+    /// The `revision` query parameter. 0 means the current revision.
     pub revision: i64,
     pub conditions: Vec<Condition>,
 }

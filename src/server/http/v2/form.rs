@@ -69,7 +69,7 @@ impl Form {
         let Some(value) = self.get(name) else {
             return Ok(false);
         };
-        // etcd's error message has no quotes around these two names.
+        // etcd's error message quotes all parameter names except `prevExist` and `refresh`.
         let shown = match name {
             "prevExist" | "refresh" => name.to_string(),
             name => format!("{name:?}"),

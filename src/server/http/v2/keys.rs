@@ -240,7 +240,7 @@ async fn get(
 /// Responds with a listing, which is serialized while it is sent.
 fn listed(member: &Member, index: u64, mut listing: Listing) -> Response<Body> {
     let first = Bytes::from(listing.next().unwrap_or_default());
-    // Most listings fit into one chunk.
+    // Stream the body only if the listing has more than one chunk. Most listings have one.
     let body = match listing.next() {
         None => Body::text(first),
         Some(second) => {

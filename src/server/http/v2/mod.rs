@@ -102,7 +102,7 @@ pub async fn route(
         "auth" => auth::serve(member, request, rest).await,
         _ => return not_found(),
     };
-    // Reserve memory only after the read: a response has at most one value, or is a listing that is streamed.
+    // Memory can be reserved after the read, because a response is either one value or a streamed listing.
     let size = http_body::Body::size_hint(response.body()).lower() as usize;
     if is_read && let Err(error) = memory.reserve(size, size) {
         return error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());

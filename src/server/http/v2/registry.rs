@@ -77,7 +77,8 @@ pub async fn serve(
     }
     if request.method() != Method::GET {
         if !token_exists(member, &path).await {
-            // A directory that `/new` did not create would have no TTL and never be removed.
+            // Reject writes under an unknown token: they would create a directory without a TTL, which is never
+            // removed.
             return error(
                 StatusCode::NOT_FOUND,
                 "unknown or expired discovery URL: get a new one from /new",

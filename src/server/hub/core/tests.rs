@@ -371,7 +371,7 @@ fn a_short_history_does_not_wait_for_a_long_one() {
     assert_eq!(bench.core.wanted(), Some(2));
 }
 
-/// Such watchers never fill their outboxes, so nothing else limits their cost.
+/// Watchers that receive nothing never fill their outboxes, so only yielding limits the time that they take.
 #[test]
 fn hub_yields_between_revisions_whose_watchers_receive_nothing() {
     const WATCHERS: usize = 1000;
