@@ -49,7 +49,7 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// `options` applies to targets that use TLS.
+    /// Creates a dialer that uses the TLS `options` for all targets with TLS.
     pub fn new(options: Options) -> Dialer {
         Dialer {
             tls: Arc::new(Connector::new(options)),

@@ -28,7 +28,7 @@ const SRV: u16 = 33;
 const OPT: u16 = 41;
 const CLASS_IN: u16 = 1;
 const HEADER_BYTES: usize = 12;
-/// Bits in the flags of a response, and the two response codes that are an answer.
+/// Bits in the flags of a DNS response, and the two response codes that count as an answer.
 const TRUNCATED: u16 = 0x200;
 const RESPONSE_CODE: u16 = 0xf;
 const NO_ERROR: u16 = 0;

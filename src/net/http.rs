@@ -79,7 +79,7 @@ pub struct Settings {
     /// The allowed protocols.
     pub http1: bool,
     pub http2: bool,
-    /// Set for listeners that accept TLS.
+    /// The TLS acceptor, if the listener accepts TLS.
     pub tls: Option<Arc<Acceptor>>,
 }
 
@@ -251,7 +251,7 @@ impl<S: Service> Connection<S> {
             }
             Ok(sender.run(connection.as_mut()).await??)
         } else {
-            // Peer connections are upgraded from HTTP/1.
+            // Allow HTTP/1 upgrades, with which connections from other members switch to the peer protocol.
             let connection = self
                 .settings
                 .http1()

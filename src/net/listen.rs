@@ -138,7 +138,7 @@ fn bind_tcp(url: &Url, reuse_port: bool) -> io::Result<std::net::TcpListener> {
         .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "invalid port"))?;
     let mut addresses: Vec<SocketAddr> = match (url.host(), port).to_socket_addrs() {
         Ok(addresses) => addresses.collect(),
-        // A container may have no /etc/hosts.
+        // Resolve `localhost` here if the system cannot: a container may have no /etc/hosts.
         Err(_) if url.host() == "localhost" => vec![(Ipv4Addr::LOCALHOST, port).into()],
         Err(error) => return Err(error),
     };
@@ -191,7 +191,7 @@ fn bind_unix(path: PathBuf, reuse_port: bool) -> io::Result<Listener> {
 
 fn is_served(path: &Path) -> bool {
     let connected = Socket::new(Domain::UNIX, Type::STREAM, None).and_then(|socket| {
-        // With a full backlog, a blocking connect would wait.
+        // Connect without blocking: if the socket's listen backlog is full, a blocking connect would wait.
         socket.set_nonblocking(true)?;
         socket.connect(&SockAddr::unix(path)?)
     });
@@ -314,7 +314,8 @@ static SHARED: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
 /// Each listener reserves 1/32 of the connection permits. Even with many listeners, most permits stay shared.
 const OWN_SHARE: usize = 32;
 
-/// 1/32 of the connection permits is for connections upgraded from HTTP, which their listener no longer counts.
+/// 1/32 of the connection permits is for connections that were upgraded from HTTP. They no longer hold a permit of
+/// their listener.
 pub const UPGRADED_SHARE: usize = 32;
 
 /// The connection limit if open files are unlimited. It is more than any machine can handle.

@@ -80,7 +80,8 @@ impl<IO: AsyncWrite + Unpin> Sender<IO> {
             let mut gathered = self.0.lock();
             match polled {
                 Poll::Ready(ended) => {
-                    // After a clean end, everything is sent already. After an error, try once to send the rest.
+                    // The connection has ended. If an error ended it, data may still be buffered: try once to send
+                    // that.
                     let _ = gathered.poll_send(cx);
                     Poll::Ready(Ok(ended))
                 }
@@ -150,7 +151,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Outgoing<IO> {
         Poll::Ready(Ok(gathered.packet.push(bytes)))
     }
 
-    /// Does nothing: [`Sender`] sends the data when the poll ends.
+    /// Flushing does nothing: [`Sender`] sends the buffered data when the connection's poll ends.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

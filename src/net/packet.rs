@@ -10,7 +10,7 @@ use std::task::ready;
 
 use tokio::io::AsyncWrite;
 
-/// Capacity of a packet: the largest amount that the kernel handles as one packet.
+/// Capacity of the write buffer: the most bytes that the kernel handles as one packet.
 pub const FULL_BYTES: usize = 64 << 10;
 
 #[derive(Default)]

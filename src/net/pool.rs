@@ -73,7 +73,7 @@ impl Pool {
         let thread = self.0.iter().min_by_key(|it| Arc::strong_count(it));
         let thread = thread.expect("a pool has a thread").clone();
         async move {
-            // The thread that takes the connection out of this slot serves it.
+            // The pool thread and the accepting thread share this slot. The first one to take the connection serves it.
             let slot = Arc::new(Mutex::new(Some((connection, socket))));
             let (offered, (running, mut ended)) = (slot.clone(), oneshot::channel::<()>());
             thread.spawn(boxed(async move {

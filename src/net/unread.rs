@@ -57,7 +57,7 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct Unread {
     bytes: AtomicUsize,
-    /// Not zero while a body may have buffered data: see [`RequestBody::is_active`] and [`Arrival::has_data`].
+    /// Not zero while a request body may have buffered data: see [`RequestBody::is_active`] and [`Arrival::has_data`].
     busy: AtomicUsize,
 }
 
@@ -71,14 +71,15 @@ fn frame_bytes(payload: usize) -> usize {
 /// The body of a request.
 pub struct RequestBody {
     body: Incoming,
-    /// `None` with HTTP/1, where the socket is read only on demand.
+    /// The connection's count of unread bytes. `None` with HTTP/1, where the socket is read only on demand.
     unread: Option<Arc<Unread>>,
-    /// False if the last poll found no data, or the end.
+    /// False if the last poll of the body found no data, or reached its end.
     is_active: bool,
     arrival: Option<Arc<Arrival>>,
 }
 
-/// The waker of a body that waits for data. It notices the data even if the call never polls the body again.
+/// The waker of a request body that waits for data. It records that data has arrived, even if the call never polls the
+/// body again.
 struct Arrival {
     unread: Arc<Unread>,
     has_data: AtomicBool,
@@ -86,7 +87,7 @@ struct Arrival {
 }
 
 impl Unread {
-    /// Updates `busy` for a flag that changes from `was` to `is`.
+    /// Updates the counter `busy` when one of the flags that it counts changes from `was` to `is`.
     fn count(&self, was: bool, is: bool) {
         match (was, is) {
             (false, true) => drop(self.busy.fetch_add(1, Relaxed)),
@@ -136,7 +137,8 @@ impl RequestBody {
         }
     }
 
-    /// Polls the body with an [`Arrival`] as the waker. Most bodies never wait, and need none.
+    /// Polls the body with an [`Arrival`] as the waker. That waker is allocated on first use, because most bodies never
+    /// wait.
     fn poll_arrival(&mut self, cx: &mut Context<'_>) -> Polled {
         let Some(unread) = &self.unread else {
             return Poll::Pending;
@@ -253,12 +255,13 @@ pub struct Reader<IO> {
     scanner: Scanner,
     charge: Charge,
     pause: Option<Box<Pause>>,
-    /// True if the last read had to wait. Only then has the library created the bodies of all counted frames.
+    /// True if the last read of the socket had to wait. Only then has the HTTP/2 library created the request bodies for
+    /// all counted frames.
     has_waited: bool,
 }
 
 struct Pause {
-    /// The unread bytes at the last progress of the calls, and the time by which they must make more.
+    /// The connection's unread bytes when its calls last read something, and the time by which they must read more.
     unread: usize,
     deadline: Instant,
     retry: Pin<Box<Sleep>>,
@@ -281,7 +284,7 @@ impl<IO> Reader<IO> {
     fn poll_charge(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             let unread = self.unread.bytes.load(Relaxed);
-            // Rounded, so that small requests do not change the charge.
+            // Round the unread bytes down, so that small requests do not change the memory charge.
             if self.charge.resize(unread - unread % SMALL_BYTES).is_ok() {
                 self.pause = None;
                 return Poll::Ready(Ok(()));

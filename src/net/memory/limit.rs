@@ -90,7 +90,8 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
             gauge.set(used(pool) as f64);
         }
         if is_short || cache_percent < 100 {
-            // Caches shrink within a second, and grow back within ten.
+            // While memory is short, halve the caches at each step, so that they shrink within a second. They grow back
+            // within ten seconds.
             cache_percent = match is_short {
                 true => cache_percent / 2,
                 false => cache_percent + 1,
@@ -101,7 +102,8 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
             blocking(|| mi_collect(true)).await;
             size = resident();
         }
-        // Reserved memory may not be resident yet, so the measurement only gives a range for the size of the data.
+        // Charged memory may not be resident yet. So the data's size is between the resident size minus all charges,
+        // and the resident size.
         let charged: usize = BUDGET.pools.iter().map(used).sum();
         data = data.clamp(size.saturating_sub(charged), size);
         BUDGET.capacity.store(capacity(limit, data), SeqCst);
@@ -138,7 +140,7 @@ mod tests {
         assert_eq!(write("proc/meminfo", "MemTotal:   8 kB\n"), Some(8192));
         assert_eq!(write("sys/fs/cgroup/a/b/memory.max", "max\n"), Some(8192));
         assert_eq!(write("sys/fs/cgroup/a/memory.max", "5000\n"), Some(5000));
-        // In a container, the root of the mount is the container's own group.
+        // In a container, the root of the cgroup mount is the container's own cgroup.
         let version_1 = "sys/fs/cgroup/memory/memory.limit_in_bytes";
         assert_eq!(write(version_1, "4000\n"), Some(4000));
         std::fs::remove_dir_all(root).expect("removed");

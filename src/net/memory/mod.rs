@@ -58,7 +58,8 @@ const TABLE: [(&str, usize, usize); 6] = [
     ("responses", 50, 128 << 20),
     ("watches", 15, usize::MAX),
     ("events", 10, 512 << 20),
-    // Not part of the 100 %: it comes from the memory that `limit.rs` reserves for buffers.
+    // The share of unread requests is in addition to the other 100 %. It comes from the memory that `limit.rs` reserves
+    // for buffers.
     ("unread", 5, usize::MAX),
 ];
 
@@ -66,7 +67,7 @@ const TABLE: [(&str, usize, usize); 6] = [
 /// while it reads a long list.
 const FEW_CHARGES: usize = 16;
 
-/// For responses that cannot wait, the backlog limit is multiplied by this factor.
+/// A response that must not wait may exceed its connection's limit on unread bytes by this factor.
 const URGENT_BACKLOGS: usize = 4;
 
 /// Bytes of each kind that every account always gets. Enough for a few small calls, so that a new client is served
@@ -79,7 +80,8 @@ const CALL_BYTES: usize = 8 << 10;
 /// Smaller responses and proposals never wait. They are charged as part of their request.
 pub const SMALL_BYTES: usize = 16 << 10;
 
-/// Larger charges leave an eighth of the share free, so that reads of single values need not wait for long lists.
+/// Charges above this size must leave an eighth of their memory share free, so that reads of single values need not
+/// wait for long lists.
 const LARGE_BYTES: usize = 4 << 20;
 
 /// Longest wait for memory. It exceeds the time needed to close a stalled connection, which frees memory.
@@ -97,7 +99,7 @@ pub fn call_bytes(bytes: usize) -> usize {
     CALL_BYTES + bytes - bytes % (CALL_BYTES / 2)
 }
 
-/// How much of a share may be in use after a charge of `bytes` is granted.
+/// Returns how many bytes of a memory share may be in use after a charge of `bytes` is granted.
 fn usable(share: usize, bytes: usize) -> usize {
     match bytes {
         ..=LARGE_BYTES => share,
@@ -186,7 +188,7 @@ struct Held {
     charges: [usize; TABLE.len()],
     /// Bytes that are ready to send, but that the client has not read yet.
     unsent: [usize; TABLE.len()],
-    /// The lowest value of `unsent` since the last check for a stall.
+    /// The lowest number of unsent bytes since the last check for a stalled client, for each kind of memory.
     least_unsent: [usize; TABLE.len()],
     /// Bytes in charges of more than [`LARGE_BYTES`].
     large: [usize; TABLE.len()],
@@ -219,7 +221,7 @@ impl Account {
         }
     }
 
-    /// An empty charge.
+    /// Returns a charge of zero bytes on this account, which the caller can grow.
     pub fn charge(self: &Arc<Account>, kind: Kind) -> Charge {
         Charge {
             account: self.clone(),
@@ -253,7 +255,8 @@ impl Account {
         self.held.lock().bytes[kind as usize]
     }
 
-    /// Returns true if the account is within its backlog limit, and holds less than the free part of the share.
+    /// Returns true if the connection may use more memory of this kind: it is within its backlog limit, and holds less
+    /// than is still free.
     pub fn has_capacity(&self, kind: Kind) -> bool {
         let held = self.held.lock();
         let own = held.bytes[kind as usize].saturating_sub(FREE_BYTES);
@@ -298,7 +301,8 @@ impl Account {
             }
             self.sent.store(0, SeqCst);
             tokio::time::sleep(STALL_TIME).await;
-            // Use the lowest unsent size of the interval, so that cancelled responses do not count as unread.
+            // Use the lowest number of unsent bytes during the sleep, so that cancelled responses do not count as
+            // unread.
             let unread = self.held.lock().least_unsent;
             let sent = self.sent.load(SeqCst);
             let is_stalled = |kind| {
@@ -318,7 +322,7 @@ pub struct Charge {
     account: Arc<Account>,
     kind: Kind,
     bytes: usize,
-    /// The size that [`Charge::reserve`] could not get.
+    /// The bytes that the last failed [`Charge::reserve`] asked for.
     wanted: usize,
     is_urgent: bool,
     is_unsent: bool,
@@ -409,8 +413,8 @@ impl Charge {
                 account.wait_while(|held| held.is_behind(kind, 1)).await;
                 (start, last_fit) = (Instant::now(), Instant::now());
             }
-            // If the charge exceeds the whole share, closing other connections does not help. Do not count it as a
-            // waiter then.
+            // A charge that exceeds its whole share does not count as a waiter, because closing other connections would
+            // not help it.
             let fits = bytes <= usable(account.budget.share(kind), bytes);
             let mut deadline = start + WAIT_TIMEOUT;
             match fits {
@@ -451,7 +455,8 @@ impl Charge {
     fn headroom(&self, held: &Held, bytes: usize) -> usize {
         let kind = self.kind as usize;
         let others = match bytes {
-            // A long list does not block the small responses of its own connection.
+            // For a small charge, ignore the connection's large charges, so that a long list does not block its small
+            // responses.
             ..=LARGE_BYTES => held.bytes[kind] - held.large[kind] - self.bytes,
             _ => held.bytes[kind] - self.bytes,
         };

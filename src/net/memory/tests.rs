@@ -137,7 +137,7 @@ async fn a_list_that_cannot_fit_does_not_make_memory_short() {
     assert!(list.wait(45 * MIB).await.is_err());
     assert!(!budget.pools[Responses as usize].was_short.load(SeqCst));
     assert_eq!(start.elapsed(), Duration::ZERO);
-    // The data leaves too little capacity now, but caches may shrink.
+    // The stored data leaves too little capacity for this charge. It waits anyway, because caches may shrink.
     budget.capacity.store(50 * MIB, SeqCst);
     let mut waiting = pin!(list.wait(30 * MIB));
     assert_eq!((&mut waiting).now_or_never(), None);

@@ -57,9 +57,11 @@ pub struct Acceptor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Endpoint {
     Client,
-    /// Only HTTP/1. A client certificate must name the host that the connection comes from.
+    /// A peer listener. It serves only HTTP/1, and a client certificate must name the host that the connection comes
+    /// from.
     Peer,
-    /// Like `Client`, but checks the certificate's hosts like `Peer`.
+    /// A metrics listener. It is like a client listener, but a client certificate must name the host that the
+    /// connection comes from.
     Metrics,
 }
 
@@ -127,7 +129,8 @@ impl Acceptor {
             Err(error) => error,
         };
         match errors::of(&error) {
-            // Not worth a warning: clients try several members at once, and keep the first that responds.
+            // A closed connection is logged only at debug level: clients try several members at once, and keep the
+            // first that responds.
             reason if reason == "EOF" || reason.ends_with("connection reset by peer") => {
                 debug!(
                     "remote-addr" = from,
@@ -162,7 +165,7 @@ impl Acceptor {
 
     fn should_log(&self, from: &str, reason: &str) -> bool {
         let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
-        // Ignore the time of the attempt, which differs for every rejection.
+        // Cut the current time off the error text. Otherwise every rejection would have a different reason.
         let reason = reason.split(": current time").next().unwrap_or_default();
         let (now, mut logged) = (Instant::now(), self.logged.lock());
         logged.retain(|_, at| now - *at < LOG_AGAIN_AFTER);

@@ -67,7 +67,7 @@ fn certificate(error: &CertificateError) -> String {
             expected,
             presented,
         } => {
-            // Each name has the form `DnsName("name")`.
+            // webpki formats each host name of the certificate as `DnsName("name")`.
             let names = presented.iter().filter_map(|name| {
                 let (_, name) = name.split_once('(')?;
                 Some(name.trim_end_matches(')').trim_matches('"'))
@@ -80,9 +80,10 @@ fn certificate(error: &CertificateError) -> String {
                 false => format!("certificate is valid for {names}, not {host}"),
             }
         }
-        // A self-signed CA certificate. webpki reports this before it searches for an issuer.
+        // Report a self-signed CA certificate as an unknown authority. webpki fails with this error before it searches
+        // for an issuer.
         Other(error) if error.to_string() == "CaUsedAsEndEntity" => UNKNOWN.into(),
-        // The text comes from `verify.rs`.
+        // `verify.rs` creates these errors with their complete text.
         Other(error) => return error.to_string(),
         other => other.to_string(),
     };

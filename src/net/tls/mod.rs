@@ -36,7 +36,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(10);
 const HTTP_1: &[u8] = b"http/1.1";
 const HTTP_2: &[u8] = b"h2";
 
-/// The TLS flags of one side. An empty value means that the flag was not given.
+/// The TLS flags for either client or peer connections. An empty value means that the flag was not given.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     pub cert: String,
@@ -61,7 +61,7 @@ pub struct Options {
     pub settings: Settings,
 }
 
-/// The flags as etcd logs them.
+/// Formats the TLS flags as etcd logs them.
 impl fmt::Display for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(

@@ -61,7 +61,7 @@ pub fn make(dir: &Path, hosts: &[String], years: u64) -> Result<(String, String)
 }
 
 fn write(path: &str, mode: u32, text: &str) -> io::Result<()> {
-    // Remove a file left by an interrupted start: it would keep its old mode.
+    // Remove any file that an interrupted start has left. Overwriting it would keep its old permissions.
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new();
     let mut file = file.write(true).create_new(true).mode(mode).open(path)?;
@@ -82,7 +82,7 @@ fn sign(hosts: &[String], years: u64) -> Result<(String, String), rcgen::Error> 
     }
     let now = SystemTime::now();
     let days = u32::try_from(years.saturating_mul(365)).unwrap_or(u32::MAX);
-    // X.509 dates end with the year 9999.
+    // Limit the validity, because X.509 dates end with the year 9999.
     let until = now + DAY * days.min(365 * 7900);
     let mut params = CertificateParams::default();
     params.distinguished_name = subject;

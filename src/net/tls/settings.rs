@@ -96,7 +96,7 @@ pub fn check_versions(min: &str, max: &str, suites: &[String]) -> Result<(usize,
     Ok((oldest, newest))
 }
 
-/// The default provider with these suites of TLS 1.2 and no others.
+/// Returns rustls's default crypto provider, with its TLS 1.2 cipher suites limited to `names`.
 fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
     let mut provider = aws_lc_rs::default_provider();
     let known = |name: &str| {

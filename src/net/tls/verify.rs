@@ -245,7 +245,7 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Debug)]
 pub struct ServerVerifier {
     trusted: Option<Trusted>,
-    /// `None` if there is no trusted CA.
+    /// The verifier of certificate chains. `None` if there is no trusted CA.
     chains: Option<Arc<WebPkiServerVerifier>>,
     rules: Rules,
     provider: Arc<CryptoProvider>,
