@@ -114,7 +114,7 @@ impl Channel {
                 .collect(),
             ..self.config.clone()
         })?;
-        // Without a token, the server would take the user from the client certificate.
+        // Copy the auth token. Without it, the server would take the user from the client certificate.
         *channel.token.write() = self.token.read().clone();
         Ok(channel)
     }
@@ -213,7 +213,7 @@ impl Channel {
             if let Some(connection) = self.ready(preference) {
                 return connection;
             }
-            // The sender lives as long as `self`, so this cannot fail.
+            // Waiting cannot fail, because the channel's sender lives as long as `self`.
             let _ = changed.changed().await;
         }
     }

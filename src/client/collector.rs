@@ -62,7 +62,7 @@ pub struct Span {
     pub name: String,
     #[prost(int32, tag = "6")]
     pub kind: i32,
-    /// Nanoseconds since 1970.
+    /// The span's start time, in nanoseconds since 1970.
     #[prost(fixed64, tag = "7")]
     pub start: u64,
     #[prost(fixed64, tag = "8")]

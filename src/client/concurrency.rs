@@ -453,7 +453,8 @@ mod tests {
 
     use super::*;
 
-    /// Successive leaders, in reverse order. A watched leader resigns and campaigns again within one watch response.
+    /// A fake election with these successive leaders, last one first. A watched leader resigns and campaigns again
+    /// within one watch response.
     struct Leaders(Mutex<Vec<&'static str>>);
 
     impl Calls for Leaders {

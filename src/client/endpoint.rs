@@ -126,8 +126,8 @@ impl Endpoint {
             .keep_alive_interval(Some(keepalive.interval.max(Keepalive::MIN_INTERVAL)))
             .keep_alive_timeout(keepalive.timeout)
             .keep_alive_while_idle(keepalive.while_idle)
-            // No limit: late frames for cancelled calls count as errors, and the default limit would close the
-            // connection.
+            // Allow any number of stream resets. Late frames for cancelled calls cause resets, and the default limit
+            // would close the connection.
             .max_local_error_reset_streams(None::<usize>)
             .handshake(TokioIo::new(stream))
             .await
@@ -183,12 +183,12 @@ impl Endpoint {
 pub struct Keepalive {
     pub interval: Duration,
     pub timeout: Duration,
-    /// Also ping if no call is open.
+    /// Send keepalive pings even if no call is open.
     pub while_idle: bool,
 }
 
 impl Keepalive {
-    /// Lower bound of the interval. Servers close connections that ping much more often.
+    /// Minimum interval between keepalive pings. Servers close connections that ping much more often.
     const MIN_INTERVAL: Duration = Duration::from_secs(10);
 }
 

@@ -39,7 +39,8 @@ impl Client {
         let (head, body) = request.into_parts();
         let route = paths::find(head.uri.path());
         let is_read = route.is_none_or(|route| route.method.repeats() == RetryPolicy::Read);
-        // The empty body of a write is never polled, so treat such a write as sent from the start.
+        // A request counts as sent once its body is polled. An empty body is never polled, so a write without a body
+        // counts as sent from the start.
         let is_short = !is_read && http_body::Body::is_end_stream(&body);
         let body = SharedBody {
             body: Arc::new(Mutex::new(body)),

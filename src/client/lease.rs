@@ -168,7 +168,7 @@ impl Renewer {
         loop {
             let deadline = self.expires;
             match tokio::time::timeout_at(deadline, self.renew_while_open()).await {
-                // A renewal has extended the deadline in the meantime.
+                // The timeout is outdated: a renewal has extended the lease in the meantime.
                 Err(_) if self.expires > deadline => {}
                 Err(_) => return,
                 Ok(Ok(())) => return,
@@ -195,7 +195,7 @@ impl Renewer {
         let mut stream: Option<Responses<LeaseKeepAliveResponse>> = None;
         let mut queue = Some(queue);
         loop {
-            // Does not block: the previous request has been answered, so the queue is empty.
+            // Sending does not block: the previous renewal has been answered, so the request queue is empty.
             let request = LeaseKeepAliveRequest { id: self.id };
             requests.send(request).await.map_err(|_| closed())?;
             let answers = match (&mut stream, queue.take()) {

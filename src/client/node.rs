@@ -108,7 +108,7 @@ enum Refusal {
 /// The connection state that the task shares with its [`Node`].
 #[derive(Default)]
 struct Slot {
-    /// `None` while disconnected.
+    /// The open connection. `None` while disconnected.
     connection: Mutex<Option<Connection>>,
     ranking: Arc<Ranking>,
     /// Why the last connection broke or could not be opened.

@@ -17,7 +17,8 @@ use tokio::sync::oneshot;
 
 use crate::net::packet::Packet;
 
-/// Wraps the socket of an HTTP/2 connection. It relies on the connection reading before it writes in every poll.
+/// Wraps the socket of an HTTP/2 connection, and buffers its writes. In every poll, the connection must read before it
+/// writes.
 pub struct Outgoing<IO> {
     io: IO,
     packet: Packet,
@@ -64,7 +65,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Outgoing<IO> {
         Poll::Ready(Ok(self.packet.push(bytes)))
     }
 
-    /// Does nothing, because more writes may follow. `poll_read` sends the packet.
+    /// Flushing does nothing, because more writes may follow. `poll_read` sends the buffered data.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

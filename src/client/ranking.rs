@@ -94,7 +94,7 @@ impl Ranking {
     /// Resolves when pending calls should move to another server.
     pub(super) async fn wait_for_failover(self: Arc<Ranking>) {
         let mut should_fail_over = self.should_fail_over.subscribe();
-        // The sender lives as long as `self`, so this cannot fail.
+        // Waiting cannot fail, because the channel's sender lives as long as `self`.
         let _ = should_fail_over
             .wait_for(|should_fail_over| *should_fail_over)
             .await;
@@ -221,7 +221,7 @@ mod tests {
                 ],
                 [&[0, 1], &[1], &[]],
             ),
-            // A deposed leader that has not noticed yet.
+            // The first server was deposed as leader, but has not noticed yet.
             (
                 &[
                     found(Healthy, Some(3), 100),

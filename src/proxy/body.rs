@@ -89,7 +89,7 @@ struct Remainder {
 /// A response that is streamed from the cluster to the client.
 pub struct Streamed {
     method: Method,
-    /// `None` once the response was dropped.
+    /// The rest of the response. `None` once it was dropped.
     rest: Mutex<Option<Remainder>>,
     /// The number of polls by the client, used to detect a stalled client.
     polls: AtomicUsize,
@@ -205,7 +205,7 @@ pub async fn relay(
             return Ok(Response::from_parts(head, Body::Streamed(streamed, None)));
         }
     }
-    // The frames are sent in order, so the last one holds the charge.
+    // Attach the memory charge to the last frame, because that frame is sent last.
     if let Some(last) = frames.last_mut().filter(|_| charge.bytes() > 0) {
         *last = charge.unsent(size).attach(std::mem::take(last));
     }
@@ -213,8 +213,8 @@ pub async fn relay(
     Ok(Response::from_parts(head, body))
 }
 
-/// Returns an urgent charge for a response from the cluster. Waiting for memory would block a connection that all
-/// clients share.
+/// Returns a memory charge that does not wait for the client to read other responses. Waiting would block a connection
+/// to the cluster that all clients share.
 fn urgent(remote: &Remote) -> Charge {
     let mut charge = remote.memory.charge(Kind::Responses);
     charge.set_urgent();
@@ -250,7 +250,8 @@ pub fn follow(
                 Remainder {
                     received: Vec::new().into_iter(),
                     body,
-                    // Not charged, so that a client with many open streams can still send other calls.
+                    // The stream is not charged to the memory budget, so that a client with many open streams can still
+                    // send other calls.
                     charge: None,
                     _ticket: Some(ticket),
                 },

@@ -317,7 +317,7 @@ fn read<T: FromArgMatches>(
         write(help::help(&line.path).as_bytes())?;
         return Ok(Program::Nothing);
     }
-    // If clap rejects the line here, `parse` is missing one of clap's rules.
+    // The line has passed kv's own parser. If clap rejects it, that parser is missing one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let read = matches.and_then(|matches| T::from_arg_matches(&matches));
     let read = read.map_err(|error| Failure::error(error.to_string().trim_end()))?;

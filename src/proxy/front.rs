@@ -121,7 +121,7 @@ impl Front {
         let (head, mut body) = request.into_parts();
         remote.memory.caught_up().await;
         let frame = message::receive_frame(&mut body, MAX_REQUEST_BYTES, remote).await?;
-        // A body that exists but is not read counts as having buffered data.
+        // Drop the request body now. While it exists, the connection counts it as having unread data.
         drop(body);
         let _request = remote.memory.open_call(frame.len())?;
         let length = frame.len() - message::PREFIX;

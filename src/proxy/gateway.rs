@@ -61,13 +61,13 @@ pub async fn run(gateway: Gateway, records: Vec<SrvRecord>) -> Result<(), String
     super::start::greet(listen, &endpoints);
     notify_init();
     let endpoints = Arc::new(Endpoints::new(endpoints, records, gateway.retry_delay));
-    // The task ends with the process.
+    // The retry task runs until the process ends.
     task::spawn(endpoints.clone().retry_inactive());
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
                 let endpoints = endpoints.clone();
-                // The task ends with the connection.
+                // The forwarding task ends when the client's connection closes.
                 task::spawn(async move { endpoints.serve(client).await });
             }
             Err(error) => {

@@ -142,7 +142,7 @@ impl Renewals {
 
     async fn renew(&self, caller: &Caller, id: i64) -> Answer {
         let (mut renewal, answer) = Renewal::new(id);
-        // A stream that is closing rejects the renewal. The next iteration opens a new stream.
+        // If the stream to the cluster is closing, it rejects the renewal. The next iteration then opens a new stream.
         while let Err(refused) = self.upstream(caller).send(renewal).await {
             renewal = refused.0;
         }
@@ -264,7 +264,7 @@ impl Upstream {
     }
 }
 
-/// Returns true if the connection failed, not the renewal.
+/// Returns true if the error means that the connection failed, and not that the cluster rejected the renewal.
 fn is_transient(error: &client::Error) -> bool {
     use tonic::Code;
     matches!(

@@ -241,7 +241,8 @@ fn front(start: &Start, client: Client, stop: CancellationToken) -> Result<Front
     };
     let keys = namespaced_client.as_ref().unwrap_or(&client);
     let max_receive = usize::try_from(start.max_recv_bytes).unwrap_or(usize::MAX);
-    // Separate connections, so that large unread responses do not block small calls.
+    // Large responses use separate connections to the cluster, so that they do not block small calls while they are
+    // unread.
     let bulk_client = client
         .with_new_connections()
         .map_err(|error| error.to_string())?;

@@ -70,17 +70,18 @@ struct WatcherState {
     output: Output,
     /// The server's watch ID on the current stream.
     id: Option<i64>,
-    /// True once the owner has been sent the `created` response.
+    /// True once the `created` response has been passed to the application.
     announced: bool,
     /// The fragments received so far of a fragmented response.
     fragments: Option<WatchResponse>,
-    /// True if the start revision was advanced by the task, so that the owner needs no event before it.
+    /// True if the stream's task has advanced the start revision past delivered events, so that no earlier event is
+    /// needed.
     resumes: bool,
     /// If the watch restarted one revision early, that revision, otherwise 0. Its events were already delivered, and
     /// are filtered out.
     repeated: i64,
-    /// The number of progress requests that were unanswered when the watcher was created. Their responses apply to this
-    /// watcher only if their revision is above `created_at`, the revision of its `created` response.
+    /// The number of progress requests that were unanswered when the watcher was created. Their responses may predate
+    /// the watcher, so they apply to it only above the revision `created_at` of its `created` response.
     early_progress: usize,
     created_at: i64,
 }
@@ -95,16 +96,16 @@ pub struct Session {
     ids: BTreeMap<i64, i64>,
     /// Watchers whose create request is sent but not answered, oldest first.
     creating: VecDeque<i64>,
-    /// Sends requests on the current stream. The channel is unbounded, but only the owners' requests fill it.
+    /// Sends requests on the current stream. The channel is unbounded, but only the application's requests fill it.
     requests: Option<mpsc::UnboundedSender<WatchRequest>>,
     pause: Duration,
-    /// Unanswered progress requests that the task has sent on its own since an owner's last request.
+    /// Unanswered progress requests that the task has sent on its own since the application last requested progress.
     internal_progress: usize,
-    /// True if an owner has requested progress and no progress response has arrived since.
+    /// True if the application has requested progress and no progress response has arrived since.
     owner_waits: bool,
     /// Unanswered progress requests on the current stream. Servers never answer some of them.
     unanswered: usize,
-    /// Number of progress notifications that owners still wait for, because a response was lost or was too early for
+    /// Number of progress notifications that the application still waits for, because a response was lost or predated
     /// the newest watchers.
     progress_due: usize,
 }
@@ -151,7 +152,7 @@ impl Session {
                 biased;
                 command = control.recv() => match command {
                     Some(command) => self.control(command),
-                    // All handles are dropped.
+                    // The `Watch` and all its watchers were dropped.
                     None => return,
                 },
                 // Without progress, an idle watcher would resume from an old revision, which may be compacted.
@@ -257,7 +258,7 @@ impl Session {
                 }
             }
             Control::Progress => {
-                // Without watchers, no owner could receive the notification.
+                // Expect a progress response only if a watcher exists that could receive it.
                 (self.internal_progress, self.owner_waits) = (0, !self.watchers.is_empty());
                 self.send_progress_request();
             }
@@ -295,8 +296,8 @@ impl Session {
         let was_asked = std::mem::take(&mut self.owner_waits) || self.internal_progress == 0;
         self.internal_progress = self.internal_progress.saturating_sub(1);
         self.unanswered = self.unanswered.saturating_sub(1);
-        // The response may predate the newest watchers. An owner that requested progress after starting them then needs
-        // another response.
+        // The progress response may predate the newest watchers. If the application requested progress after starting
+        // them, it needs another response.
         let mut is_early = false;
         let now = response.header.map_or(0, |header| header.revision);
         for watcher in self.watchers.values_mut() {
@@ -309,8 +310,8 @@ impl Session {
         }
         self.progress_due += usize::from(was_asked);
         if is_early && self.progress_due > 0 {
-            // Request progress again at once, without waiting for the retry timer. The server is synced now, but each
-            // request that it ignored earlier can cost one more round trip.
+            // Request progress again at once, because the server is synced now. Waiting for the retry timer would be
+            // slow: each request that the server ignored can cost one more round trip.
             self.request_internal_progress();
         }
         if !is_early && self.creating.is_empty() {
@@ -320,7 +321,8 @@ impl Session {
         }
     }
 
-    /// Sends a progress notification to all owners. Consecutive watchers that share a queue receive it once.
+    /// Sends a progress notification to the queues of all watchers. Consecutive watchers that share a queue receive it
+    /// once.
     async fn notify_progress(&mut self, response: &WatchResponse) {
         let mut previous: Option<Output> = None;
         for name in self.ids.values() {
@@ -357,7 +359,8 @@ impl Session {
         if watcher.request.start_revision == 0
             || watcher.request.start_revision > watcher.created_at
         {
-            // The watcher starts in the future, so earlier progress responses cannot skip any of its events.
+            // The watcher starts after its `created` response, so earlier progress responses cannot skip any of its
+            // events.
             watcher.early_progress = 0;
         }
         self.ids.insert(response.watch_id, name);
@@ -441,7 +444,7 @@ impl WatcherState {
         })
     }
 
-    /// Returns true if the watch was cancelled by a compaction that removed only events the owner already has.
+    /// Returns true if the watch was cancelled by a compaction that removed only events which were already delivered.
     fn only_repeated_is_compacted(&self, response: &WatchResponse) -> bool {
         let compacted = 1..=self.request.start_revision;
         response.canceled && self.repeated != 0 && compacted.contains(&response.compact_revision)
@@ -677,7 +680,7 @@ mod tests {
             session.deliver(answer).await;
         }
         session.create(0);
-        // The first compaction removes only events that the owner already has.
+        // The first compaction removes only events that were already delivered.
         let answers = [
             created(0),
             response(7, &[6], false),

@@ -51,7 +51,7 @@ impl Upstream {
             progress_waiters: Mutex::default(),
             _ticket: ticket,
         });
-        // The task ends when the upstream is dropped.
+        // The routing task ends when the stream to the cluster is dropped.
         task::spawn(route(Arc::downgrade(&upstream), responses));
         upstream
     }

@@ -1,5 +1,5 @@
-//! Groups the watchers of the same range. The second watcher of a group starts a feed. A single watcher uses its own
-//! watch on the cluster.
+//! Groups the watchers of the same range. A single watcher uses its own watch on the cluster. The second watcher of a
+//! group starts a shared watch, called a feed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -71,7 +71,7 @@ impl Hub {
         ] {
             headers.insert(name, HeaderValue::from_static(value));
         }
-        // Any cheap call would do. Its empty request message is encoded as five zero bytes.
+        // Call AuthStatus only because it is cheap. Its empty request message is encoded as five zero bytes.
         let nothing = Bytes::from_static(&[0; PREFIX]);
         let answer = self
             .client
@@ -149,7 +149,8 @@ impl Group {
         Arc::strong_count(self) > 1
     }
 
-    /// Adds a watcher at revision `next` to the group's feed. Only a synced watcher (`is_current`) may start the feed.
+    /// Adds a watcher at revision `next` to the group's shared watch on the cluster. Only a synced watcher
+    /// (`is_current`) may start that watch.
     pub fn join(
         self: &Arc<Group>,
         next: i64,

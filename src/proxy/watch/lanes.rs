@@ -9,33 +9,35 @@ use parking_lot::Mutex;
 
 use crate::client::Client;
 
-/// Maximum number of streams on one lane. A member stops sending history on a connection with 512 MiB unread. Even if
-/// all streams of a lane stall, they leave only half of that unread, so they cannot block other watchers.
+/// Maximum number of streams on one lane (set of connections). A member stops sending history on a connection with 512
+/// MiB unread. Even if all streams of a lane stall, they leave only half of that unread, so they cannot block other
+/// watchers.
 const STREAMS_PER_LANE: usize = 128;
 
 /// The pool of lanes (sets of connections). A new stream uses the first lane with a free slot.
 pub struct Lanes(Mutex<Vec<Lane>>);
 
-/// A client with its own connections. Each stream holds a clone of `ticket`, so the reference count counts the streams.
+/// A client with its own connections to the cluster. Each stream holds a clone of `ticket`, so the reference count is
+/// the number of streams.
 struct Lane {
     client: Client,
     ticket: Arc<()>,
 }
 
 impl Lanes {
-    /// The first lane shares the connections of `client` with the short calls.
+    /// Creates the pool with the connections of `client`, which short calls also use.
     pub fn new(client: Client) -> Lanes {
         let ticket = Arc::new(());
         Lanes(Mutex::new(vec![Lane { client, ticket }]))
     }
 
-    /// Returns the clients of all lanes except the first.
+    /// Returns the clients that the pool has added for long-lived calls.
     pub fn others(&self) -> Vec<Client> {
         let lanes = self.0.lock();
         lanes[1..].iter().map(|lane| lane.client.clone()).collect()
     }
 
-    /// Reserves a stream slot until the returned ticket is dropped. Opens a new lane if all are full.
+    /// Reserves a stream slot until the returned ticket is dropped. Opens another set of connections if all are full.
     pub fn take(&self) -> (Client, Arc<()>) {
         let mut lanes = self.0.lock();
         let is_free = |lane: &Lane| Arc::strong_count(&lane.ticket) <= STREAMS_PER_LANE;
@@ -48,7 +50,7 @@ impl Lanes {
             lanes.len() - 1
         });
         let taken = (lanes[at].client.clone(), lanes[at].ticket.clone());
-        // Close unused lanes, except the first one, which the short calls use.
+        // Close unused sets of connections, except the first one, which the short calls use.
         let mut number = 0;
         lanes.retain(|lane| {
             number += 1;

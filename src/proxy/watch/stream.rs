@@ -44,7 +44,7 @@ pub fn call(
     let asked = hub.clone();
     let needs_leader = caller.needs_leader();
     let leaderless = async move {
-        // Boxed, so that its memory is freed after the check.
+        // Box the future of the leader check, so that its memory is freed after the check.
         if needs_leader && let Some(status) = Box::pin(asked.leaderless()).await {
             return status;
         }

@@ -56,9 +56,9 @@ pub struct Watchers {
     notifier: Arc<Notifier>,
     own: Option<Dedicated>,
     all: HashMap<i64, Watcher>,
-    /// Maps the watcher IDs on the dedicated stream to the client's watch IDs.
+    /// Maps the IDs of the client's unshared watches on the cluster to the client's own watch IDs.
     numbers: HashMap<i64, i64>,
-    /// Watchers on the dedicated stream that the cluster has not confirmed yet. Progress responses do not cover them.
+    /// Unshared watches that the cluster has not confirmed yet. Progress responses do not cover them.
     awaited: HashSet<i64>,
     creating: HashMap<i64, (WatchCreateRequest, Charge)>,
     /// A request that must wait until the pending create requests are answered.
@@ -101,7 +101,8 @@ enum Source {
 /// A progress request from the client, which covers all its watchers.
 #[derive(Default)]
 struct PendingProgress {
-    /// The responses from the dedicated stream and from the feeds: `None` if not needed, `Some(None)` while pending.
+    /// The cluster's progress responses for the client's unshared watches and for its shared ones: `None` if not
+    /// needed, `Some(None)` while pending.
     own: Option<Option<ResponseHeader>>,
     shared: Option<Option<ResponseHeader>>,
 }
@@ -151,7 +152,7 @@ impl Watchers {
         self.unread.next_size()
     }
 
-    /// Waits for the next response on the dedicated stream.
+    /// Waits for the next response on this client's own stream to the cluster.
     pub async fn recv(&mut self) -> client::Result<WatchResponse> {
         match &mut self.own {
             Some(own) => own
@@ -191,7 +192,7 @@ impl Watchers {
         Ok(())
     }
 
-    /// Starts a watch on the dedicated stream, and opens that stream if necessary.
+    /// Starts an unshared watch on this client's own stream to the cluster, and opens that stream if necessary.
     fn start_dedicated(&mut self, request: WatchCreateRequest) -> Result<i64, Status> {
         let own = self.own.get_or_insert_with(|| {
             let (output, responses) = client::Output::new(MAX_UNREAD, MAX_UNREAD_BYTES);
@@ -203,7 +204,7 @@ impl Watchers {
                 _ticket: ticket,
             }
         });
-        // Receive whole responses. The proxy fragments them for the client.
+        // Request unfragmented responses from the cluster. The proxy itself fragments them for the client.
         let request = WatchCreateRequest {
             fragment: false,
             ..request
@@ -215,7 +216,7 @@ impl Watchers {
         self.unread.push(encode::whole(response));
     }
 
-    /// Handles a response on the dedicated stream. An error ends the client's stream.
+    /// Handles a response on this client's own stream to the cluster. An error ends the client's stream.
     pub fn handle_response(
         &mut self,
         response: client::Result<WatchResponse>,
@@ -289,7 +290,7 @@ impl Watchers {
         };
         self.all.insert(id, watcher);
         self.numbers.insert(number, id);
-        // Responses to earlier progress requests do not cover this watcher.
+        // Drop the pending progress requests, because their responses would not cover the new watcher.
         self.progress_requests.clear();
         self.enqueue(&WatchResponse {
             watch_id: id,
@@ -298,7 +299,7 @@ impl Watchers {
         self.try_share(id, is_current);
     }
 
-    /// Handles a response for a watcher on the dedicated stream.
+    /// Handles the cluster's response for a watcher that has an unshared watch.
     fn handle_watcher_response(
         &mut self,
         id: i64,
@@ -348,7 +349,7 @@ impl Watchers {
         self.close_dedicated_if_unused();
     }
 
-    /// Moves a watcher to the feed of its group, if the feed has all events that the watcher still needs.
+    /// Moves a watcher to its group's shared watch (feed), if the feed has all events that the watcher still needs.
     fn try_share(&mut self, id: i64, is_current: bool) {
         let Some(watcher) = self.all.get_mut(&id) else {
             return;
@@ -359,13 +360,13 @@ impl Watchers {
         let next = watcher.request.start_revision;
         if let Some(reader) = watcher.group.join(next, is_current, &self.notifier, id) {
             watcher.source = Source::Shared(reader);
-            // Responses to earlier progress requests do not cover this watcher.
+            // Drop the pending progress requests, because their responses would not cover the watcher on its new feed.
             self.progress_requests.clear();
             self.cancel_dedicated(number);
         }
     }
 
-    /// Cancels a watch on the dedicated stream.
+    /// Cancels an unshared watch on the cluster.
     fn cancel_dedicated(&mut self, number: i64) {
         self.numbers.remove(&number);
         self.awaited.remove(&number);
@@ -375,7 +376,8 @@ impl Watchers {
         self.close_dedicated_if_unused();
     }
 
-    /// Closes the dedicated stream if it has no watchers. Progress requests then stop waiting for its responses.
+    /// Closes this client's own stream to the cluster if it has no watchers. Progress requests then stop waiting for
+    /// its responses.
     fn close_dedicated_if_unused(&mut self) {
         if !self.numbers.is_empty() || !self.creating.is_empty() || self.own.take().is_none() {
             return;
@@ -459,7 +461,8 @@ impl Watchers {
         Ok(true)
     }
 
-    /// Moves a watcher from its feed to the dedicated stream. The cluster then sends the missing events, or an error.
+    /// Moves a watcher from a shared feed to its own watch on the cluster. The cluster then sends the missing events,
+    /// or an error.
     fn move_to_dedicated(&mut self, id: i64) -> Result<(), Status> {
         let Some(request) = self.all.get(&id).map(|watcher| watcher.request.clone()) else {
             return Ok(());
@@ -480,13 +483,14 @@ impl Watchers {
 
 /// Handling of progress requests, which report the revision up to which all watchers have been sent every event.
 impl Watchers {
-    /// Returns true if a watcher on the dedicated stream has other watchers in its group.
+    /// Returns true if a watcher with an unshared watch on the cluster could share one with other watchers of its
+    /// range.
     pub fn may_share(&self) -> bool {
         let mut numbers = self.numbers.values();
         numbers.any(|id| self.all.get(id).is_some_and(|it| it.group.is_shared()))
     }
 
-    /// Requests progress on the dedicated stream. The response lets synced watchers move to a feed.
+    /// Requests progress for the client's unshared watches. The response lets synced watchers move to a shared feed.
     pub fn request_dedicated_progress(&self) {
         if let Some(own) = &self.own {
             own.watch.request_progress();
@@ -504,7 +508,7 @@ impl Watchers {
         let mut pending = PendingProgress::default();
         for watcher in self.all.values() {
             match &watcher.source {
-                // As in etcd, there is no progress until a compacted watcher is cancelled.
+                // As in etcd, ignore progress requests until the client has cancelled its compacted watchers.
                 Source::Compacted => return,
                 Source::Dedicated(_) => pending.own = Some(None),
                 Source::Shared(reader) if pending.shared.is_none() => {
@@ -520,7 +524,7 @@ impl Watchers {
         self.progress_requests.push_back(pending);
     }
 
-    /// Handles a progress response on the dedicated stream.
+    /// Handles the cluster's progress response for the client's unshared watches.
     fn handle_progress(&mut self, response: &WatchResponse) {
         let Some(header) = response.header else {
             return;
@@ -538,7 +542,7 @@ impl Watchers {
         }
     }
 
-    /// Handles a progress response that covers the feeds.
+    /// Handles the cluster's progress response for the shared watches (feeds) that the client reads.
     fn handle_shared_progress(&mut self, header: ResponseHeader) -> Result<(), Status> {
         let shares = |watcher: &Watcher| matches!(watcher.source, Source::Shared(_));
         let all = self.all.iter();
@@ -568,7 +572,8 @@ impl Watchers {
         self.send_ready_progress();
     }
 
-    /// Stores a progress response in the oldest request that waits for this `part`: the dedicated stream or the feeds.
+    /// Stores a progress response in the oldest request that waits for this `part`: the client's unshared watches, or
+    /// the shared feeds.
     fn store_progress(
         &mut self,
         part: impl Fn(&mut PendingProgress) -> &mut Option<Option<ResponseHeader>>,
