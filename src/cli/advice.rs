@@ -293,7 +293,8 @@ pub fn on(message: &str) -> Option<String> {
 
 /// Formats the diagnostics and then the advice as two indented paragraphs.
 pub fn paragraph(message: &str, diagnostics: &Diagnostics) -> String {
-    // Prefer advice for the diagnostics, which identify the cause more precisely than the error message.
+    // Look up advice for the diagnostic text first, because it identifies the cause more precisely than the error
+    // message.
     let advice = on(&diagnostics.text).or_else(|| on(message));
     let advice = diagnostics.fill(&advice.unwrap_or_default());
     let parts = [&diagnostics.text, &advice].into_iter();

@@ -70,7 +70,7 @@ pub fn help(path: &[&Command]) -> String {
         ),
         (Voice::Own, false) => present(&format!("{about}\n\n{usage}")),
         (Voice::Own, true) => {
-            // The usage of a group already ends with such a line.
+            // No empty line for a command with subcommands: its usage already ends with a similar hint.
             let gap = if command.has_subcommands() { "" } else { "\n" };
             present(&format!(
                 "{about}\n\n{usage}{gap}Use \"kv options\" for the flags of all commands, such as --endpoints.\n"
@@ -124,7 +124,7 @@ pub fn parse_own<T: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<
 
 fn in_own_layout(command: Command, name: &str) -> Command {
     let examples = examples::section(name);
-    // `present` wraps the text.
+    // Turn off clap's line wrapping, because `present` wraps the help text.
     let layout = format!("{{about}}\n\nUsage:\n  {{usage}}\n{examples}\n{{all-args}}");
     let command = command.help_template(layout).term_width(0);
     command.mut_subcommands(|below| {
@@ -257,7 +257,7 @@ fn root_commands(root: &Command) -> String {
 
 /// Lists commands with their descriptions. If `root` is not empty, points to `--help` for subcommands.
 fn list(voice: Voice, commands: &[&Command], root: &str) -> String {
-    // Wrapping recognises columns by two spaces.
+    // `kv` separates columns by two spaces, because its line wrapping finds columns that way.
     let gap = if voice == Voice::Own { "  " } else { " " };
     let names = commands.iter().map(|command| command.get_name().len());
     let width = names.max().unwrap_or_default().max(NAME_WIDTH);

@@ -41,7 +41,7 @@ pub fn start_columns(level: Level) {
 }
 
 fn show(lines: Lines) {
-    // Ignore the error of a second call, which has no effect.
+    // Setting up logging fails only if it is already set up. Ignore that error.
     let _ = tracing_subscriber::registry().with(lines).try_init();
 }
 

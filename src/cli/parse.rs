@@ -261,17 +261,19 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
         return Ok(());
     }
     let usage = line.command().clone().render_usage().to_string();
-    // Parentheses contain a remark, and `[--]` separates another program's command line.
+    // In a usage line, parentheses contain a remark, and another program's command line follows `[--]`. Neither counts
+    // as an argument.
     let usage = usage.split(" (").next().unwrap_or_default();
     let (usage, words) = match usage.split_once("[--]") {
         Some((own, _)) => (own, &line.words[..line.dash.unwrap_or(line.words.len())]),
         None => (usage, &line.words[..]),
     };
-    // Without positional arguments, the placeholders are values of flags.
+    // If the command has no positional arguments, the placeholders in its usage line are values of flags.
     let positional = line.command().get_positionals().next();
     let allowed = positional.map_or(0, |_| placeholders(usage).len());
     let name = names(&line.path);
-    // `help` takes a path of commands, and `member add` has a more specific error.
+    // Do not limit the arguments of `help`, which takes a path of commands, or of `member add`, which has a more
+    // specific error.
     let is_exempt =
         usage.contains("...") || name.ends_with(" help") || name.ends_with("member add");
     if is_exempt || words.len() <= allowed {
@@ -280,7 +282,8 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
     if allowed == 0 {
         return Err(Failure::args(format!("`{name}` takes no arguments")));
     }
-    // The last required argument is the most likely to contain spaces: the value of `put`, or the key of `get`.
+    // Suggest quoting the last required argument, which most likely contains spaces: the value of `put`, or the key of
+    // `get`.
     let first = usage.matches('<').count().saturating_sub(1);
     let rest = words[first..].join(OsStr::new(" "));
     let quoted = rest.to_string_lossy().replace('\'', r"'\''");

@@ -67,7 +67,7 @@ impl Format {
         }
     }
 
-    /// Returns the format that this one is derived from.
+    /// Returns the etcd format that one of kv's additional formats is based on, such as JSON for YAML.
     fn base(self) -> Format {
         match self {
             Format::Wide => Format::Table,

@@ -9,10 +9,10 @@ use crate::text::table::Grid;
 
 const GAP: &str = "  ";
 
-/// Stands for an empty cell, so that the columns of a row can be counted.
+/// The text for an empty cell. It is visible, so that scripts can count the columns of a row.
 const EMPTY: &str = "-";
 
-/// The columns whose words have colours. Other columns can contain the same words as names.
+/// The table columns in which state words are coloured. In other columns, the same words could be names.
 const STATE_COLUMNS: &[&str] = &["ROLE", "STATE", "STATUS", "HEALTH", "ERRORS"];
 
 struct Column {

@@ -63,20 +63,14 @@ pub fn height() -> usize {
     rows.filter(|rows| *rows > 0).unwrap_or(DEFAULT_HEIGHT)
 }
 
-/// Text styles by meaning. The values are ANSI SGR codes.
+/// Text styles by meaning. The values are the ANSI SGR codes for red, green, yellow, cyan, faint and bold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Colour {
-    /// Red.
     Error = 31,
-    /// Green.
     Success = 32,
-    /// Yellow.
     Warning = 33,
-    /// Cyan.
     Leader = 36,
-    /// Faint, for labels.
     Faint = 2,
-    /// Bold.
     Bold = 1,
 }
 

@@ -19,7 +19,7 @@ pub enum Voice {
 }
 
 impl Voice {
-    /// Selects the voice by the program name in the first argument.
+    /// Selects etcd's or kv's output style by the program name in the first argument.
     pub fn of(args: &[OsString]) -> Voice {
         let called = args.first().and_then(|path| Path::new(path).file_name());
         match called.and_then(|name| name.to_str()) {
@@ -28,7 +28,7 @@ impl Voice {
         }
     }
 
-    /// Returns the voice of this process.
+    /// Returns the output style of this process: etcd's or kv's.
     pub fn current() -> Voice {
         Voice::of(&Vec::from_iter(std::env::args_os().take(1)))
     }
@@ -41,7 +41,7 @@ impl Voice {
         }
     }
 
-    /// Returns the voice of a command that was named by [`Voice::name`].
+    /// Returns the output style of a command, from the name that [`Voice::name`] gave it.
     pub fn of_program(root: &Command) -> Voice {
         match root.get_name().starts_with("kv ") {
             true => Voice::Own,

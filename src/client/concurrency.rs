@@ -236,7 +236,8 @@ impl<C: Calls> QueueEntry<C> {
 
     /// Waits until all keys of this lock or election with a lower create revision are deleted.
     async fn wait_for_older_keys(&self) -> std::result::Result<(), C::Error> {
-        // No key can be older, and `max_create_revision: 0` would disable the filter.
+        // No key can be older than the first revision. Return early, because `max_create_revision: 0` would disable the
+        // filter.
         if self.revision <= 1 {
             return Ok(());
         }

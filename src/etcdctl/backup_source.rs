@@ -76,11 +76,11 @@ async fn probe(endpoint: &str, config: &Config) -> client::Result<Candidate> {
         count_only: true,
         ..Default::default()
     };
-    // Without a leader, the read would only wait for its timeout.
+    // Skip the linearizable read if there is no leader: it would only wait for its timeout.
     let is_current = status.leader != 0
         && match client.kv().range(request).await {
             Ok(_) => true,
-            // The snapshot request will report this.
+            // A permission error does not count against this member. The snapshot request will report it.
             Err(error) => error.is(ApiError::PermissionDenied),
         };
     Ok(Candidate {
@@ -98,7 +98,7 @@ fn best(candidates: Vec<Candidate>) -> Option<Candidate> {
              status, is_current, ..
          }| {
             let id = status.header.unwrap_or_default().member_id;
-            // Every member lists the alarms of all members.
+            // A member's status lists the alarms of all members, so keep only those with its own ID.
             let is_own_alarm = |error: &String| error.contains(&format!("memberID:{id} "));
             let mut alarms = status.errors.iter().filter(|error| is_own_alarm(error));
             let is_corrupt = alarms.any(|alarm| alarm.contains("CORRUPT"));

@@ -427,7 +427,8 @@ fn put(prefix: &[u8]) -> PutRequest {
     }
 }
 
-/// Returns a bar for `length` steps of `keys` keys each, and its length per step: `kv` counts keys, etcdctl steps.
+/// Returns a progress bar for `length` steps of `keys` keys each, and how far one step advances it. `kv` counts keys,
+/// and etcdctl counts steps.
 fn bar(length: u64, keys: u64) -> (ProgressBar, u64) {
     if Voice::current() == Voice::Own {
         return (progress::keys(Voice::Own, "writing", length * keys), keys);

@@ -38,7 +38,7 @@ pub fn live(what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
     let (Ok(config), false) = (config, globals.needs_password()) else {
         return Vec::new();
     };
-    // An explicit timeout overrides the defaults.
+    // `ETCDCTL_COMMAND_TIMEOUT` overrides the default timeouts for completion.
     let timeout = match std::env::var_os("ETCDCTL_COMMAND_TIMEOUT") {
         Some(_) => globals.command_timeout,
         None if config.user.is_some() => TIMEOUT_WITH_LOGIN,
@@ -92,7 +92,8 @@ async fn fetch(
                     .iter()
                     .map(|member| Candidate::new(format!("{:x}", member.id), &member.name)),
             );
-            // Names are offered once their first letter is typed, so that the first list has each member only once.
+            // Offer member names only after a letter is typed. Otherwise each member would be listed twice, by ID and
+            // by name.
             if Voice::current() == Voice::Own && !typed.is_empty() {
                 found.extend(members.iter().map(|it| Candidate::new(&it.name, "")));
             }

@@ -67,7 +67,7 @@ impl Del {
     pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
         let (dry_run, yes) = (self.dry_run, self.yes);
         let asks = progress::is_shown(context.voice) && io::stdin().is_terminal() && !yes;
-        // The delay is unnecessary for a dry run, or if the user confirms the deletion.
+        // Skip the warning and its delay for a dry run, or if the user confirms the deletion.
         self.range |= dry_run || asks || yes;
         let request = self.into_request().await?;
         if dry_run {

@@ -222,7 +222,7 @@ fn members(cluster: &Cluster) -> String {
             };
             format!("{name} ({:x}) {state}", member.id)
         });
-    // If no server returned the member list, only the endpoints are known.
+    // If no server returned the member list, report the endpoints that do not respond instead of the members.
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
     let silent = silent.filter(|_| cluster.members.is_empty());
     let silent = silent.map(|node| format!("{} does not respond: {}", node.endpoint, node.problem));

@@ -112,7 +112,7 @@ async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
     }
     let reports = Health(probes.join_all().await);
     context.print(&reports)?;
-    // The table for a terminal omits the errors.
+    // Print the errors separately, because the simple format and the table for a terminal omit them.
     if context.format()? == Format::Simple || context.render_options()?.terminal.is_some() {
         for report in reports.0.iter().filter(|report| !report.error.is_empty()) {
             cli::remark(format_args!(
@@ -183,7 +183,8 @@ async fn status(endpoints: Vec<String>, context: &mut Context) -> Result<(), Fai
             }
         }
         if wants_names && status.members.is_empty() {
-            // This list needs no quorum. If it fails, the table has no names.
+            // Fetch the member list for the names in the table. It needs no quorum, and if it fails, the table has no
+            // names.
             let list = client.cluster().list(MemberListRequest::default()).await;
             status.members = list.unwrap_or_default().members;
         }
@@ -315,7 +316,7 @@ struct Status {
     answers: Vec<(String, StatusResponse)>,
     /// The endpoints that did not respond.
     silent: Vec<String>,
-    /// For the names in the table at a terminal.
+    /// The member list, which supplies the names in the table at a terminal.
     members: Vec<Member>,
 }
 
@@ -431,7 +432,8 @@ impl Render for Status {
                 _ if status.is_learner => "learner",
                 _ => "follower",
             };
-            // Each member lists the alarms of all members, with their IDs.
+            // A member's status lists the alarms of all members. Strip the member IDs, and show each kind of alarm
+            // once.
             let errors = status.errors.iter();
             let errors = errors.filter_map(|error| error.rsplit("alarm:").next());
             let errors = BTreeSet::from_iter(errors.map(str::trim));

@@ -53,7 +53,8 @@ impl Keys {
     }
 }
 
-/// Advances `request` behind `page`, at the revision of the first page. Returns false after the last page.
+/// Changes `request` to read the page after `page`, at the revision of the first page. Returns false after the last
+/// page.
 pub fn next_page(request: &mut RangeRequest, page: &RangeResponse) -> bool {
     if request.revision == 0 {
         request.revision = page.header.unwrap_or_default().revision;

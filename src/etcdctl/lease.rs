@@ -112,7 +112,8 @@ async fn grant(words: Vec<OsString>, context: &mut Context) -> Result<(), Failur
 
 async fn revoke(words: Vec<OsString>, context: &mut Context) -> Result<(), Failure> {
     let id = match &words[..] {
-        // Never read an ID as a key here: if its lease has expired, that would delete the keys of another lease.
+        // For `revoke`, a word that looks like a lease ID is never read as a key. Otherwise an expired ID could revoke
+        // the lease of a key with that name.
         [word] if let Ok(id) = go::parse_int(&word.to_string_lossy(), 16) => id,
         _ => one_lease(&words, "lease revoke command needs 1 argument", context).await?,
     };
@@ -187,7 +188,8 @@ async fn one_lease(
 /// Returns `None` if the caller must read `word` as an ID. An existing lease takes precedence over a key that looks like
 /// its ID, and 0 always means no lease.
 pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Result<Option<i64>, Failure> {
-    /// All commands print lease IDs with this many digits. Scripts pass them on, and need no lookup.
+    /// All commands print lease IDs with this many hexadecimal digits. Such a word is always read as an ID, without
+    /// looking for a key.
     const ID_DIGITS: usize = 16;
     let id = go::parse_int(&word.to_string_lossy(), 16).ok();
     let is_id = id.is_some_and(|id| id == 0 || word.len() == ID_DIGITS);
@@ -195,7 +197,7 @@ pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Result<Option<
         return Ok(None);
     }
     let client = context.client().await?;
-    // With `keys_only`, etcd 3.7 omits the lease.
+    // Read the whole key: with `keys_only`, etcd 3.7 omits the lease.
     let request = RangeRequest {
         key: word.as_bytes().to_vec(),
         ..Default::default()
@@ -213,7 +215,7 @@ pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Result<Option<
             let exists = client.lease().time_to_live(request).await?.granted_ttl > 0;
             Ok((!exists).then_some(lease))
         }
-        // The user may have no permission for a key with this name.
+        // The word is a valid ID, so ignore a failed read: the user may have no permission for a key with this name.
         (Some(_), _) => Ok(None),
     }
 }

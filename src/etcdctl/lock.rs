@@ -70,7 +70,7 @@ impl Lock {
 async fn run(command: &[OsString], turn: &QueueEntry, taken: i64) -> Result<(), Failure> {
     let key = OsString::from_vec(turn.key().to_vec());
     let mut child = tokio::process::Command::new(&command[0]);
-    // An existing variable of the same name takes precedence.
+    // Pass the lock's key and revision to the command, unless these environment variables are already set.
     for (name, value) in [
         ("ETCD_LOCK_KEY", key),
         ("ETCD_LOCK_REV", taken.to_string().into()),

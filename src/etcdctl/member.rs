@@ -216,7 +216,7 @@ fn choose(word: &str, id: Option<u64>, members: &[MemberRecord]) -> Result<u64, 
     if let Some(id) = id.filter(|id| members.iter().any(|member| member.id == *id)) {
         return Ok(id);
     }
-    // A member that was never started has no name.
+    // An empty word must not match a member that was never started, which has no name.
     let named = members
         .iter()
         .filter(|member| !word.is_empty() && member.name == word);

@@ -90,8 +90,8 @@ macro_rules! commands {
             async fn run_async(self, context: &mut Context) -> Result<(), Failure> {
                 match self {
                     $(Command::$command(command) => command.run(context).await,)*
-                    // `run` starts the shell outside the runtime, because the shell blocks on input and on child
-                    // processes.
+                    // The shell never gets here. `run` starts it outside the runtime, because it blocks on input and on
+                    // child processes.
                     Command::Shell(_) => Ok(()),
                 }
             }
@@ -162,7 +162,7 @@ pub fn program(voice: Voice) -> clap::Command {
     );
     let put = "Puts the given key into the store\n\nWithout a value, it reads the value from standard input.";
     let program = Ctl::command().name("kv ctl").long_about(about);
-    // `mut_subcommand` would change the order of the commands.
+    // Use `mut_subcommands`, because `mut_subcommand` would change the order of the commands.
     program.mut_subcommands(|command| match command.get_name() {
         "put" => command.long_about(put),
         _ => command,
@@ -204,7 +204,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     }
     about::check_completion(&line)?;
     parse::check_extra_words(&line)?;
-    // An error from clap here means that `parse` lacks a rule.
+    // The line has passed kv's own parser. If clap rejects it, that parser is missing one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let ctl = matches.and_then(|matches| Ctl::from_arg_matches(&matches));
     let ctl = ctl.map_err(|error| Failure::error(error.to_string().trim_end()))?;

@@ -166,7 +166,7 @@ async fn save(path: &Path, for_etcd: bool, context: &mut Context) -> Result<Stri
 struct Part {
     path: PathBuf,
     file: File,
-    /// SHA-256 of all received bytes except `end`, the last 32 bytes, which are the server's digest.
+    /// SHA-256 of all received bytes except the last 32, which are the server's digest.
     digest: digest::Context,
     end: Vec<u8>,
     finished: bool,
@@ -291,7 +291,7 @@ fn open_exclusive(path: &Path) -> io::Result<File> {
         .truncate(false)
         .mode(0o600)
         .open(path)?;
-    // Ignore other errors: not every file system supports locks.
+    // Only a lock held by another process is an error, because not every file system supports locks.
     let is_taken = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
     // The previous lock holder may have renamed or removed the file since it was opened here.
     let id = |file: Metadata| (file.dev(), file.ino());

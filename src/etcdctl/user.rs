@@ -162,7 +162,7 @@ impl Add {
                 None => (word.clone(), None),
             }
         };
-        // Only `:password` is checked here. The server rejects an empty name in all other forms.
+        // Reject an empty user name here only in the form `:password`. The server rejects it in all other forms.
         if name.is_empty() && word.starts_with(':') {
             return Err(Failure::args("empty user name is not allowed"));
         }

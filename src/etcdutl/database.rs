@@ -220,13 +220,13 @@ impl Member {
         let member = snap.parent().unwrap_or(snap);
         let lock = retry_while_in_use(timeout, || disk::lock_dir(member))?;
         let open = || {
-            // Finish any pending replacement of the engine first.
+            // Finish an interrupted replacement of the storage engine before opening it.
             successor::recover(&RealDisk, snap)?;
             let kind = engine::find(snap)?.unwrap_or_default();
             Tables::open(
                 engine::open(kind, snap)?,
                 buffer::Options::default(),
-                // No write here depends on a log entry, so the whole log counts as durable.
+                // Report the whole Raft log as durable: offline tools write nothing that must wait for a log entry.
                 Box::new(|| u64::MAX),
                 Box::new(|_| {}),
             )

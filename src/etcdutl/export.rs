@@ -91,7 +91,8 @@ impl Export {
         if self.dry_run {
             return Ok(());
         }
-        // etcd cannot reconcile exports of different logs: it takes all their entries as committed.
+        // All members must be exported from the same log. etcd takes all exported entries as committed, so it cannot
+        // reconcile different logs.
         let own_end = format!("{}:{}", member.last.term, member.last.index);
         if !self.log_end.is_empty() && self.log_end != own_end {
             return Err(Failure::error(format!(
@@ -124,7 +125,8 @@ impl Export {
     }
 }
 
-/// The storage engine creates files when it is opened. The member could not read them if another user owned them.
+/// Fails if the data directory belongs to another user. Opening the storage engine creates files, which the member
+/// could then not read.
 fn check_owner(data_dir: &Path) -> Result<(), Failure> {
     match data_dir.join("member").metadata().map(|it| it.uid()) {
         Ok(owner) if owner != rustix::process::geteuid().as_raw() => Err(Failure::error(format!(

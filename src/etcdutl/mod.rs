@@ -133,7 +133,7 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     let outcome = run(voice, &args);
     let in_use = matches!(&outcome, Err(failure) if failure.exit == Exit::InUse);
     if in_use && voice == Voice::Etcd {
-        // etcdutl prints this line before the reason.
+        // etcdutl panics if the files are in use. Print its panic line before the reason.
         cli::remark("panic: failed to open database");
     }
     cli::end(voice, outcome)
@@ -161,7 +161,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     hashkv::check(&line)?;
     parse::check_required(&line)?;
     parse::check_extra_words(&line)?;
-    // An error from clap here means that `parse` lacks a rule.
+    // The line has passed kv's own parser. If clap rejects it, that parser is missing one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let utl = matches.and_then(|matches| Utl::from_arg_matches(&matches));
     let Utl {

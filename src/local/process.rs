@@ -77,7 +77,7 @@ pub fn check(program: &Path, flags: &[OsString]) -> Result<(), String> {
             ));
         }
     }
-    // With `--version`, the server parses all flags but does not start.
+    // Let the server check the flags: with `--version`, it parses all of them but does not start.
     let mut command = Command::new(program);
     let output = command.args(["server", "--version"]).args(flags).output();
     let output = output.map_err(|error| format!("{}: {error}", program.display()))?;
@@ -100,13 +100,13 @@ pub fn spawn(
     command.args(["local", "leash", &std::process::id().to_string()]);
     for (name, value) in SETTINGS.iter().zip(settings) {
         command.arg(format!("--{name}={value}"));
-        // The server rejects a flag that is also set by its variable.
+        // Remove the flag's environment variable, because the server fails if both are set.
         let variable = name.replace('-', "_").to_uppercase();
         command.env_remove(format!("ETCD_{variable}"));
     }
     let child = command
         .args(flags)
-        // With a configuration file, the server would ignore its flags.
+        // Remove this variable: with a configuration file, the server would ignore its flags.
         .env_remove("ETCD_CONFIG_FILE")
         .stdin(Stdio::null())
         .stdout(writer.try_clone()?)

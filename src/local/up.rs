@@ -137,7 +137,7 @@ impl Up {
     }
 
     fn prepare(self, home: ClusterDir, events: mpsc::Sender<Event>) -> Result<Cluster, String> {
-        // Keep the path, so that a member started after a rebuild runs the new binary.
+        // Look up the binary's path only once, so that a member started after a rebuild runs the new binary.
         let program = std::env::current_exe().map_err(|error| error.to_string())?;
         process::check(&program, &self.flags)?;
         let members = home.resolve_members(&Options {
@@ -425,7 +425,7 @@ Press Ctrl-C to stop the cluster.
         let process = &mut self.processes[at];
         if let Some(child) = &process.child {
             process.state = state;
-            // The PID cannot be reused before the child is reaped.
+            // The signal cannot hit another process: the PID is not reused before the child is reaped.
             let _ = rustix::process::kill_process(Pid::from_child(child), signal);
         }
     }

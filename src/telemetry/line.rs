@@ -23,7 +23,7 @@ pub fn raw(value: impl Into<serde_json::Value>) -> Raw {
     Raw(value.into())
 }
 
-/// Prefix that distinguishes a formatted [`Raw`] from ordinary text, which never starts with it.
+/// Prefix that marks a formatted field value as [`Raw`] JSON. Ordinary text never starts with it.
 const RAW_MARK: &str = "\u{1}raw\u{1}";
 
 impl fmt::Debug for Raw {

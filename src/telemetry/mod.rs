@@ -195,7 +195,7 @@ impl tracing::Subscriber for Writer {
         [Level::Debug, Level::Info]
             .into_iter()
             .find(|known| *known as u8 == level)
-            // Warnings must stay enabled for `REASON`.
+            // Keep warnings enabled at every log level, for those that explain why the process exits (`REASON`).
             .or(Some(Level::Warn))
             .map(Level::filter)
     }

@@ -89,10 +89,10 @@ impl Rotating {
         let backup = Names::of(&self.path).backup(&stamp);
         fs::rename(&self.path, backup)?;
         *self = Rotating::open(&self.path, self.rotation)?;
-        // Compression is slow, so it must not block the thread that logs.
+        // Clean up old log files on a separate thread, because compressing them would block the thread that logs.
         let (path, rotation) = (self.path.clone(), self.rotation);
         let clean_up = move || drop(clean_up(&path, rotation, now));
-        // The thread ends when the cleanup is done.
+        // The thread is not joined: it ends when the old log files are cleaned up.
         thread::Builder::new().name("logs".into()).spawn(clean_up)?;
         Ok(())
     }
@@ -170,7 +170,7 @@ fn clean_up(path: &Path, rotation: Rotation, now: jiff::Timestamp) -> io::Result
         let too_many = rotation.max_files > 0 && at >= rotation.max_files;
         let too_old = rotation.max_days > 0 && stamp < oldest;
         let packed = path.extension().is_some_and(|extension| extension == "gz");
-        // After an error, the next cleanup tries again.
+        // Ignore errors: the next cleanup tries again.
         let _ = match () {
             () if too_many || too_old => fs::remove_file(path),
             () if rotation.compress && !packed => compress_file(&path),

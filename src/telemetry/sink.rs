@@ -104,7 +104,8 @@ impl Default for Repeats {
 }
 
 impl Repeats {
-    /// The same values as in etcd's logger: per second, write the first 100 repetitions, then every 100th.
+    /// Sampling parameters, as in etcd's logger: each second, write the first 100 repetitions of a message, then every
+    /// 100th.
     const SLOTS: usize = 4096;
     const FIRST: u32 = 100;
     const THEN_EVERY: u32 = 100;

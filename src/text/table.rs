@@ -47,7 +47,7 @@ impl Grid {
         table.add_rows(self.rows.iter().map(trimmed));
         let widths = table.column_max_content_widths();
         let heading = self.heading.iter().zip(widths);
-        // Centre the heading. An odd space goes on the right.
+        // Centre the heading. If the padding is odd, the extra space goes on the right.
         table.set_header(heading.map(|(name, width)| {
             let before = (usize::from(width) - name.len()) / 2;
             let after = usize::from(width) - name.len() - before;

@@ -145,7 +145,7 @@ impl<'a> Cursor<'a> {
         cursor
     }
 
-    /// Moves the first `at` bytes of `typed` to `before`.
+    /// Splits off the first `at` bytes of the typed word, such as `--order=`, so that only the rest is completed.
     fn cut(&mut self, at: usize) {
         let rest = self.typed.split_off(at);
         self.before.push_str(&self.typed);

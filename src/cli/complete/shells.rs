@@ -104,7 +104,7 @@ pub fn answer(asked: &[String], typed: &PartialLine, candidates: Vec<Candidate>)
 
 /// Formats the candidates for cobra's scripts. The final `:4` is cobra's directive that disables file completion.
 pub fn for_cobra(typed: &str, candidates: &[Candidate]) -> String {
-    // The script adds the `--flag=` prefix itself.
+    // Strip the `--flag=` prefix from the candidates, because cobra's script adds it itself.
     let flag = typed.strip_prefix("--").and(typed.find('='));
     let from = flag.map_or(0, |at| at + 1);
     let line = |candidate: &Candidate| {

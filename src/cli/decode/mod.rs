@@ -20,7 +20,7 @@ pub fn decode(value: &[u8]) -> Option<Json> {
             .read_to_end(&mut unpacked);
         read.ok()
             .filter(|length| (*length as u64) < MAX_DECOMPRESSED_BYTES)?;
-        // Only one level: a gzip file can contain itself.
+        // Decompress only once, because a gzip file can contain itself.
         return decode_plain(&unpacked).or_else(|| text(&unpacked).map(Json::text));
     }
     decode_plain(value)

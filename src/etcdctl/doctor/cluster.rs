@@ -476,7 +476,7 @@ async fn read(config: &Config) -> Result<Duration, String> {
         serializable: true,
         ..request.clone()
     };
-    // The first call connects and logs in, so it is not timed.
+    // Do not time the first read, because it also connects and logs in.
     is_answered(client.kv().range(local).await)?;
     let start = Instant::now();
     is_answered(client.kv().range(request).await)?;

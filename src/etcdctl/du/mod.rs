@@ -77,7 +77,7 @@ impl Du {
         };
         let (mut usage, revision) = Usage::read(&client, request, prefix.len()).await?;
         let client = client.with_timeout(Some(context.command_timeout()?));
-        // etcd returns the status only to root.
+        // Ignore an error, because etcd returns the status only to root.
         let status = client.maintenance().status(StatusRequest {}).await.ok();
         let oldest = history::oldest_revision(&client, &first, revision).await?;
         let in_use = status.as_ref().map_or(0, |status| status.db_size_in_use);

@@ -88,7 +88,7 @@ impl RawMode {
         let saved = termios::tcgetattr(io::stdin())?;
         let mut raw = saved.clone();
         raw.make_raw();
-        // Line ends are still translated on output.
+        // Keep the terminal's output modes, so that a newline still returns to the first column.
         raw.output_modes = saved.output_modes;
         raw.special_codes[SpecialCodeIndex::VMIN] = 0;
         raw.special_codes[SpecialCodeIndex::VTIME] = 1;

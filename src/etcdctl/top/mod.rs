@@ -150,7 +150,7 @@ async fn watch(changes: &Changes, context: &mut Context) -> Result<(), Failure> 
         range_end: vec![0],
         ..Default::default()
     };
-    // The task ends when the watch does.
+    // The counting task ends when the watch ends.
     tokio::spawn(changes.clone().count(watch.create(all).await?));
     Ok(())
 }
@@ -177,14 +177,14 @@ impl Drop for Screen {
 
 /// Reads key presses on a separate thread until the receiver is dropped.
 fn read_keys() -> mpsc::UnboundedReceiver<Key> {
-    // The channel can be unbounded, because typing speed limits it.
+    // The channel for key presses can be unbounded, because a user types slowly.
     let (sender, receiver) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
         let mut input = io::stdin();
         while !sender.is_closed() {
             match Key::read(&mut input) {
                 Ok(Some(key)) => drop(sender.send(key)),
-                // The read timed out.
+                // No key was pressed before the read timed out.
                 Ok(None) => {}
                 Err(_) => return,
             }

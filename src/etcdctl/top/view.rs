@@ -122,7 +122,7 @@ impl View {
     pub fn draw(&mut self, cluster: &Cluster, grid: Grid, terminal: Terminal) -> String {
         let mut text = summary(cluster, terminal) + &self.tabs() + "\n\n";
         let height = terminal::height().saturating_sub(1);
-        // One line is for the heading of the table.
+        // Reserve one line for the heading of the table.
         let rows = height.saturating_sub(text.lines().count() + 1).max(1);
         text += &self.content(grid, rows, terminal);
         let lines = text.lines().chain(std::iter::repeat("")).take(height);

@@ -232,7 +232,7 @@ impl Client {
                 None => Ok(sent.await),
             };
             match reply {
-                // This member has a problem; the next one may work.
+                // After a 5xx status, try the next member.
                 Ok(Ok(reply)) if reply.status.is_server_error() => {
                     reasons.push(refusal(&reply));
                 }

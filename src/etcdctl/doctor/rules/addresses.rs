@@ -136,7 +136,7 @@ pub fn peer_certificates(cluster: &Cluster) -> Vec<Finding> {
         let members = issuers.entry(&certificate.issuer).or_default();
         members.push(cluster.name(*id));
     }
-    // With --peer-auto-tls, every certificate is self-signed, so different issuers are normal.
+    // Report different issuers, unless all certificates are self-signed, as with --peer-auto-tls.
     if issuers.len() > 1 && !certificates.clone().all(|(_, it)| it.is_self_signed) {
         let lines = issuers.iter();
         let lines = lines.map(|(issuer, members)| format!("{}: issued by {issuer}", list(members)));

@@ -27,7 +27,7 @@ fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
 
 pub fn no_space(cluster: &Cluster) -> Vec<Finding> {
     let mut names = alarm(cluster, AlarmType::Nospace);
-    // These alarms are caused by a full disk, not by the quota. `disk_full` reports them.
+    // Skip members whose disk is full: the quota did not cause their alarm, and the rule `disk_full` reports them.
     for (node, _) in cluster.alive().filter(|(_, status)| has_full_disk(status)) {
         names.retain(|name| *name != cluster.name_of(node));
     }
@@ -196,8 +196,8 @@ pub fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
         let is_much = kept > REVISIONS_KEPT || is_half_full;
         let last = last.unwrap_or_default();
         let is_first = last == 0.0 && compacted <= 0.0;
-        // Regular compactions run at least once a day. A restarted member has forgotten its last compaction, so count
-        // from its start.
+        // Auto compaction is late if there was none for a day. A restarted member has forgotten its last compaction, so
+        // count from its start.
         let start = node.metrics.get("process_start_time_seconds").unwrap_or_default();
         let since = age(last.max(start));
         let is_late = kept > REVISIONS_KEPT && last.max(start) > 0.0 && since > LONGEST_INTERVAL;
