@@ -13,7 +13,7 @@ use crate::error::Fault;
 pub struct Timing {
     pub heartbeat: Duration,
     pub election: Duration,
-    /// A candidate first checks that it could win, so that it does not disrupt the cluster.
+    /// Enables pre-vote: a candidate first checks that it could win, so that it does not disrupt the cluster.
     pub pre_vote: bool,
 }
 
@@ -40,24 +40,25 @@ impl Timing {
     }
 }
 
-/// Returns openraft's settings. `keep` is the number of entries that stay in the log before a snapshot.
+/// Returns openraft's settings. `keep` is the number of entries that the log retains although a snapshot covers them.
 pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
     let (election, heartbeat) = timing.millis();
     let config = Config {
         cluster_name: "kv".into(),
-        // openraft also uses this interval as the timeout of a heartbeat. A round trip may take longer than
-        // `--heartbeat-interval`, and a leader whose heartbeats all time out accepts no writes.
+        // openraft also uses its heartbeat interval as the timeout of a heartbeat, so the interval must be long. A
+        // round trip may take longer than `--heartbeat-interval`, and a leader whose heartbeats all time out accepts no
+        // writes.
         heartbeat_interval: heartbeat.max(election * 2 / 5),
-        // `Leaders::send_heartbeats` sends the heartbeats instead, every `--heartbeat-interval`.
+        // openraft sends no heartbeats. `Leaders::send_heartbeats` sends them, every `--heartbeat-interval`.
         enable_heartbeat: false,
-        // A follower campaigns after a silence of between `max + min` and `2 * max`. In etcd, the range is `max` to
-        // `2 * max`.
+        // With these election timeouts, a follower campaigns after a silence of `max + min` to `2 * max`. In etcd, the
+        // range is `max` to `2 * max`.
         election_timeout_min: (election / 2).max(2 * heartbeat),
         election_timeout_max: election,
         enable_pre_vote: Some(timing.pre_vote),
         // A restarted leader that continued in its old term could serve reads that miss acknowledged writes.
         enable_leader_restore: Some(false),
-        // These limits count entries. The log reader limits the bytes.
+        // openraft limits the number of entries in a message. The log reader limits the bytes.
         max_payload_entries: 1024,
         max_append_entries: Some(4096),
         // `Purger` triggers the snapshots.
@@ -65,8 +66,8 @@ pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
         max_in_snapshot_log_to_keep: keep,
         purge_batch_size: keep.clamp(1, 256),
         api_batch_linger_ms: 0,
-        // openraft stops all its work while this queue of commits is full. A follower can receive ten thousand a second
-        // while it applies one long entry.
+        // The queue of commits is large, because openraft stops all its work while the queue is full. A follower can
+        // receive 10,000 commits per second while it applies one long entry.
         state_machine_channel_size: Some(1 << 18),
         backoff: "50ms 100ms 200ms ..1s".into(),
         removed_leader_step_down: StepDownPolicy::After(150),

@@ -31,10 +31,11 @@ pub struct Options {
     pub version: String,
     pub engine: engine::Kind,
     pub timing: Timing,
-    /// Entries applied between two snapshots, and entries kept in the log before a snapshot.
+    /// Numbers of entries: how many are applied between two snapshots, and how many the log retains although a snapshot
+    /// covers them.
     pub snapshot_count: u64,
     pub snapshot_catchup_entries: u64,
-    /// The log may keep this many bytes, or as many as the data has if that is more.
+    /// The log may always keep this many bytes. With larger data, the limit grows with the size of the data.
     pub kept_log_bytes: u64,
     /// An index checkpoint is written only after this many new records. Fewer records are quick to read at startup.
     pub checkpoint_records: u64,

@@ -55,7 +55,7 @@ impl Placement {
         }
     }
 
-    /// While this is false, all tasks run on the main thread.
+    /// Returns true once openraft's tasks must move to the consensus thread. Until then, all run on the main thread.
     pub fn is_isolated(&self) -> bool {
         self.is_isolated.load(Ordering::SeqCst)
     }

@@ -98,8 +98,8 @@ enum Note {
     Suspected(String),
     /// Damage was found twice.
     Damaged(String),
-    /// The data is lost, or is an older copy. A restart cannot detect this, so the repair marker stays until this member
-    /// has new data from the cluster.
+    /// The data is lost, or is an older copy. A restart cannot detect this, so this note stays until this member has
+    /// new data from the cluster.
     Outdated(String),
     /// The cluster has another member in place of this one.
     Removed,
@@ -220,8 +220,9 @@ impl Repair {
                     }
                 };
                 let joined = joined.await;
-                // The repair failed, and this data may be the last copy, so the next start reads it again. If there is
-                // no log, the files may have been moved already, and the next start continues the repair instead.
+                // If the repair has failed, let the next start read the old data again: it may be the last copy. The
+                // exception is a missing log. The files may then have been moved already, so the next start continues
+                // the repair.
                 if joined.is_err() && is_damaged && data_dir::has_log(&*self.disk, &self.wal)? {
                     self.write(&Note::Suspected(reason.clone()))?;
                 }
@@ -432,7 +433,7 @@ impl Repair {
             let times: Vec<String> = times.iter().map(i64::to_string).collect();
             self.replace_file(REPLACED, &times.join("\n"))?;
         }
-        // From here on, the log contains the identity.
+        // The new log now contains the new identity, so the note is no longer needed.
         self.clear()
     }
 
@@ -489,8 +490,8 @@ async fn address_is_ours(node: &Node, known: &KnownMember) -> bool {
     there.is_none_or(|there| there == own)
 }
 
-/// Returns true if member `own` was removed. `known` alone cannot prove a removal, even if it shows another member or
-/// no member at this address: the member that responded may not know `own` yet.
+/// Returns true if member `own` was removed from the cluster. The membership that another member has reported (`known`)
+/// is no proof of that: the reporting member may not know `own` yet.
 async fn is_gone(
     own: Identity,
     known: &Result<KnownMember, String>,

@@ -20,14 +20,14 @@ pub struct Leadership {
     pub term: u64,
 }
 
-/// Where proposals go.
+/// The destination of proposals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Route {
     #[default]
     Nowhere,
-    /// To openraft on this member, which leads in this term.
+    /// This member leads in `term`, so proposals go to the local openraft.
     Here { term: u64 },
-    /// To another member, which leads in this term.
+    /// Another member leads in `term`, so proposals are forwarded to it.
     To { leader: u64, term: u64 },
 }
 

@@ -89,7 +89,7 @@ impl SoleVoter {
     /// Records an appended membership, which takes effect at once.
     pub fn appended(&self, index: u64, membership: &Membership) {
         let mut memberships = self.memberships.lock();
-        // The oldest membership is exempt, because it stays after a truncation.
+        // The oldest membership is exempt from the order check, because it stays after a truncation.
         debug_assert!(
             memberships.len() <= 1 || memberships[memberships.len() - 1].0 < index,
             "memberships are recorded in log order"
@@ -101,7 +101,7 @@ impl SoleVoter {
     /// Records that the entries from `first` on were truncated.
     pub fn truncated(&self, first: u64) {
         let mut memberships = self.memberships.lock();
-        // The oldest membership always stays: it was in effect before these entries.
+        // Always keep the oldest membership: it was in effect before the truncated entries.
         while memberships.len() > 1 && memberships.last().is_some_and(|(at, _)| *at >= first) {
             memberships.pop();
         }

@@ -569,7 +569,7 @@ async fn linearizable_read_on_a_sole_voter_waits_for_committed_entries() {
     node.shutdown().await;
 }
 
-/// The sole voter's fast path is useless if openraft's own work runs first.
+/// The fast path of a sole voter only helps if the response is sent before openraft continues its own work.
 #[tokio::test]
 async fn sole_voter_replies_before_openraft_continues() {
     let scratch = Scratch::new();
@@ -707,7 +707,8 @@ async fn large_proposal_holds_capacity_until_it_is_dequeued_and_answered() {
     assert!(!node.has_long_proposals());
 }
 
-/// The values that `ignore_value` rewrites can be much larger than the request, but they have their own limit.
+/// Puts with `ignore_value` rewrite stored values, which can be much larger than the request. Such a transaction must
+/// not use up the capacity for other writes.
 #[tokio::test]
 async fn transaction_with_many_ignore_value_puts_leaves_capacity_for_others() {
     let scratch = Scratch::new();
@@ -1021,7 +1022,7 @@ async fn until_equal(nodes: &[Node]) {
     );
 }
 
-/// Reads from the engine block until another task has run.
+/// The test blocks reads from the engine until another task has run.
 #[tokio::test]
 async fn other_tasks_run_while_values_are_loaded() {
     let scratch = Scratch::new();
@@ -1038,7 +1039,7 @@ async fn other_tasks_run_while_values_are_loaded() {
     };
     put_at(&node, "k", "old").await;
 
-    // Only the response needs the old value.
+    // A put with `prev_kv` needs the old value only for its response.
     hold().await;
     let replace = Command::Put(PutRequest {
         key: "k".into(),

@@ -132,7 +132,8 @@ impl Log {
         self.committed.load(Ordering::Acquire)
     }
 
-    /// Returns true if the log of a leader that has the entry `id` cannot contain all committed entries of this log.
+    /// Returns true if the leader's entry `id` conflicts with this member's committed entries, so that no log can
+    /// contain both.
     pub fn contradicts(&self, id: LogId) -> bool {
         self.state.lock().committed.is_some_and(|committed| {
             id.index() == committed.index() && id != committed
@@ -153,7 +154,7 @@ impl Log {
         entries.first().map(|it| it.term).ok_or_else(missing)
     }
 
-    /// See [`Wal::surplus`].
+    /// The index up to which the log must be purged to fit in `bytes`. See [`Wal::surplus`].
     pub fn surplus(&self, bytes: u64) -> Option<u64> {
         self.wal.surplus(bytes)
     }
@@ -163,12 +164,12 @@ impl Log {
         self.wal.durable()
     }
 
-    /// See [`Wal::is_writing`].
+    /// Returns true while a write to the log is queued or in progress. See [`Wal::is_writing`].
     pub fn is_writing(&self) -> bool {
         self.wal.is_writing()
     }
 
-    /// See [`SoleVoter::votes_alone`].
+    /// Returns true while this member is the only voter. See [`SoleVoter::votes_alone`].
     pub fn is_sole_voter(&self) -> bool {
         self.sole_voter.votes_alone()
     }
@@ -190,8 +191,8 @@ impl Log {
     }
 
     /// Purges the log up to `applied` if the log ends earlier, as after a crash during a snapshot installation.
-    /// openraft does the same at startup, but not if the remaining entries have a later term. Returns true if the log
-    /// was purged.
+    /// openraft does the same at startup, except if the log ends in a later term than `applied`. Returns true if the
+    /// log was purged.
     pub fn advance_to(&self, applied: LogId) -> bool {
         let ends_before = index_of(&self.bounds().0) < applied.index();
         if ends_before {
@@ -480,8 +481,8 @@ fn decoded_bytes(entry: &Entry) -> usize {
     128 + batch.map_or(0, |batch| batch.proposals().len() * 256)
 }
 
-/// Returns the first entry of a cluster of one. It also sets a new incarnation, because with `--force-new-cluster` the
-/// former members still have the old one.
+/// Returns the first entry of a cluster of one. The entry also sets a new incarnation, because with
+/// `--force-new-cluster` the former members still have the old one.
 fn sole_member(at: LogId, id: u64, peer: Peer) -> Result<Entry, Fault> {
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, peer)]));
     let membership =

@@ -41,11 +41,12 @@ pub struct Retention {
 struct Receiver {
     /// Snapshot transfers in progress.
     transfers: usize,
-    /// Snapshot bytes that the follower has received, in the best attempt since its log last grew.
+    /// The most snapshot bytes that the follower has received in one transfer, counted since its log last grew.
     taken: u64,
     /// How long the follower may make no progress.
     timeout: Duration,
-    /// The highest match index and the highest `taken` seen so far. `since` is the time at which either last grew.
+    /// The follower's best progress so far: its match index, and the snapshot bytes that it has received. `since` is
+    /// the time at which either last grew.
     seen: Option<(u64, u64)>,
     since: Uptime,
 }
@@ -79,7 +80,8 @@ impl Retention {
     /// Returns true if purging up to `upto` must wait for a follower. `matched` returns the match index of a member.
     pub fn holds(&self, upto: u64, matched: impl Fn(u64) -> u64, now: Uptime) -> bool {
         let mut held = false;
-        // Keep the record of a follower without progress. Otherwise its next attempt would count as its first.
+        // Keep tracking a follower that makes no progress. Otherwise its next snapshot transfer would count as its
+        // first, and delay purging again.
         self.receivers.lock().retain(|id, receiver| {
             let matched = matched(*id);
             let waits = receiver.transfers > 0 || matched < upto;

@@ -32,8 +32,10 @@ impl Node {
     }
 
     /// Raises the NOSPACE alarm for this member, unless it is already active. Returns false, and raises no alarm, if
-    /// `cost` bytes fit into the quota after a flush. The flush is needed because space freed by a compaction counts
-    /// only after one. Without it, an operator would have to disarm the alarm twice.
+    /// `cost` bytes fit into the quota after a flush of the storage engine.
+    ///
+    /// The quota counts space that a compaction has freed only after a flush. Without the flush, an operator would have
+    /// to disarm the alarm twice.
     pub async fn raise_space_alarm(&self, cost: u64) -> bool {
         let member_id = self.identity().member_id;
         if self.has_alarm(AlarmType::Nospace, member_id) {

@@ -131,7 +131,8 @@ impl Node {
         let (waiter, answer) = oneshot::channel();
         let start = inner.clock.uptime();
         let done = tokio::time::timeout(inner.timing.request(), async {
-            // Both the queue and this call hold the charge, because a cancelled proposal stays in the queue.
+            // The queue and this call share the proposal's memory charge, because a cancelled proposal stays in the
+            // queue.
             let mut memory = None;
             if written >= SMALL_BYTES {
                 let mut charge = inner.limits.memory.charge(Kind::Proposals);
@@ -247,8 +248,8 @@ impl Node {
 
     /// Returns true if this member is the leader and the only voter.
     fn leads_alone(&self) -> bool {
-        // The role is stale while the main thread is blocked. Only a member that has had other voters can have lost its
-        // leadership meanwhile.
+        // `role` is stale while the main thread is blocked. So also ask openraft, unless the cluster has had no other
+        // member since startup: the leadership cannot be lost then.
         let (role, sole_voter) = (&self.0.role, &self.0.log.sole_voter);
         role.is_established()
             && sole_voter.votes_alone()

@@ -42,7 +42,8 @@ pub struct Components {
 impl Components {
     pub fn new(opened: &Opened, options: &Options, environment: &Environment) -> Components {
         let Opened { log, state, .. } = opened;
-        // Unbounded, because applying must not wait. Only proposals from before the NOSPACE alarm send a message.
+        // The channel is unbounded, because applying entries must not block. It stays short: only proposals from before
+        // the NOSPACE alarm send a message.
         let (out_of_space, full) = mpsc::unbounded_channel();
         let waiters = Arc::new(Waiters::default());
         let schedule = SnapshotSchedule::resume(options, purged(log), state.index());

@@ -137,8 +137,9 @@ impl Node {
 
     /// Begins a leadership transfer, without waiting for it.
     pub(in crate::raft) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
-        // Block membership changes: if `to` were removed now, openraft would wait for it forever and accept no writes.
-        // If this member is stalled, continue without the lock: it may never be released, but no change begins either.
+        // Take the lock that blocks membership changes: if the target were removed now, openraft would wait for it
+        // forever and accept no writes. A stalled member continues without the lock. The lock may never be released
+        // then, but no membership change can begin either.
         let no_change = tokio::time::timeout(self.timing().election, self.changing().lock()).await;
         if no_change.is_err() && self.stall().is_none() || !self.has_vote(to) {
             return Err(ApiError::BadLeaderTransferee);
@@ -191,8 +192,8 @@ impl Node {
         }
         let now = self.clock().uptime();
         let election = self.timing().election;
-        // Voters reject candidates for one election timeout after the last heartbeat. The extra quarter is the average
-        // delay after which the first of two etcd followers campaigns.
+        // Voters reject candidates for one election timeout after the last heartbeat. Wait a quarter of a timeout
+        // longer: in etcd, the first of two followers campaigns after about that delay.
         let silence = self.0.role.last_contact().map(|at| now.saturating_sub(at));
         if silence.is_some_and(|silence| silence < election + election / 4) {
             return;
@@ -214,7 +215,8 @@ impl Node {
         reachable.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
         let mine = rank(own, self.log_end());
         let first = reachable.iter().all(|(id, last)| rank(*id, *last) < mine);
-        // Ping every voter first: a voter may know that `--force-new-cluster` has replaced this cluster.
+        // Campaign only after every voter was pinged: a voter may know that `--force-new-cluster` has replaced this
+        // cluster.
         let are_pinged = voters
             .iter()
             .all(|id| *id == own || self.peers().was_pinged(*id));
@@ -245,7 +247,7 @@ impl Node {
             return;
         };
         tokio::time::sleep(DELAY_PER_RANK * before).await;
-        // The vote comes from openraft, because the main thread may not have noticed a new leader yet.
+        // Read the vote from openraft, because the main thread may not have noticed a new leader yet.
         let vote = self.vote();
         if !vote.is_committed() || *vote.leader_id().node_id() != gone || self.is_slow() {
             return;
@@ -255,10 +257,10 @@ impl Node {
             leader = format!("{gone:x}"),
             "the leader process has stopped; starting an election"
         );
-        // Normally only the leader sends a transfer request. It makes voters vote despite recent contact with the
-        // leader. Reads stay safe, because they ask a quorum (`ReadPolicy::ReadIndex`) and do not rely on the leader's
-        // clock. Leases stay safe, because a new leader extends them by one election timeout, which covers renewals by
-        // the old leader.
+        // Start the election with a leadership transfer request, which normally only the leader sends. Voters then vote
+        // despite recent contact with the leader. Reads stay safe, because they ask a quorum (`ReadPolicy::ReadIndex`)
+        // and do not rely on the leader's clock. Leases stay safe, because a new leader extends them by one election
+        // timeout, which covers renewals by the old leader.
         let own = self.identity().member_id;
         let request = TransferLeaderRequest::new(vote, own, None);
         // openraft rejects the request if the vote has changed meanwhile, because another election has then begun.

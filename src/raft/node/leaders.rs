@@ -133,7 +133,7 @@ impl Leaders {
     /// up to then. Those entries may revoke leases, and a lease must not be renewed just before it is revoked.
     fn lacks_quorum(&self) -> bool {
         if !self.role.leads() {
-            // The next leader may truncate the log below this index.
+            // Forget the log index at which the quorum was lost: the next leader may truncate the log below it.
             self.silent_at.store(0, Ordering::Relaxed);
             return false;
         }

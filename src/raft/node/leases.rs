@@ -59,7 +59,8 @@ impl Node {
         }
     }
 
-    /// Sends `ask` to the leader, or calls `here` if this member leads. Retries until the request timeout.
+    /// Sends the request `ask` to the leader, or calls the local handler `here` if this member leads. Retries until the
+    /// request timeout.
     pub(super) async fn ask_leader<F>(
         &self,
         ask: Ask,
@@ -126,10 +127,10 @@ impl Node {
                 machine.lessor.renew(id, self.clock().uptime())
             };
             match outcome {
-                // Check the renewal: this leader may have been deposed during a pause, and unapplied entries may revoke
-                // the lease or the permission. Renewing first and waiting only briefly ensures that no lease expires
-                // because this member is busy. As a result, a user who has just lost the permission may renew once
-                // more.
+                // The lease is renewed; now confirm the leadership and check again. This leader may have been deposed
+                // during a pause, and unapplied entries may revoke the lease or the permission. The renewal comes
+                // first, so that no lease expires because this member is busy. As a result, a user who has just lost
+                // the permission may renew once more.
                 Renewal::Renewed { .. } if !confirmed => {
                     let committed = self.confirm_leadership().await?;
                     self.apply_soon(committed).await;
@@ -150,9 +151,9 @@ impl Node {
                         metrics::LEASES_RENEWED.inc();
                         return Ok(renewed(ttl));
                     }
-                    // The loop renews the lease again afterwards: a leader elected meanwhile, possibly this member, has
-                    // taken the remaining TTL from the old checkpoint. If this member no longer leads, the caller
-                    // retries.
+                    // After the lease's checkpoint is cleared, the loop renews the lease again. A leader that was
+                    // elected meanwhile, possibly this member, has taken the remaining TTL from the old checkpoint. If
+                    // this member no longer leads, the caller retries.
                     self.clear_checkpoint(id).await?;
                 }
                 Renewal::NotFound => return Ok(renewed(0)),

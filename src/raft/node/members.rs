@@ -79,7 +79,8 @@ impl Node {
             biased;
             made = self.make_change(&change) => made?,
             () = self.removed() => match &change.change {
-                // The entry that removes a member is not sent to it.
+                // This member asked for its own removal, which has succeeded. It does not receive the log entry that
+                // removes it.
                 Some(Change::Remove(request)) if request.id == own => {}
                 _ => return Err(ApiError::Stopped.into()),
             },
@@ -107,7 +108,8 @@ impl Node {
                     self.apply_until(log_id.index).await;
                     return Ok(());
                 }
-                // An earlier attempt with an unknown outcome has succeeded.
+                // The leader rejects this retry, because an earlier attempt with an unknown outcome has already made
+                // the change.
                 Err(Failure::Refused(_)) if unknown && self.is_done(change) => return Ok(()),
                 Err(Failure::Refused(error)) => return Err(error),
                 Err(Failure::Later) => {}
@@ -202,7 +204,8 @@ impl Node {
             match self.append_change(change).await {
                 // Another change is not committed yet, or no entry of this term is.
                 Err(Failure::Later) => tokio::time::sleep(CHANGE_RETRY_PAUSE).await,
-                // Check again: a message that the member sent before it lost its log may have arrived meanwhile.
+                // Validate the change again: a message that the member sent before it lost its log may have arrived
+                // meanwhile.
                 Ok(log_id) if matches!(change.change, Some(Change::Begin(_))) => {
                     let still = self.check_change(change).map_err(Failure::Refused);
                     return still.map(|()| log_id);
@@ -218,7 +221,7 @@ impl Node {
     fn check_change(&self, change: &MemberChange) -> Result<(), Error> {
         let (rules, is_strict) = (self.rules(), !change.skip_strict_check);
         let own = format!("{:x}", self.identity().member_id);
-        // Call `connected` before taking the machine's lock, because it takes the same lock.
+        // Call `connected` before locking the state machine, because `connected` takes the same lock.
         let connected = self.connected();
         let machine = self.machine();
         let cluster = &machine.cluster;
@@ -321,7 +324,7 @@ impl Node {
     /// Returns true if the member replicates fast enough not to delay a quorum that needs it.
     fn keeps_up(&self, id: u64, rounds: &mut Rounds) -> bool {
         let (matched, last) = self.progress_of(id);
-        // The end of a round is noticed only after the next ping.
+        // Allow extra time: the leader notices that a member has completed a catch-up round only after the next ping.
         let limit = self.timing().election.max(pings::INTERVAL) + pings::INTERVAL * 3 / 2;
         let now = self.clock().uptime();
         last <= matched + MAX_LAG_ENTRIES || rounds.ended_within(limit, id, (matched, last), now)
@@ -384,7 +387,8 @@ impl Node {
             }
             Some(Change::Replace(id)) => {
                 let Some(mut peer) = nodes.remove(id) else {
-                    // `check_change` found the member in the applied state, so its removal is in the log already.
+                    // The member is in the applied state but not in the newest membership, so its removal is already in
+                    // the log.
                     return Err(Failure::Later);
                 };
                 peer.joins |= voters.remove(id);
@@ -474,7 +478,8 @@ impl Node {
     }
 }
 
-/// Returns etcd's text for a change that endangers the quorum. `linked` names the peers that must be connected.
+/// Returns etcd's text for a change that endangers the quorum. `linked` is the part of the text that says which peers
+/// must be connected.
 fn quorum_risk(error: ApiError, linked: &str) -> String {
     match error {
         ApiError::Unhealthy => format!(

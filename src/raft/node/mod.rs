@@ -133,7 +133,8 @@ struct Inner {
     without_space: RwLock<Vec<u64>>,
     /// Highest log index for which a wait timed out. Until it is applied, other requests do not wait.
     missed: AtomicU64,
-    /// Like `missed`, for the short waits of lease renewals.
+    /// Highest log index for which a lease renewal's short wait timed out. Until it is applied, other renewals do not
+    /// wait.
     missed_soon: AtomicU64,
     /// Leases whose forwarded renewals timed out on this member. See [`Node::scan_leases`].
     late_renewals: Mutex<BTreeSet<LeaseId>>,
@@ -146,7 +147,7 @@ struct Inner {
     limits: Limits,
 
     tasks: Tasks,
-    /// Held until the member has stopped. An incoming snapshot holds it too.
+    /// The lock of the data directory, held until the member has stopped. An incoming snapshot holds it too.
     lock: Mutex<Option<Arc<DirLock>>>,
 }
 
@@ -288,11 +289,12 @@ impl Node {
         node.run(opened.plan, &placement).await?;
         node.spawn_tasks(components, receivers);
         if is_forced {
-            // Wait for the forced membership: once it is applied, the former members are rejected. Until then, a former
-            // leader could append entries after it.
+            // Wait until the membership of `--force-new-cluster` is applied. Only then are the former members rejected.
+            // Before that, a former leader could append further entries.
             node.apply_until(node.0.log.last_index()).await;
         }
-        // Start these tasks last: with `--force-new-cluster`, the membership contained the former members until now.
+        // Start the tasks that use the membership last: with `--force-new-cluster`, it contained the former members
+        // until now.
         let tasks = &node.0.tasks;
         tasks.spawn_consensus(node.clone().watch_peers());
         tasks.spawn_consensus(node.clone().transfer_when_unfit());
@@ -317,7 +319,8 @@ impl Node {
                 "starting a new cluster"
             );
             match raft.initialize(plan.members).await {
-                // A message from a faster founder has arrived already, or `Log::found` has written the first entry.
+                // The log is already initialized: a message from a faster founder has arrived, or `Log::found` has
+                // written the first entry.
                 Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
                 started => started.map_err(|error| cannot_start(&error))?,
             }

@@ -121,7 +121,8 @@ impl Node {
         }
     }
 
-    /// See [`GivenUp`](super::given_up::GivenUp).
+    /// Returns true if `--force-new-cluster` on another member has replaced this member's cluster. See
+    /// [`GivenUp`](super::given_up::GivenUp).
     pub(in crate::raft) fn is_given_up(&self) -> bool {
         self.0.given_up.is_set()
     }

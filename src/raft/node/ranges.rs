@@ -43,13 +43,13 @@ use crate::runtime::blocking::Permit;
 use crate::runtime::blocking::blocking;
 use crate::runtime::blocking::blocking_if;
 
-/// The response to a write first waits for memory if it may contain at least this many keys.
+/// If the response to a write may contain this many keys or more, memory is reserved before the keys are read.
 const LONG_REPLY_KEYS: usize = 64;
 
-/// The response to a write fails if it exceeds this size and has another range to read.
+/// Size limit of the response to a write. If the response already exceeds it, reading a further range fails.
 const MAX_REPLY_BYTES: usize = 256 << 20;
 
-/// Bytes of memory for a range that is not read yet, and the overhead in bytes per key of a response.
+/// Estimated memory in bytes: for each range that is not read yet, and for each key in a response.
 const SCAN_BYTES: usize = 1 << 10;
 const KEY_BYTES: usize = 128;
 
@@ -338,7 +338,7 @@ impl Node {
         memory: &mut Charge,
     ) -> Result<Vec<RangeResponse>, Error> {
         let (mut found, mut bytes, mut keys) = (Vec::with_capacity(scans.len()), 0, 0);
-        // Single keys are copied when their scan starts.
+        // Count the bytes that the scans already hold: a scan of a single key copies its result when it starts.
         let mut used: usize = scans.iter().map(RangeScan::bytes).sum();
         for scan in scans {
             if bytes > most {

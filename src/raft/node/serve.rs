@@ -65,7 +65,8 @@ const MAX_PENDING_REQUESTS: usize = 256;
 struct Connection {
     node: Node,
     from: u64,
-    /// Sent with the first request of the connection. A member without a log sends no introduction.
+    /// What the sender knows about this member, from the first request of the connection. A sender without a log omits
+    /// it.
     introduction: OnceLock<Introduction>,
     /// The number of the last snapshot transfer that began on this connection.
     snapshot: AtomicU64,
@@ -186,8 +187,8 @@ impl Node {
         let vote = self.vote();
         let vote = vote.leader_id();
         Greeting {
-            // Founders write the first entry in term 0, before there is a leader. A member without any entry was added
-            // to a running cluster.
+            // The cluster is running if a leader has written an entry: founders write the first entry in term 0,
+            // without a leader. An empty log also counts, because this member was then added to a running cluster.
             bootstrapped: self.log_end().is_none_or(|last| last.term > 0),
             known: cluster.has_started(from),
             // With pre-vote, even a member's vote for itself shows that it has reached a quorum.
@@ -282,7 +283,8 @@ impl Connection {
                     ..Refusal::default()
                 })
             }
-            // A removed member may itself run with old data, so its claim must not stop this member.
+            // A removed sender may itself run with old data. So do not stop if it claims that this member's data is
+            // outdated.
             Rejection::Outdated if self.is_removed() => None,
             Rejection::Outdated => {
                 let reason = match receiver.is_alone {
@@ -484,7 +486,7 @@ impl Connection {
         if !commands.is_empty() {
             let load = self.on_main(async move |node| {
                 for command in &commands {
-                    // Damage is ignored here: other members may still be able to apply the command.
+                    // Ignore damaged values: other members may still be able to apply the command.
                     let _ = node.load_stored(command).await;
                 }
             });

@@ -27,8 +27,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 const STALLED_AFTER_ELECTIONS: u32 = 3;
 
-/// The stall limit is this many times longer for a flush of the storage engine: a flush is large, and no request waits
-/// for it.
+/// A flush of the storage engine may take this many times longer than other work before it counts as stalled. A flush
+/// is large, and no request waits for it.
 const FLUSH_FACTOR: u32 = 6;
 
 /// The kind of work that is stalled. If several are, the one listed first is the most likely cause.
@@ -48,8 +48,8 @@ pub enum Stall {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     pub stall: Option<Stall>,
-    /// True if some work has waited for half of the stall limit. Applying a long entry causes this on all members at
-    /// once.
+    /// True if some work has made no progress for half of the time after which it counts as stalled. Applying a long
+    /// entry causes this on all members at once.
     pub is_slow: bool,
 }
 
@@ -141,7 +141,7 @@ impl Node {
         self.0.progress.borrow().stall
     }
 
-    /// See [`Progress::is_slow`].
+    /// Returns true if some work is delayed, even if it does not count as stalled yet. See [`Progress::is_slow`].
     pub(super) fn is_slow(&self) -> bool {
         self.0.progress.borrow().is_slow
     }

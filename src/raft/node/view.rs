@@ -113,8 +113,8 @@ impl Node {
         let mut applied = self.applied();
         let known = applied.wait_for(|_| self.state().incarnation() != 0);
         if known.await.is_ok() {
-            // The commit index for this entry was queued before the entry was applied, so `settle` makes it durable. A
-            // write error stops the member anyway.
+            // Sync the log. The commit index of the entry with the incarnation is already queued, so it becomes durable
+            // too. A write error can be ignored, because it stops the member anyway.
             let _ = self.log().wait_durable().await;
         }
     }

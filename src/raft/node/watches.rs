@@ -39,7 +39,8 @@ impl Arrival {
     }
 }
 
-/// The leader's last response. It is valid for requests that arrived between `from` and `until`.
+/// The leader's last report of how far it has applied the log. It is valid for watch requests that arrived between
+/// `from` and `until`.
 pub(super) struct LeaderAnswer {
     from: Uptime,
     until: Uptime,
@@ -107,7 +108,8 @@ impl Node {
         applied.unwrap_or_default()
     }
 
-    /// Asks the leader what it had applied at most `margin` before `at`. The margin doubles on each retry.
+    /// Asks the leader how far it had applied the log shortly before the time `at`, at most `margin` earlier. The
+    /// margin doubles on each retry.
     async fn ask_applied_before(
         &self,
         at: Uptime,

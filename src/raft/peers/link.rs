@@ -127,7 +127,8 @@ pub struct Links {
     tasks: Tasks,
 }
 
-/// A long timeout, because the response to a snapshot's last chunk comes only after the whole snapshot is installed.
+/// The timeout of snapshot requests. It is long, because the last chunk gets its response only after the whole snapshot
+/// is installed.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Links {
@@ -244,7 +245,8 @@ type Waiting = Mutex<PendingRequests>;
 
 #[derive(Default)]
 struct PendingRequests {
-    /// By request number: the size in bytes, the latest expected arrival at the peer, and the waiter.
+    /// The pending requests by number. Each has its size in bytes, its latest expected arrival at the peer, and its
+    /// waiter.
     requests: BTreeMap<u64, (u64, Instant, Waiter)>,
     /// The total size of the pending requests. They are transmitted in sequence, so each waits for the earlier ones.
     bytes: u64,
@@ -329,8 +331,8 @@ impl LinkTask {
                 if !waiter.is_closed() {
                     self.number += 1;
                     let before = out.len();
-                    // Count forwarded proposals three times for the timeout: the leader responds only after it has
-                    // replicated them.
+                    // The timeout counts the size of forwarded proposals three times, because the leader responds only
+                    // after it has replicated them.
                     let ways = if matches!(ask, Ask::Forward(_)) { 3 } else { 1 };
                     let mut request = PeerRequest {
                         ask: Some(ask),

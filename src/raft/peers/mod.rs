@@ -45,7 +45,7 @@ const SILENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The state of the other members, mostly from their responses to pings.
 #[derive(Default)]
 pub struct Peers {
-    /// By member ID.
+    /// The state of each peer, by member ID.
     known: Mutex<BTreeMap<u64, Peer>>,
     /// Notified when a member without a connection opens one.
     pub(super) changed: Notify,
@@ -54,7 +54,7 @@ pub struct Peers {
 
 #[derive(Clone, Debug, Default)]
 struct Peer {
-    /// Since when the peer has responded to every ping.
+    /// The time since which the peer has responded to every ping.
     active_since: Option<Uptime>,
     /// The version that the peer runs; empty if it has never responded.
     version: String,
@@ -81,7 +81,7 @@ struct Peer {
     applied: u64,
     /// When a refusal to vote for the peer was last logged.
     refused_vote_logged: Option<Uptime>,
-    /// Since when the peer reports that another process responds at the address of this member.
+    /// The time since which the peer reports that another process responds at the address of this member.
     duplicate_since: Option<Uptime>,
     trips: RoundTrips,
 }
@@ -118,7 +118,8 @@ impl Peers {
         peer.active_since.take().is_some()
     }
 
-    /// Returns the round-trip statistics of a silent member whenever its silence is due to be logged.
+    /// Returns the round-trip statistics of a member that does not respond, if the next log line about that member is
+    /// due.
     pub(super) fn silence_to_log(&self, id: u64, now: Uptime) -> Option<RoundTrips> {
         let mut peers = self.known.lock();
         let peer = peers.get_mut(&id)?;
@@ -231,7 +232,8 @@ impl Peers {
         is_due
     }
 
-    /// Records that the member reports another process at this member's address. Returns since when it has done so.
+    /// Records that the member reports another process at this member's address. Returns the time of the first such
+    /// report.
     pub(super) fn note_duplicate(&self, id: u64, now: Uptime) -> Uptime {
         let mut peers = self.known.lock();
         let peer = peers.entry(id).or_default();

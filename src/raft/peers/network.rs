@@ -111,7 +111,7 @@ pub struct Client {
     log: Arc<Log>,
     state: Arc<State>,
     retention: Arc<Retention>,
-    /// This client sends only heartbeats, which must succeed however far the follower lags.
+    /// True if this client sends only heartbeats. They must succeed even if the follower lags far behind.
     heartbeats: bool,
 }
 
@@ -224,7 +224,7 @@ impl RaftNetworkV2<Types> for Client {
         let answer = self.link.ask_within(ask, option.hard_ttl()).await;
         match answer.map_err(|error| unreachable(&error))? {
             Answer::TransferReply(done) if done.refusal.is_empty() => Ok(Ok(())),
-            // The exact reason matters only for openraft's log messages.
+            // Report every refusal as `LogNotFlushed`: the exact reason matters only for openraft's log messages.
             Answer::TransferReply(_) => Ok(Err(TransferLeaderError::LogNotFlushed {
                 expected: request.last_log_id().copied(),
                 actual: None,
@@ -291,9 +291,9 @@ async fn read_answer(to: u64, answer: impl Future<Output = Result<Answer, LinkEr
 struct Appends<S> {
     link: Link,
     log: Arc<Log>,
-    /// `None` for heartbeats.
+    /// Decides whether the follower needs a snapshot instead of entries. `None` if only heartbeats are sent.
     retention: Option<Arc<Retention>>,
-    /// `None` once the input has ended, or an append has failed.
+    /// The appends that remain to be sent. `None` once there are no more, or an append has failed.
     input: Option<S>,
     in_flight: VecDeque<InFlight>,
     bytes: usize,

@@ -78,7 +78,7 @@ const HEAD_BYTES: usize = 16;
 
 /// A longer frame counts as damaged. The size of an entry is bounded by the largest request.
 const MAX_FRAME_BYTES: usize = 1 << 30;
-// The length field has four bytes.
+// The size limit of a frame must fit into the four bytes of the length field.
 const _: () = assert!(MAX_FRAME_BYTES <= u32::MAX as usize);
 
 /// The read timeout in the middle of a frame. It detects a damaged length field, which could otherwise block a snapshot

@@ -64,7 +64,8 @@ enum Submission {
     Sent,
     /// The entry was certainly not appended.
     Refused(Vec<Pending>),
-    /// The entry was submitted as the sole voter, and truncated later. Other voters may still commit it.
+    /// This member submitted the entry as the sole voter, and truncated it later. Voters that were added since may
+    /// still commit it.
     Unknown(Batch),
 }
 
@@ -195,7 +196,7 @@ impl Proposer {
     /// Forwards a batch to the remote leader.
     fn forward(&self, leader: u64, term: u64, batch: Batch) -> BoxFuture<'static, Submission> {
         let waiters = self.waiters.clone();
-        // Register first, as in `submit`: the entry may be applied here before the leader responds.
+        // Register the waiters before sending: the entry may be applied on this member before the leader responds.
         waiters.add(&batch, term);
         let ask = Ask::Forward(kvpb::Forward {
             term,
@@ -215,8 +216,8 @@ impl Proposer {
                     Submission::Refused(refused(&waiters, &batch, term))
                 }
                 Err(error) if !error.sent => Submission::Refused(refused(&waiters, &batch, term)),
-                // The entry may be in the log, even if the leader has stopped. Otherwise its proposals are requeued in
-                // the next term.
+                // The entry may be in the log, even if the leader has stopped. If it is not, its proposals are requeued
+                // in the next term.
                 Ok(_) | Err(_) => Submission::Sent,
             }
         };

@@ -18,7 +18,7 @@ use crate::raft::log::entry::Batch;
 use crate::raft::log::entry::Waiter;
 use crate::raft::role::Route;
 
-/// Limits of one entry. They apply to local and to forwarded proposals separately.
+/// Limits of one log entry. Local and forwarded proposals are counted separately.
 const ENTRY_PROPOSALS: usize = 256;
 const ENTRY_BYTES: usize = 256 * 1024;
 

@@ -116,7 +116,7 @@ impl Others {
         let mut out = BytesMut::new();
         let answer = Some(answer);
         write_frame(&mut out, number, &PeerResponse { answer });
-        // The member that asked may be gone.
+        // Ignore a write error: the member that sent the request may have disconnected.
         wire.write_all(&out).await.ok();
     }
 }
@@ -332,7 +332,7 @@ async fn an_interrupted_repair_continues_once_the_others_answer() {
     assert_eq!(repair(&disk).note().expect("readable"), Some(damage()));
 }
 
-/// Applies to both values of `--initial-cluster-state`, because the other members know this member.
+/// The member waits with either value of `--initial-cluster-state`, because the other members know it.
 #[tokio::test(start_paused = true)]
 async fn member_without_data_waits_for_its_disk_before_it_is_replaced() {
     for state in [InitialState::New, InitialState::Existing(None)] {

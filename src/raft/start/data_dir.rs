@@ -24,7 +24,7 @@ use crate::storage::successor;
 
 /// A checked data directory, locked while this value lives.
 pub struct DataDir {
-    /// The parent of `snap`, and of `wal` unless the log has its own directory.
+    /// The member's directory. It contains `snap`, and also `wal` unless the log is stored elsewhere.
     pub member: PathBuf,
     pub wal: PathBuf,
     pub snap: PathBuf,

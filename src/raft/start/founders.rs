@@ -24,7 +24,8 @@ pub fn load_or_save(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> storag
         disk::replace_text(disk, &dir.member, NAME, &text)?;
         return Ok(initial.clone());
     }
-    // Without the file, use the flags unchanged. They only matter if the log is empty, and are then rejected.
+    // If no founders were saved, use the flags unchanged. The flags only matter if the log is empty, and are then
+    // rejected.
     let text = disk::read_text(disk, &dir.member.join(NAME)).unwrap_or_default();
     let noted = text.and_then(|text| serde_json::from_str(&text).ok());
     Ok(match noted {

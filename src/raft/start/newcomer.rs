@@ -123,7 +123,7 @@ pub struct Newcomer {
     connect: Arc<dyn Connect>,
     /// The other founders that are also waiting to start.
     waiting: Mutex<BTreeSet<u64>>,
-    /// True once a *stranger*, a member that is not a founder, has connected to any founder. The cluster then exists.
+    /// True once a member that is not a founder has connected to any founder. The cluster then exists.
     met_non_founder: AtomicBool,
     /// Notified when `waiting` or `met_stranger` changes.
     changed: Notify,
@@ -417,8 +417,8 @@ impl Newcomer {
             }
             Ok(Answer::Greeting(greeting)) => {
                 self.note_non_founder(greeting.non_founder);
-                // A vote is no sign of an older cluster if its founder was seen waiting: that founder has just started
-                // first.
+                // If the other founder was seen waiting before, its vote does not indicate an older cluster. That
+                // founder has only started earlier than this one.
                 let ahead = self.waiting.lock().contains(&id);
                 let there = greeting.member_id;
                 let why = if there == id {

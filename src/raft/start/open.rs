@@ -40,7 +40,7 @@ pub struct Opened {
     pub identity: Identity,
     /// The start number of this process: see `starts.rs`.
     pub start: u64,
-    /// Set if this member must found the cluster.
+    /// The initial members, if this member must found the cluster.
     pub plan: Option<Plan>,
     pub log: Arc<Log>,
     pub state: Arc<State>,

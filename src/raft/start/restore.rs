@@ -121,7 +121,7 @@ fn undo(dir: &Path, existed: bool) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Passes all records of a snapshot to its argument, and returns their summary.
+/// A function that reads a snapshot. It passes all records to a callback, and returns their summary.
 pub type Source<'a> =
     dyn FnMut(&mut dyn FnMut(Batch) -> Result<(), Fault>) -> Result<Status, ReadError> + 'a;
 
@@ -142,7 +142,7 @@ impl Planned {
     pub fn run_from(&self, status: &Status, snapshot: &mut Source<'_>) -> Result<(), ReadError> {
         let dirs = [Some(&self.restore.data_dir), self.restore.wal_dir.as_ref()];
         let dirs = dirs.map(|dir| dir.map(|dir| (dir, dir.exists())));
-        // No cleanup if this fails: the files may belong to another process.
+        // If the directory cannot be opened, delete nothing: its files may belong to another process.
         let dir = self.open()?;
         let done = self.fill(&dir, status, snapshot);
         if done.is_err() {

@@ -157,7 +157,8 @@ impl RaftStateMachine<Types> for Adapter {
                 "cannot install a snapshot that this member has created itself",
             ));
         };
-        // Wait for queued truncations. After a crash, the truncated entries must not appear next to the new state.
+        // Wait until queued log truncations are durable. Otherwise, a crash could leave the truncated entries next to
+        // the installed snapshot.
         self.applier.log.wait_durable().await?;
         self.last = meta.last_log_id;
         let (installer, meta) = (self.installer.clone(), meta.clone());

@@ -93,7 +93,7 @@ pub type Item = EntryResponder<Types>;
 
 /// Why not all entries of a run are applied.
 pub(super) enum Pause {
-    /// The next entry depends on these values, of which some are missing.
+    /// The next entry depends on stored values, and some of them must first be loaded from disk.
     Load(Values),
     /// The storage engine has no capacity for more changes.
     Full,
@@ -197,7 +197,7 @@ impl Applier {
         }
     }
 
-    /// See [`State::publish`].
+    /// Publishes the state that can be read without the store's lock. See [`State::publish`].
     pub(super) fn publish<T>(
         &self,
         machine: &Machine,
@@ -300,7 +300,7 @@ impl Applier {
                     "rejected a request: it depends on a damaged record. If it was acknowledged before the last restart, \
                      its changes are lost"
                 );
-                // Take a snapshot that replaces this entry in the log, so that no later member applies the entry.
+                // Take a snapshot, so that the entry is purged from the log and no member that joins later applies it.
                 self.schedule.due.notify_one();
             }
         }

@@ -76,7 +76,8 @@ pub struct CheckpointConfig {
     pub dir: PathBuf,
     pub cluster_id: u64,
     pub member_id: u64,
-    /// See [`Options::checkpoint_records`](crate::raft::options::Options).
+    /// No checkpoint is written for fewer new records than this. See
+    /// [`Options::checkpoint_records`](crate::raft::options::Options).
     pub min_records: u64,
 }
 
@@ -504,14 +505,15 @@ impl Checkpointer {
         let bytes = match writer.publish() {
             Ok(bytes) => bytes,
             Err(fault) => {
-                // The store still assumes the previous checkpoint, but a start might find either. So delete both.
+                // After this failure, the next start might find the old or the new checkpoint, but the store expects
+                // the old one. So delete both.
                 if let Err(left) = checkpoint::discard(&**disk, dir) {
                     self.fatal.stop(&left);
                 }
                 return Err(fault);
             }
         };
-        // Let compaction continue only now. If it removed a tombstone from the index earlier, that tombstone would
+        // Let compaction continue only after the checkpoint is published. A tombstone that left the index earlier would
         // remain in the tables and in the checkpoint, and would never be deleted.
         store(Store::checkpoint_published);
         Ok(Some((revision, bytes)))

@@ -28,7 +28,7 @@ pub struct Installer {
     pub applier: Arc<Applier>,
     /// Creates the engine for an incoming snapshot.
     pub space: Arc<Space>,
-    /// The lock of the data directory. It cannot be upgraded once the member has stopped.
+    /// The lock of the data directory. This weak reference is dead once the member has stopped.
     pub lock: Weak<DirLock>,
     pub machine: machine::Options,
     pub incoming: Incoming,
@@ -73,7 +73,8 @@ impl Installer {
             // The size of the old tables must not raise a quota alarm for the new ones.
             state.measured.store(0, Ordering::Relaxed);
             log.set_membership(meta.last_membership.membership());
-            // Always notify: the new tables may have an unfinished compaction, even at the same compacted revision.
+            // Always notify about compaction: the new tables may have an unfinished compaction, even at the same
+            // compacted revision.
             let compacted = machine.store.compacted();
             state.compacted.send_replace(compacted);
             let now = Applied {

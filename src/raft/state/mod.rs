@@ -70,7 +70,7 @@ pub struct State {
     cluster: ArcSwap<Cluster>,
     pub tables: Arc<Tables>,
     pub history: History,
-    /// For comparing the state with that of other members.
+    /// Recent hashes of the state, which are compared with those of other members.
     pub hashes: StateHashes,
     pub applied: watch::Sender<Applied>,
     /// Term of the last applied entry.
@@ -172,7 +172,8 @@ impl State {
     pub fn measure(&self) -> Result<(), Fault> {
         let id = self.tables.id();
         let (disk, live) = self.tables.size()?;
-        // The lock prevents a snapshot installation meanwhile. The old size must not raise an alarm for new tables.
+        // Store the size only if no snapshot has replaced the tables: the old size must not raise an alarm for the new
+        // tables. The lock prevents a replacement during this check.
         let _machine = self.machine.read();
         if self.tables.id() == id {
             self.measured.store(disk.max(live), Ordering::Relaxed);

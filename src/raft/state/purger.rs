@@ -89,8 +89,8 @@ impl Purger {
         let upto = self
             .log
             .surplus(self.retention.max_bytes(self.state.size()));
-        // The index can decrease when the data grows. Entries that are no longer due for purging are then replicated
-        // again.
+        // The index up to which the log must be purged can decrease, because the log's size limit grows with the data.
+        // Followers then get the entries above it again, instead of a snapshot.
         self.retention
             .give_up(upto.min(self.snapshot()).unwrap_or(0));
         upto

@@ -17,7 +17,7 @@ use crate::raft::log::entry::Waiter;
 /// arrives only by applying the log.
 #[derive(Default)]
 pub struct Waiters {
-    /// By proposal ID. The proposer inserts waiters, and the applier removes them.
+    /// The waiters, by proposal ID. The proposer inserts them, and the applier removes them.
     parked: Mutex<HashMap<u64, Parked>>,
     /// `parked.len()`, so that the applier can skip the lock if there are no waiters.
     waiting: AtomicUsize,

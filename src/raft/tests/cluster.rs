@@ -91,7 +91,7 @@ async fn other_writes_do_not_wait_for_the_values_of_a_forwarded_transaction() {
         until("it is loaded", || loads.available_permits() < most).await;
         put_at(leader, "other", "v").await;
         assert_eq!(get(follower, "done"), "");
-        // The follower would time out if the leader did not propose the transaction in time.
+        // The leader must propose the transaction although its read is blocked. Otherwise the follower would time out.
         let before = leader.status().committed;
         until("it is proposed", || leader.status().committed > before).await;
         held.reads.store(false, Ordering::SeqCst);

@@ -370,7 +370,8 @@ async fn member_is_not_replaced_by_a_process_at_another_address() {
     }
 }
 
-/// If the check counted, two of three founders would seem to be waiting, and they would found a second cluster.
+/// If a leader's address check counted as a waiting founder, two of three founders would seem to be waiting. They would
+/// then found a second cluster.
 #[tokio::test(start_paused = true)]
 async fn address_check_by_a_leader_does_not_count_as_a_waiting_founder() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -460,7 +461,7 @@ async fn duplicate_of_a_starting_founder_stops_too() {
     let id = second.identity().member_id;
     net.1.lock().remove(&id);
     let begins = async {
-        // Connecting to a member creates its token.
+        // The test network creates a member's cancellation token on the first connection, so the token shows the check.
         until("the copy checks its address", || {
             net.1.lock().contains_key(&id)
         })
@@ -473,7 +474,8 @@ async fn duplicate_of_a_starting_founder_stops_too() {
     net.stop(node).await;
 }
 
-/// The asking member was admitted after the backup was taken, and has no data yet.
+/// A member asks a restored member whether it was removed. It was admitted after the backup was taken, and has no data
+/// yet.
 #[tokio::test]
 async fn removal_check_by_an_unknown_member_does_not_stop_a_restored_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -631,7 +633,7 @@ async fn member_without_entries_replaces_the_one_that_has_its_address_now() {
     let removal = Change::Remove(MemberRemoveRequest { id: 77 });
     change(&nodes[0], removal, 0).await;
     add(&nodes[0], 78).await;
-    // Member 78 has just answered.
+    // Simulate that member 78 has just answered a ping.
     let now = nodes[0].clock().uptime();
     let pong = kvpb::Pong {
         version: "3.7.0".into(),

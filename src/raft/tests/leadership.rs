@@ -267,7 +267,7 @@ async fn watch_on_a_deposed_leader_reports_no_stale_events() {
     former.hand_over(id(next)).await.expect("the member leads");
     until("the successor leads", || next.is_leader()).await;
     let old = put_at(next, "k", "w").await;
-    // Wait first: the slower the leader responds, the further back a new watch may start.
+    // Wait after the write: the slower the leader responds, the earlier the revision at which a new watch may start.
     tokio::time::sleep(10 * former.timing().heartbeat).await;
     net.1.lock().remove(&id(&former));
     assert_eq!(former.watch_start(former.arrival()).await, old);
@@ -437,7 +437,8 @@ async fn force_new_cluster_is_rejected_while_the_others_have_a_leader() {
     }
 }
 
-/// If they elected a leader, there would be two clusters, and clients that know all addresses would use both.
+/// If the abandoned members elected a leader, there would be two clusters. Clients that know all addresses would use
+/// both.
 #[tokio::test]
 async fn members_abandoned_by_force_new_cluster_elect_no_leader() {
     let (scratch, net) = (Scratch::new(), Net::default());

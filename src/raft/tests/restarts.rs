@@ -428,8 +428,8 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
     });
     let id = node.identity().member_id;
     net.0.lock().insert(id, node.clone());
-    // The audit ends if it stops the member. So a second read of the record shows that the first did not stop the
-    // member.
+    // Wait until the background audit reads the damaged record a second time. This shows that the first read did not
+    // stop the member.
     until("the record is read again", || {
         met.load(Ordering::Relaxed) > 1
     })

@@ -307,7 +307,7 @@ fn transfer_with(node: &Node, retention: &Arc<Retention>) -> (Sender, Link, Dupl
     (sender, links.to(2, Lane::Snapshot), far)
 }
 
-/// Starting a snapshot would keep the log from being purged for that member.
+/// A snapshot transfer to a member that does not answer would needlessly delay the purging of the log.
 #[tokio::test]
 async fn no_snapshot_begins_for_a_member_that_does_not_answer() {
     let scratch = Scratch::new();

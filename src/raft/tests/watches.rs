@@ -35,7 +35,7 @@ async fn new_watch_on_a_lagging_member_reports_no_stale_events() {
     net.1.lock().entry(id).or_default().cancel();
     let leads = leader(&nodes).await;
     let old = put_at(&nodes[leads], "k", "old").await;
-    // Wait first: the slower the leader responds, the further back a new watch may start.
+    // Wait after the write: the slower the leader responds, the earlier the revision at which a new watch may start.
     tokio::time::sleep(10 * lagging.timing().heartbeat).await;
     let request = lagging.arrival();
     assert!(request.revision() < old);
