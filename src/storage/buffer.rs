@@ -54,7 +54,8 @@ pub struct Options {
 }
 
 impl Default for Options {
-    /// Flushes should be rare: each one takes about six syncs, which delay the log's syncs, and rewrites the last page.
+    /// The defaults make flushes rare. Each flush takes about six syncs, which delay the log's syncs, and it rewrites
+    /// the engine's last page.
     fn default() -> Options {
         Options {
             interval: Duration::from_secs(1),
@@ -114,8 +115,8 @@ impl Tables {
         Ok(Tables { shared })
     }
 
-    /// Makes a read that finds damaged data fatal, like an I/O error, if the callback `may` returns true at that
-    /// moment. Otherwise only the read fails. The reader may hold locks while the callback runs.
+    /// From now on, a read that finds damaged data stops the member, if the callback `may` returns true at that moment.
+    /// If it returns false, only the read fails. The reader may hold locks while the callback runs.
     pub fn stop_on_damage(&self, may: impl Fn() -> bool + Send + Sync + 'static) {
         self.shared.stops_on_damage.get_or_init(|| Box::new(may));
     }
@@ -346,17 +347,17 @@ impl View for Tables {
 }
 
 struct Shared {
-    /// See [`Tables::id`].
+    /// The random ID of these tables. See [`Tables::id`].
     id: AtomicU64,
     engine: EngineSlot,
     options: Options,
     durable: Durable,
     fatal: Fatal,
-    /// See [`Tables::stop_on_damage`].
+    /// Decides whether a read that finds damage stops the member. See [`Tables::stop_on_damage`].
     stops_on_damage: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// The first damage that was found, if it did not stop the member.
     damage: OnceLock<String>,
-    /// See [`Tables::pause_on_full_disk`].
+    /// The free disk space. If set, nothing is written to the engine while its disk is full.
     free_space: OnceLock<Arc<FreeSpace>>,
     /// Writes that are not yet in the engine. The apply loop adds them, and the engine thread takes them.
     buffer: RwLock<Buffer>,
@@ -411,7 +412,8 @@ enum Stop {
 /// Requests to the engine thread, and its progress.
 #[derive(Default)]
 struct Control {
-    /// When the active generation got its first write, or a scan found that the engine uses too much memory.
+    /// The time since which work waits for the engine thread: the first buffered write, or a scan that found that the
+    /// engine uses too much memory.
     waiting_since: Option<Instant>,
     full: bool,
     flush_upto: u64,

@@ -41,7 +41,7 @@ const WINDOW_BYTES: usize = 1 << 20;
 pub struct Owner {
     pub cluster_id: u64,
     pub member_id: u64,
-    /// See [`Tables::id`](super::buffer::Tables::id).
+    /// The ID of the tables that the checkpoint describes. See [`Tables::id`](super::buffer::Tables::id).
     pub engine: u64,
 }
 
@@ -146,7 +146,7 @@ pub struct Reader {
     applied: u64,
     chain: u32,
     window: Vec<u8>,
-    /// The read position in `window`, and the file offset at which `window` ends.
+    /// The read position in the read buffer, and the file offset at which that buffer ends.
     at: usize,
     offset: u64,
     ended: bool,

@@ -44,7 +44,8 @@ pub trait Disk: Send + Sync + 'static {
     fn remove(&self, path: &Path) -> Result<()>;
     /// Makes creations, renames and removals in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> Result<()>;
-    /// Opens or creates the engine `kind` in the directory `dir`. See [`engine::open_unchecked`] for `checked`.
+    /// Opens or creates the engine `kind` in the directory `dir`. Unless `checked` is set, its pages are not verified:
+    /// see [`engine::open_unchecked`].
     fn open_engine(&self, kind: Kind, dir: &Path, checked: bool) -> Result<Box<dyn Engine>> {
         match checked {
             true => engine::open(kind, dir),
@@ -203,7 +204,7 @@ impl Disk for RealDisk {
     }
 
     fn free(&self, dir: &Path) -> Option<(u64, u64)> {
-        // Some file systems report a size of zero.
+        // Some file systems report a size of zero. Their free space counts as unknown.
         let found = rustix::fs::statvfs(dir).ok();
         let found = found.filter(|found| found.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);

@@ -22,14 +22,14 @@ use crate::metrics;
 /// The name of the reserve file. It is hidden, so that a listing of the directory looks like etcd's.
 const RESERVE: &str = ".reserve";
 
-/// A temporary file, see [`can_allocate`]. No other program uses this name.
+/// The name of the temporary file with which [`can_allocate`] tests the disk. No other program uses this name.
 const PROBE: &str = ".kv-probe";
 
 /// The threshold for low space: enough for a few log segments and for one flush of the storage engine.
 const LOW_BYTES: u64 = 64 << 20;
 
-/// The maximum disk space that buffered changes are assumed to need. They take more memory than disk space, and a
-/// single request can delete millions of keys.
+/// Buffered changes are assumed to need at most this much disk space. Their size in memory can be far larger, for
+/// example after one request has deleted millions of keys.
 const MAX_BUFFERED_BYTES: u64 = 64 << 20;
 
 /// The free bytes below which a disk of `size` bytes counts as low on space.
@@ -59,7 +59,7 @@ pub struct FreeSpace {
     is_known: bool,
     /// The reserve file. `None` if it is missing or cannot be opened.
     reserve: Option<Arc<dyn File>>,
-    /// Free bytes for the data, when last measured.
+    /// Free bytes on the disk of the data directory, when last measured.
     free: AtomicU64,
     is_low: AtomicBool,
     is_full: AtomicBool,
@@ -101,7 +101,8 @@ impl FreeSpace {
             let before = self.free.swap(free, Ordering::Relaxed);
             let is_shrinking = free < before;
             let mut free = free.saturating_sub(buffered.min(MAX_BUFFERED_BYTES));
-            // Keep the reserve while free space still shrinks: a program that is filling the disk would take it too.
+            // Free the reserve file only once the free space has stopped shrinking: a program that is filling the disk
+            // would take that space too.
             if free < full(size) && !is_shrinking {
                 free += self.release();
             }
@@ -175,7 +176,7 @@ impl FreeSpace {
         self.is_full.load(Ordering::Relaxed)
     }
 
-    /// Free bytes for the data, when last measured.
+    /// Free bytes on the disk of the data directory, when last measured.
     pub fn free(&self) -> u64 {
         match self.is_known {
             true => self.free.load(Ordering::Relaxed),

@@ -37,7 +37,8 @@ pub struct Successor {
     dir: PathBuf,
     tables: Tables,
     engine: Arc<dyn Engine>,
-    /// Declared after `engine`, because the engine must be closed before its directory is removed.
+    /// The staging directory. It is declared after `engine`, because the engine must be closed before its directory is
+    /// removed.
     staging: TempPath,
 }
 
@@ -203,7 +204,7 @@ fn move_ready_files(disk: &dyn Disk, dir: &Path) -> Result<bool> {
         files => files?,
     };
     if !files.is_empty() {
-        // The checkpoint describes the old engine's records.
+        // Delete the index checkpoint, because it describes the old engine's records.
         checkpoint::discard(disk, dir)?;
     }
     for file in files {

@@ -131,7 +131,8 @@ impl Shared {
             self.waiting_bytes.store(0, Ordering::Relaxed);
             frozen
         };
-        // Taking the lock prevents a lost wake-up of a writer that has just found the backlog full.
+        // Take the lock before notifying. Otherwise a writer that has just found the buffer full could miss the
+        // wake-up.
         drop(self.control.lock());
         self.done.notify_all();
         Some(frozen)
@@ -254,7 +255,7 @@ impl Shared {
             return Ok(ControlFlow::Break(()));
         }
         if let Some((ready, reply)) = step.replacement.take() {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the caller may have stopped waiting.
             let _ = reply.send(self.replace(ready));
         }
         let buffered = self.buffer.read().bytes();
@@ -262,7 +263,7 @@ impl Shared {
         if let Some(space) = self.free_space.get()
             && !space.can_write(buffered, is_urgent)
         {
-            // Even on a full disk, free the memory that scans have used, if there is enough space for a refresh.
+            // Even on a full disk, let the engine free the memory that scans have used. This needs a little disk space.
             if space.can_write(0, false) {
                 self.engine.refresh()?;
             }
@@ -270,7 +271,7 @@ impl Shared {
         }
         self.persist()?;
         for reply in step.compactions {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the caller may have stopped waiting.
             let _ = reply.send(self.compact());
         }
         if step.stop.is_some() {
@@ -278,7 +279,7 @@ impl Shared {
         }
         self.engine.refresh()?;
         for reply in step.settling {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the caller may have stopped waiting.
             let _ = reply.send(());
         }
         Ok(ControlFlow::Continue(()))
@@ -288,7 +289,7 @@ impl Shared {
     fn refuse(&self, step: Step) -> ControlFlow<()> {
         let fault = || Fault::io("write to", self.engine.path(), Errno::NOSPC.into());
         for reply in step.compactions {
-            // The caller may have stopped waiting.
+            // Ignore a send error: the caller may have stopped waiting.
             let _ = reply.send(Err(fault()));
         }
         for reply in step.settling {
@@ -313,8 +314,9 @@ impl Shared {
         ControlFlow::Continue(())
     }
 
-    /// Reports the fault, then wakes the waiters. The order matters, because only the first reported fault counts. A
-    /// woken Raft would report "Raft has stopped", and the member restarts itself only after a "disk full" report.
+    /// Reports the fault, then wakes the waiters. The order matters, because only the first reported fault counts. If
+    /// Raft woke first, it would report "Raft has stopped" instead of "disk full", and the member would not restart
+    /// itself.
     fn finish(&self, fault: Option<Fault>) {
         if let Some(fault) = &fault {
             (self.fatal)(fault.duplicate());

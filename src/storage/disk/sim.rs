@@ -448,7 +448,7 @@ impl Disk for SimDisk {
         })
     }
 
-    /// Ignores the kind: only [`Plain`] can run on a simulated disk.
+    /// Opens a [`Plain`] engine, whatever kind is requested: no other engine can run on a simulated disk.
     fn open_engine(&self, _: Kind, dir: &Path, _: bool) -> Result<Box<dyn Engine>> {
         let plain = Plain::open(Arc::new(self.clone()), dir)?;
         Ok(Box::new(Packed::new(plain)))

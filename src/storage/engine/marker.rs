@@ -145,8 +145,8 @@ impl Marker {
             return Err(damaged(&path, "no flush number has a valid checksum"));
         };
         if last.sequence == 0 && slots.flatten().count() < SLOTS as usize {
-            // The invalid slot may have recorded the only flush. If it were ignored, the data would look like an
-            // interrupted creation and be deleted.
+            // One slot of the marker file is invalid, and may have recorded the only flush. If that slot were ignored,
+            // the data would look like an interrupted creation and be deleted.
             return Err(damaged(&path, "a flush number has an invalid checksum"));
         }
         if last.sequence > 0 {
@@ -318,7 +318,7 @@ fn create(kind: Kind, dir: &Path, path: &Path) -> Result<()> {
     write().map_err(|error| Fault::io("create", path, error))
 }
 
-/// The error text for an etcd database, to follow its path.
+/// The error text for an etcd database. The message starts with the database's path, followed by this text.
 const BBOLT: &str = "is an etcd database (bbolt), which kv does not change: import it first, with `kv server` or `kv utl snapshot restore`";
 
 /// The magic number in the meta pages of an etcd database.

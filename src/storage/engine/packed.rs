@@ -270,8 +270,8 @@ impl<E: Engine> View for Packed<E> {
                 next = BlockId::of(main, sub).0.key()[..RECORD_KEY].to_vec();
             }
         }
-        // A block's key sorts after its first record's key. Extend a bound that is longer than a record key, so that it
-        // includes that block.
+        // Extend an upper bound that is longer than a record key, so that the scan includes the block that starts with
+        // that record. A block's key sorts after the key of its first record.
         let end = to.map(|to| match to.len() {
             ..=RECORD_KEY => to.to_vec(),
             _ => [&to[..RECORD_KEY], &[BLOCK_TAG, 0]].concat(),
@@ -310,7 +310,7 @@ impl<E: Engine> View for Packed<E> {
 struct Merge<'a> {
     from: &'a [u8],
     to: Option<&'a [u8]>,
-    /// The remaining budget.
+    /// How many more pairs and bytes the scan may return.
     budget: Budget,
     found: Vec<Pair>,
     pending: BTreeMap<Bytes, Bytes>,
@@ -375,8 +375,8 @@ struct Change<'a> {
 }
 
 impl<E: Engine> Packed<E> {
-    /// Adds the writes for the changes of one block to `below`. Counts deleted inline records in `deleted`, and the
-    /// block in `emptied` if it is deleted.
+    /// Adds the writes for the changes of one block to `below`, the batch for the underlying engine. Counts the records
+    /// that are deleted from the block in `deleted`. If the block itself is deleted, counts it in `emptied`.
     fn change(
         &self,
         changes: &[Change<'_>],

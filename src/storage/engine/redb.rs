@@ -50,8 +50,8 @@ const COPY_BYTES: usize = 8 << 20;
 
 const PAIRS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("pairs");
 
-/// Keys are removed in batches of this size. A range pass is cheaper than single removals if the range has at most
-/// [`MAX_KEYS_PER_REMOVAL`] keys for each removed key.
+/// Keys are removed in batches of this size. A batch is removed in one pass over its key range, if that range has at
+/// most [`MAX_KEYS_PER_REMOVAL`] keys for each removed key. The pass is then cheaper than single removals.
 const REMOVAL_BATCH: usize = 256;
 const MAX_KEYS_PER_REMOVAL: usize = 8;
 
@@ -298,7 +298,8 @@ fn prepare(handle: &Database) -> std::result::Result<u64, redb::Error> {
         }
         Err(error) => return Err(error.into()),
     };
-    // Do not write here: only a flush stores the allocator state that makes the next open fast.
+    // Read the flush number without a write transaction: only a flush stores the allocator state that makes the next
+    // open fast.
     let stored = pairs.get(SEQUENCE)?;
     let number = stored.and_then(|stored| stored.value().try_into().ok());
     Ok(number.map_or(0, u64::from_be_bytes))

@@ -66,12 +66,14 @@ const REOPEN_BYTES: usize = 32 << 20;
 /// The handle is also reopened after scans have loaded this many bytes.
 const REOPEN_READ_BYTES: usize = 64 << 20;
 
-/// The next reopen waits this many times the duration of the last one, which grows with the size of the data.
+/// The pause between two reopens of sled, as a multiple of the last reopen's duration. That duration grows with the
+/// size of the data.
 const REOPEN_PAUSE_FACTOR: u32 = 4;
-/// At this multiple of the byte limit, the handle is reopened without the wait of `REOPEN_PAUSE_FACTOR`.
+/// Once the written or scanned bytes reach this multiple of their limit, sled is reopened without waiting for the pause
+/// between reopens.
 const REOPEN_MAX_FACTOR: usize = 8;
 
-/// How long before a reopen [`Engine::blocks_readers`] turns true.
+/// [`Engine::blocks_readers`] starts to return true this long before sled is reopened.
 const REOPEN_NOTICE: Duration = Duration::from_millis(5);
 
 /// How long a reopen waits for sled's threads to unlock the directory.
@@ -103,7 +105,7 @@ type Db = sled::Db<FANOUT>;
 
 pub struct Sled {
     db: PathBuf,
-    /// `None` after a failed reopen.
+    /// The open sled handles. `None` after a failed reopen.
     handles: RwLock<Option<Handles>>,
     /// Set while a reopen holds the lock on `handles`, and for [`REOPEN_NOTICE`] before that.
     reopens: AtomicBool,
@@ -475,7 +477,7 @@ impl Engine for Sled {
     }
 }
 
-/// What a batch does to the tree.
+/// The puts and removals in sled's tree that a batch is converted to.
 #[derive(Default)]
 struct Plan {
     puts: sled::Batch,

@@ -150,7 +150,7 @@ struct Run {
 fn random_options(rng: &mut Rng) -> Options {
     Options {
         segment_bytes: [2048, 4096, 8192, 16384, 65536][rng.usize(..5)],
-        // Remove a segment with every flush, or only once.
+        // Choose the pause so that either every flush may remove a segment, or only the first one.
         removal_pause: [Duration::ZERO, Duration::from_secs(3600)][rng.usize(..2)],
         cluster_id: 7,
         member_id: 9,
@@ -453,7 +453,7 @@ fn a_lost_or_misplaced_sector_before_the_last_group_is_refused() {
         let (mut run, mut rng) = written_log(seed);
         let parts = used_parts(&run);
         let (path, used) = &parts[rng.usize(..parts.len())];
-        // Write one more group, so that none of the groups above is the last one.
+        // Write one more group, so that the group that the test damages is not the last one in the log.
         run.batch(&mut rng).unwrap();
         if run.disk.contents(path).is_none() {
             continue;
@@ -556,7 +556,7 @@ fn full_disk_fails_writes_only_when_space_runs_out() {
     run.options.segment_bytes = 65536;
     let disk = SimDisk::new(1);
     let (mut writer, _) = open(&disk, &run.options).unwrap();
-    // Space for the first segment and half of another.
+    // The disk has space for the first segment and half of another.
     disk.set_capacity(Some(65536 + 30_000));
     let entry = |index| {
         let data = Bytes::from(vec![1; 1000]);

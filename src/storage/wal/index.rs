@@ -21,7 +21,7 @@ use super::segment::damaged;
 use crate::storage::Result;
 use crate::storage::disk::Disk;
 
-/// The result of all records so far, without the entries themselves.
+/// The state of the log after all records so far, without the entries themselves.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     pub(super) vote: Option<Bytes>,
@@ -68,7 +68,7 @@ impl State {
     }
 }
 
-/// A copy that does not keep a larger buffer alive.
+/// Copies the bytes, so that they do not keep a larger buffer alive.
 fn own(bytes: &Bytes) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }
@@ -241,9 +241,9 @@ struct Watermark {
 /// What readers see of the log.
 pub(super) struct Published {
     disk: Arc<dyn Disk>,
-    /// Changed by the writer, read by readers of the log.
+    /// The locations of the entries. The writer changes them, and readers of the log look them up.
     pub(super) index: RwLock<Index>,
-    /// Raised by the writer after a sync, lowered when a truncation is queued.
+    /// The durable index. The writer raises it after a sync, and a queued truncation lowers it.
     watermark: Mutex<Watermark>,
 }
 
@@ -259,8 +259,8 @@ impl Published {
         }
     }
 
-    /// Returns the durable index. Queuing a truncation lowers it at once. That cannot block a waiter forever: only
-    /// uncommitted entries are truncated, and waiters wait for entries that are already applied.
+    /// Returns the index up to which the log is durable. Queuing a truncation lowers this index at once. No waiter
+    /// blocks forever as a result: only uncommitted entries are truncated, and waiters wait for applied entries.
     pub(super) fn durable(&self) -> u64 {
         let watermark = self.watermark.lock();
         let cut = watermark.truncations.iter().min().copied();

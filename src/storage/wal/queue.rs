@@ -80,7 +80,7 @@ pub(super) struct Shared {
     pub(super) work: Condvar,
     /// Notified when the queue was emptied.
     pub(super) drained: Condvar,
-    /// Held by the thread that set `busy`.
+    /// The writer of the log. It is locked by the thread that has set the `busy` flag of the queue.
     pub(super) writer: Mutex<Writer>,
     pub(super) published: Arc<Published>,
     pub(super) worker: Worker,

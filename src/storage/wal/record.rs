@@ -300,8 +300,9 @@ pub fn classify(sector: &[u8], index: u64) -> Sector {
     }
 }
 
-/// Returns true if `group` or a later group wrote this corrupt sector, so that it was damaged afterwards. Returns false
-/// if the trailer belongs to an earlier group: at most the front of a new sector has then reached the disk.
+/// Checks a corrupt sector. Returns true if `group` or a later group wrote it, which means that it was damaged after
+/// the write. Returns false if its trailer belongs to an earlier group: at most the front of the new sector has then
+/// reached the disk.
 pub fn was_written(sector: &[u8], index: u64, group: u64) -> bool {
     sector.len() == SECTOR
         && (trailer_group(sector) >= group

@@ -306,7 +306,8 @@ impl Spares {
         let file = self.disk.open(&path, true)?;
         match file.allocate(self.segment_bytes) {
             Ok(()) => Ok((slot, path, file, 0)),
-            // The remaining space may be enough for a while, so continue until a write fails.
+            // Preallocation has failed, but the remaining disk space may be enough for a while. Continue until a write
+            // fails.
             Err(fault) => {
                 tracing::warn!(error = %fault, "cannot preallocate a segment of the write-ahead log; free disk space before writes fail");
                 Ok((slot, path, file, u64::MAX))

@@ -429,7 +429,7 @@ fn appends_queued_during_a_sync_share_one_write() {
             order.lock().push(index);
             last.into_iter().for_each(|done| done(result.clone()));
         });
-        // An inline write is not possible now, even if the caller allows it.
+        // A sync is in progress, so this append is queued even if the caller allows an inline write.
         wal.append(vec![entry(index, 1, 10)], index % 2 == 0, done);
     }
     assert_eq!(wal.durable(), 0);

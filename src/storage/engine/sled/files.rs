@@ -117,8 +117,8 @@ pub(super) fn sync(db: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Verifies a log. It must be valid up to offset `whole`, or entirely if that is `None`. After that offset, only the
-/// end of the log may be torn.
+/// Verifies a metadata log of sled. The log must be valid up to offset `whole`, or entirely if that is `None`. After
+/// that offset, only the end of the log may be torn.
 fn verify_log(path: &Path, whole: Option<u64>) -> Result<()> {
     let bytes = read(path)?;
     let mut offset = 0;

@@ -101,7 +101,7 @@ fn error_names_the_directory_that_is_not_writable() {
             message.starts_with("cannot create directory <dir>: "),
             "{message}"
         );
-        // Not even root can create a file here.
+        // Use `/proc/self`, where not even root can create a file.
         let message = refusal(kind, Path::new("/proc/self"));
         assert!(
             message.starts_with("cannot create <dir>/db.format: "),

@@ -16,7 +16,7 @@ fn panic() {
     let engine_files = EngineFiles::claim(kind, &dir).unwrap();
     let metadata = engine_files.db.join("metadata");
     std::fs::create_dir_all(&metadata).unwrap();
-    // sled panics on this name. Normally, `sled/files.rs` rejects it first.
+    // sled panics on a log file whose name has no valid number. Normally, `sled/files.rs` rejects such a file first.
     std::fs::write(metadata.join("log_zzzzzzzzzzzzzzzz"), "").unwrap();
     let opened = std::panic::catch_unwind(|| {
         let config = ::sled::Config::new().path(&engine_files.db);
