@@ -16,14 +16,15 @@ use crate::proto::kvpb::Origin;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::Batch;
 
-/// The highest revision and version that are accepted. The index has space for twice as much.
+/// The highest revision and version that are accepted from another cluster. The index supports twice this value.
 const MAX_REVISION: i64 = REVISION_LIMIT / 2;
 const MAX_VERSION: i64 = 1 << 43;
 
 impl Store {
-    /// Appends the records, then compacts. Changes nothing unless all records continue the history of this store.
+    /// Appends another cluster's records, then compacts. Changes nothing unless all records continue the history of
+    /// this store.
     ///
-    /// A history with gaps is only valid from its compaction on. So both happen in one step.
+    /// Both happen in one step, because the records may have gaps below the compacted revision.
     pub fn append(
         &mut self,
         batch: &mut Batch,
@@ -117,7 +118,8 @@ fn follows(before: Option<Version>, next: Version) -> bool {
     }
 }
 
-/// Like [`follows`], but puts may be missing in between.
+/// Returns true if `next` can be a later version of a key than `before`. Unlike in [`follows`], puts may be missing in
+/// between.
 fn may_follow(before: Option<Version>, next: Version) -> bool {
     before.is_none_or(|before| {
         next.is_tombstone() || next.created == before.created && next.version > before.version

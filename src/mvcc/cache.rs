@@ -34,7 +34,8 @@ const CHUNK_BYTES: usize = 1 << 20;
 const SMALLEST_CHUNK: usize = 1 << 10;
 const _: () = assert!(SMALLEST_CHUNK < CHUNK_BYTES);
 
-/// Set in the handle of a version that may have a lease. The lease ID is in the cached value or in the record.
+/// This bit is set in the cache handle of a version that may have a lease. The lease ID is in the cached value or in
+/// the record.
 const LEASED: u64 = 1 << 63;
 
 /// [`ReadCache`] may use `1 / REREAD_SHARE` of the budget.
@@ -240,7 +241,7 @@ impl ReadCache {
 pub struct Reader {
     reread: Arc<ReadCache>,
     room: usize,
-    /// The response omits values.
+    /// True if the response omits values.
     pub keys_only: bool,
 }
 

@@ -45,7 +45,7 @@ const BLOCK_KEYS: usize = 2048;
 /// The maximum number of versions of a key in one piece.
 const VERSIONS_PER_PIECE: usize = 1024;
 
-/// The maximum number of items in one checkpoint block of sizes or of held tombstones.
+/// The maximum number of items in one checkpoint block that lists record sizes or held-back tombstones.
 const ITEMS_PER_LIST: usize = 4096;
 
 const HEAD: u8 = b'H';
@@ -57,7 +57,7 @@ const END: u8 = b'E';
 /// The next block to write.
 enum Stage {
     Head,
-    /// Write the blocks of [`Sizes`] from this block number on.
+    /// Write the record sizes next, starting at this block number of [`Sizes`].
     Sizes(i64),
     Held,
     Keys(Cursor),
@@ -65,7 +65,7 @@ enum Stage {
     Done,
 }
 
-/// Continues at `key`, with its versions after `after`.
+/// The position at which a checkpoint continues: at `key`, with its versions after the revision `after`.
 #[derive(Default)]
 struct Cursor {
     key: Vec<u8>,
@@ -242,15 +242,15 @@ fn put_versions(out: &mut Vec<u8>, versions: &[Version]) {
 }
 
 impl Store {
-    /// Call before the checkpoint's file gets its final name. A restart may then find this checkpoint or the previous
-    /// one.
+    /// Records that a checkpoint is about to be published. Call this before its file gets the final name. From then on,
+    /// a restart may find this checkpoint or the previous one.
     pub fn publish_checkpoint(&mut self, checkpoint: &Checkpoint) {
         let revision = checkpoint.revision();
         self.compactor.checkpoint.get_or_insert(revision);
     }
 
-    /// Call after the checkpoint's file has its final name. Tombstones that were kept for the previous checkpoint can
-    /// then be deleted.
+    /// Records that a checkpoint is published. Call this after its file has the final name. Tombstones that were kept
+    /// for the previous checkpoint can then be deleted.
     pub fn checkpoint_published(&mut self, checkpoint: &Checkpoint) {
         self.compactor.checkpoint = Some(checkpoint.revision());
         self.since_checkpoint -= checkpoint.covers;

@@ -48,8 +48,8 @@ const SLICE_LEAVES: usize = 16;
 /// Records that one slice deletes.
 const SLICE_RECORDS: usize = 1024;
 
-/// The largest factor by which a slice grows under write load. Such a slice deletes twice as many records as large
-/// transactions can write during one acquisition of the lock.
+/// Under write load, a compaction slice grows by at most this factor. The largest slice deletes twice as many records
+/// as large transactions can write while they hold the store's lock once.
 const MAX_SLICE_FACTOR: usize = 128;
 
 /// How many hashes of finished compactions are kept, as in etcd.
@@ -137,7 +137,8 @@ impl Compactor {
         hashes.find(|hash| hash.hash_revision == revision).copied()
     }
 
-    /// Computes no hash for the newest compaction. Each part of a copy has one, and its hash would read all earlier parts.
+    /// Skips the hash of the newest compaction. Copying another cluster compacts after each step, and each hash would
+    /// read the records of all earlier steps.
     pub(super) fn skip_last_hash(&mut self) {
         if let Some(job) = self.jobs.back_mut() {
             job.begun = true;
@@ -215,7 +216,7 @@ impl Store {
         self.compactor.finished
     }
 
-    /// Writes the record of [`Store::compaction_finished`], if a compaction has finished.
+    /// Stores the revision of the last finished compaction, if there is one. See [`Store::compaction_finished`].
     pub fn write_finished(&self, batch: &mut Batch) {
         let finished = self.compactor.finished;
         if finished >= 0 {
@@ -297,7 +298,7 @@ impl Store {
         self.compact_at_most(usize::MAX)
     }
 
-    /// Like [`Store::compact_slice`], but drops `records` at most.
+    /// Reclaims one slice like [`Store::compact_slice`], but deletes at most `records` records.
     pub fn compact_at_most(&mut self, records: usize) -> (Batch, Progress) {
         let mut batch = Batch::default();
         let Some(&job) = self.compactor.jobs.front() else {
@@ -362,7 +363,8 @@ impl Store {
     }
 }
 
-/// Stores that all revisions before `revision` are compacted. A restored store is at least at `revision`.
+/// Stores that all revisions before `revision` are compacted. A store that is restored from the tables then has at
+/// least this revision.
 pub fn begin_at(batch: &mut Batch, revision: i64) {
     batch.put(Table::Meta, COMPACTED, revision.to_be_bytes().to_vec());
 }

@@ -34,10 +34,10 @@ pub use self::stamp::REVISION_LIMIT;
 use crate::mvcc::Revision;
 use crate::proto::KeyRange;
 
-/// What a walk calls for each key. `Break` ends the walk.
+/// The callback of a walk over the index, called for each key. `Break` ends the walk.
 pub type Visit<'a> = dyn FnMut(&[u8], Version, Handle) -> ControlFlow<()> + 'a;
 
-/// What an export calls for each key.
+/// The callback of an export of the index, called for each key with its versions.
 pub type Export<'a> = dyn FnMut(&[u8], Versions<'_>) -> ControlFlow<()> + 'a;
 
 /// A version that a compaction has removed from the index.
@@ -182,7 +182,7 @@ impl<const N: usize> Index<N> {
     /// Visits the keys of `range` that were live at `revision`, in ascending order.
     pub fn walk(&self, range: &KeyRange, revision: i64, visit: &mut Visit<'_>) {
         if !range.is_empty() {
-            // The result only says whether the visitor stopped early, which the caller already knows.
+            // Ignore the result: it only says whether the visitor stopped early, which the caller already knows.
             let _ = self
                 .root
                 .walk(span(range), revision, &mut Vec::new(), visit);
@@ -236,7 +236,7 @@ impl<const N: usize> Index<N> {
             from: Some(from),
             to: None,
         };
-        // The result only says whether the visitor stopped early, which the caller already knows.
+        // Ignore the result: it only says whether the visitor stopped early, which the caller already knows.
         let _ = self.root.export(range, revision, &mut Vec::new(), visit);
     }
 

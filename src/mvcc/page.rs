@@ -35,7 +35,7 @@ const RANGE_RESPONSE: u8 = 1 << 3 | 2;
 
 #[derive(Default)]
 pub(super) struct Page {
-    /// [`HEADROOM_BYTES`], then a `kvs` field for each key that has no gap.
+    /// The encoded response: [`HEADROOM_BYTES`] unused bytes, then a `kvs` field for each key whose value was cached.
     bytes: Vec<u8>,
     /// Where each key ends.
     ends: Vec<usize>,
@@ -186,7 +186,8 @@ impl Page {
         Ok(())
     }
 
-    /// Loads the first of `items` up to `most` bytes, but at least one. Returns the end of the items that fit.
+    /// Loads the values at the start of `items`, up to `most` bytes, but at least one item. Returns the index after the
+    /// last item that fits.
     pub fn load_first(
         &mut self,
         items: Range<usize>,

@@ -153,13 +153,14 @@ pub struct RangeScan {
     longest: usize,
 }
 
-/// When values are copied.
+/// When a scan copies the values of the keys that it finds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CopyValues {
-    /// Never. Only the lease is copied.
+    /// Values are never copied, only lease IDs.
     Lease,
     AsFound,
-    /// Values are loaded after sorting and the limit, so that the first of a million keys costs one load.
+    /// Values are loaded after the keys are sorted and limited. Returning the first of a million keys then loads one
+    /// value.
     Last,
 }
 
@@ -329,8 +330,8 @@ impl RangeScan {
         }
     }
 
-    /// The revision to pin. In a transaction it is the previous one, because later operations may replace what was
-    /// read.
+    /// The revision to pin. In a transaction, this is the revision before the transaction, because its later operations
+    /// may replace what was read.
     fn pinned(&self) -> i64 {
         match self.before {
             None => self.revision,

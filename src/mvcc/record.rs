@@ -176,7 +176,8 @@ fn damaged(at: Revision, reason: &str) -> Fault {
 /// Encodes the records of one transaction, which all have one origin.
 pub struct Encoder {
     origin: Vec<u8>,
-    /// Capacity for the next tombstones. They share buffers, because one transaction may delete millions of keys.
+    /// The buffer for the next tombstones. Tombstones share buffers, because one transaction may delete millions of
+    /// keys.
     tombstones: BytesMut,
 }
 

@@ -80,7 +80,7 @@ pub struct Store {
     /// The number of records since the last checkpoint.
     pub(super) since_checkpoint: u64,
     pub(super) events: Vec<Arc<Event>>,
-    /// See [`Store::take_ranges`].
+    /// The ranges that the response to the last command needs. See [`Store::take_ranges`].
     ranges: Vec<RangeScan>,
     /// Bytes that were copied for the responses to this log entry.
     pub(super) copied: usize,
@@ -157,8 +157,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Removes the versions of finished compactions from the index. Up to the checkpoint at `upto`, their records are
-    /// already deleted. Later records still exist, and are marked as held back.
+    /// Removes the versions of finished compactions from the index. The records up to `upto`, the revision of the
+    /// checkpoint, are already deleted from the tables. Later records still exist, and are marked as held back.
     fn forget_reclaimed(&mut self, upto: i64) {
         let finished = self.compactor.finished();
         let (mut freed, mut done) = (Vec::new(), finished <= 0);
@@ -349,7 +349,7 @@ impl Store {
         self.log(batch, at, bytes, Event::put(kv).after(before));
         PutResponse {
             header: header(at.main),
-            // A placeholder, see `Fill`.
+            // This is a placeholder: `Fill` replaces it with the previous value.
             prev_kv: request.prev_kv.then(KeyValue::default),
         }
     }
@@ -374,7 +374,7 @@ impl Store {
         DeleteRangeResponse {
             header: header(change.next.current()),
             deleted: deleted as i64,
-            // A placeholder, see `Fill`.
+            // This is a placeholder: `Fill` replaces it with the previous values.
             prev_kvs: match request.prev_kv {
                 true => vec![KeyValue::default()],
                 false => Vec::new(),
@@ -541,8 +541,8 @@ pub struct Past {
 }
 
 impl Past {
-    /// See [`Store::events`]. Returns `None` if a snapshot has replaced the store meanwhile. Fails with damage only if
-    /// the first revision cannot be read.
+    /// Reads the events, like [`Store::events`]. Returns `None` if a snapshot has replaced the store meanwhile. Reports
+    /// damage only if the first revision cannot be read.
     pub fn read(
         &mut self,
         view: &dyn View,

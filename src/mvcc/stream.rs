@@ -37,7 +37,7 @@ pub struct Chunks {
     current: i64,
     count: i64,
     limited: bool,
-    /// Keys that may still be found.
+    /// How many more keys the request's limit allows.
     remaining: usize,
     /// Where the next step begins; `None` once everything is found.
     next: Option<Vec<u8>>,
@@ -53,7 +53,7 @@ pub struct Chunks {
     all_keys: usize,
     all_bytes: usize,
     reader: Reader,
-    /// Held from finding the keys of a chunk until it is encoded.
+    /// Protects the records of a chunk from compaction, from the time its keys are found until it is encoded.
     pin: Option<Pin>,
 }
 
@@ -184,8 +184,8 @@ impl Chunks {
         Ok(())
     }
 
-    /// The number of keys to find before the next chunk is sent. If values are missing, it is the number of keys sent
-    /// so far, limited by `ahead_bytes`.
+    /// The number of keys to find before the next chunk is sent. Normally this is one chunk. If values must be loaded,
+    /// the stream reads ahead: as many keys as it has sent so far, if they fit in `ahead_bytes`.
     fn wanted(&self) -> usize {
         if self.found.missing() == 0 {
             return self.chunk_keys;

@@ -66,10 +66,12 @@ const MAX_COMPARED_KEYS: usize = 100_000;
 /// The highest sum of [`weight`]s in a log entry. Starting that many ranges locks the state machine for 2 ms.
 pub const ENTRY_WEIGHT: usize = 1024;
 
-/// The weight of a stored value that has to be in memory; a range weighs 1. A value can be as long as a request.
+/// The weight of a stored value that a transaction needs in memory. A range weighs 1. A value weighs more, because it
+/// can be as long as a request.
 const VALUE_WEIGHT: usize = 8;
 
-/// A transaction is heavy from this weight on, or if it compares more than `LIGHT_KEYS` keys, which takes 30 µs.
+/// A transaction is heavy if it has at least this weight, or if it compares more than `LIGHT_KEYS` keys. Comparing that
+/// many keys takes 30 µs.
 const HEAVY_WEIGHT: usize = ENTRY_WEIGHT / 2;
 const LIGHT_KEYS: u64 = 1000;
 
@@ -239,7 +241,7 @@ pub fn weight(request: &TxnRequest) -> usize {
     request.compare.iter().map(compare).chain(ops).sum()
 }
 
-/// Like [`weight`], for a put.
+/// The share of a log entry that a put takes: see [`weight`].
 pub fn put_weight(request: &PutRequest) -> usize {
     let values = stored_by_put(request).into_iter().count();
     usize::from(request.prev_kv) + values * VALUE_WEIGHT
@@ -262,7 +264,7 @@ pub fn stored(request: &TxnRequest) -> Vec<(&[u8], &[u8])> {
     ranges
 }
 
-/// Like [`stored`], for a put.
+/// Returns the key of a put if the put needs its stored value or lease: see [`stored`].
 pub fn stored_by_put(request: &PutRequest) -> Option<(&[u8], &[u8])> {
     let reuses = request.ignore_value || request.ignore_lease;
     reuses.then_some((&request.key, &[]))

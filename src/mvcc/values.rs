@@ -181,7 +181,7 @@ mod tests {
     use super::*;
     use crate::mvcc::range::tests::Bench;
 
-    /// A log entry can have hundreds of commands that compare the same large value.
+    /// Sharing matters, because a log entry can have hundreds of commands that compare the same large value.
     #[test]
     fn commands_of_an_entry_share_one_copy_of_a_cached_value() {
         let bench = Bench::caching(1 << 20, 1);

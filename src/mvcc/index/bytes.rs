@@ -19,7 +19,8 @@ pub(super) fn strip<'a>(key: &'a [u8], prefix: &[u8]) -> Result<&'a [u8], Orderi
     }
 }
 
-/// Returns the first `W` bytes, padded with zeros. If two heads differ, their strings have the same order as the heads.
+/// Returns the *head* of a string: its first `W` bytes, padded with zeros. If two heads differ, they sort like their
+/// strings.
 #[inline]
 pub(super) fn head<const W: usize>(suffix: &[u8]) -> [u8; W] {
     let mut head = [0; W];
@@ -30,7 +31,7 @@ pub(super) fn head<const W: usize>(suffix: &[u8]) -> [u8; W] {
     head
 }
 
-/// The first index of `range` for which `before` is false.
+/// Returns the first index of `range` for which the predicate `before` is false, by binary search.
 #[inline]
 pub(super) fn bisect(range: Range<usize>, before: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high) = (range.start, range.end);

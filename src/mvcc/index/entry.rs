@@ -122,7 +122,7 @@ impl Entry {
 
     #[inline]
     pub(super) fn live_at(&self, revision: i64) -> bool {
-        // The key has been live ever since its creation, so no search of the history is needed.
+        // If the key is live and was created by `revision`, it was live then. No search of its history is needed.
         if self.is_live() && self.newest.created() <= revision {
             return true;
         }

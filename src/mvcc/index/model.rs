@@ -169,7 +169,7 @@ impl Index {
         }
     }
 
-    /// Frees what a compaction at `revision` frees, up to 64 keys for each of `leaves`.
+    /// Runs one slice of a compaction at `revision`, which frees versions of up to `64 * leaves` keys.
     ///
     /// Returns true when nothing is left to free.
     pub fn compact(&mut self, revision: i64, leaves: usize, freed: &mut Vec<Freed>) -> bool {

@@ -39,7 +39,7 @@ pub(super) struct Inner<const N: usize> {
     log: Option<Log>,
 }
 
-/// One change, and the compacted revision. Earlier revisions are never read.
+/// A change of one key. Also has the compacted revision, below which the index is never read.
 pub(super) struct Write<'a> {
     pub(super) key: &'a [u8],
     pub(super) change: Change,
@@ -125,7 +125,7 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// Writes, or returns `None` if there is nothing to change.
+    /// Applies a write to this subtree. Returns `None` if there is nothing to change.
     pub(super) fn write(&mut self, write: &Write<'_>) -> Option<Outcome<N>> {
         match self {
             Node::Leaf(leaf) => write_leaf(leaf, write),
@@ -181,8 +181,8 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// The number of keys of `span` that were live at `revision`. `settled` means that no key below this node was
-    /// created or deleted since.
+    /// The number of keys of `span` that were live at `revision`. `settled` means that no key in this subtree was
+    /// created or deleted after `revision`.
     pub(super) fn count(&self, span: Span<'_>, revision: i64, settled: bool) -> u64 {
         touch();
         match self {
@@ -444,7 +444,8 @@ impl<const N: usize> Inner<N> {
     fn write(&mut self, write: &Write<'_>) -> Option<Outcome<N>> {
         let index = self.separators.child(write.key);
         let mut outcome = self.children[index].write(write)?;
-        // Compacted revisions are never read, so replayed changes before them all share one log step.
+        // Count a replayed change from before the compaction at the compacted revision, because earlier revisions are
+        // never read. All such changes then share one step in the log of key counts.
         let now = outcome.made.modified.main.max(write.compacted);
         self.garbage[index] = self.garbage[index].min(outcome.garbage);
         if outcome.delta != 0 {
@@ -505,8 +506,9 @@ impl<const N: usize> Inner<N> {
         Some(Split { separator, right })
     }
 
-    /// Starts the log after a split. A parent of leaves rebuilds its whole log from their versions. That would take too
-    /// long for higher nodes, so their log starts at `now`, and earlier revisions are counted from their children.
+    /// Starts the log of live key counts after a node is split. A parent of leaves rebuilds its whole log from their
+    /// versions. That would take too long for higher nodes. Their log starts at `now`, and earlier revisions are
+    /// counted from their children.
     fn begin_log(&mut self, now: i64, compacted: i64) {
         let mut turns = Vec::new();
         for child in &self.children {

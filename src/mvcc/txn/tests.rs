@@ -85,7 +85,7 @@ fn values_are_limited_also_if_they_are_cached() {
     }
 }
 
-/// A log entry can have hundreds of transactions, and each of them hundreds of ranges.
+/// Copying must be limited, because a log entry can have hundreds of transactions, each with hundreds of ranges.
 #[test]
 fn ranges_of_a_log_entry_copy_few_values_before_they_are_read() {
     let mut bench = Bench::caching(32 << 20, 0);
@@ -162,7 +162,7 @@ fn ranges_after_a_change_skip_trailing_deleted_keys() {
         &mut bench,
         &txn(vec![operation(Request::RequestDeleteRange(delete))]),
     );
-    // The new key is before the deleted ones.
+    // The new key sorts before the deleted keys.
     let request = txn(vec![put("00"), range("00"), range("1"), put("x")]);
     apply(&mut bench, &request);
     for (mut range, count) in bench.store.take_ranges().into_iter().zip([0, 1]) {
@@ -390,7 +390,7 @@ fn the_number_of_compared_keys_is_limited() {
     assert_eq!(succeeds(5), Err(ApiError::TooManyOps));
 }
 
-/// Comparing every pair of writes would take a minute.
+/// The transaction has so many writes that comparing every pair of them would take a minute.
 #[test]
 fn the_check_for_duplicate_keys_is_not_quadratic() {
     const WIDE: u32 = 250;
