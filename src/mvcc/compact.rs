@@ -137,8 +137,8 @@ impl Compactor {
         hashes.find(|hash| hash.hash_revision == revision).copied()
     }
 
-    /// Skips the hash of the newest compaction. Copying another cluster compacts after each step, and each hash would
-    /// read the records of all earlier steps.
+    /// Skips the hash of the newest compaction. Copying a history with gaps compacts after each step, and each hash
+    /// would read the records of all earlier steps.
     pub(super) fn skip_last_hash(&mut self) {
         if let Some(job) = self.jobs.back_mut() {
             job.begun = true;
