@@ -29,8 +29,9 @@ impl Machine {
         self.check_keys(who, command)
     }
 
-    /// Like [`Machine::check_access`], for a command from etcd's log. It must have the result that it had in etcd, which
-    /// checks most callers before it proposes, and rejects writes that were proposed before a change of users or roles.
+    /// Like [`Machine::check_access`], for a command from etcd's log. The command must have the same result as in etcd.
+    /// etcd checks most callers before it proposes. It also rejects writes that were proposed before a change of users
+    /// or roles.
     pub(super) fn check_as_etcd(
         &self,
         who: &Who,
@@ -39,7 +40,7 @@ impl Machine {
     ) -> Result<(), ApiError> {
         let is_put = |op: &RequestOp| matches!(op.request, Some(Request::RequestPut(_)));
         match (self.check_alarms(command), command) {
-            // 3.4 does not count the puts of nested transactions.
+            // During a NOSPACE alarm, etcd 3.4 accepts a transaction whose puts are all in nested transactions.
             (Err(ApiError::NoSpace), Command::Txn(txn))
                 if is_3_4 && !txn.success.iter().chain(&txn.failure).any(is_put) => {}
             (checked, _) => checked?,
@@ -74,7 +75,8 @@ impl Machine {
     /// Runs the permission checks that do not depend on keys. They come before the checks of alarms and of keys.
     pub(super) fn check_caller(&self, who: &Who, command: &Command) -> Result<(), ApiError> {
         match command {
-            // Puts, deletions and transactions are checked only by key. A login needs no permission.
+            // Puts, deletions and transactions need only the permissions for their keys, which are checked later. A
+            // login needs no permission.
             Command::Put(_)
             | Command::DeleteRange(_)
             | Command::Txn(_)

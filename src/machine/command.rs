@@ -178,7 +178,7 @@ pub fn changes_data(command: &Command) -> bool {
         | Command::LeaseExpire(_)
         | Command::V2(_)
         | Command::V2Expire(_) => true,
-        // It checks the alarms itself, because it runs behind a fence.
+        // `Follow` checks the alarms itself, because it must run during the CORRUPT alarm that marks a migration.
         Command::Follow(_) => false,
         Command::LeaseCheckpoint(_)
         | Command::Alarm(_)

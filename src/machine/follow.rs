@@ -26,7 +26,7 @@ use crate::v2;
 /// many keys. This is enough for 400,000 keys of 60 bytes.
 pub const EXTRA_REQUEST_BYTES: usize = 32 << 20;
 
-/// The TTL in seconds of a lease that a key names before its real TTL is known.
+/// The TTL in seconds of a lease whose key has arrived before the lease itself. The real TTL replaces it later.
 pub const PROVISIONAL_TTL: i64 = 60;
 
 /// A CORRUPT alarm whose member ID records the state of a migration. In etcd and in kv, it is the only alarm that stops
@@ -38,7 +38,7 @@ pub struct Fence {
     other: u32,
 }
 
-/// The upper half of a fence's member ID: `kv` in ASCII, and a number.
+/// The stage of a migration. It is the upper half of a fence's member ID: `kv` in ASCII, and a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     /// This cluster is a copy of the other one.
@@ -103,7 +103,7 @@ impl Machine {
             Step::Users(users) => self.auth.replace(batch, users)?,
             Step::Open(_) => {
                 self.replace_fences(batch, &fences, None)?;
-                // Clients have renewed their leases at the source.
+                // Renew all leases, because clients have so far sent their renewals to the source cluster.
                 self.lessor.renew_all(batch, now);
             }
         }
@@ -155,7 +155,8 @@ impl Machine {
             self.lessor.set(batch, LeaseId(lease.id), lease.ttl, now);
         }
         for id in leases.revoked.iter().copied().map(LeaseId) {
-            // The deletion of its keys is a revision of the source, which arrives later.
+            // Keep a revoked lease while it has keys. Their deletion arrives later, as a revision of the source
+            // cluster.
             if self.lessor.keys(id).map(|mut keys| keys.next()) == Some(None) {
                 self.lessor.revoke(batch, id).expect("the lease exists");
             }

@@ -21,7 +21,8 @@ use super::MEMBERSHIP;
 use super::drift::StateHash;
 use super::snapshot::Status;
 
-/// The highest revision at which a cluster may start. The other half of the range is left for its writes.
+/// The highest revision at which a cluster may start. It is half of the revision limit, which leaves the other half for
+/// writes.
 const HIGHEST_FIRST_REVISION: i64 = REVISION_LIMIT / 2;
 
 /// Removes the records about the former members from the records of a snapshot.

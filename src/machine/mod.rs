@@ -132,14 +132,15 @@ pub struct Machine {
     pub cluster: Arc<Cluster>,
     pub v2: v2::Store,
     pub auth: Auth,
-    /// True if no other member applies the next entry. A command that may depend on a damaged record, in any branch, is
-    /// then rejected with the fault. A member that is added later must not apply that entry either.
+    /// True if no other member applies the next entry. A command is then rejected if any of its branches depends on a
+    /// damaged record. A member that is added later must not apply that entry either.
     pub is_alone: bool,
     quota_bytes: i64,
     applied: Option<LogId>,
     membership: Option<MembershipRecord>,
     hash: StateHash,
-    /// A copy of the small tables, for snapshots. Its copies of the [`Machine::progress`] records are outdated.
+    /// A copy of the small tables, for snapshots. The records that [`Machine::progress`] returns are outdated in this
+    /// copy.
     small: SmallTables,
 }
 
@@ -194,7 +195,8 @@ impl Machine {
     /// Collects the stored values on which the next entry depends; `None` if there are none. The values cannot change
     /// before that entry is applied.
     pub fn values(&self, proposals: &[Proposal]) -> Option<Values> {
-        // An entry from etcd's log has one proposal. etcd has no limits, and may have acknowledged it.
+        // Apply no limits to an entry from etcd's log: etcd has none, and may have acknowledged the request. Such an
+        // entry has one proposal.
         let is_from_etcd = matches!(proposals, [only] if command::is_from_etcd(only));
         let mut values = is_from_etcd.then(|| self.store.values(&[]).without_limits());
         for (at, command) in proposals.iter().map(command::of).enumerate() {
@@ -321,7 +323,7 @@ impl Machine {
     }
 
     /// Returns the current records of the last applied entry and of the last finished compaction. They change too often
-    /// to be kept in `small`.
+    /// to be kept in the in-memory copy of the small tables.
     fn progress(&self) -> Batch {
         let mut batch = Batch::default();
         if let Some(applied) = self.applied {

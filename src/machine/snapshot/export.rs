@@ -42,7 +42,7 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::v2;
 
-/// What one step reads at most.
+/// The most pairs and bytes that one step of an export reads.
 const STEP: Budget = Budget {
     pairs: 4096,
     bytes: STEP_BYTES,
@@ -98,7 +98,8 @@ struct Sorted {
     leases: Vec<LeaseRecord>,
 }
 
-/// Sorted lazily, in the first step, because the store is still locked when an export begins.
+/// The small tables and the leases of a snapshot. They are sorted only in the first step, because the store is still
+/// locked when an export begins.
 type LazySorted = Arc<LazyLock<Sorted, Box<dyn FnOnce() -> Sorted + Send>>>;
 
 /// Reads all records in steps: the small tables, the leases, the tree, then the revisions.
@@ -180,7 +181,7 @@ impl Walk {
 pub struct Export {
     header: SnapshotHeader,
     walk: Walk,
-    /// See [`Export::held`].
+    /// The approximate memory of the export in bytes. See [`Export::held`].
     held: usize,
     /// `None` once all records are read, or the export is aborted.
     pin: Option<Pin>,
@@ -359,8 +360,8 @@ impl Export {
         payload.put_u64_le(self.records);
         payload.put_u32_le(self.checksum);
         self.write_frame(out, &payload);
-        // Pad to the announced length. A record that was reclaimed just before the pin may vanish after it was
-        // measured.
+        // Pad with zeros to the announced length. The stream can be shorter than measured: a record that compaction
+        // reclaimed just before the export began may be deleted after it was measured.
         let end = self.sent + out.len() as u64;
         let padded = self
             .total
