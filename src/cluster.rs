@@ -83,7 +83,7 @@ fn first_eight(hash: digest::Context) -> u64 {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
     members: BTreeMap<u64, Member>,
-    /// By member: see [`Cluster::last_start`].
+    /// The last start number that each member has published, by member ID. See [`Cluster::last_start`].
     starts: BTreeMap<u64, u64>,
     removed: BTreeSet<u64>,
     /// The member ID and type of each alarm. Types that this version does not know are kept too.
@@ -161,7 +161,8 @@ impl Cluster {
         }
     }
 
-    /// Returns true if the members began with the data directories of etcd members, each at another log entry.
+    /// Returns true if the cluster was imported from the data directories of etcd members. Each member may then have
+    /// begun at a different log entry.
     pub fn is_imported(&self) -> bool {
         self.is_imported
     }
@@ -381,8 +382,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// The `--strict-reconfig-check` for removing a member. `linked` is true if `id` is this member or is connected to
-    /// it.
+    /// The `--strict-reconfig-check` for removing a member. `linked` is true if `id` is the local member, or is
+    /// connected to the local member.
     pub fn strict_remove(&self, id: u64, linked: bool, connected: usize) -> Result<(), ApiError> {
         let member = self.check_member(id)?;
         if member.is_learner {

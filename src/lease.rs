@@ -357,8 +357,8 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(id) else {
             return Renewal::NotFound;
         };
-        // After a pause of the leader, check for expiry at the time of the last scan, as `scan` does. The renewal
-        // may have waited since then.
+        // After a pause of the leader, the lease counts as expired only if it had expired at the last scan. The renewal
+        // may have been waiting since that scan.
         let checked = paused_since.unwrap_or(now);
         if lease.deadline.is_some_and(|deadline| deadline <= checked) {
             return Renewal::Expired;
@@ -563,7 +563,7 @@ impl Lessor {
     }
 }
 
-/// When a lease with `left` time is due for its next checkpoint.
+/// Returns when the next checkpoint of a lease is due, given its remaining time. `None` if it expires before then.
 fn next_checkpoint(now: Uptime, left: Duration) -> Option<Uptime> {
     (left > CHECKPOINT_INTERVAL).then(|| now + CHECKPOINT_INTERVAL)
 }

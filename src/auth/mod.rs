@@ -156,7 +156,8 @@ impl Auth {
             names.iter().for_each(|it| self.write(batch, table, it, 0));
         }
         self.tokens.clear();
-        // `advance` adds one, and the epoch needs one more bit.
+        // Limit the auth revision so that it cannot overflow in the epoch, which needs one more bit. Subtract one,
+        // because `advance` adds one.
         (self.enabled, self.revision) = (enabled, revision.clamp(1, u64::MAX >> 2) - 1);
         self.advance(batch);
         Ok(())
@@ -176,8 +177,8 @@ impl Auth {
         self.revision << 1 | u64::from(self.enabled)
     }
 
-    /// Returns true if `user` and `role` may grow by `bytes`. This is checked before a change is proposed, not when it
-    /// is applied: the limit only protects memory.
+    /// Returns true if the records of `user` and `role` may grow by `bytes`. The limit only protects memory, so it is
+    /// checked before a change is proposed, not when the change is applied.
     pub fn has_capacity(&self, user: &str, role: &str, bytes: usize) -> bool {
         let user = self.users.get(user).map_or(0, |it| it.record.encoded_len());
         let role = self.roles.get(role).map_or(0, Role::encoded_len);

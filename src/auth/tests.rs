@@ -347,7 +347,7 @@ fn the_kind_of_caller_decides_the_error() {
             Err(PermissionDenied),
             Ok(()),
         ),
-        // Authenticated before the password was changed.
+        // This user authenticated before the password was changed.
         (
             Who::user("u", now - 2),
             Err(AuthOldRevision),
@@ -366,7 +366,7 @@ fn the_kind_of_caller_decides_the_error() {
             Err(UserNotFound),
             Err(PermissionDenied),
         ),
-        // Named by a certificate.
+        // This user is identified by a certificate.
         (
             Who::user("nobody", EVERY_REVISION),
             Ok(()),

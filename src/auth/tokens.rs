@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use crate::runtime::clock::Uptime;
 
-/// Letters in a token, before the index.
+/// The number of random letters in a token. A dot and a log index follow them.
 pub const LETTERS: usize = 16;
 
 /// The default time after its last use at which a token expires.
@@ -107,7 +107,7 @@ impl Tokens {
     }
 }
 
-/// Returns the log index in a token, which is the index before the entry that creates the token. Returns `None` if
+/// Returns the log index that a token contains. The next entry after that index creates the token. Returns `None` if
 /// `text` is not a simple token.
 pub fn index(text: &str) -> Option<u64> {
     let (letters, index) = text.split_once('.')?;

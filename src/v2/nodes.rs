@@ -25,7 +25,8 @@ pub struct Nodes(Arc<BTreeMap<NodePath, Arc<Part>>>);
 
 impl Default for Nodes {
     fn default() -> Nodes {
-        // The root sorts before every other path, so every path belongs to a part.
+        // The first part of the map starts at the root. The root sorts before every other path, so every path belongs
+        // to a part.
         let first = (NodePath::new("/"), Arc::default());
         Nodes(Arc::new(BTreeMap::from([first])))
     }

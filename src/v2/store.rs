@@ -258,7 +258,7 @@ impl Store {
             V2Action::Delete | V2Action::CompareAndDelete => {
                 self.delete(batch, request, node_path, now_ms)
             }
-            // Only `expire` removes expired nodes. A request cannot.
+            // A request cannot have the action `Expire`. Only the method `expire` removes expired nodes.
             V2Action::Expire => Err(self.refuse(Code::InvalidField, String::new())),
         }
     }
@@ -330,7 +330,7 @@ impl Store {
             }
         }
         self.put(batch, node_path.clone(), node.clone());
-        // A directory keeps its stored index, but the event has the new one.
+        // The event always has the new modified index. A stored directory keeps its old one.
         node.modified_index = self.index + 1;
         let event = event(request, &node_path, node, Some(previous), now_ms);
         Ok(self.note(batch, event, &[]))
