@@ -125,8 +125,8 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    // Usually the message has already arrived. Otherwise `begin` limits the wait: a client may open thousands of idle
-    // calls.
+    // Usually the message has already arrived. If not, wait for it with a timeout, because a client may open thousands
+    // of idle calls.
     let first = match next_data(body).now_or_never() {
         Some(first) => first,
         None => Box::pin(begin(body, remote)).await,

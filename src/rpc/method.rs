@@ -28,15 +28,16 @@ pub enum RetryPolicy {
 /// The permission that a call requires while authentication is enabled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// No permission and no login are needed.
+    /// The call needs no permission and no login.
     Anyone,
-    /// Any authenticated user.
+    /// Any authenticated user may make the call.
     User,
-    /// The root role. It is checked again when the log entry is applied.
+    /// The call requires the root role, which is checked again when the log entry is applied.
     Root,
-    /// The root role, for operations that are not checked again when applied. The check needs up-to-date auth data.
+    /// The call requires the root role, and is not checked again when applied. So the check needs up-to-date auth data.
     RootUpToDate,
-    /// The permission depends on the keys, lease or user in the request. It is checked at the read, or at apply.
+    /// The permission depends on the keys, lease or user in the request. It is checked when the data is read, or when
+    /// the log entry is applied.
     PerRequest,
 }
 

@@ -38,7 +38,7 @@ impl ShutdownCause {
     /// process cannot be killed that way, and exits with status 0.
     pub fn end_process(self) -> ExitCode {
         if let Some(number) = self.number().filter(|_| std::process::id() != 1) {
-            // Does not return unless the signal cannot end this process.
+            // This call returns only if the signal cannot end the process.
             let _ = signal_hook::low_level::emulate_default_handler(number);
         }
         ExitCode::SUCCESS

@@ -48,7 +48,8 @@ impl Threads {
         // Only the monitor thread accepts signals. The kernel delivers a signal to one thread, and a thread that waits
         // for a disk could not handle it. New threads inherit the signal mask of the thread that starts them.
         let signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
-        // Unblock first: after a restart through `exec`, the process inherits the previous signal mask.
+        // Unblock the signals before the monitor thread starts: after a restart through `exec`, the process inherits
+        // the previous signal mask.
         signals.thread_unblock()?;
         let monitor = start("monitor".into())?;
         signals.thread_block()?;

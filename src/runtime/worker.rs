@@ -22,7 +22,8 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Creates a worker that is not started yet. It gets no thread if the calling thread has [`SimScheduler`].
+    /// Creates a worker that is not started yet. It gets no thread in a simulation, that is, if the calling thread has
+    /// a [`SimScheduler`].
     pub fn new() -> Worker {
         Worker {
             thread: Mutex::default(),
@@ -44,12 +45,13 @@ impl Worker {
         self.turns.as_ref()
     }
 
-    /// Returns true if the caller should do the work itself. Always true outside a simulation; see [`SimScheduler::is_fast`].
+    /// Returns true if the caller may do the work itself instead of waking the worker. Always true outside a
+    /// simulation: see [`SimScheduler::is_fast`].
     pub fn is_fast(&self) -> bool {
         self.turns.as_ref().is_none_or(SimScheduler::is_fast)
     }
 
-    /// Wakes the thread. In a simulation, calls `take` instead, which schedules the work.
+    /// Wakes the worker's thread. In a simulation, calls the callback `take` instead, which schedules the work.
     pub fn call(&self, wake: &Condvar, take: impl FnOnce(&SimScheduler)) {
         match &self.turns {
             None => {
@@ -72,7 +74,8 @@ impl Worker {
         }
     }
 
-    /// Waits until the thread has ended, and fails if it has panicked. In a simulation, calls `rest` instead.
+    /// Waits until the worker's thread has ended, and fails if it has panicked. In a simulation, calls the callback
+    /// `rest` instead, which does the remaining work.
     pub fn finish(&self, rest: impl FnOnce()) -> thread::Result<()> {
         if self.turns.is_some() {
             rest();
@@ -95,7 +98,7 @@ mod tests {
 
     use super::*;
 
-    /// Counts in the background.
+    /// A test worker that increments a counter in the background.
     #[derive(Default)]
     struct Counter {
         worker: Worker,

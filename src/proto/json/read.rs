@@ -157,8 +157,8 @@ impl<'a> Reader<'a> {
 
     fn bytes(&mut self, number: u32, mut text: Cow<'_, [u8]>) -> Option<()> {
         let padded = text.len().is_multiple_of(4);
-        // Go ignores line breaks in base64. A line break can only come from an escape, so only owned text needs this
-        // check.
+        // Remove line breaks, which Go ignores in base64. A line break can only come from an escape sequence, so
+        // borrowed text has none.
         if let Cow::Owned(text) = &mut text {
             text.retain(|byte| !matches!(byte, b'\r' | b'\n'));
         }
