@@ -137,7 +137,7 @@ fn suggestion(word: &str) -> String {
 fn print(bytes: &[u8]) -> ExitCode {
     match std::io::stdout().write_all(bytes) {
         Ok(()) => ExitCode::SUCCESS,
-        // Standard output is closed.
+        // Writing fails if standard output is closed. Exit without a message.
         Err(_) => ExitCode::FAILURE,
     }
 }

@@ -192,7 +192,7 @@ pub fn plain_reason(reason: &str) -> &str {
         .map_or(reason, |(_, text)| text)
 }
 
-/// An error after which this member cannot continue. The receiver stops the process and prints the error.
+/// An error after which this member cannot continue. The code that receives it prints it and stops the process.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
     /// An I/O operation failed.
@@ -316,8 +316,8 @@ impl Error {
     }
 }
 
-/// The source of an error that replaces the response to a transaction whose comparisons succeeded. It has the revision
-/// after the transaction. It is not sent to clients.
+/// Attached to the error of a transaction that was applied with true comparisons, but whose response could not be
+/// built. Holds the revision after the transaction. It is not sent to clients.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the transaction succeeded at revision {0}")]
 pub struct Succeeded(pub i64);

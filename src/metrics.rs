@@ -341,7 +341,8 @@ mod tests {
         );
     }
 
-    /// A missing metric leaves a dashboard panel empty, which looks like a fault in the cluster.
+    /// Every metric in the Grafana dashboard must exist. A missing one leaves a panel empty, which looks like a fault
+    /// in the cluster.
     #[test]
     fn the_dashboard_uses_only_existing_metrics() {
         let board = include_str!("../docs/deploy/grafana.json");
@@ -355,7 +356,8 @@ mod tests {
         let mut count = 0;
         for name in asked {
             let family = name.strip_suffix("_bucket").unwrap_or(name);
-            // A metric with labels is exported only after its first sample, so also search the table.
+            // A metric with labels is exported only after its first sample, so also search this file's source for its
+            // name.
             let known = text.contains(&format!("# TYPE {family} "))
                 || include_str!("metrics.rs").contains(&format!("\"{family}\""));
             assert!(known, "{name}");

@@ -195,7 +195,7 @@ impl Checker {
                 "the watch sent write {write} with revision {modified} after revision {delivered}"
             ));
         }
-        // Any acknowledged write with an earlier revision that is still undelivered was skipped.
+        // Report acknowledged writes with earlier revisions as skipped, if the watch has not delivered them.
         self.deliver(modified - 1);
         match self.writes.remove(&write) {
             Some(known) if known.key == key && known.delivered.is_none() => match known.answered {

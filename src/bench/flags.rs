@@ -68,7 +68,7 @@ pub struct Global {
 
     /// identify HTTPS client using this SSL key file
     #[arg(
-        // A distinct ID, because some commands have an argument named `key`.
+        // `--key` needs its own clap ID, because some commands have an argument named `key`.
         id = "certificate-key",
         long = "key",
         global = true,
@@ -190,7 +190,7 @@ impl Global {
         for n in 0..self.conns.max(1) as usize {
             let client = Client::connect(self.config(n)?).await?;
             if !self.auto_sync_interval.is_zero() {
-                // The task ends with the process.
+                // The task that updates the endpoints runs until the process ends.
                 task::spawn(keep_in_sync(client.clone(), self.auto_sync_interval));
             }
             connections.push(client);

@@ -62,7 +62,8 @@ const EVENT_TTL: i64 = 3600;
 /// How long the API server attaches new events to the same lease.
 const SAME_LEASE_FOR: Duration = Duration::from_secs(60);
 
-/// This many nodes cause one read per second that bypasses the API server's cache.
+/// The number of nodes per uncached read: for every this many nodes, one read per second bypasses the API server's
+/// cache.
 const NODES_PER_READ: f64 = 100.0;
 
 /// Page sizes in objects: for the lists of controllers, and for the API server's initial list.
@@ -73,7 +74,8 @@ const FIRST_PAGE: i64 = 10_000;
 const SIZE_INTERVAL: Duration = Duration::from_secs(30);
 const SIZES_PER_COMPACTION: u32 = 10;
 
-/// The prefix of every stored object. Here it is followed by the time at which the write was due.
+/// The prefix of every object that Kubernetes stores. In this load, it is followed by the time at which the write was
+/// due.
 const MAGIC: &[u8] = b"k8s\0";
 
 /// Send the requests of a Kubernetes control plane

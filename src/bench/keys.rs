@@ -64,7 +64,7 @@ impl KeySpace {
 struct Zipf {
     size: f64,
     exponent: f64,
-    /// The bounds of the random area: at the first rank and at the last rank.
+    /// The range from which the sampler draws a random area: its bounds at the first rank and at the last rank.
     first: f64,
     last: f64,
 }
@@ -82,7 +82,7 @@ impl Zipf {
         zipf
     }
 
-    /// The area below the curve from 1 to `x`.
+    /// The area under the curve `x^-exponent`, from 1 to `x`.
     fn area(&self, x: f64) -> f64 {
         let power = 1.0 - self.exponent;
         match power.abs() < 1e-9 {
@@ -163,7 +163,7 @@ mod tests {
             let all: f64 = (1..=100).map(weight).sum();
             for rank in [1, 2, 3, 10, 100] {
                 let (share, wanted) = (counts[rank] as f64 / DRAWS as f64, weight(rank) / all);
-                // Allow four standard deviations.
+                // The measured share of a rank may differ from its probability by four standard deviations.
                 let slack = 4.0 * (wanted / DRAWS as f64).sqrt();
                 assert!(
                     (share - wanted).abs() < slack,

@@ -76,7 +76,7 @@ impl<const KINDS: usize> Shares<KINDS> {
             }
             rest -= share;
         }
-        // Fall back to the last type with a share. Only rounding errors lead here.
+        // After a rounding error, no type was chosen above. Use the last request type whose share is not zero.
         self.0
             .iter()
             .rposition(|share| *share > 0.0)

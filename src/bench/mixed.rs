@@ -103,7 +103,7 @@ fn shares(text: &str) -> Result<Shares<{ KINDS.len() }>, Failure> {
 struct Workload {
     prefix: String,
     keys: KeySpace,
-    /// The bytes that follow the stamp in each value.
+    /// The bytes that fill each value, after the write's number and due time.
     filler: Vec<u8>,
     start: Instant,
     /// The number of the next write.
@@ -219,7 +219,8 @@ impl Workload {
         format!("{}{number:010}", self.prefix).into()
     }
 
-    /// The end marker. It is written after all other keys, so its event is the last one.
+    /// Returns the key that marks the end of the load. It is written after all other keys, so its event is the last
+    /// one.
     fn last_key(&self) -> Vec<u8> {
         format!("{}end", self.prefix).into()
     }
@@ -435,7 +436,7 @@ impl Workload {
                 Ok(Some(response)) => response,
                 // While the load is running, a timeout does not prove that an event is missing.
                 Ok(None) | Err(client::Error::DeadlineExceeded) if !is_written => continue,
-                // The checker reports the missing events.
+                // End without an error: the checker reports the missing events as violations.
                 Ok(None) if self.checker.is_some() => return Ok(()),
                 Ok(None) => return Err(client::Error::DeadlineExceeded),
                 Err(error) => return Err(error),

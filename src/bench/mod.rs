@@ -168,14 +168,15 @@ fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failur
         && voice == Voice::Own
         && line.command().get_positionals().next().is_none()
     {
-        // The argument is probably an endpoint. Ignoring it would send the load to the wrong server.
+        // Reject an unexpected argument. It is probably an endpoint, and ignoring it would send the load to the wrong
+        // server.
         let word = word.to_string_lossy();
         return Err(parse::usage_error(
             line,
             format!("unexpected argument {word:?}"),
         ));
     }
-    // If clap rejects the line here, `parse` is missing one of clap's rules.
+    // The line has passed kv's own parser. If clap rejects it, that parser is missing one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let bench = matches.and_then(|matches| Bench::from_arg_matches(&matches));
     let bench = bench.map_err(|error| Failure::error(error.to_string().trim_end()))?;
@@ -248,7 +249,7 @@ impl Command {
             Command::Mixed(load) => load.run(global).await,
             Command::Compare(runs) => runs.run(),
             Command::K8s(load) => load.run(global).await,
-            // Already handled by the caller.
+            // The caller has already handled `completion` and `help`.
             Command::Completion { .. } | Command::Help { .. } => Ok(Outcome::default()),
         }
     }

@@ -58,7 +58,7 @@ pub struct Stm {
 /// What a transaction checks when it commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Isolation {
-    /// No checks.
+    /// The commit does not check for conflicts.
     Committed,
     /// The keys that were read must be unchanged.
     Repeatable,
@@ -138,7 +138,8 @@ impl Stm {
             clients.push((client, lock));
         }
         let mut plan = global.plan(self.total, self.rate);
-        // A client's lock serves one transaction at a time, so locking needs a closed loop.
+        // With locks, each client must wait for its response before the next request, because its lock serves one
+        // transaction at a time.
         plan.is_open &= self.stm_locker == "stm";
         let (run, [recorder]) = Run::begin(global, ["stm"]).await?;
         run.drive(plan, clients.len(), |job| {

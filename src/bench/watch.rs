@@ -217,7 +217,7 @@ impl WatchGet {
             received
         };
         let reading = async {
-            // Read at least once, because a few watchers can finish before the first response.
+            // Send at least one range request, even if the watchers finish before the first response.
             loop {
                 let due = Instant::now();
                 reads.ended(due, &reader.kv().range(request.clone()).await);

@@ -124,7 +124,7 @@ impl Page {
         let millis = |percent| {
             let nanos = part.report.percentile(percent).unwrap_or_default();
             let millis = (nanos as f64 / 100.0).round() / 10_000.0;
-            // Go writes whole numbers without a fraction.
+            // Write whole numbers without `.0`, as Go does.
             match millis.fract() == 0.0 {
                 true => json!(millis as u64),
                 false => json!(millis),

@@ -196,8 +196,8 @@ pub fn never_compacted(cluster: &Cluster) -> Vec<Finding> {
         let is_much = kept > REVISIONS_KEPT || is_half_full;
         let last = last.unwrap_or_default();
         let is_first = last == 0.0 && compacted <= 0.0;
-        // Auto compaction is late if there was none for a day. A restarted member has forgotten its last compaction, so
-        // count from its start.
+        // A compaction is overdue after a day. A restarted member has forgotten its last compaction, so count from its
+        // start.
         let start = node.metrics.get("process_start_time_seconds").unwrap_or_default();
         let since = age(last.max(start));
         let is_late = kept > REVISIONS_KEPT && last.max(start) > 0.0 && since > LONGEST_INTERVAL;
