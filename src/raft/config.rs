@@ -56,7 +56,8 @@ pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
         election_timeout_min: (election / 2).max(2 * heartbeat),
         election_timeout_max: election,
         enable_pre_vote: Some(timing.pre_vote),
-        // A restarted leader that continued in its old term could serve reads that miss acknowledged writes.
+        // A restarted leader must win a new election. If it continued in its old term, its reads could miss
+        // acknowledged writes.
         enable_leader_restore: Some(false),
         // openraft limits the number of entries in a message. The log reader limits the bytes.
         max_payload_entries: 1024,

@@ -161,7 +161,8 @@ pub async fn start(options: Options, environment: Environment) -> Result<Node, F
             repair.begin_as(identity, &options, now)?;
             Node::start(options, environment).await
         }
-        // No other members are known. Otherwise, `Repair::identify` would have asked them.
+        // Outdated data is still here only if no other members are known. If any were, `Repair::identify` would have
+        // asked them to replace this member.
         (Some(Note::Outdated(reason)), _) => Err(Fault::Misconfigured(format!(
             "{reason}. Start this member with an --initial-cluster that lists the other members, to get their data"
         ))),

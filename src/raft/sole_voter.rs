@@ -176,7 +176,7 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// True for an entry with one proposal and nothing else.
+/// Returns true if the entry has one proposal and nothing else.
 pub fn is_lone(entry: &Entry) -> bool {
     let batch = entry.payload.plain();
     batch.is_some_and(|batch| batch.proposals().len() == 1)

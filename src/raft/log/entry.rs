@@ -116,7 +116,7 @@ impl Batch {
         self.0.encoded.get_or_init(encode)
     }
 
-    /// Caches the encoding of the batch. `rest` is the existing encoding of the proposals from index `first` on.
+    /// Caches the encoding of the batch. The proposals from index `first` on are already encoded, in `rest`.
     pub fn keep_encoded_from(&self, first: usize, rest: &[u8]) {
         let mut data = encode_proposals(&self.proposals()[..first]);
         data.extend_from_slice(rest);

@@ -201,7 +201,7 @@ impl Log {
         ends_before
     }
 
-    /// Calls [`Log::advance_to`], and returns the ID that the next entry would have in the last term.
+    /// Purges the log if it ends before `applied`, and returns the ID that the next entry would have in the last term.
     pub fn next_after(&self, applied: Option<LogId>) -> LogId {
         if let Some(applied) = applied {
             self.advance_to(applied);
@@ -229,8 +229,8 @@ impl Log {
         }
     }
 
-    /// Queues the first records of a cluster of one, before openraft has seen the log: the membership, and a vote for
-    /// this member in term 1. They become durable before anything that openraft writes.
+    /// Queues the first records of a new cluster of one: the membership, and a vote for this member in term 1. Call it
+    /// before openraft starts, so that these records become durable before anything that openraft writes.
     pub fn found(&self, peer: Peer) -> Result<(), Fault> {
         let entry = sole_member(entry::log_id(0, 0), self.member_id, peer)?;
         self.write([entry], Box::new(|_| {}));
@@ -321,7 +321,7 @@ impl Log {
 
     /// Evicts the oldest entries from memory while the byte limit is exceeded. Evicts only durable entries.
     fn evict(&self, state: &mut State) {
-        // A durable index of 0 can also mean that no entry is durable yet.
+        // Evict nothing while the durable index is 0: that can also mean that no entry is durable yet.
         let durable = self.wal.durable();
         while let Some((oldest, _)) = state.tail.front()
             && durable > 0
@@ -359,7 +359,8 @@ impl Log {
 
     /// Returns the first entries of `range`, up to about `max_bytes`. Returns at least one if the log has any.
     fn entries(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        // A lookup finds nothing if the entries are evicted after `clip`. The next attempt reads them from disk.
+        // Retry the lookup: it finds nothing if the entries are evicted from memory at that moment. The next attempt
+        // reads them from disk.
         for _ in 0..LOOKUP_ATTEMPTS {
             let (range, tail_start) = self.clip(range.clone());
             let found = self.lookup(range.clone(), tail_start, max_bytes)?;

@@ -43,7 +43,7 @@ struct Receiver {
     transfers: usize,
     /// The most snapshot bytes that the follower has received in one transfer, counted since its log last grew.
     taken: u64,
-    /// How long the follower may make no progress.
+    /// How long purging waits for this follower while it makes no progress.
     timeout: Duration,
     /// The follower's best progress so far: its match index, and the snapshot bytes that it has received. `since` is
     /// the time at which either last grew.

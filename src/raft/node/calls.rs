@@ -63,7 +63,7 @@ impl Node {
         };
         let Unfilled { mut reply, ranges } = submitted?;
         if !ranges.is_empty() {
-            // Boxed, so that the futures of other calls stay small.
+            // Box this future, so that the futures of calls that read no ranges stay small.
             let mut found = Box::pin(self.read_reply(ranges, memory)).await;
             if let (Err(Error::Status(status)), Reply::Txn(txn)) = (&mut found, &reply)
                 && let Some(header) = txn.header.filter(|_| txn.succeeded)
@@ -264,11 +264,12 @@ impl Node {
     /// Returns once everything up to `index` is applied.
     pub(super) async fn apply_until(&self, index: u64) {
         let mut applied = self.applied();
-        // An error means that the member is stopping, which the caller detects by itself.
+        // Ignore an error: it means that the member is stopping, which the caller detects by itself.
         let _ = applied.wait_for(|it| it.index >= index).await;
     }
 
-    /// Like `apply_until`, but waits at most half an election timeout, so that a lease renewal is answered in time.
+    /// Waits until entry `index` is applied, but at most half an election timeout, so that a lease renewal is answered
+    /// in time.
     pub(super) async fn apply_soon(&self, index: u64) {
         let limit = self.0.timing.election / 2;
         self.apply_within(limit, index, &self.0.missed_soon).await;

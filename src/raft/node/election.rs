@@ -200,7 +200,8 @@ impl Node {
         }
         let state = self.raft().server_metrics().borrow_watched().state;
         let pause = match state {
-            // Votes take long on slow disks, and a new election would discard them.
+            // A candidate waits longer before it campaigns again: votes take long on slow disks, and a new election
+            // would discard them.
             ServerState::Candidate => election,
             _ => election / 2,
         };
@@ -210,7 +211,8 @@ impl Node {
         let own = self.identity().member_id;
         let voters: Vec<u64> = self.raft().voter_ids().collect();
         let mut reachable = self.peers().active();
-        // A silent leader still counts as active until a ping times out.
+        // Do not count a silent leader as reachable, although it stays in the list of active peers until a ping times
+        // out.
         let silent_leader = silence.map(|_| self.leader());
         reachable.retain(|(id, _)| voters.contains(id) && Some(*id) != silent_leader);
         let mine = rank(own, self.log_end());
@@ -227,7 +229,7 @@ impl Node {
             && (reachable.len() + 1) * 2 > voters.len()
         {
             *campaigned = Some(now);
-            // Voters that have had recent contact with a leader reject the pre-vote.
+            // Campaign with a pre-vote. Voters that have had recent contact with a leader reject it.
             let _ = self.raft().trigger().elect(true).await;
         }
     }

@@ -205,7 +205,8 @@ impl Node {
         self.apply_until(committed).await;
         let (mut response, mut has_more) = {
             let (machine, now) = (self.machine(), self.clock().uptime());
-            // This member may have lost the leadership meanwhile, and with it the expiry times.
+            // Check again that this member leads. If it has lost the leadership meanwhile, it no longer has the expiry
+            // times.
             if !machine.lessor.is_primary() {
                 return Err(ApiError::NoLeader.into());
             }

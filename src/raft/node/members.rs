@@ -202,7 +202,8 @@ impl Node {
             }
             self.check_change(change).map_err(Failure::Refused)?;
             match self.append_change(change).await {
-                // Another change is not committed yet, or no entry of this term is.
+                // Retry later: another membership change is not committed yet, or this leader has not committed any
+                // entry of its term.
                 Err(Failure::Later) => tokio::time::sleep(CHANGE_RETRY_PAUSE).await,
                 // Validate the change again: a message that the member sent before it lost its log may have arrived
                 // meanwhile.

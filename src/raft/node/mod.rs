@@ -114,7 +114,7 @@ struct Inner {
     peers: Arc<Peers>,
     /// The [start number](super::start::starts). Distinguishes this process from another process with the same data.
     start: u64,
-    /// This member started without a log, and the cluster admitted it.
+    /// True if this member started without a log, and the cluster admitted it.
     is_new: bool,
     given_up: GivenUp,
 
@@ -421,7 +421,7 @@ impl Node {
         let (tables, log) = (inner.state.tables.clone(), inner.log.clone());
         let (checkpointer, installer) = (self.checkpointer(), inner.installer.clone());
         let closed = blocking(move || {
-            // A partly received snapshot holds the directory lock.
+            // Drop any partly received snapshot, because it holds the directory lock.
             drop(installer.incoming.begin());
             if let Some(checkpointer) = checkpointer {
                 checkpointer.close();

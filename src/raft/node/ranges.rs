@@ -64,7 +64,7 @@ const STREAM_FRACTION: usize = 16;
 
 /// Concurrency and memory limits for expensive requests.
 pub struct Limits {
-    /// The account for proposals, which can outlive their connection, and for the member's own requests.
+    /// The memory account for proposals, which can outlive their connection, and for the member's own requests.
     pub memory: Arc<Account>,
     /// Permits for [heavy](crate::mvcc::Store::is_heavy) transactions of clients, held until the transaction is applied
     /// or read. Only one heavy write runs at a time, because it delays all writes after it in the log.
@@ -282,7 +282,7 @@ impl Node {
             return Ok(None);
         }
         let permit = permits.clone().acquire_owned();
-        // Boxed, so that the futures of other calls stay small.
+        // Box this future, so that the futures of calls that need no permit stay small.
         let permit = Box::pin(tokio::time::timeout(self.0.timing.request(), permit)).await;
         Ok(permit.map_err(|_| ApiError::Timeout)?.ok().map(Arc::new))
     }
@@ -403,7 +403,7 @@ impl Node {
             return Ok(());
         }
         let values = self.machine().store.missing_values(&stored);
-        // Boxed, so that the futures of other calls stay small.
+        // Box this future, so that the futures of calls that load no values stay small.
         let mut values = Box::pin(self.load_values(values, &None)).await;
         match values.take_refused().pop_first() {
             Some((_, Error::Fault(fault))) => Err(fault.into()),

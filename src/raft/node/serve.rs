@@ -191,7 +191,8 @@ impl Node {
             // without a leader. An empty log also counts, because this member was then added to a running cluster.
             bootstrapped: self.log_end().is_none_or(|last| last.term > 0),
             known: cluster.has_started(from),
-            // With pre-vote, even a member's vote for itself shows that it has reached a quorum.
+            // A vote counts if it involved another member. With pre-vote, that includes this member's vote for itself,
+            // because it has then reached a quorum.
             voted: vote.term() > 0
                 && (self.timing().pre_vote || *vote.node_id() != self.identity().member_id),
             members: cluster.members().cloned().collect(),
@@ -327,7 +328,7 @@ impl Connection {
         if self.node.peers().is_at_address(self.from, process) {
             return true;
         }
-        // The sender may have restarted since the last ping.
+        // Ping the sender's address again, because the sender may have restarted since the last ping.
         let link = self.node.links().to(self.from, Lane::Control);
         let asked = link.ask_within(Ask::Ping(Ping {}), self.node.timing().election);
         matches!(asked.await, Ok(Answer::Pong(pong)) if pong.process == process)
@@ -361,7 +362,8 @@ impl Connection {
             Ask::Ping(_) => Answer::Pong(node.pong(self.from)),
             Ask::Snapshot(part) => self.snapshot(part).await?,
             Ask::Change(change) => {
-                // A member without a log sends no introduction. It may ask to join.
+                // Accept a membership change only from the process at the sender's peer address. A member without a log
+                // sends no introduction and is exempt, so that it can ask to join.
                 if self.introduction.get().is_some() && !self.is_at_address().await {
                     return Err(ApiError::NoLeader.into());
                 }

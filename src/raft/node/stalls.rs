@@ -153,7 +153,7 @@ impl Node {
             if let Some(stall) = progress.borrow_and_update().stall {
                 return stall;
             }
-            // Cannot fail: the node owns the sender.
+            // Waiting on the channel cannot fail, because the node owns the sender.
             let _ = progress.changed().await;
         }
     }

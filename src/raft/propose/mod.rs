@@ -208,7 +208,8 @@ impl Proposer {
         let submission = async move {
             let answer = tokio::select! {
                 answer = link.ask(ask) => answer,
-                // Lost proposals are requeued when an entry of the new term is applied.
+                // Stop waiting when a new term begins. Lost proposals are requeued when an entry of that term is
+                // applied.
                 _ = leadership.wait_for(|now| now.term > term) => return Submission::Sent,
             };
             match answer {

@@ -63,7 +63,7 @@ pub type Taken = oneshot::Sender<bool>;
 pub struct Forwarded {
     pub term: u64,
     pub proposals: Vec<kvpb::Proposal>,
-    /// `proposals`, encoded as in a log record.
+    /// The proposals, encoded as in a log record.
     pub encoded: Bytes,
     pub taken: Taken,
 }

@@ -312,7 +312,7 @@ impl Newcomer {
                 false if self.is_alone() && waited < FOUNDERS_TIMEOUT => {}
                 false if missing.is_empty() || is_enough => {
                     self.check_own_address().await?;
-                    // An unknown member may have connected during the check.
+                    // Check again: an unknown member may have connected while this member checked its own address.
                     if !self.met_non_founder.load(Ordering::Relaxed) {
                         return Ok(InitialState::New);
                     }

@@ -49,7 +49,7 @@ pub struct Opened {
     /// If a snapshot replaced the engine and the log has not caught up, the engine's last applied index; otherwise 0.
     pub ahead_of_log: u64,
     pub free_space: Arc<FreeSpace>,
-    /// Declared last, so that everything else is closed before the directory is unlocked.
+    /// The locked data directory. It is declared last, so that everything else is closed before it is unlocked.
     pub dir: DataDir,
 }
 

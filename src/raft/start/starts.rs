@@ -20,7 +20,7 @@ use crate::storage::wal::STARTS;
 pub fn count(disk: &dyn Disk, wal: &Path) -> storage::Result<u64> {
     let path = wal.join(STARTS);
     let text = disk::read_text(disk, &path)?;
-    // An editor may have added a line break.
+    // Trim the text, because an editor may have added a line break.
     let last = text.and_then(|text| text.trim().parse::<u32>().ok());
     let next = last.unwrap_or_default().saturating_add(1);
     let file = disk.open(&path, true)?;

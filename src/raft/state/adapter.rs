@@ -55,7 +55,7 @@ pub struct Adapter {
     installer: Arc<Installer>,
     /// The last entry that openraft knows to be applied.
     last: Option<LogId>,
-    /// openraft has finished its startup.
+    /// True once openraft has finished its startup.
     has_started: Arc<AtomicBool>,
 }
 
@@ -136,7 +136,8 @@ impl RaftStateMachine<Types> for Adapter {
                     Some(Pause::Yield) => tokio::task::yield_now().await,
                 }
                 if state.tables.has_ended() {
-                    // Nothing is lost: the entries are in the log. If the engine has failed, that was already logged.
+                    // Fail if the engine is closed. Nothing is lost, because the entries are in the log. A failure of
+                    // the engine was already logged.
                     return Err(io::Error::other("the storage engine is closed"));
                 }
             }

@@ -113,7 +113,7 @@ impl Applier {
         let mut items = VecDeque::from([(entry, None)]);
         match self.run(&mut items, None) {
             Ok(None) => self.log.sole_voter.mark_applied(index),
-            // openraft will deliver the entry on the normal path.
+            // The entry cannot be applied yet. openraft will deliver it again on the normal path.
             Ok(Some(_)) => {}
             Err(fault) => self.fatal.stop(&fault),
         }
@@ -169,11 +169,11 @@ impl Applier {
             _evicted = outcome.applied.then(|| self.publish(&machine, push));
         }
         for (waiter, result) in outcome.answers {
-            // The caller may have cancelled the request.
+            // Ignore a send error: the caller may have cancelled the request.
             waiter.send(result).ok();
         }
         for answer in outcome.out_of_space {
-            // The receiver is dropped when the node stops.
+            // Ignore a send error: the receiver is dropped when the node stops.
             self.out_of_space.send(answer).ok();
         }
         responders.into_iter().for_each(|it| it.send(()));

@@ -73,7 +73,7 @@ pub struct History {
     more: Notify,
 }
 
-/// Keeps the links alive. Never empty.
+/// Keeps the links of the history alive. It always has at least one link.
 struct Chain {
     links: VecDeque<Arc<Link>>,
     bytes: usize,

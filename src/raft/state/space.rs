@@ -35,7 +35,7 @@ pub struct Space {
     pub dir: PathBuf,
     pub clock: Arc<dyn Clock>,
     pub fatal: Fatal,
-    /// Locked, because one transfer may end while the next one begins.
+    /// The failures of earlier transfers. They need a lock, because one transfer may end while the next one begins.
     pub failures: Mutex<Failures>,
 }
 
@@ -44,7 +44,7 @@ pub struct Space {
 pub struct Failures {
     /// Why the last transfer was aborted, and the earliest time for the next one.
     given_up: Option<(Fault, Uptime)>,
-    /// The last delay; zero after a complete transfer.
+    /// The last delay between two transfers; zero after a complete transfer.
     pause: Duration,
     /// The number of sled engines that had a disk error.
     lost: u32,

@@ -143,7 +143,7 @@ async fn snapshot_is_not_installed_before_the_log_is_durable() {
     let (meta, received) = receiver.finish().expect("a complete snapshot");
     put_at(&node, "k", "own").await;
 
-    // A closed log never reports anything as durable.
+    // Close the log, so that it never reports anything as durable.
     node.log().close().expect("no disk error");
     let mut adapter = Adapter::new(installer.applier.clone(), installer.clone());
     let content = Content::Received(Box::new(received));
@@ -182,7 +182,7 @@ async fn snapshot_is_aborted_on_a_full_disk_and_retried_with_backoff() {
     environment.clock = clock.clone();
     let node = Node::start(Scratch::new().options(Kind::Sled), environment).await;
     let node = node.expect("the member starts");
-    // More data than one flush writes.
+    // Put more data than one flush writes.
     for value in [b'a', b'b', b'c'] {
         fill(&node, value).await;
     }
