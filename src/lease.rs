@@ -79,7 +79,7 @@ struct Lease {
     keys: usize,
     deadline: Option<Uptime>,
     checkpoint_at: Option<Uptime>,
-    /// This member has proposed a checkpoint that is not applied yet.
+    /// True if this member has proposed a checkpoint of the lease that is not applied yet.
     checkpoint_under_way: bool,
     /// True if the deadline was extended after a pause of the leader. This happens at most once between two renewals,
     /// so that the lease eventually expires.
@@ -401,7 +401,7 @@ impl Lessor {
         let deadline = self.leases.get(id)?.deadline?;
         let left = deadline.saturating_sub(now);
         self.plan_checkpoint(id, now, left);
-        // Rounded up, so that a checkpoint never shortens a lease.
+        // Round the remaining time up, so that a checkpoint never shortens a lease.
         let remaining_ttl = (left + Duration::from_nanos(999_999_999)).as_secs() as i64;
         self.leases.get_mut(id)?.checkpoint_under_way = remaining_ttl > 0;
         (remaining_ttl > 0).then_some(LeaseCheckpoint {

@@ -107,7 +107,7 @@ pub struct Context {
 pub struct Effect {
     /// All changes of the entry, and the new applied index. They reach the tables in one write.
     pub writes: Batch,
-    /// One for each proposal of the entry, in order.
+    /// One outcome for each proposal of the entry, in order.
     pub outcomes: Vec<Outcome>,
 }
 
@@ -128,7 +128,7 @@ pub struct Outcome {
 pub struct Machine {
     pub store: Store,
     pub lessor: Lessor,
-    /// Copied on write, so that a copy can be read without the lock around the machine.
+    /// The cluster's state. It is copied on write, so that a copy can be read without the state machine's lock.
     pub cluster: Arc<Cluster>,
     pub v2: v2::Store,
     pub auth: Auth,
@@ -385,7 +385,7 @@ impl Machine {
         if !matches!(command, Command::LeaseRevoke(_) | Command::LeaseExpire(_)) {
             self.follow(&events);
         }
-        // The command succeeded, so there is no NOSPACE alarm yet.
+        // Report an exceeded quota only if the command succeeded. Its success shows that there is no NOSPACE alarm yet.
         let out_of_space =
             reply.is_ok() && self.is_over_quota(command::cost(command), context.size);
         Ok(Outcome {

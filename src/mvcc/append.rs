@@ -132,7 +132,7 @@ mod tests {
     use crate::storage::Engine;
     use crate::storage::engine::memory::Memory;
 
-    /// Key, revision, sub-revision, revision of the creation, and version.
+    /// A test record: key, revision, sub-revision, create revision and version.
     type Row = (&'static str, i64, u32, i64, i64);
 
     fn changes(rows: &[Row], compacted: i64) -> FollowChanges {

@@ -174,12 +174,13 @@ impl Cache {
 /// gets many hits. With LRU it would get none.
 pub struct ReadCache {
     budget: usize,
-    /// Shared by all reads, and locked for one record at a time.
+    /// The cached records. All reads share them, and take the lock for one record at a time.
     kept: Mutex<CacheEntry>,
 }
 
 struct CacheEntry {
-    /// Encoded `KeyValue`s. The store assigns the revisions, so clients cannot choose them to collide.
+    /// The encoded `KeyValue` of each revision. A fixed hash seed is safe: the store assigns the revisions, so clients
+    /// cannot cause collisions.
     kvs: HashMap<Revision, Bytes, FixedState>,
     revisions: Vec<Revision>,
     bytes: usize,

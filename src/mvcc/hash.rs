@@ -36,7 +36,7 @@ pub struct HashScan {
     hash: u32,
     revision: i64,
     compacted: i64,
-    /// Records up to `compacted` are hashed only if they are live at this revision.
+    /// Records from before the last compaction are hashed only if they are live at this revision.
     kept_at: i64,
     /// The parts that remain to be hashed, in order.
     parts: VecDeque<Part>,

@@ -67,10 +67,11 @@ impl Version {
 pub struct Handle(u64);
 
 impl Handle {
-    /// The location and the lease are unknown.
+    /// The handle of a key whose cache location and lease are unknown.
     pub const NONE: Handle = Handle(u64::MAX);
 
-    /// Not cached, and without a lease. A restored key has this handle until [`Index::set_handle`] is called.
+    /// The handle of a key that is not cached and has no lease. A restored key has this handle until
+    /// [`Index::set_handle`] is called.
     pub const BARE: Handle = Handle(0);
 
     #[inline]

@@ -37,7 +37,7 @@ const RANGE_RESPONSE: u8 = 1 << 3 | 2;
 pub(super) struct Page {
     /// The encoded response: [`HEADROOM_BYTES`] unused bytes, then a `kvs` field for each key whose value was cached.
     bytes: Vec<u8>,
-    /// Where each key ends.
+    /// The offset in the encoded bytes at which each key ends.
     ends: Vec<usize>,
     gaps: Vec<Gap>,
     /// The number of gaps that are not loaded yet, and the bytes of the loaded ones.
@@ -108,7 +108,7 @@ impl Page {
         self.bytes.len() + self.loaded
     }
 
-    /// Keys that are still to be loaded.
+    /// The number of keys whose values are not loaded yet.
     pub fn missing(&self) -> usize {
         self.missing
     }
@@ -120,7 +120,7 @@ impl Page {
         }
     }
 
-    /// The gaps among `items`.
+    /// Returns the gaps among `items`: the keys whose values were not cached.
     fn gaps_in(&self, items: &Range<usize>) -> Range<usize> {
         let before = |end| self.gaps.partition_point(|gap| gap.item < end);
         before(items.start)..before(items.end)

@@ -141,7 +141,7 @@ pub struct RangeScan {
     bounds: Option<Bounds>,
     sort: Option<Sort>,
     wanted: CopyValues,
-    /// Where the next step begins; `None` once everything is found.
+    /// The key at which the next step begins; `None` once all keys are found.
     next: Option<Vec<u8>>,
     /// The found keys, if they need no sorting.
     page: Page,
@@ -310,7 +310,7 @@ impl RangeScan {
         self.page.len() + self.rows.len()
     }
 
-    /// How many keys may be found; `None` if that is not known yet.
+    /// An upper bound for the number of keys that the scan finds; `None` if that is not known yet.
     pub fn max_keys(&self) -> Option<usize> {
         let count = usize::try_from(self.count?).unwrap_or(usize::MAX);
         Some(count.min(self.fetch))

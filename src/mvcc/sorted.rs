@@ -92,7 +92,7 @@ impl Rows {
         self.bytes
     }
 
-    /// Values that are still to be loaded.
+    /// The number of values that are not loaded yet.
     pub fn missing(&self) -> usize {
         self.missing
     }

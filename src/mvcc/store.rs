@@ -42,7 +42,7 @@ use crate::storage::View;
 /// How many keys of a range are found and then deleted in one step, while their index leaves are in the CPU cache.
 const DELETE_STEP_KEYS: usize = 512;
 
-/// Returns true if a lease exists.
+/// A function that returns true if a lease exists.
 pub type Leases<'a> = dyn Fn(i64) -> bool + 'a;
 
 /// The checks of a put that need no state.

@@ -39,7 +39,7 @@ pub struct Chunks {
     limited: bool,
     /// How many more keys the request's limit allows.
     remaining: usize,
-    /// Where the next step begins; `None` once everything is found.
+    /// The key at which the next step begins; `None` once all keys are found.
     next: Option<Vec<u8>>,
     /// The keys that were found last, and how many of them were already sent.
     found: Page,
@@ -215,7 +215,7 @@ impl Chunks {
         self.found.held()
     }
 
-    /// Values that have to be loaded for the next chunk.
+    /// The number of values that must be loaded for the next chunk.
     pub fn missing(&self) -> usize {
         self.found.missing()
     }

@@ -31,7 +31,8 @@ pub struct Values {
     /// The store's revision when the values were collected.
     pub(super) revision: i64,
     pub(super) pin: Pin,
-    /// A fixed hash seed is safe: the store assigns the revisions, so clients cannot cause collisions.
+    /// The values, by revision. A fixed hash seed is safe: the store assigns the revisions, so clients cannot cause
+    /// collisions.
     kvs: HashMap<Revision, KeyValue, FixedState>,
     /// Commands that depend on values which are not in memory yet, each with all versions on which it depends.
     incomplete: Vec<(usize, Vec<Revision>)>,

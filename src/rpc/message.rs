@@ -135,7 +135,7 @@ where
     if let Some(end) = frame_end(&first, limit)? {
         return Ok(first.slice(..end));
     }
-    // Boxed, so that the future of a short request stays small.
+    // Box this future, so that the future of a request that arrives in one frame stays small.
     let rest = Box::pin(tokio::time::timeout(
         RECEIVE_TIMEOUT,
         gather(body, &first, limit, remote.memory.charge(Kind::Requests)),

@@ -361,7 +361,7 @@ struct Shared {
     free_space: OnceLock<Arc<FreeSpace>>,
     /// Writes that are not yet in the engine. The apply loop adds them, and the engine thread takes them.
     buffer: RwLock<Buffer>,
-    /// `buffer.active.bytes`, to be read without the lock.
+    /// The size of the active write buffer in bytes. This copy can be read without the lock.
     waiting_bytes: AtomicUsize,
     flushed: AtomicU64,
     is_flushing: AtomicBool,

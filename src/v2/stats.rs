@@ -17,7 +17,7 @@ struct Count {
 #[derive(Debug, Default)]
 pub struct Stats {
     gets: Count,
-    /// Indexed by [`V2Action`].
+    /// The counts for each kind of write, indexed by [`V2Action`].
     changes: [Count; 7],
 }
 

@@ -183,7 +183,7 @@ pub struct Export {
     walk: Walk,
     /// The approximate memory of the export in bytes. See [`Export::held`].
     held: usize,
-    /// `None` once all records are read, or the export is aborted.
+    /// Protects the records from compaction. `None` once all records are read, or the export is aborted.
     pin: Option<Pin>,
     measure: Option<(Walk, Layout)>,
     total: Option<u64>,

@@ -74,12 +74,12 @@ pub struct Status {
     /// CRC-32C over all records.
     pub hash: u32,
     pub revision: i64,
-    /// Live keys.
+    /// The number of live keys.
     pub total_keys: i64,
-    /// Bytes without the digest.
+    /// The size of the snapshot in bytes, without the digest.
     pub size: u64,
     pub version: String,
-    /// See [`Machine::state_hash`](super::Machine::state_hash).
+    /// The running hash of the state. See [`Machine::state_hash`](super::Machine::state_hash).
     pub state_hash: u64,
 }
 

@@ -10,7 +10,7 @@ pub(super) const BLOCK: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Blocks<T> {
-    /// No block is empty.
+    /// The blocks of the sequence. None of them is empty.
     blocks: VecDeque<Vec<T>>,
 }
 

@@ -13,7 +13,7 @@ use crate::proto::KeyRange;
 
 #[derive(Default)]
 struct Chain {
-    /// Oldest first, never empty.
+    /// The versions of the key, oldest first. There is always at least one.
     versions: Vec<Version>,
     value: Option<Handle>,
 }

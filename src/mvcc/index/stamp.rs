@@ -1,4 +1,4 @@
-//! A version in 24 bytes.
+//! Packs a version of a key into 24 bytes.
 
 use super::Freed;
 use super::Version;

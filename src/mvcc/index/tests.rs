@@ -628,7 +628,7 @@ fn measure(what: &str, count: usize, mut work: impl FnMut(usize)) {
     println!("{what}: {each} ns (slowest tenth {worst} ns)");
 }
 
-/// `cargo test --release --lib index::tests::figures -- --ignored --nocapture`
+/// Run with `cargo test --release --lib index::tests::figures -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement of a million keys, for a release build"]
 fn figures() {

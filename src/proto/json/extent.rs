@@ -10,7 +10,7 @@ pub struct Extent {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
-    /// Only whitespace so far.
+    /// Only whitespace was scanned so far.
     #[default]
     Before,
     Between,

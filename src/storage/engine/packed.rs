@@ -51,7 +51,8 @@ pub struct Packed<E> {
 #[derive(Default)]
 struct BlockCache {
     block: Option<(BlockId, Bytes)>,
-    /// Incremented before and after each commit, so that a read that overlaps a commit does not cache a stale block.
+    /// A counter that is incremented before and after each commit, so that a read that overlaps a commit does not cache
+    /// a stale block.
     changes: u64,
 }
 

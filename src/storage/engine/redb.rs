@@ -72,7 +72,7 @@ struct Writer {
     engine_files: EngineFiles,
     sequence: u64,
     dirty: bool,
-    /// A compaction replaced the file, and the rename is not yet durable.
+    /// True if a compaction has replaced the file, and the rename is not yet durable.
     renamed: bool,
 }
 

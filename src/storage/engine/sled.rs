@@ -107,7 +107,7 @@ pub struct Sled {
     db: PathBuf,
     /// The open sled handles. `None` after a failed reopen.
     handles: RwLock<Option<Handles>>,
-    /// Set while a reopen holds the lock on `handles`, and for [`REOPEN_NOTICE`] before that.
+    /// True while a reopen of sled blocks readers, and for [`REOPEN_NOTICE`] before that.
     reopens: AtomicBool,
     /// Serializes commits, flushes and reopens.
     writer: Mutex<Writer>,
@@ -117,7 +117,7 @@ pub struct Sled {
     opened: Mutex<Opened>,
     /// Bytes that scans have loaded since the handle was opened.
     read_bytes: AtomicUsize,
-    /// Set by the first error from sled.
+    /// True once sled has returned an error.
     broken: AtomicBool,
     watchdog: Arc<Watchdog>,
 }

@@ -76,7 +76,7 @@ fn own(bytes: &Bytes) -> Bytes {
 /// The location of an entry. Takes 16 bytes of memory for each entry in the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
-    /// Low half of the segment's sequence number.
+    /// The lower 32 bits of the segment's sequence number.
     segment: u32,
     offset: u32,
     len: u32,

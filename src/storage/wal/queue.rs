@@ -45,9 +45,9 @@ pub(super) struct Queue {
     pub(super) next: Option<u64>,
     /// The index after the last purged entry. An empty log continues there.
     pub(super) after_purge: Option<u64>,
-    /// The log's thread or a caller is writing.
+    /// True while the log's thread or a caller is writing.
     pub(super) busy: bool,
-    /// Recent syncs were fast enough for inline writes.
+    /// True if recent syncs were fast enough for callers to write on their own thread.
     pub(super) quick: bool,
     /// If a purged segment is waiting to be removed, how long to wait before removing it.
     pub(super) removal: Option<Duration>,
