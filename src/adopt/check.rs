@@ -28,14 +28,14 @@ use crate::etcdutl::saved::Saved;
 use crate::text::format_duration;
 use crate::text::human_size;
 
-/// How often the files of a running etcd are read before an error counts: etcd may have changed them during a read.
+/// Attempts to read the files of a running etcd before an error is reported. etcd may change them during a read.
 const ATTEMPTS: usize = 5;
 
-/// The speed of an import and the first start, on two cores with an SSD.
+/// The assumed speed of an import together with the first start of kv. It applies to two cores with an SSD.
 const BYTES_PER_SECOND: u64 = 50 << 20;
 const RECORDS_PER_SECOND: u64 = 200_000;
 
-/// The assumed size of a record if they cannot be counted.
+/// The assumed size of a database record in bytes, used if the records cannot be counted.
 const TYPICAL_RECORD_BYTES: u64 = 500;
 
 /// Check whether etcd's data directory or snapshot can be imported, and estimate the time and the disk space
@@ -74,7 +74,7 @@ impl Check {
     }
 }
 
-/// Returns the verdict, and then the rows of the report.
+/// Checks a data directory of etcd. Returns the lines of the report, with the verdict first.
 fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     if dirs.is_imported() {
         dirs.check_one_history()?;
@@ -92,7 +92,7 @@ fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
             _ => Fault::Misconfigured("it is not a data directory of etcd".into()),
         });
     }
-    // A lock would delay an etcd that is restarted during the check.
+    // Release the database lock now. Holding it would delay an etcd that is restarted during the check.
     drop(lock);
     import::check_target(dirs)?;
     let read = || Directory::read(&dirs.data, &dirs.etcd_wal(), Rules::default());

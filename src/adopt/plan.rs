@@ -32,7 +32,7 @@ const NO_IMAGE: &str = "REGISTRY/kv:TAG";
 const NO_DIR: &str = "DATA_DIR_OF_ETCD";
 const NO_FLAGS: &str = "FLAGS_OF_ETCD";
 
-/// The words that stand for what the plan cannot know, and their explanations.
+/// Placeholders in the printed commands for values that the plan cannot know, each with its explanation.
 const PLACEHOLDERS: [(&str, &str); 3] = [
     (NO_IMAGE, "kv's image, or pass --image"),
     (
@@ -85,7 +85,7 @@ struct Commands<'a> {
     prepare: PerMember<'a>,
     stop: String,
     start: String,
-    /// Replaces kv with etcd again, before kv has accepted writes.
+    /// The commands that replace kv with etcd again. They are valid only before kv has accepted writes.
     undo: String,
     note: &'static str,
 }
@@ -243,13 +243,13 @@ impl Plan {
         let dir = format!("/etc/systemd/system/{unit}.d");
         let (unit, file) = (quote(&unit), quote(&format!("{dir}/kv.conf")));
         let prepared = quote(&format!("{dir}/kv.conf.new"));
-        // Without --no-block, the command would wait until a majority runs.
+        // Without --no-block, `systemctl restart` would wait until a majority of the members runs.
         let restart = format!("systemctl daemon-reload\nsystemctl restart --no-block {unit}");
         let start = format!("mv {prepared} {file}\n{restart}");
         let prepare = move |member: &Member| {
             let flags = member.flags(quote_for_systemd);
             let command = format!("ExecStart=/usr/local/bin/kv server{flags}");
-            // The default start timeout of 90 s would interrupt a long import.
+            // systemd's default start timeout of 90 s would interrupt a long import.
             let lines = [
                 "[Service]",
                 "TimeoutStartSec=infinity",
@@ -279,7 +279,8 @@ impl Plan {
             let variables = inspect("{{range .Config.Env}}{{println .}}{{end}}");
             let network = inspect("{{.HostConfig.NetworkMode}}");
             vec![
-                // If the data is not on a volume, kv would start an empty cluster. So check what a new container sees.
+                // Check the data from a new container: if it is not on a volume, kv would not see it, and would start
+                // an empty cluster.
                 format!(
                     "docker run --rm --volumes-from={old} --entrypoint=kv {image} {}",
                     member.check()

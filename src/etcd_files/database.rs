@@ -62,7 +62,7 @@ const NEWEST: (u64, u64) = (3, 7);
 /// The size of the batches that [`Database::read`] passes on.
 const BATCH_BYTES: u64 = 1 << 20;
 
-/// The index of keys stores version numbers below this.
+/// Exclusive upper limit for the version of a key. kv's index cannot store higher versions.
 const VERSION_LIMIT: i64 = 1 << 44;
 
 /// An open database. Everything except the keys and their history is in memory.
@@ -71,12 +71,12 @@ pub struct Database {
     buckets: Vec<(Bytes, Cursor)>,
     /// The index of the last log entry that the database contains.
     pub applied: u64,
-    /// Empty before 3.6.
+    /// etcd's storage version. Empty before etcd 3.6.
     pub storage_version: String,
-    /// Empty until the members have agreed on one.
+    /// The cluster version. Empty until the members have agreed on one.
     pub cluster_version: String,
     pub members: Members,
-    /// The alarms and the version, without members.
+    /// The cluster's alarms and version. The members are stored separately.
     pub cluster: Cluster,
     pub leases: usize,
     pub users: usize,
@@ -89,7 +89,7 @@ pub struct Database {
 /// The result of reading the whole database.
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
-    /// Its hash is the one that etcdutl prints.
+    /// The status of the database, with the same hash that etcdutl prints.
     pub status: Status,
     /// The revision of the last stored change, which etcdutl prints. A compaction may have removed later deletions.
     pub last_change: i64,
@@ -136,7 +136,7 @@ impl Database {
             auth: AuthRecord::default(),
             small: Batch::default(),
         };
-        // A newer version may have buckets and keys that would look like damage.
+        // Check the versions first: a newer etcd may write buckets and keys that would look like damage.
         database.storage_version = database.version(bucket::META, key::STORAGE_VERSION)?;
         database.cluster_version = database.version(bucket::CLUSTER, key::CLUSTER_VERSION)?;
         let others = database.buckets.clone().into_iter();
@@ -153,7 +153,7 @@ impl Database {
         let small = &mut database.small;
         database.auth.revision = database.auth.revision.max(1);
         auth::write_state(small, &database.auth);
-        // The first start finishes the compaction, if etcd did not.
+        // Record the last compaction as started. If etcd did not finish it, kv does at its first start.
         if let Some(revision) = database.compacted {
             compact::begin_at(small, revision);
         }
@@ -171,7 +171,8 @@ impl Database {
         self.bolt.size()
     }
 
-    /// Fails if the database may be older than it was. Only etcd's log can supply the missing changes.
+    /// Fails if a meta page is damaged, because the database may then lack its last changes. Only etcd's log could
+    /// supply them.
     pub fn check_without_log(&self) -> Result<()> {
         match self.bolt.has_damaged_meta {
             true => Err(self.bolt.damaged(
@@ -184,7 +185,7 @@ impl Database {
 
     /// Activates an alarm in the converted tables.
     pub fn raise(&mut self, request: &AlarmRequest) {
-        // Only an unknown action fails.
+        // Ignore the result: `alarm` fails only for an unknown action.
         self.cluster.alarm(&mut self.small, request).ok();
     }
 
@@ -193,7 +194,7 @@ impl Database {
         found.map(|(_, pairs)| pairs.clone()).into_iter().flatten()
     }
 
-    /// Returns a version that the database stores, or an empty text. Fails if it is newer than [`NEWEST`].
+    /// Returns the etcd version stored under a key, or an empty string. Fails if the version is newer than [`NEWEST`].
     fn version(&self, bucket: &[u8], name: &[u8]) -> Result<String> {
         let pairs = self.pairs(bucket).collect::<Result<Vec<Pair>>>()?;
         let Some((_, value)) = pairs.iter().find(|(key, _)| key == name) else {
@@ -388,7 +389,7 @@ impl Change {
         Ok(Some(Change { kv, version }))
     }
 
-    /// The pair in [`Table::Revisions`].
+    /// Encodes this row as a key and a value of kv's [`Table::Revisions`].
     fn record(&self, encoder: &Encoder) -> Pair {
         let key = Bytes::copy_from_slice(&record::key(self.version.modified));
         (key, encoder.stored(&self.kv))

@@ -25,11 +25,11 @@ use crate::proto::kvpb::RequestHeader;
 use crate::storage::Result;
 use crate::storage::wal::Position;
 
-/// The flags on which the effect of etcd's log entries depends. etcd reads them when it applies an entry.
+/// The values of etcd's flags that affect how a log entry is applied.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     pub max_learners: usize,
-    /// In seconds.
+    /// The lowest TTL that etcd grants to a lease, in seconds.
     pub min_lease_ttl: i64,
     pub bcrypt_cost: u32,
 }
@@ -48,23 +48,23 @@ impl Default for Rules {
 pub struct Directory {
     pub database: Database,
     pub log: Log,
-    /// The last entry that the database contains.
+    /// The position of the last log entry that was applied to the database.
     pub applied: Position,
-    /// The members after that entry.
+    /// The cluster's members as of the last applied log entry.
     pub members: Members,
-    /// The size of the later entries.
+    /// Bytes of the log entries that were not applied to the database yet.
     pub log_bytes: u64,
-    /// Keys of the v2 API exist, or were written recently.
+    /// True if keys of the v2 API exist, or were written recently.
     pub has_v2_keys: bool,
-    /// The database file has an alarm.
+    /// True if the database file has an active alarm.
     pub has_alarms: bool,
-    /// An entry that is not known to be committed changes the members.
+    /// True if the log has a membership change that is not known to be committed.
     pub changes_members: bool,
     rules: Rules,
 }
 
 impl Directory {
-    /// `wal` is the directory of the log.
+    /// Reads etcd's database from `data_dir`, and its log from the directory `wal`.
     pub fn read(data_dir: &Path, wal: &Path, rules: Rules) -> Result<Directory> {
         let snap = data_dir.join(SNAP_DIR);
         let mut database = Database::open(&data_dir.join(DATABASE))?;
@@ -101,7 +101,8 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Advances the members from entry `from` to the database's last entry, and verifies all later entries.
+    /// Applies the membership changes from log entry `from` up to the database's last entry. Checks that all later
+    /// entries can be decoded.
     fn follow_log(&mut self, from: u64) -> Result<()> {
         let own = self.log.metadata.member_id;
         let (mut members, mut bytes, mut has_v2_keys) = (self.members.clone(), 0, false);
@@ -117,7 +118,8 @@ impl Directory {
             }
             match request {
                 Request::Members(change, member) => {
-                    // `--max-learners` may have changed since. The database shows whether the learner was accepted.
+                    // Do not limit learners if the database knows this member: etcd accepted it, and `--max-learners`
+                    // may have changed since.
                     let limit = match self.database.members.has_known(change.member_id) {
                         true => usize::MAX,
                         false => self.rules.max_learners,
@@ -139,8 +141,8 @@ impl Directory {
         (self.members, self.log_bytes) = (members, bytes);
         self.has_v2_keys |= has_v2_keys;
         self.changes_members = changes_members;
-        // In 3.4, a later entry may already have cleared an alarm in the database. The entries before that one must fail
-        // again.
+        // Raise the alarms that were active at the last applied entry. In etcd 3.4, a later entry may already have
+        // cleared one in the database, but the entries in between must still be rejected.
         for request in alarms
             .values()
             .filter(|it| it.action() == AlarmAction::Activate)
@@ -205,7 +207,8 @@ impl Directory {
         })
     }
 
-    /// Does what etcd does when it applies a command, and kv before it proposes one.
+    /// Fills in a command's defaults and hashes its password. etcd does this when it applies a command, but kv expects
+    /// it in the log entry.
     fn complete(&self, command: &mut Command) -> Result<()> {
         command::fill_defaults(command, self.rules.min_lease_ttl);
         let (plain, hashed) = match command {
@@ -213,7 +216,7 @@ impl Directory {
             Command::AuthUserChangePassword(it) => (&mut it.password, &mut it.hashed_password),
             _ => return Ok(()),
         };
-        // etcd 3.4 writes passwords to its log.
+        // The log of etcd 3.4 has passwords in plain text. Replace them with their hashes.
         let plain = std::mem::take(plain);
         if hashed.is_empty() && !plain.is_empty() {
             let hash = bcrypt::hash_with_result(plain, self.rules.bcrypt_cost);

@@ -45,7 +45,8 @@ use crate::storage::disk;
 use crate::storage::disk::Disk;
 use crate::storage::disk::RealDisk;
 
-/// etcd rejects a directory whose cluster version is newer than its own.
+/// The cluster version in an export. It is that of the oldest supported etcd, because etcd rejects a version that is
+/// newer than its own.
 const CLUSTER_VERSION: &str = "3.5.0";
 
 /// The directory inside the target in which an export is built.
@@ -56,10 +57,10 @@ const BUFFER_BYTES: usize = 1 << 20;
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// A state to export.
+/// The state machine to export, its tables, and a callback for progress.
 pub struct Export<'a> {
     pub machine: &'a Machine,
-    /// The tables of `machine`.
+    /// The stored tables of the state machine.
     pub view: &'a dyn View,
     /// Called with the size of each stored revision that was read. They add up to about the store's live bytes.
     pub progress: &'a dyn Fn(u64),
@@ -83,8 +84,9 @@ impl Export<'_> {
         append_digest().map_err(|error| Fault::io("write", path, error))
     }
 
-    /// Writes a data directory for each member, and returns their paths. That of a single member is `target`. Those of
-    /// several members are inside it. `target` must be empty or missing, and a directory in it is complete or absent.
+    /// Writes a data directory for each member, and returns their paths. A single member's directory is `target`, and
+    /// several members get subdirectories of it. `target` must be empty or missing. Each directory is either complete
+    /// or absent.
     pub fn directories(&self, cluster_id: u64, target: &Path) -> Result<Vec<PathBuf>, Fault> {
         RealDisk.create_dir(target)?;
         let _lock = RealDisk.lock(target)?;
@@ -181,7 +183,7 @@ impl Export<'_> {
         let store = &self.machine.store;
         let mut pages = Pages::new(0, store.revision());
         while let Some(page) = pages.read(self.view)? {
-            // kv reclaims compacted records in the background. etcd would derive wrong versions from the leftovers.
+            // Skip compacted records that kv has not deleted yet. etcd would derive wrong key versions from them.
             for record in page.iter().filter(|it| store.survives_compaction(it)) {
                 let key = RevisionKey {
                     main: record.at.main,
@@ -220,7 +222,8 @@ impl Export<'_> {
             pair(key::AUTH_REVISION, auth.revision().to_be_bytes()),
         ];
         let leases = lessor.leases().records().into_iter();
-        // Without its own checkpoints, etcd would never clear the remaining TTL, and limit every renewal to it.
+        // Clear each lease's checkpointed TTL. With its own checkpoints off, etcd would never clear it, and would limit
+        // every renewal to it.
         let leases = leases.map(|it| LeaseRecord {
             remaining_ttl: 0,
             ..it
@@ -346,7 +349,7 @@ fn snap_file(cluster: &Cluster, start: &SnapshotMetadata) -> Vec<u8> {
         v2_file("/0/version", CLUSTER_VERSION),
     ];
     let root = v2_directory("/", [v2_directory("/0", internal), v2_directory("/1", [])]);
-    // With a `WatcherHub` that has no events, etcd would panic at the next change of a member.
+    // Omit `WatcherHub` from the v2 tree. With one that has no events, etcd would panic at the next change of a member.
     let tree = json!({"Root": root, "CurrentIndex": 1, "CurrentVersion": 2});
     let snapshot = messages::Snapshot {
         data: tree.to_string().into_bytes(),

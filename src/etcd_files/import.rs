@@ -56,7 +56,8 @@ const UNFINISHED_DIR: &str = "kv.tmp";
 const MARKER: &str = "imported";
 const OUTER_MARKER: &str = "kv.imported";
 
-/// If etcd finds no name with this extension in its `--wal-dir`, it deletes that directory with all that is in it.
+/// The directory of kv's log inside `--wal-dir`. The name ends in `.wal`, because etcd deletes a `--wal-dir` that has
+/// no such name, with all its contents.
 const OWN_WAL_DIR: &str = "kv.wal";
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -107,7 +108,8 @@ impl Dirs {
         ]
     }
 
-    /// The text of the first marker that exists.
+    /// Reads the file that marks the directory as imported, or else its copy. Returns an empty string if neither
+    /// exists.
     fn marker(&self) -> Result<String> {
         let texts = self.markers().map(|path| disk::read_text(&RealDisk, &path));
         let first = texts.into_iter().find_map(Result::transpose);
@@ -125,14 +127,15 @@ impl Dirs {
         self.own().wal.is_some_and(|wal| wal.exists())
     }
 
-    /// Returns true if any of etcd's files is there, so that a damaged one does not hide the others.
+    /// Returns true if any of etcd's files is present. All kinds are checked, so that one damaged file does not hide
+    /// the others.
     pub fn has_etcd_files(&self) -> bool {
         let snap = self.data.join(SNAP_DIR);
         if !matches!(engine::find(&snap), Ok(None)) {
             return false;
         }
         let is_snap = |path: &PathBuf| path.extension().is_some_and(|it| it == "snap");
-        // The first frame of a log file has a short length, and its record is a checksum.
+        // Recognise etcd's log files by their first frame, which is a short checksum record.
         let is_log =
             |path: &PathBuf| matches!(head(path)[..], [4..=8, 0, 0, 0, 0, 0, 0, _, 8, 4, ..]);
         database::is_database(&self.data.join(DATABASE))
@@ -142,20 +145,23 @@ impl Dirs {
             || wal::read::files(&self.etcd_wal()).is_ok_and(|paths| paths.iter().any(is_log))
     }
 
-    /// The directories of kv after the import. None of them is in `member`, which the operator deletes.
+    /// Returns kv's directories after the import. None of them is inside etcd's directory `member`, which the operator
+    /// deletes.
     pub fn own(&self) -> Dirs {
         let (data, member) = (
             self.data.join(OWN_DIR),
             self.data.join("member").canonicalize(),
         );
         let is_below = |wal: io::Result<PathBuf>, member: &io::Result<PathBuf>| matches!((wal, member), (Ok(wal), Ok(member)) if wal.starts_with(member));
-        // A symbolic link in `member` is deleted too, even if its target is elsewhere.
+        // Also check the unresolved path: deleting `member` removes a symbolic link in it, even if the link's target is
+        // elsewhere.
         let is_in_member = |wal: &Path| {
             is_below(wal.canonicalize(), &member)
                 || is_below(absolute(wal), &absolute(self.data.join("member")))
         };
         let wal = self.wal.as_ref();
-        // `member` may be gone, so the place of the existing log decides.
+        // If kv's log already exists in its data directory, keep it there. The check for `member` fails once the
+        // operator has deleted that directory.
         let wal = wal.filter(|wal| !is_in_member(wal) && !data.join(WAL_DIR).exists());
         Dirs {
             wal: wal.map(|wal| wal.join(OWN_WAL_DIR)),
@@ -197,7 +203,7 @@ impl Dirs {
         let change = match wal::read::fingerprint(&self.etcd_wal()) {
             Ok(None) => return Ok(()),
             Ok(Some(found)) if found == imported.trim() => {
-                // Without kv's data, they may be the only copy.
+                // Do not suggest deleting etcd's files if kv's data is lost: they may be the only copy.
                 if !self.has_lost_data()? {
                     info!(
                         "etcd's files were imported earlier and are outdated. To delete them: {removal}"
@@ -311,13 +317,14 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
         dirs.try_for_each(|dir| disk::remove_if_there(&RealDisk, dir))
     };
     remove_unfinished()?;
-    // The size of the file is an upper bound. Count the data only if that does not fit.
+    // The size of the database file is an upper bound for the needed space. Read the data for an exact size only if
+    // that bound does not fit.
     if check_space(dirs, needed_bytes(&directory, None)).is_err() {
         let contents = directory.database.read(&mut |_, _| Ok(()))?;
         check_space(dirs, needed_bytes(&directory, Some(&contents)))?;
     }
     announce(&directory, dirs);
-    // Created before the log, because it shows that the log is unfinished.
+    // Create the temporary data directory before the log, because its presence marks the log as unfinished.
     RealDisk.create_dir(&unfinished.data)?;
     let contents = write(&directory, &unfinished, options.engine).inspect_err(|_| {
         // Report the original error. The next start deletes any files that remain.
@@ -351,7 +358,8 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
         let reason = format!("kv needs {} for its files; move it away", own.display());
         return Err(Fault::Misconfigured(reason));
     }
-    // In a container, only etcd's disk may be persistent. Every restart would then import again.
+    // Require the same disk: in a container, only etcd's disk may be persistent, and every restart would then import
+    // again.
     let disk = |path: &Path| path.metadata().map(|it| it.dev());
     match (disk(&dirs.data), disk(&dirs.data.join(SNAP_DIR))) {
         (Ok(outer), Ok(inner)) if outer != inner => Err(Fault::Misconfigured(format!(
@@ -368,7 +376,7 @@ pub const V2_WARNING: &str = "etcd has keys of the v2 API, and kv does not impor
 /// Describes the program that wrote the database, such as `etcd 3.6`.
 pub fn origin(database: &database::Database) -> String {
     let versions = [&database.storage_version, &database.cluster_version];
-    // A new cluster has version 3.0 until all members have started.
+    // Ignore version 3.0, which a new cluster has until all its members have started.
     let version = versions
         .into_iter()
         .find(|it| !matches!(it.as_str(), "" | "3.0.0"));
@@ -395,7 +403,7 @@ fn announce(directory: &Directory, dirs: &Dirs) {
     }
 }
 
-/// What an operator should know before the import of `directory`.
+/// Returns the warnings that an operator should read before the import of `directory`.
 pub fn warnings(directory: &Directory) -> Vec<String> {
     let torn = format!(
         "etcd's log ends with an incomplete write after entry {}, which is ignored. That is normal after a crash, but \
@@ -437,7 +445,8 @@ pub fn check_space(dirs: &Dirs, needed: u64) -> Result<Option<u64>> {
     let Some((free, size)) = RealDisk.free(&dirs.data) else {
         return Ok(None);
     };
-    // A member allocates a reserve, and rejects writes if the rest is low.
+    // Add twice the threshold for low disk space: a member allocates a reserve of that size, and rejects writes if less
+    // than that remains free.
     let needed = needed + 2 * free_space::low(size);
     match needed <= free {
         true => Ok(Some(free)),
@@ -482,7 +491,7 @@ fn write(directory: &Directory, dirs: &Dirs, engine: engine::Kind) -> Result<Con
     Ok(contents)
 }
 
-/// The records of the members, and of the last applied entry.
+/// Returns the records that store the cluster's members and the last applied entry.
 fn last_records(directory: &Directory, contents: &Contents) -> Batch {
     let (members, mut batch) = (&directory.members, Batch::default());
     let mut cluster = directory.database.cluster.clone();

@@ -14,7 +14,7 @@ pub struct Record {
     pub data: Vec<u8>,
 }
 
-/// The owner of a log. Each file of the log repeats it.
+/// The member and cluster that a log belongs to. Each file of the log repeats this record.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub struct Metadata {
     #[prost(uint64, tag = "1")]
@@ -37,9 +37,9 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// The data is a request. It is empty in the first entry of a leader.
+    /// The entry's data is a request. It is empty in the first entry of a new leader.
     pub const NORMAL: i32 = 0;
-    /// The data is a [`ConfChange`].
+    /// The entry's data is a [`ConfChange`].
     pub const CONF_CHANGE: i32 = 1;
 }
 
@@ -60,7 +60,7 @@ pub struct WalSnapshot {
     pub index: u64,
     #[prost(uint64, required, tag = "2")]
     pub term: u64,
-    /// Since 3.5.
+    /// The Raft configuration at the snapshot. etcd writes it since 3.5.
     #[prost(message, optional, tag = "3")]
     pub conf_state: Option<ConfState>,
 }
@@ -80,7 +80,7 @@ pub struct ConfChange {
     pub kind: i32,
     #[prost(uint64, tag = "3")]
     pub member_id: u64,
-    /// A [`Member`] as JSON. Empty for a removal.
+    /// The member that is added or updated: a [`Member`] as JSON. Empty for a removal.
     #[prost(bytes = "vec", tag = "4")]
     pub context: Vec<u8>,
 }
@@ -99,7 +99,7 @@ pub struct SnapFile {
     /// The CRC-32C of `data`.
     #[prost(uint32, required, tag = "1")]
     pub crc: u32,
-    /// A [`Snapshot`].
+    /// An encoded [`Snapshot`].
     #[prost(bytes = "vec", tag = "2")]
     pub data: Vec<u8>,
 }
@@ -136,12 +136,12 @@ pub struct Member {
     pub name: String,
     #[serde(rename = "clientURLs", skip_serializing_if = "Vec::is_empty")]
     pub client_urls: Vec<String>,
-    /// Only in a [`ConfChange`].
+    /// True if the change promotes a learner. Only used in a [`ConfChange`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_promote: bool,
 }
 
-/// The value of [`super::key::DOWNGRADE`].
+/// The state of a downgrade, stored under [`super::key::DOWNGRADE`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 pub struct Downgrade {

@@ -29,48 +29,49 @@ pub const WAL_DIR: &str = "member/wal";
 pub mod bucket {
     /// Each key is an encoded `AlarmMember`. The values are empty.
     pub const ALARM: &[u8] = b"alarm";
-    /// [`super::key::AUTH_ENABLED`] and [`super::key::AUTH_REVISION`].
+    /// The bucket with the keys [`super::key::AUTH_ENABLED`] and [`super::key::AUTH_REVISION`].
     pub const AUTH: &[u8] = b"auth";
-    /// Name → `authpb::Role`.
+    /// Maps a role name to an `authpb::Role`.
     pub const ROLES: &[u8] = b"authRoles";
-    /// Name → `authpb::User`.
+    /// Maps a user name to an `authpb::User`.
     pub const USERS: &[u8] = b"authUsers";
-    /// [`super::key::CLUSTER_VERSION`] and [`super::key::DOWNGRADE`].
+    /// The bucket with the keys [`super::key::CLUSTER_VERSION`] and [`super::key::DOWNGRADE`].
     pub const CLUSTER: &[u8] = b"cluster";
-    /// [`super::RevisionKey`] → `mvccpb::KeyValue`.
+    /// The history of all keys. Maps a [`super::RevisionKey`] to an `mvccpb::KeyValue`.
     pub const KEY: &[u8] = b"key";
-    /// Big-endian ID → `kvpb::LeaseRecord`, which has the same fields as etcd's message.
+    /// Maps a big-endian lease ID to a `kvpb::LeaseRecord`, which has the same fields as etcd's message.
     pub const LEASE: &[u8] = b"lease";
-    /// ID in hexadecimal without leading zeros → [`super::messages::Member`] as JSON.
+    /// Maps a member ID, in hexadecimal without leading zeros, to a [`super::messages::Member`] as JSON.
     pub const MEMBERS: &[u8] = b"members";
-    /// ID in hexadecimal without leading zeros → `removed`.
+    /// Maps the ID of each removed member, in hexadecimal without leading zeros, to the text `removed`.
     pub const MEMBERS_REMOVED: &[u8] = b"members_removed";
     pub const META: &[u8] = b"meta";
 }
 
 /// The fixed keys of the buckets `meta`, `auth` and `cluster`. Numbers are big-endian.
 pub mod key {
-    /// In `meta`: the index of the last applied entry.
+    /// The index of the last applied entry. In the bucket `meta`.
     pub const CONSISTENT_INDEX: &[u8] = b"consistent_index";
-    /// In `meta` since 3.5: the term of that entry.
+    /// The term of the last applied entry. In the bucket `meta`, since etcd 3.5.
     pub const TERM: &[u8] = b"term";
-    /// In `meta` since 3.5: the voters and learners, as JSON.
+    /// The voters and learners, as JSON. In the bucket `meta`, since etcd 3.5.
     pub const CONF_STATE: &[u8] = b"confState";
-    /// In `meta` since 3.6: text such as `3.6.0`.
+    /// The storage version, such as `3.6.0`. In the bucket `meta`, since etcd 3.6.
     pub const STORAGE_VERSION: &[u8] = b"storageVersion";
-    /// In `meta`: a revision key. The compaction is unfinished if it is above [`FINISHED_COMPACTION`].
+    /// The revision of the last requested compaction, which is unfinished if this is above [`FINISHED_COMPACTION`]. In
+    /// the bucket `meta`.
     pub const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
     pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
-    /// In `auth`: one byte, 0 or 1.
+    /// Whether authentication is enabled: one byte, 0 or 1. In the bucket `auth`.
     pub const AUTH_ENABLED: &[u8] = b"authEnabled";
     pub const AUTH_REVISION: &[u8] = b"authRevision";
-    /// In `cluster`: text such as `3.5.0`.
+    /// The cluster version, such as `3.5.0`. In the bucket `cluster`.
     pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
-    /// In `cluster`: [`super::messages::Downgrade`] as JSON.
+    /// A [`super::messages::Downgrade`] as JSON. In the bucket `cluster`.
     pub const DOWNGRADE: &[u8] = b"downgrade";
 }
 
-/// The key of a row in the `key` bucket: `main`, `_`, `sub`, and `t` for a deletion.
+/// The key of a row in etcd's `key` bucket: the main revision, `_`, the sub-revision, and `t` if the row is a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RevisionKey {
     pub main: i64,

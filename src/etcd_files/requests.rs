@@ -15,9 +15,10 @@ use crate::proto::kvpb::ClusterMemberAttrSetRequest;
 use crate::proto::kvpb::InternalRaftRequest;
 use crate::proto::kvpb::RequestHeader;
 
-/// What an entry does.
+/// The effect of one entry of etcd's log.
 pub enum Request {
-    /// Nothing that kv keeps: a read, a login, a change of the cluster version, or the first entry of a leader.
+    /// The entry changes nothing that kv keeps: it is a read, a login, a change of the cluster version, or the first
+    /// entry of a leader.
     Nothing,
     Command(RequestHeader, Command),
     Members(ConfChange, Member),
@@ -55,11 +56,11 @@ impl Request {
             return Some(Request::Members(change, member));
         }
         let mut fields = fields(data)?;
-        // A v2 request always has this number. In the other requests, field 5 is a message.
+        // Field 5 identifies a v2 request: there it is always present and a number. In other requests it is a message.
         if fields.contains(&(5, WireType::Varint)) {
             return Request::from_v2(&V2Request::decode(data).ok()?);
         }
-        // Without the ID and the header, the remaining field is the request.
+        // Drop the ID (field 1) and the header (field 100). The remaining field is the request.
         fields.retain(|(tag, _)| !matches!(tag, 1 | 100));
         match fields[..] {
             [] | [(3 | 1012 | 1013 | 1102 | 1106 | 1107 | 1202 | 1300 | 1302 | 9900, _)] => {

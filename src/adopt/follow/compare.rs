@@ -9,15 +9,17 @@ use super::side::all_keys;
 use crate::proto::etcdserverpb::HashKvRequest;
 use crate::proto::etcdserverpb::RangeRequest;
 
-/// The size that a page of keys should have. etcd counts all later keys for each page, so small pages are slow.
+/// The target size of one page of compared keys. etcd counts all later keys for each page, so small pages are slow.
 const PAGE_BYTES: usize = 8 << 20;
-/// Keys in the first page. The number at most doubles with each page, because the next values may be larger.
+/// The number of keys in the first page of a comparison. It at most doubles with each page, because later values may be
+/// larger.
 const FIRST_PAGE_KEYS: usize = 16;
 const MAX_PAGE_KEYS: usize = 4096;
 
 /// Fails unless both clusters have the same keys, values, revisions, versions and lease IDs at `revision`.
 ///
-/// Equal hashes prove that. Different hashes prove nothing, because they also depend on compactions.
+/// Equal HashKV results prove that they do. If the hashes differ, the keys are compared, because hashes also depend on
+/// compactions.
 pub async fn compare(source: &Side, target: &Side, revision: i64) -> Result<()> {
     let hash = async |side: &Side| {
         let request = HashKvRequest { revision };

@@ -32,14 +32,14 @@ use crate::storage::engine::memory::Memory;
 /// A snapshot that is being read. The file is deleted when this is dropped.
 pub struct Snapshot {
     path: PathBuf,
-    /// The batches of the reading thread. `None` follows the last one.
+    /// Batches of records from the thread that reads the snapshot. `None` marks the end.
     batches: mpsc::Receiver<std::result::Result<Option<Batch>, String>>,
-    /// Records of keys that were read with the last of the other tables.
+    /// Key records that arrived in the same batch as the end of the other tables, and were not returned yet.
     held: Vec<FollowRecord>,
     is_complete: bool,
 }
 
-/// What a snapshot has before the records of keys.
+/// The data that precedes the key records in a snapshot: the users and the compaction revision.
 pub struct Head {
     pub users: FollowUsers,
     /// The revision of the last compaction, or 0.
@@ -49,7 +49,8 @@ pub struct Head {
 impl Snapshot {
     /// Saves a snapshot in the directory for temporary files, and starts to read it.
     pub async fn download(source: &Side) -> Result<(Snapshot, Head)> {
-        // A fixed name, so that the next run removes the file of a killed one.
+        // The file name depends only on the source cluster, so that the next run removes the file that a killed run has
+        // left.
         let path = std::env::temp_dir().join(format!("kv-adopt-follow-{:x}.db", source.id));
         let (sender, batches) = mpsc::channel(2);
         let mut snapshot = Snapshot {

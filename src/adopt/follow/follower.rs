@@ -1,4 +1,5 @@
-//! Keeps the copy up to date during one attempt: keys by watch; leases, users and compactions by polling.
+//! Keeps the copy of the source cluster up to date. Keys are copied from a watch. Leases, users and compactions are
+//! polled.
 //!
 //! Only one request changes the copy at a time.
 
@@ -41,42 +42,45 @@ use crate::proto::kvpb::LeaseRecord;
 use crate::proto::kvpb::follow_request::Step;
 use crate::proto::mvccpb::KeyValue;
 
-/// A step ends with the revision that makes it reach this size.
+/// Target size of one request with changes for the copy. A revision is never split, so a request can be larger.
 const STEP_BYTES: usize = 1 << 20;
-/// Leases in one step, which take less than [`STEP_BYTES`].
+/// Maximum number of leases in one request to the copy. This many take less than [`STEP_BYTES`].
 const STEP_LEASES: usize = 10_000;
-/// Concurrent transactions for etcd.
+/// Maximum number of concurrent transactions when changes are written to an etcd.
 const MAX_TXNS: usize = 64;
-/// Concurrent requests about single leases.
+/// Maximum number of concurrent requests for individual leases, such as reads of their TTLs.
 const LEASE_REQUESTS: usize = 64;
 
-/// The shortest pauses between two polls, and between two comparisons.
+/// The shortest pause between two polls of the source, and between two comparisons of the clusters.
 const POLL_PAUSE: Duration = Duration::from_millis(500);
 const COMPARE_PAUSE: Duration = Duration::from_secs(10);
-/// With much data, a pause is this many times as long as the work, so that the load on the source stays low.
+/// The pause after a poll or comparison is at least this many times its duration, so that the load on the source stays
+/// low.
 const PAUSE_FACTOR: u32 = 10;
 
-/// A cut-over begins only if catching up has just taken less than this. It will take about as long again.
+/// A cut-over begins only if the copy has just caught up in less than this time. Catching up during the cut-over takes
+/// about as long.
 const MAX_CATCH_UP: Duration = Duration::from_millis(250);
 
-/// The watch is broken if it sends nothing for this long although the source is ahead.
+/// The watch on the source counts as broken if it sends nothing for this long while the copy is behind.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Follower {
     pub source: Side,
     pub target: Side,
-    /// False if the copy has only etcd's API.
+    /// True if the copy is a kv cluster. False if it is written only through etcd's API.
     pub is_kv: bool,
-    /// The revision of the copy. The comparison reads it too.
+    /// The revision of the copy. It is shared with the task that compares the clusters.
     revision: Rc<Cell<i64>>,
-    /// The copy is compacted at least up to here.
+    /// The copy is compacted at least up to this revision.
     compacted: i64,
-    /// Leases that the copy is known to have, with their final TTL.
+    /// IDs of the leases that the copy is known to have with the correct TTL.
     leases: BTreeSet<i64>,
-    /// The auth status of the source when its users were last handled. At first it is that of the copy.
+    /// The source's auth status (enabled, auth revision) when its users were last handled. Initially the copy's own
+    /// status.
     auth: Option<(bool, u64)>,
     watcher: Option<Watcher>,
-    /// The fence with which this cut-over has retired the source.
+    /// The fence (CORRUPT alarm) with which this cut-over has marked the source as replaced.
     retired: Option<Fence>,
 }
 
@@ -103,7 +107,8 @@ impl Follower {
         Ok(self.revision() < self.source.revision().await?)
     }
 
-    /// Fails unless the copy has an earlier state of the source, and the source has all changes since.
+    /// Fails unless the copy equals the source at the copy's revision, and the source has not compacted the later
+    /// changes.
     pub async fn check_common_history(&self) -> Result<()> {
         let (source, target, revision) = (&self.source, &self.target, self.revision());
         self.source_revision().await?;
@@ -116,7 +121,7 @@ impl Follower {
         compare::compare(source, target, revision).await
     }
 
-    /// Fails if the copy is ahead.
+    /// Returns the source's revision. Fails if the copy has a higher one.
     async fn source_revision(&self) -> Result<i64> {
         let (ours, theirs) = (self.source.revision().await?, self.revision());
         if ours < theirs {
@@ -143,13 +148,13 @@ impl Follower {
         ));
         self.auth = self.source.auth_status().await?;
         let (mut snapshot, head) = Snapshot::download(&self.source).await?;
-        // Users come first, so that their permissions protect the keys.
+        // Copy the users before the keys, so that their permissions protect the keys from the start.
         self.replace_users(head.users).await?;
         let bar = progress::time(Voice::Own, "copying".into());
         let (start, mut pending) = (self.revision(), Vec::new());
         while let Some(records) = snapshot.next().await? {
             pending.extend(records.into_iter().filter(|it| revision_of(it) > start));
-            // The last revision may be incomplete.
+            // Hold back the records of the last revision, because the next batch may continue it.
             let last = pending.last().map_or(0, revision_of);
             let rest = pending.split_off(pending.partition_point(|it| revision_of(it) < last));
             self.append(std::mem::replace(&mut pending, rest), head.compacted)
@@ -161,7 +166,8 @@ impl Follower {
         self.compact(head.compacted).await
     }
 
-    /// Follows and compares. Returns when a cut-over is requested, the clusters were found equal, and the lag is small.
+    /// Copies changes and compares the clusters periodically. Returns when a cut-over is requested, a comparison has
+    /// succeeded, and the copy lags little.
     pub async fn follow_until(&mut self, cut_over: &Trigger) -> Result<()> {
         let (source, target, revision) = (
             self.source.clone(),
@@ -241,10 +247,10 @@ impl Follower {
         }
     }
 
-    /// Brings the copy to the final state of a blocked source.
+    /// Copies the last changes after writes to the source were blocked, and checks that the copy is complete.
     pub async fn drain(&mut self) -> Result<()> {
         self.copy_rest().await?;
-        // A watch can lose a deletion that is compacted at the same time.
+        // Compare the numbers of keys, because a watch can miss a deletion that is compacted at the same time.
         compare::compare_count(&self.source, &self.target, self.revision()).await?;
         match self.target.revision().await? == self.revision() {
             true => Ok(()),
@@ -256,8 +262,8 @@ impl Follower {
         }
     }
 
-    /// Copies what has changed since [`Follower::drain`]: another process may have unblocked the source before it was
-    /// retired. Fails if the source is also retired for another copy.
+    /// Copies what has changed since [`Follower::drain`]: another process may have allowed writes to the source again
+    /// before it was marked as replaced. Fails if another copy has also replaced the source.
     pub async fn drain_retired(&mut self) -> Result<()> {
         self.retired = Some(Fence::new(Stage::Retired, self.target.copy_id));
         self.copy_rest().await
@@ -274,7 +280,8 @@ impl Follower {
         self.poll_users().await
     }
 
-    /// Fails if another process has completed a cut-over. The next attempt finds out to which cluster.
+    /// Fails if another process has completed a cut-over. The next attempt of the migration finds out which cluster
+    /// took over.
     async fn check_retirement(&self) -> Result<()> {
         let fences = self.source.fences().await?.into_iter();
         match fences
@@ -299,7 +306,7 @@ impl Follower {
         self.target.check(response).map(drop)
     }
 
-    /// Applies all writes that the source has acknowledged so far.
+    /// Applies to the copy all writes that the source has acknowledged so far.
     async fn catch_up(&mut self) -> Result<()> {
         let newest = self.source_revision().await?;
         while self.revision() < newest {
@@ -355,7 +362,8 @@ impl Follower {
                         )));
                     }
                 };
-                // The lease may have been granted again, with another TTL.
+                // Forget the key's lease, so that its TTL is read again: the source may have granted that ID again with
+                // another TTL.
                 self.leases.remove(&kv.lease);
                 records.push(FollowRecord { sub, kv: Some(kv) });
             }
@@ -369,7 +377,8 @@ impl Follower {
         }
     }
 
-    /// Sends complete revisions to kv. Up to `compacted`, they may have gaps.
+    /// Sends complete revisions to a kv copy. Revisions up to `compacted` may be missing, because the source has
+    /// compacted them.
     async fn append(&mut self, records: Vec<FollowRecord>, compacted: i64) -> Result<()> {
         let (mut records, mut step, mut bytes) = (records.into_iter().peekable(), Vec::new(), 0);
         while let Some(record) = records.next() {
@@ -392,12 +401,12 @@ impl Follower {
         Ok(())
     }
 
-    /// Sends complete revisions to etcd.
+    /// Writes complete revisions to an etcd copy, one transaction for each.
     async fn replay(&mut self, records: &[FollowRecord]) -> Result<()> {
         let changes: Vec<&KeyValue> = records.iter().filter_map(|it| it.kv.as_ref()).collect();
         for id in changes.iter().map(|kv| kv.lease).filter(|id| *id != 0) {
             if self.leases.insert(id) {
-                // If the lease is gone, later revisions delete its keys.
+                // If the source no longer has the lease, any TTL will do: later revisions delete its keys.
                 let ttl = self.source.ttl(id).await?.unwrap_or(PROVISIONAL_TTL);
                 replay::grant(&self.target, id, ttl).await?;
             }
@@ -408,13 +417,14 @@ impl Follower {
         while !rest.is_empty() {
             let written = replay::revisions(&self.target, &rest[..window.min(rest.len())]).await?;
             self.revision.set(self.revision() + written as i64);
-            // Transactions that came too early are wasted work for etcd.
+            // Adapt the number of concurrent transactions to how many succeeded. Those that etcd reorders have no
+            // effect, and waste its time.
             (rest, window) = (&rest[written..], (window / 2 + written + 1).min(MAX_TXNS));
         }
         Ok(())
     }
 
-    /// Finds the source's compaction by bisection. Only HashKV reports it, and reads all data for that.
+    /// Finds the source's compaction revision by bisection. Only HashKV reports that revision, but it reads all data.
     async fn poll_compaction(&mut self) -> Result<()> {
         let (mut low, mut high) = (self.compacted, self.revision());
         if !self.source.has_compacted(low).await? {
@@ -449,7 +459,8 @@ impl Follower {
     async fn poll_leases(&mut self) -> Result<bool> {
         let (source, target) = (&self.source, &self.target);
         let (ours, theirs) = tokio::try_join!(source.leases(), target.leases())?;
-        // After the lists: once the copy has taken over, it has leases of its own, which must not be revoked.
+        // Check for another cut-over after listing the leases. A copy that has taken over has leases of its own, which
+        // must not be revoked.
         self.check_retirement().await?;
         self.leases
             .retain(|id| ours.contains(id) && theirs.contains(id));
@@ -511,7 +522,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Copies the users once more before a cut-over, if the source cannot report their changes.
+    /// Copies the users once more before a cut-over, if the source does not report changes of users, as in etcd 3.4.
     async fn copy_unversioned_users(&self) -> Result<()> {
         if !self.is_kv || self.source.auth_status().await?.is_some() {
             return Ok(());

@@ -39,7 +39,7 @@ use crate::net::Dialer;
 use crate::net::tls;
 use crate::proto::kvpb::follow_request::Step;
 
-/// The pause between two attempts.
+/// The pause before the migration is tried again after an error.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Copy a running cluster, follow its changes, and cut over to the copy
@@ -157,27 +157,28 @@ struct Trigger {
     changed: Notify,
 }
 
-/// What outlives an attempt.
+/// The state of `kv adopt follow` that is kept when it retries after an error.
 struct Migration {
     from: Config,
     to: Config,
     to_etcd: bool,
     /// How long a cut-over may block writes before it is cancelled.
     timeout: Duration,
-    /// Both clusters have responded once. Until then, errors are not retried: the flags may be wrong.
+    /// True once both clusters have responded. Until then, errors are not retried, because the flags may be wrong.
     has_started: bool,
     lock: Option<UnixListener>,
     renewer: Option<Renewer>,
-    /// Set while an etcd follows without its fence. It gets this fence if the command ends.
+    /// Set while an etcd copy accepts writes so that changes can be replayed. If the command fails, it raises this
+    /// fence (CORRUPT alarm) to block writes again.
     unfenced: Option<Fence>,
-    /// The source's fence during a cut-over that can still be cancelled.
+    /// The fence (CORRUPT alarm) that blocks writes to the source, while the cut-over can still be cancelled.
     blocked: Option<Fence>,
-    /// This process has begun to retire the source, or to complete such a cut-over.
+    /// True once this process has begun to mark the source as replaced, or to complete a cut-over that did so.
     has_retired: bool,
 }
 
 impl Migration {
-    /// Returns when the copy has taken over.
+    /// Runs the migration, and retries after temporary errors. Returns when the copy has taken over.
     async fn run(&mut self, cut_over: &Trigger) -> Result<()> {
         let mut reported = String::new();
         loop {
@@ -204,7 +205,8 @@ impl Migration {
         if !self.to_etcd {
             target.identify_copy().await?;
         }
-        // Some calls have a long timeout, and would wait for the failed member although others run.
+        // Retry at once if a connection is lost. Otherwise a call with a long timeout would wait for the failed member,
+        // although other members run.
         tokio::select! {
             outcome = self.migrate(&source, &target, &retired, cut_over) => outcome,
             lost = source.lost() => Err(lost),
@@ -246,7 +248,8 @@ impl Migration {
             ));
             return Ok(());
         }
-        // A kv cluster without a fence has to be empty, which it checks itself.
+        // Only a kv cluster that is new or already follows this source may receive a snapshot. kv itself checks that a
+        // new cluster is empty.
         let may_copy = is_kv && (fences.is_empty() || fences == [following]);
         if !may_copy {
             follower.check_common_history().await?;
@@ -290,7 +293,8 @@ impl Migration {
         if let Err(reason) = drained.await.map_err(late).flatten() {
             return Err(Stop::Fatal(format!("the cut-over is cancelled: {reason}")));
         }
-        // The next request may be applied even if it fails, so the source stays blocked from here on.
+        // The request that marks the source as replaced may be applied even if it fails. So from here on, an error does
+        // not unblock the source.
         (self.blocked, self.has_retired) = (None, true);
         source
             .raise(Fence::new(Stage::Retired, target.copy_id))
@@ -304,7 +308,7 @@ impl Migration {
         Ok(())
     }
 
-    /// Lets the copy take over from the retired source. Its leases get their full TTL from now on.
+    /// Lets the copy take over from the replaced source. The copy's leases get their full TTL from now on.
     async fn finish(&mut self, follower: &mut Follower) -> Result<()> {
         follower.drain_retired().await?;
         match self.renewer.as_mut().filter(|_| !follower.is_kv) {
@@ -314,7 +318,8 @@ impl Migration {
         Ok(())
     }
 
-    /// Leaves only the source writable, as far as that is safe. Connects again, because a member may have failed.
+    /// After a failure, unblocks the source and blocks the copy, as far as that is safe. Opens new connections, because
+    /// a member may have failed.
     async fn clean_up(&self) {
         if let Some(fence) = self.blocked {
             let cleared = async {
@@ -352,7 +357,8 @@ impl Migration {
     }
 }
 
-/// Returns the fences that show that the source was replaced. Without one, cancels an interrupted cut-over.
+/// Returns the fences (CORRUPT alarms) that mark the source as replaced. If there are none, unblocks a source that an
+/// interrupted cut-over has left blocked.
 async fn check_source(source: &Side) -> Result<Vec<Fence>> {
     let fences = source.fences().await?;
     let of = |stage| fences.iter().copied().filter(move |it| it.stage == stage);
@@ -371,12 +377,13 @@ async fn check_source(source: &Side) -> Result<Vec<Fence>> {
     Ok(retired)
 }
 
-/// Prints a line of progress. Unlike [`cli::say`], it does not exit if that fails: a fence may have to be restored.
+/// Prints a line of progress. Unlike [`cli::say`], it does not exit on a write error, because the command may still
+/// have to block or unblock a cluster.
 fn say(text: impl std::fmt::Display) {
     cli::write(format!("{text}\n").as_bytes()).ok();
 }
 
-/// Returns true if the signal HUP is ignored. A handler would replace that.
+/// Returns true if SIGHUP is ignored, as under `nohup`. Installing a handler would then undo that.
 fn is_under_nohup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -384,7 +391,8 @@ fn is_under_nohup() -> bool {
     mask.is_some_and(|mask| mask & 1 == 1)
 }
 
-/// Excludes a second command for this source on this machine. The kernel frees the name when the process ends.
+/// Binds an abstract Unix socket as a lock, so that only one command on this machine follows this source. The kernel
+/// releases it when the process ends.
 fn lock(source: &Side) -> Result<UnixListener> {
     let name = SocketAddr::from_abstract_name(format!("kv-adopt-follow-{:x}", source.id));
     let bound = name.and_then(|name| UnixListener::bind_addr(&name));

@@ -1,7 +1,8 @@
-//! Writes the changes of the source to an etcd, which has only its public API.
+//! Writes the changes of the source to an etcd cluster, using only etcd's public API.
 //!
 //! etcd gives each transaction the next revision. So one transaction for each revision of the source produces the same
-//! revisions and versions, as long as nothing else writes. An expired lease would write, so [`Renewer`] renews them all.
+//! revisions and versions, as long as nothing else writes. An expired lease would write, so [`Renewer`] renews them
+//! all.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -28,7 +29,8 @@ use crate::proto::etcdserverpb::*;
 use crate::proto::mvccpb::KeyValue;
 use crate::runtime::task;
 
-/// Operations on each level of a nested transaction. etcd's default limit of 128 applies to the sum over the levels.
+/// Maximum number of operations on each level of a nested transaction. etcd's default limit of 128 applies to the sum
+/// over the levels.
 const OPS_PER_LEVEL: usize = 32;
 
 /// The pause between two rounds of renewals, and the timeout of one renewal. Together they are below 2 s, the lowest TTL
@@ -39,11 +41,11 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// If no round of renewals succeeds for this long, leases have probably expired.
 const EXPIRED_AFTER: Duration = Duration::from_secs(3);
 
-/// Writes the first of `revisions`, and as many of the next ones as possible. Returns their number. Their leases have to
-/// exist.
+/// Writes the first of `revisions` to etcd, and as many of the next ones as possible. Returns how many were written.
+/// The leases of their keys must exist.
 ///
-/// The transactions are sent together, so that they share writes to etcd's disk. etcd may reorder them. So each one
-/// requires a put of the one before, and has no effect if it comes too early.
+/// The transactions are sent concurrently, so that etcd can sync them to disk together. etcd may reorder them. So each
+/// one checks for a put of the previous one, and has no effect if it comes too early.
 pub async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Result<usize> {
     let mut requests = vec![txn(&revisions[0])];
     if let Some(range) = deleted_range(target, &revisions[0]).await? {
@@ -74,14 +76,15 @@ pub async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Result<us
     if !applied.is_empty() && applied.iter().zip(first..).all(|(is, due)| *is == due) {
         return Ok(applied.len());
     }
-    // The next attempt compares the clusters.
+    // Another client may have written to the copy. Retry, because each attempt begins by comparing the clusters.
     Err(Stop::Retry(format!(
         "{target} has changed unexpectedly after revision {}",
         first - 1
     )))
 }
 
-/// A transaction that has timed out may still be applied. The comparison then rejects its repetition.
+/// Builds the transaction for the changes of one revision. It compares the first key's version, so that it is not
+/// applied twice if it is retried after a timeout.
 fn txn(changes: &[&KeyValue]) -> TxnRequest {
     let (result, version) = match changes[0].version {
         0 => (CompareResult::Greater, 0),
@@ -100,7 +103,8 @@ fn txn(changes: &[&KeyValue]) -> TxnRequest {
     }
 }
 
-/// Returns the range whose deletion gives these changes, if they are many. Single deletions may not fit into a request.
+/// Returns one range deletion that equals `changes`, if these are many deletions and such a range exists. As single
+/// deletions, they may not fit into a request.
 async fn deleted_range(target: &Side, changes: &[&KeyValue]) -> Result<Option<DeleteRangeRequest>> {
     let only_deletes = changes.iter().all(|kv| kv.version == 0);
     if changes.len() <= OPS_PER_LEVEL || !only_deletes || !changes.is_sorted_by_key(|kv| &kv.key) {
@@ -196,9 +200,9 @@ pub async fn compact(target: &Side, revision: i64) -> Result<()> {
 /// Renews all leases of a cluster until the process ends, also while the source is down. It uses all endpoints at
 /// the same time, because waiting for a member that hangs takes longer than a short TTL.
 pub struct Renewer {
-    /// The number of calls of [`Renewer::wait`]. A change ends the pause between two rounds.
+    /// The number of calls of [`Renewer::wait`]. An increase starts the next round of renewals at once.
     requested: watch::Sender<u64>,
-    /// The highest such number at the start of a round that has renewed all leases.
+    /// The number of calls of [`Renewer::wait`] that were made before the start of the last complete round of renewals.
     renewed: watch::Receiver<u64>,
 }
 
@@ -219,8 +223,8 @@ impl Renewer {
         Renewer { requested, renewed }
     }
 
-    /// Waits until each lease has been renewed after this call. A lease that has expired behind a fence is revoked as soon
-    /// as the fence is cleared, and cannot be renewed. Only a new leader resets it.
+    /// Waits until each lease has been renewed after this call. A lease that expired while a CORRUPT alarm blocked
+    /// writes cannot be renewed, and is revoked as soon as the alarm is cleared. Only a new leader resets its TTL.
     pub async fn wait(&mut self, target: &Side) {
         self.requested.send_modify(|number| *number += 1);
         let number = *self.requested.borrow();
@@ -235,7 +239,8 @@ impl Renewer {
     }
 }
 
-/// Returns at the first error. The renewal of an expired lease gets no response.
+/// Renews all leases through one endpoint, round after round. Returns at the first error or timeout: etcd does not
+/// answer the renewal of an expired lease.
 async fn renew(
     config: &Config,
     requested: &mut watch::Receiver<u64>,
@@ -249,7 +254,7 @@ async fn renew(
         .renewals(UnboundedReceiverStream::new(queued));
     loop {
         let number = *requested.borrow_and_update();
-        // The list is local to the member, which has to catch up first.
+        // Make the member catch up with a linearizable read, because it lists leases from its local state.
         target.revision().await.ok()?;
         let ids = target.leases().await.ok()?;
         for id in ids.iter().copied() {

@@ -1,4 +1,4 @@
-//! One of the two clusters, and the errors of a migration.
+//! The connection to one of the two clusters of a migration, and the errors of a migration.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,23 +25,24 @@ const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 pub type Result<T> = std::result::Result<T, Stop>;
 
-/// Why an attempt has ended.
+/// Why an attempt of the migration has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Stop {
-    /// Another attempt may succeed.
+    /// The error is temporary, so the migration is tried again.
     #[error("{0}")]
     Retry(String),
     #[error("{0}")]
     Fatal(String),
 }
 
-/// A connection to one member. Leases, users and snapshots are read locally, and another member may lag behind.
+/// A connection to one member of a cluster. It does not fail over: leases, users and snapshots are read from the
+/// member's local state, and another member may lag behind.
 #[derive(Clone)]
 pub struct Side {
     endpoint: String,
     /// The cluster ID.
     pub id: u64,
-    /// Names this cluster in the fences of its source. See [`Side::identify_copy`].
+    /// The ID by which the source's fences (CORRUPT alarms) name this cluster as the copy. See [`Side::identify_copy`].
     pub copy_id: u64,
     pub client: Client,
 }
@@ -96,7 +97,8 @@ impl Side {
         self.client.with_timeout(Some(LONG_TIMEOUT))
     }
 
-    /// The ID alone does not decide this: it follows from flags, and an export keeps it.
+    /// Returns true if both connections lead to the same cluster. Equal cluster IDs do not prove that: the ID is
+    /// derived from flags, and an export keeps it.
     pub async fn is_same_cluster(&self, other: &Side) -> Result<bool> {
         let members = async |side: &Side| {
             let listed = side.client.cluster().list(Default::default()).await;
@@ -107,8 +109,8 @@ impl Side {
             && self.is_kv().await? == other.is_kv().await?)
     }
 
-    /// Adds the incarnation of a kv cluster to `copy_id`. Two clusters with the same flags have the same ID, and both
-    /// would otherwise take over from a source that was retired for one of them.
+    /// Adds the incarnation (a random number) of a kv cluster to `copy_id`. Two clusters with the same flags have the
+    /// same ID, and could otherwise both take over from the same source.
     pub async fn identify_copy(&mut self) -> Result<()> {
         let probed = self.client.maintenance().follow(Default::default()).await;
         self.copy_id = self.id ^ self.implemented(probed)?.map_or(0, |it| it.incarnation);
@@ -137,7 +139,7 @@ impl Side {
         self.check(self.slow().kv().range(request).await)
     }
 
-    /// The revision after all acknowledged writes. The member has applied them when this returns.
+    /// Returns the revision that includes all acknowledged writes. The member has applied them when this returns.
     pub async fn revision(&self) -> Result<i64> {
         let response = self.check(self.client.kv().range(probe(0)).await)?;
         Ok(response.header.unwrap_or_default().revision)
@@ -162,7 +164,8 @@ impl Side {
         Ok(Some(lease.granted_ttl).filter(|ttl| *ttl > 0))
     }
 
-    /// Fails if the cluster has a real CORRUPT alarm.
+    /// Returns the cluster's fences: the CORRUPT alarms with which a migration blocks writes. Fails if it has a real
+    /// CORRUPT alarm.
     pub async fn fences(&self) -> Result<Vec<Fence>> {
         let alarms = self.client.maintenance().alarm(Default::default()).await;
         let alarms = self.check(alarms)?.alarms;
@@ -199,7 +202,7 @@ pub fn all_keys(revision: i64) -> RangeRequest {
     }
 }
 
-/// The cheapest read at `revision`.
+/// Returns the cheapest range request at `revision`: it counts a single key.
 fn probe(revision: i64) -> RangeRequest {
     RangeRequest {
         range_end: Vec::new(),

@@ -31,7 +31,7 @@ pub const LEAF_PAGE: u16 = 2;
 pub const META_PAGE: u16 = 4;
 /// The flag of a leaf element whose value is a bucket.
 pub const BUCKET_ELEMENT: u32 = 1;
-/// The freelist page of a file without a stored freelist.
+/// The value of the freelist page ID if the file stores no freelist.
 pub const NO_FREELIST: u64 = u64::MAX;
 
 /// The checksum of a meta page: 64-bit FNV-1a.

@@ -27,7 +27,7 @@ use crate::error::Fault;
 use crate::storage::Pair;
 use crate::storage::Result;
 
-/// Deeper trees contain a cycle: each branch page has at least two children.
+/// Maximum depth of a B+ tree. A deeper tree must contain a cycle, because each branch page has at least two children.
 const MAX_DEPTH: usize = 64;
 
 /// An open bbolt file.
@@ -69,7 +69,8 @@ impl Meta {
     }
 }
 
-/// The page size is that of the machine which created the file.
+/// Returns the possible page sizes, from 1 KiB to 16 MiB. bbolt uses the page size of the machine that created the
+/// file.
 fn page_sizes() -> impl Iterator<Item = u64> {
     (10..=24).map(|bits| 1 << bits)
 }
@@ -136,7 +137,7 @@ impl Bolt {
         }
     }
 
-    /// Reads a branch page or a leaf page. Its length is known to be consistent before memory is allocated for it.
+    /// Reads a branch page or a leaf page. Validates the page's length before it allocates memory for the whole page.
     fn page(&self, id: u64) -> Result<Page> {
         let invalid = || self.damaged(format!("page {id} is invalid"));
         let Meta {
@@ -158,7 +159,7 @@ impl Bolt {
         let length = page_length(&bytes).filter(|length| *length <= span * page_bytes);
         self.extend(&mut bytes, id, length.ok_or_else(invalid)?)?;
         let page = Page::new(bytes.into());
-        // The children are scattered over the file. Announcing them lets the disk read them in parallel.
+        // Prefetch the child pages. They are scattered over the file, and the disk can read them in parallel.
         for child in page.children().filter(|child| *child < pages) {
             let length = NonZeroU64::new(page_bytes);
             rustix::fs::fadvise(&self.file, child * page_bytes, length, Advice::WillNeed).ok();
@@ -226,7 +227,7 @@ fn page_length(page: &[u8]) -> Option<u64> {
     (flags == LEAF_PAGE || flags == BRANCH_PAGE && count > 0).then_some(end as u64)
 }
 
-/// A page that [`page_length`] has accepted, and the position in it.
+/// A page that [`page_length`] has validated, and the index of its next element.
 #[derive(Clone)]
 struct Page {
     bytes: Bytes,
@@ -301,7 +302,8 @@ impl Cursor {
                 self.last_key = key.clone();
                 return Ok(Some((key, value)));
             }
-            // Every leaf has a key, so a page that is reached twice breaks the order of the keys.
+            // Reject empty pages. A page that is reached twice then repeats a key, which the check of the key order
+            // detects.
             let child = self.bolt.page(element.child)?;
             if child.count == 0 || self.path.len() == MAX_DEPTH {
                 let reason = format!("page {} is empty or part of a cycle", element.child);

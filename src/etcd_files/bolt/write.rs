@@ -96,7 +96,8 @@ impl<W: Write + Seek> Writer<W> {
         Ok(())
     }
 
-    /// Names the pairs since the previous bucket. Buckets may come in any order.
+    /// Finishes the bucket `name`, which gets all pairs that were put since the previous bucket. Buckets may come in
+    /// any order.
     pub fn end_bucket(&mut self, name: &[u8]) -> io::Result<()> {
         let mut level = 0;
         while level + 1 < self.levels.len() {
@@ -123,7 +124,7 @@ impl<W: Write + Seek> Writer<W> {
             for number in [MAGIC, VERSION, PAGE_BYTES as u32, 0] {
                 page.put_u32_le(number);
             }
-            // bbolt stores transaction n in page n % 2.
+            // The transaction ID equals the meta page's ID, because bbolt stores transaction n in page n % 2.
             for number in [root, 0, NO_FREELIST, self.pages, id] {
                 page.put_u64_le(number);
             }
@@ -157,7 +158,7 @@ impl<W: Write + Seek> Writer<W> {
         Ok(())
     }
 
-    /// Appends a leaf with these element flags, or a branch if there are none. Returns its page ID.
+    /// Appends a node to the file: a leaf if `leaf_flags` is given, otherwise a branch. Returns its page ID.
     fn write_node(&mut self, node: &Node, leaf_flags: Option<u32>) -> io::Result<u64> {
         let (id, count) = (self.pages, node.elements.len());
         let mut page = header(id, leaf_flags.map_or(BRANCH_PAGE, |_| LEAF_PAGE), count);
@@ -230,7 +231,8 @@ mod tests {
             let (nodes, _) = nodes(pairs, key_bytes, 0);
             let counts = |kind| nodes.iter().filter(move |it| it.0 == kind).map(|it| it.1);
             assert!(counts(BRANCH_PAGE).all(|it| it >= 2), "{nodes:?}");
-            // The list of buckets is a leaf with one element, and only it and the root have no parent.
+            // The list of buckets adds one leaf element. Every node has a parent, except that list and the bucket's
+            // root.
             assert_eq!(u32::from(counts(LEAF_PAGE).sum::<u16>()), pairs + 1);
             assert_eq!(
                 usize::from(counts(BRANCH_PAGE).sum::<u16>()),

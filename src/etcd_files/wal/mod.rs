@@ -9,15 +9,15 @@ pub mod write;
 
 /// The types of records, and the message in their data.
 pub mod record {
-    /// `Metadata`.
+    /// The record's data is a `Metadata` message.
     pub const METADATA: i64 = 1;
-    /// `Entry`.
+    /// The record's data is an `Entry` message.
     pub const ENTRY: i64 = 2;
-    /// `HardState`.
+    /// The record's data is a `HardState` message.
     pub const STATE: i64 = 3;
     /// No data: the record carries the checksum over from the previous file.
     pub const CRC: i64 = 4;
-    /// `WalSnapshot`.
+    /// The record's data is a `WalSnapshot` message.
     pub const SNAPSHOT: i64 = 5;
 }
 

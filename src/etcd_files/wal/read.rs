@@ -28,13 +28,13 @@ use crate::storage::disk::is_missing;
 /// A disk writes this many bytes atomically. A sector that a crash has left out contains zeros.
 const SECTOR_BYTES: usize = 512;
 
-/// etcd starts the next file after the write that passes 64 MB, and no write is this large.
+/// Size limit for a log file. etcd starts a new file after the write that passes 64 MB, so a valid file is far smaller.
 const MAX_FILE_BYTES: u64 = 4 << 30;
 
-/// No cluster reaches this term or index, so adding to them cannot overflow.
+/// Limit for terms and indexes. No cluster reaches it, and adding to a lower number cannot overflow.
 const MAX_NUMBER: u64 = 1 << 62;
 
-/// What the log contains.
+/// A summary of etcd's log: its files, hard state, snapshots, and the terms of its entries.
 #[derive(Default)]
 pub struct Log {
     pub dir: PathBuf,
@@ -42,10 +42,11 @@ pub struct Log {
     pub metadata: Metadata,
     pub state: HardState,
     snapshots: Vec<WalSnapshot>,
-    /// In ascending order. Each run ends where the next one starts, and the last one at `last_index`.
+    /// The ranges of entries that have the same term, in ascending order. Each ends where the next one starts, and the
+    /// last one at `last_index`.
     runs: Vec<Run>,
     pub last_index: u64,
-    /// The last file ends with an incomplete write.
+    /// True if the last log file ends with an incomplete write.
     pub is_torn: bool,
 }
 
@@ -124,14 +125,16 @@ impl Log {
         {
             return Err("an entry is invalid");
         }
-        // The first entries after a snapshot from the leader precede the state that commits the snapshot.
+        // If this entry directly follows the last snapshot, install that snapshot now. etcd writes such entries before
+        // the hard state that commits the snapshot.
         if let Some(snapshot) = self.snapshots.last()
             && snapshot.index == index - 1
             && snapshot.term <= term
         {
             self.install(number, snapshot.index, snapshot.term);
         }
-        // After a gap, only the later entries are known. That is damage only if the earlier ones are needed.
+        // If indexes are missing before this entry, forget all earlier entries. The gap counts as damage only if they
+        // are needed later.
         let is_gap = index - 1 > self.last_index;
         while self
             .runs
@@ -271,7 +274,8 @@ fn each_record(
     let (mut crc, mut number) = (None, 0);
     for path in files {
         let bytes = read_file(path)?;
-        // etcd syncs these two records before the file gets its name.
+        // Every file must start with a checksum record and a metadata record: etcd syncs them before it gives the file
+        // its name.
         let mut head = &[record::CRC, record::METADATA][..];
         let mut offset = 0;
         while let Some((record, next)) = frame(&bytes, offset) {
@@ -311,7 +315,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).map_err(failed)
 }
 
-/// The length without the zeros at the end.
+/// Returns the length of `bytes` without the zeros at the end.
 fn used_length(bytes: &[u8]) -> usize {
     let mut used = bytes;
     while let Some(shorter) = used.strip_suffix(&[0; 4096]) {
@@ -349,7 +353,7 @@ fn is_torn(bytes: &[u8], offset: usize, crc: u32) -> bool {
         return bytes.len() < offset + 8;
     };
     let start = offset + 8;
-    // Without a length, the sector of the length field is the missing one.
+    // If the length field is zero, the sector that was not written is the one with that field.
     let (from, to) = match length {
         0 => (offset, start.next_multiple_of(SECTOR_BYTES)),
         _ => (start, start + length.next_multiple_of(8)),
@@ -359,7 +363,8 @@ fn is_torn(bytes: &[u8], offset: usize, crc: u32) -> bool {
         let mut sectors = frame[first..].chunks(SECTOR_BYTES).chain([&frame[..first]]);
         sectors.any(|sector| !sector.is_empty() && used_length(sector) == 0)
     });
-    // A wrong length also reaches zeros, or the end of the file.
+    // A corrupted length can also point into zeros or past the end of the file. Then the record itself is complete, so
+    // this is damage and not a torn write.
     let is_whole = length > 0 && unframed(&bytes[start..]).is_some_and(|it| follows(crc, &it));
     lacks_sector && !is_whole && !has_later_write(bytes, start)
 }
@@ -374,11 +379,12 @@ fn unframed(bytes: &[u8]) -> Option<Record> {
     Record::decode(&bytes[..bytes.len() - rest.len()]).ok()
 }
 
-/// Returns true if a state and then an entry follow somewhere after `offset`. A write with entries ends with its
-/// state, and is synced before the next one begins. So the bytes at `offset` were once complete, unless they are a state
-/// that was written alone. That rare case is reported as damage, which loses nothing.
+/// Returns true if a hard state record and then an entry follow somewhere after `offset`. The bytes at `offset` were
+/// then complete once: a write with entries ends with its hard state, and is synced before the next write begins.
+///
+/// The exception is a hard state that was written alone. That rare case is reported as damage, which loses nothing.
 fn has_later_write(bytes: &[u8], offset: usize) -> bool {
-    /// A state record has three numbers and a checksum.
+    /// Size limit for a hard state record, which has only three numbers and a checksum.
     const MAX_STATE_BYTES: usize = 48;
     let is_short = |at: &usize| record_length(bytes, *at).is_some_and(|it| it <= MAX_STATE_BYTES);
     let offsets = (offset..used_length(bytes)).step_by(8).filter(is_short);
