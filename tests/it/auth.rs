@@ -676,7 +676,7 @@ async fn failed_logins_do_not_delay_reads() {
     let slowest = reads.iter().max().copied().unwrap_or_default();
     println!("{attempts} wrong logins; the slowest read took {slowest:?}");
     assert_eq!(refused.into_iter().sum::<u64>(), attempts);
-    // A pause of the whole machine can delay single reads, so a tenth of them may be slow.
+    // Allow a tenth of the reads to be slow, because a pause of the whole machine can delay single reads.
     let slow = reads.iter().filter(|took| **took > Duration::from_secs(1));
     let (slow, all) = (slow.count(), reads.len());
     assert!(slow <= all / 10, "{slow} of {all} reads were slow");

@@ -342,8 +342,8 @@ async fn new_watch_on_a_lagging_member_reports_no_old_events() {
                 .await;
             written += 1;
         }
-        // A watch may report what was acknowledged shortly before its request: within a heartbeat interval, or longer if the
-        // leader responds slowly.
+        // Wait before the watch starts, because it may also report writes that were acknowledged shortly before its
+        // request: within a heartbeat interval, or longer if the leader is slow.
         tokio::time::sleep(Duration::from_secs(2)).await;
         cluster.servers[paused].signal("-CONT");
         // Create several watches at once, as a client does when it reconnects.

@@ -59,13 +59,13 @@ use Need::*;
 #[derive(Clone, Copy, PartialEq)]
 enum Outcome {
     Served,
-    /// Fails for a reason other than permissions.
+    /// The call fails for a reason other than permissions.
     Refused,
     /// Success would change the state that other rows depend on, so only callers without permission make the call.
     NotAttempted,
-    /// Served. A caller without permission gets an error that does not name the reason, as in etcd.
+    /// The call succeeds. A caller without permission gets an error that does not name the reason, as in etcd.
     ServedOrOpaqueError,
-    /// Rejected before the caller is authenticated.
+    /// The call is rejected before the caller is authenticated.
     RejectedBeforeAuth,
 }
 

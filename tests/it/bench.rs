@@ -215,7 +215,8 @@ fn each_etcd_benchmark_command_prints_its_report() {
         let printed = bench("benchmark", &server.client_url(), &words);
         assert_eq!(&shape(&printed), wanted, "{words:?}: {printed}");
     }
-    // The number of reads depends on the speed of the watchers, so only the heading is checked.
+    // Check only the heading of the `watch-get` report, because its number of reads depends on the speed of the
+    // watchers.
     for watchers in ["--watchers=1", "--watchers=300"] {
         let printed = bench("benchmark", &server.client_url(), &["watch-get", watchers]);
         assert!(
@@ -531,7 +532,8 @@ async fn check_detects_stale_reads_lost_writes_and_wrong_events() {
     ];
     for (behaviour, words) in cases {
         let (address, stop) = FaultyProxy::start(&server, behaviour).await;
-        // A `watch` operation waits for one event, and would wait a long time if that event is dropped.
+        // Omit `watch` operations if the proxy drops events: each one waits for one event, and would take long to time
+        // out.
         let mix = match behaviour {
             Behaviour::LostEvents => "--mix=put=40,get=40,range=10",
             _ => "--mix=put=40,get=40,range=10,watch=10",
@@ -596,7 +598,7 @@ async fn fixed_rate_latencies_avoid_coordinated_omission() {
     let (address, stop) = FaultyProxy::start(&server, Behaviour::Stalling).await;
     let open = on_blocking_thread(move || figures(&address, &words)).await;
     stop.cancel();
-    // A third of the requests waited, on average for half a second.
+    // The stall delayed a third of the requests, on average by half a second, so the 90th percentile must show it.
     assert!(latency(&open, "put", "p90") > 300.0, "{open:?}");
 
     let (address, stop) = FaultyProxy::start(&server, Behaviour::Stalling).await;

@@ -535,7 +535,7 @@ fn missing_or_duplicate_blocks_are_rejected_and_corrupt_ones_do_not_panic() {
             doubled.insert(at, blocks[at].clone());
             assert!(read(&doubled, &tables).is_err(), "block {at} twice");
         }
-        // The file's checksums detect wrong bytes. Here they only must not cause a panic.
+        // A wrong byte must not cause a panic. It need not be detected here, because the file's checksums do that.
         for byte in 0..blocks[at].len() {
             for wrong in [0, 0xff, blocks[at][byte] ^ 0x41] {
                 let mut wrong_blocks = blocks.clone();

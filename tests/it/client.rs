@@ -17,7 +17,7 @@ use tokio::io::AsyncReadExt;
 use crate::support::Server;
 use crate::support::TempDir;
 
-/// Long enough for a slow machine. A passing test never waits this long.
+/// A timeout that is long enough for a slow machine. A passing test never waits this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn connect(server: &Server) -> Client {
@@ -155,7 +155,7 @@ async fn lease_is_renewed_until_its_handle_is_dropped() {
     tokio::time::timeout(TIMEOUT, gone)
         .await
         .expect("the end of the lease");
-    // The kept lease is older, so without renewals it would have expired first.
+    // The renewed lease must still exist. It is the older one, so without renewals it would have expired first.
     assert!(ttl(kept).await >= 0);
 }
 
@@ -255,7 +255,8 @@ async fn calls_wait_for_a_server_until_their_deadline() {
     drop(starting.await);
 }
 
-/// This happens to a client with a revoked certificate: in TLS 1.3, its side of the handshake succeeds first.
+/// A client with a revoked certificate sees the server close the connection after the handshake: in TLS 1.3, the
+/// client's side succeeds first.
 #[tokio::test]
 async fn calls_keep_waiting_if_the_server_closes_after_the_handshake() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;

@@ -208,7 +208,7 @@ async fn new_member_catches_up_under_continuous_writes() {
     let flags = ["--snapshot-count=100", "--snapshot-catchup-entries=20"];
     let servers = Server::start_cluster(dir.path(), 3, &flags);
     for n in 0..60 {
-        // The value is twenty times as long as the key: 1 MB.
+        // The key has 50 KB, and `put` writes a value of twenty times that length: 1 MB.
         let key = format!("{n:050000}");
         eventually("a large put", async || put(&servers[0], &key).await.ok()).await;
     }
@@ -248,7 +248,8 @@ async fn assert_damaged_member_is_replaced(damage: impl Fn(&Path)) {
         .await;
     }
     let mut before = vec![member_id(&servers[2]).await.expect("an id")];
-    // Repeat within a second, so that the votes and acknowledgements made in between are lost as well.
+    // Damage and restart the member twice within a second, so that it also loses the votes and acknowledgements from
+    // between the restarts.
     for _ in 0..2 {
         servers[2].kill();
         damage(&servers[2].data_dir().join("member"));

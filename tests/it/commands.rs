@@ -87,7 +87,7 @@ fn a_key_with_a_ttl_expires_and_names_its_lease() {
     let fixture = Fixture::new(1);
     fixture.check(&[
         ("kv put a b --ttl=600", 0, "OK\n"),
-        // `a` is also a hexadecimal number.
+        // The key `a` is also a valid hexadecimal lease ID. `kv` reads it as a key, and etcdctl as an ID.
         ("kv lease timetolive a", 0, "granted with TTL(600s)"),
         ("etcdctl lease timetolive a", 0, "already expired"),
         (
@@ -169,7 +169,8 @@ fn port_sets_all_addresses_of_a_server() {
 fn snapshot_comes_from_a_follower_that_responds() {
     let mut fixture = Fixture::new(3);
     let urls = Vec::from_iter(fixture.servers.iter().map(Server::client_url));
-    // Each of two calls has only its target in `--endpoints`, so at least one has to find the leader.
+    // Each `move-leader` has only its target in `--endpoints`, so at least one of the two must find the leader by
+    // itself.
     for number in [1, 0] {
         let line = format!("kv move-leader m{number} --endpoints={}", urls[number]);
         ask_until(|| fixture.sh(&line), |(code, _)| *code == 0);

@@ -274,7 +274,7 @@ fn the_client_shell_completes_commands_and_keeps_its_history() {
     session.child.wait().expect("an end");
     let mut session = Shell::start("kv shell", dir.path(), &at);
     session.shows("kv> ");
-    // Ctrl-P twice: `exit` is the last line.
+    // Press Ctrl-P twice, because the last line in the history is `exit`.
     session.types("\x10\x10\r");
     session.shows("found-it");
 }

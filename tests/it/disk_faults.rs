@@ -170,7 +170,8 @@ fn wal_corruption_is_reported_with_the_file_name() {
         assert_eq!(fill(&server, 0, 300, 100).0, 300);
         server.kill();
         let segment = newest_wal(&server);
-        // The 300 entries have over 100 bytes each, so valid entries follow this offset.
+        // Flip a bit in the middle of the log: the 300 entries have over 100 bytes each, so valid entries follow this
+        // offset.
         flip_bit(&segment, 12_345);
         let before = contents(&server.data_dir());
         let name = segment
@@ -408,7 +409,8 @@ fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
         let (disk, filler, mut server) = on_small_disk(dir.path(), engine, 64);
         server.restart();
         assert_eq!(fill(&server, 0, 100, 10_000).0, 100);
-        // A storage engine that runs out of space while it writes is started again, and the member waits before it serves.
+        // Flush everything first. If the storage engine ran out of space during a write, the member would restart and
+        // wait instead of serving.
         block_on(defragment(&server)).expect("all is written");
         let reserve = disk.outside_path(&dir.path().join("small/data/member/.reserve"));
         while fs::metadata(&reserve).expect("a reserve").len() > 0 {
@@ -437,7 +439,8 @@ fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
     }
 }
 
-/// A storage engine writes each changed page to another place before it frees the old one.
+/// A compaction needs free space, because a storage engine writes each changed page to a new location before it frees
+/// the old one.
 #[test]
 fn disk_filled_by_data_has_space_for_a_compaction() {
     for engine in ENGINES {
@@ -449,7 +452,7 @@ fn disk_filled_by_data_has_space_for_a_compaction() {
             let kv = KvClient::new(server.channel());
             let mut keys = 0;
             loop {
-                // Every second version is superseded.
+                // Every second put overwrites the same key, so that a compaction has versions to delete.
                 let puts = (0..100).map(|n| PutRequest {
                     key: format!("key-{}", if n % 2 == 0 { 0 } else { keys + n }).into(),
                     value: std::iter::repeat_with(|| random.u8(..))

@@ -39,7 +39,7 @@ use crate::tls::secure;
 use crate::usability::run;
 use crate::usability::text;
 
-/// Long enough for a slow machine.
+/// A timeout that is long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A shell prefix that points commands at a cluster.
@@ -101,7 +101,7 @@ fn reports_a_nearly_full_and_a_full_store() {
     let server = Server::start(dir.path(), &["--quota-backend-bytes=1000000"]);
     let target = Target::of([&server]);
     let alone = BTreeSet::from(["single-member".to_string()]);
-    // Retry, because one slow read would be reported as well.
+    // Retry, because the doctor would also report a single slow read.
     ask_until(|| target.conditions(), |seen| *seen == alone);
     target.sh("for n in 1 2 3 4 5 6 7 8 9; do head -c 95000 /dev/urandom | kv put key$n; done");
     target.wait_for(&["nearly-full", "never-compacted"]);
@@ -412,7 +412,7 @@ fn reports_plaintext_passwords_and_the_corrupt_alarm() {
     target.wait_for(&["corrupt"]);
 }
 
-/// Neither command may wait for its timeout: another attempt would fail as well.
+/// A command whose certificate is rejected must fail without waiting for its timeout, because a retry would fail too.
 #[test]
 fn rejected_certificates_are_reported_at_once() {
     let dir = TempDir::new("doctor-tls");
@@ -510,7 +510,7 @@ fn reports_a_peer_certificate_from_another_ca() {
     ));
     target.wait_for(&["peer-certificates"]);
 
-    // The member retries many times a second, and is logged once a minute.
+    // The rejected member retries many times a second, but its rejection is logged only once a minute.
     let log = servers[0].log();
     let rejected = log.lines().filter(|line| {
         line.contains("rejected connection on peer endpoint")

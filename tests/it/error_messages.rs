@@ -68,7 +68,7 @@ impl Fixture {
         for (line, wanted) in cases {
             let shown = self.assert_prints(line, wanted);
             let error = shown.lines().find(|line| line.starts_with("Error: "));
-            // etcd's client also logs each attempt.
+            // Ignore the JSON lines in which etcd's client logs each attempt.
             let same = self.sh(&line.replace("kv ", "etcdctl "));
             let lines_shown: Vec<&str> =
                 same.lines().filter(|line| !line.starts_with('{')).collect();

@@ -37,7 +37,7 @@ const DB: &str = "member/snap/db";
 const WAL: &str = "member/wal/0000000000000000-0000000000000000.wal";
 const ROOT: &str = "--user=root:secret";
 
-/// These fields differ between two starts, or between versions of etcd.
+/// Output fields that are not compared, because they differ between two starts or between versions of etcd.
 const VOLATILE: [&str; 5] = [
     "\"Endpoint\"",
     "\"RaftTerm\"",
@@ -46,7 +46,7 @@ const VOLATILE: [&str; 5] = [
     "\"ClientURL\"",
 ];
 
-/// An unpacked archive.
+/// A temporary directory with an unpacked archive of files that etcd wrote.
 struct Fixture(TempDir);
 
 impl Fixture {
@@ -90,7 +90,8 @@ impl Fixture {
         server.behind(wrapper.into())
     }
 
-    /// Creates the directory `replayed`, like `late` but with a database that lacks two thirds of the history.
+    /// Creates the data directory `replayed`: a copy of the fixture `late`, with an older database that lacks two
+    /// thirds of the history.
     fn with_old_database(self) -> Fixture {
         self.sh(&format!("cp -r late replayed; cp early/{DB} replayed/{DB}"));
         self
@@ -301,7 +302,7 @@ fn lost_data_of_kv_is_not_imported_again() {
     fixture.sh(&format!("rm -r {}/kv/*", server.data_dir().display()));
     assert_refused(&mut server, "but its data in");
 
-    // The data disk is restored from before the import, and only the log has the later writes.
+    // Simulate a data disk that is restored from before the import, so that only the separate log has the later writes.
     let mut server = fixture.server("early");
     let log = server.data_dir().with_file_name("log");
     fs::rename(server.data_dir().join("member/wal"), &log).expect("moved");
@@ -384,7 +385,7 @@ fn unusable_directory_is_refused_and_not_changed() {
         ("no such file", |data| {
             fs::remove_file(data.join(DB)).expect("removed")
         }),
-        // The zeros in this value must not make it look like an incomplete write.
+        // Damage a record whose value contains zeros. They must not make the damage look like an incomplete write.
         (".wal: the record at byte", |data| {
             edit(&data.join(WAL), |bytes| {
                 let at = position(bytes, b"zeros");
@@ -394,7 +395,7 @@ fn unusable_directory_is_refused_and_not_changed() {
         ("is missing; the log ends at", |data| {
             edit(&data.join(WAL), |bytes| bytes.truncate(30_000))
         }),
-        // This is found only when most of the new files are written.
+        // The import finds this damage only after it has written most of its files.
         ("does not follow from the earlier version", |data| {
             edit(&data.join(DB), |bytes| {
                 while let Some(at) = bytes.windows(10).position(|it| it == b"\n\x08many/099") {
@@ -479,7 +480,7 @@ fn incomplete_last_write_is_ignored() {
     }
 }
 
-/// `KILLS` sets the number of interrupted imports.
+/// The environment variable `KILLS` sets the number of interrupted imports.
 #[test]
 fn killed_import_starts_again() {
     let mut random = seeded();
@@ -548,7 +549,7 @@ fn read(data: &Path) -> Result<Read, Fault> {
     })
 }
 
-/// Flips a bit, usually not in free space, or cuts the end. Returns true if it cut.
+/// Flips a bit, usually in used space, or truncates the file. Returns true if it truncated.
 fn damage(bytes: &mut Vec<u8>, random: &mut fastrand::Rng) -> bool {
     let mut offsets = std::iter::repeat_with(|| random.usize(..bytes.len()));
     let is_used = |at: &usize| {
@@ -566,7 +567,8 @@ fn damage(bytes: &mut Vec<u8>, random: &mut fastrand::Rng) -> bool {
     is_cut
 }
 
-/// `DAMAGED` sets the number of files. bbolt has no checksums, so a flip may change one record. It must never remove one.
+/// The environment variable `DAMAGED` sets the number of damaged files. bbolt has no checksums, so a bit flip may
+/// change one record, but must never remove one.
 #[test]
 fn damaged_directory_is_rejected_or_read_completely() {
     let mut random = seeded();
@@ -588,7 +590,8 @@ fn damaged_directory_is_rejected_or_read_completely() {
             let outcome = match read(&data) {
                 Err(_) => "rejected",
                 Ok(found) if found == whole => "unchanged",
-                // The other meta page describes an earlier state, and the log has the difference.
+                // If the newest meta page is damaged, the other one describes an earlier state, and the log must supply
+                // the missing entries.
                 Ok(found) if found.applied != whole.applied => {
                     assert!(
                         *path == db && found.log.ends_with(&whole.log)
@@ -603,7 +606,7 @@ fn damaged_directory_is_rejected_or_read_completely() {
                     assert!(!is_cut && found.log == whole.log && found.members == whole.members);
                     "one record changed"
                 }
-                // A crash leaves the same file.
+                // A truncated log is accepted, because a crash can leave the same file.
                 Ok(found) => {
                     assert!(
                         is_cut
@@ -633,7 +636,7 @@ fn damaged_snapshot_is_rejected() {
         let restore = fixture.kv(&["utl", "snapshot", "restore", "bad.db", "--data-dir=new"]);
         assert_eq!(restore.status.code(), Some(1), "{restore:?}");
         assert!(!fixture.path("new").exists());
-        // Without a part of its digest, the file is still a complete database.
+        // If only a part of the digest is cut off, the snapshot file is still a complete database.
         let is_complete = is_cut && bytes.len() >= original.len() - 32;
         for words in [
             &["utl", "snapshot", "status"][..],
@@ -683,7 +686,7 @@ fn snapshots_of_etcd_are_described_and_restored() {
         );
         let mut server = fixture.server("restored");
         server.restart();
-        // A restore creates a new cluster.
+        // Do not compare IDs or members, because a restore creates a new cluster.
         let is_id =
             |line: &str| line.starts_with("\"ClusterID\"") || line.starts_with("\"MemberID\"");
         fixture.compare_lines(&server, "late", |words, line| {
@@ -718,7 +721,7 @@ fn imported_requests_get_etcds_permission_checks() {
         physical: false,
     });
     let cases = [
-        // user, changes of users since the proposal, command, applied
+        // Columns: user, number of auth changes since the proposal, command, and whether the command is applied.
         ("user3", 0, delete("user3/allowed"), true),
         ("user3", 1, delete("user3/allowed"), false),
         ("user3", 0, delete("a"), false),
@@ -755,7 +758,7 @@ fn imported_requests_get_etcds_permission_checks() {
     }
 }
 
-/// Starts the member that has `role` in the fixture of three, on the directory `dir`.
+/// Starts the member that has `role` in the three-member fixture, with the data directory `dir`.
 fn spawn_member(fixture: &Fixture, role: &str, dir: &str) -> Server {
     let (name, _) = &fixture.json::<BTreeMap<String, (String, u64)>>("members")[role];
     let mut server = fixture.server(dir);

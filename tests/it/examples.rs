@@ -27,7 +27,7 @@ const UNTIL_STOPPED: &[(&str, &str)] = &[
     ("kv check datascale", "kv keys /etcdctl-check-datascale/ | grep -a ."),
 ];
 
-/// What a user does in another terminal before an example.
+/// Commands that prepare an example, as a user would run them in another terminal.
 const BEFORE: &[(&str, &str)] = &[
     (
         "kv adopt check etcd-data",
@@ -78,7 +78,7 @@ fn script() -> String {
         };
         let retry = |line: &str, file| format!("retry '{}' {file}", line.replace('\'', r"'\''"));
         let step = match find(UNTIL_STOPPED) {
-            // The cluster for all later examples. It ends with the namespace.
+            // Start the cluster for all later examples in the background. It is killed when the test's namespace ends.
             None if line == "kv local up" => {
                 format!("{line} >up.log &\n{}", retry("grep Ready: up.log", "probe"))
             }

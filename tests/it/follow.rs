@@ -47,7 +47,7 @@ struct Cluster {
     dir: TempDir,
 }
 
-/// Commands present a certificate without permissions, so they need the password too.
+/// Client certificates. The commands present the one without permissions, so they need the password too.
 struct Certificates {
     nobody: Options,
     root: Options,
@@ -62,7 +62,7 @@ impl Cluster {
         let dir = TempDir::new("follow");
         let mut server = Server::prepare(dir.path(), &[flags, &["--bcrypt-cost=4"]].concat());
         if let Some(etcd) = etcd {
-            // The shell replaces the words `kv server`.
+            // Run the real etcd through a shell that drops the first two words, `kv server`.
             let words = [
                 "sh",
                 "-c",
@@ -255,7 +255,7 @@ struct Writers {
 
 #[derive(Default)]
 struct Route {
-    /// 0 for the old cluster, 1 for the new one.
+    /// The cluster that the writers use: 0 for the old one, 1 for the new one.
     cluster: AtomicUsize,
     /// A rejected write is also sent to the other cluster, as by a client that has both addresses.
     tries_both: AtomicBool,
@@ -281,7 +281,7 @@ impl Writers {
             let client = &clients[(route.cluster.load(SeqCst) + other) % 2];
             let start = Instant::now();
             let key = format!("written/{number}/{}", written.len());
-            // The last key is put again, and deleted and created in turns.
+            // Each transaction also changes the key `hot`, which is in turn deleted, created and overwritten.
             let last = match written.len() % 3 {
                 0 => Request::RequestDeleteRange(DeleteRangeRequest {
                     key: "hot".into(),
@@ -306,7 +306,7 @@ impl Writers {
                 Err(error) if error.is(ApiError::Corrupt) => failures += 1,
                 Err(error) => panic!("{key}: {error}"),
             }
-            // The pause grows on a busy machine, so that the copy keeps up.
+            // Pause longer after a slow write, so that the copy keeps up on a busy machine.
             let pause = Duration::from_millis(10) + start.elapsed() * 5;
             tokio::time::sleep(pause.min(Duration::from_secs(1))).await;
         }
@@ -351,7 +351,8 @@ impl Writers {
 
 /// Starts cut-overs, and kills each one during the copy, while it follows, or while it blocks the source.
 fn kill_at_random(from: &Cluster, to: &Cluster, flags: &[&str], random: &mut fastrand::Rng) {
-    // The first line of output is about the copy, or about following.
+    // Waiting for a newline waits for the first line of output, which announces either the snapshot copy or the
+    // following.
     let phases = [
         ("\n", "--cut-over=false", 200_000),
         ("Blocking", "--cut-over", 20_000),
@@ -366,7 +367,7 @@ fn kill_at_random(from: &Cluster, to: &Cluster, flags: &[&str], random: &mut fas
     }
 }
 
-/// Migrates under load with TLS and authentication, and returns. Without `etcd`, the old cluster is kv.
+/// Migrates to kv and back, under load, with TLS and authentication. If `etcd` is `None`, the old cluster is kv too.
 async fn there_and_back(etcd: Option<&Path>) {
     let seed = support::number("SEED").unwrap_or_else(|| fastrand::u64(..));
     println!("SEED={seed}");
@@ -400,7 +401,7 @@ async fn there_and_back(etcd: Option<&Path>) {
     }
     old.ctl("lease revoke 2");
     old.ctl("compaction 30");
-    // The copy needs more than one step.
+    // Write enough data that copying it takes more than one request.
     for key in ["large/a", "large/b", "large/c"] {
         let large = PutRequest {
             value: vec![7; 600_000],
@@ -445,7 +446,7 @@ async fn there_and_back(etcd: Option<&Path>) {
     };
     new.client.auth().authenticate(login).await.unwrap();
 
-    // While etcd follows, it has no fence.
+    // On the way back, the old cluster accepts writes while it follows. So the writers must use only the new cluster.
     writers.state.cluster.store(1, SeqCst);
     writers.state.tries_both.store(false, SeqCst);
     new.grant(6, 6000).await;
@@ -489,7 +490,7 @@ async fn there_and_back(etcd: Option<&Path>) {
     writers.state.cluster.store(0, SeqCst);
     writers.progress();
 
-    // kv continues from its old state, and this cut-over is not interrupted.
+    // Migrate to kv again. It continues from the data that it has, and this cut-over is not interrupted.
     let mut follow = old.follow(&new, &[]);
     follow.prints("Equal at revision");
     writers.state.tries_both.store(true, SeqCst);
@@ -705,7 +706,7 @@ async fn foreign_write_to_a_following_etcd_ends_the_return() {
     new.put("b", 0).await.unwrap();
 }
 
-/// The test raises the fences of a command on another machine.
+/// The test simulates a cut-over from another machine by raising that command's fences (CORRUPT alarms) itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn follower_ends_when_another_process_has_cut_over() {
     let (old, new) = (Cluster::kv().await, Cluster::kv().await);
@@ -737,7 +738,7 @@ async fn stopped_return_blocks_writes_to_etcd_again() {
     let (old, new) = (Cluster::kv().await, Cluster::kv().await);
     let mut follow = new.follow(&old, &["--to-etcd"]);
     follow.prints("Equal at revision");
-    // If the tests run under nohup, only the second signal has an effect.
+    // Send SIGHUP and then SIGTERM, because the command ignores SIGHUP if the tests run under nohup.
     follow.signal("-HUP");
     Command::new("kill")
         .arg(follow.child.id().to_string())

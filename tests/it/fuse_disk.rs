@@ -424,7 +424,8 @@ impl Filesystem for Disk {
         let Some(mut tree) = self.tree_to_change() else {
             return reply.error(Errno::EIO);
         };
-        // The contents stay: a cut may bring the name back, and open handles still read them.
+        // Remove only the name and keep the file's contents: a power cut may bring the name back, and open handles
+        // still read them.
         match tree
             .dirs
             .get_mut(&parent.0)

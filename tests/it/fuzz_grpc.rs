@@ -54,10 +54,10 @@ use crate::support::TempDir;
 use crate::support::number;
 
 const FLAGS: [&str; 2] = ["--max-txn-ops=1000", "--bcrypt-cost=4"];
-/// With this default, both tests and their final checks take about a minute together.
+/// Default duration of fuzzing in seconds. With it, both tests and their final checks take about a minute together.
 const SECONDS: u64 = 25;
 const CLIENTS: u64 = 8;
-/// Longer than a member's request timeout.
+/// Timeout for a call. It is longer than a member's request timeout.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const START_GROUP: u64 = 3;
@@ -203,7 +203,8 @@ fn txn_request(random: &mut Rng) -> Vec<u8> {
         success: operations[..random.usize(1..=3)].to_vec(),
         failure: operations[..random.usize(..=3)].to_vec(),
     };
-    // Test depths near our own limit, and near that of generated decoders: 100 messages, two per transaction.
+    // Choose nesting depths near kv's limit, and near the protobuf decoder's limit of 100 messages (two per
+    // transaction).
     let depth = match random.u32(..4) {
         0 => 0,
         1 => random.usize(..60),

@@ -185,7 +185,7 @@ fn mutated_requests_do_not_affect_other_clients() {
     put(&server, "before", "");
     let before = peak_memory_mib(&server);
     let end = Instant::now() + Duration::from_secs(seconds);
-    // A slow server gets extra time to send the number of responses that is asserted below.
+    // A slow server gets an extra minute to send the minimum number of responses that the test requires.
     let latest = end + Duration::from_secs(60);
     let answered = std::thread::scope(|scope| {
         let clients = (0..4).map(|client| {

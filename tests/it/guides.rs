@@ -97,7 +97,7 @@ fn attempt(typed: &[&str], before: &str) -> Result<(), String> {
     let path = std::env::var("PATH").unwrap_or_default();
     let output = Command::new("timeout")
         .args([
-            // PID 1 of a namespace ignores other signals.
+            // Use SIGKILL, because the first process of a PID namespace ignores other signals.
             "--signal=KILL",
             "600",
             "unshare",
@@ -275,7 +275,8 @@ fn readme_local_cluster_section_works() {
     let section = readme.split("## A cluster on your machine").nth(1);
     let other = section.and_then(|text| text.split("In another terminal").nth(1));
     let other = other.and_then(|text| text.split("\n## ").next());
-    // The timeout is longer than an election on a busy machine. The read without quorum waits for all of it.
+    // Set a command timeout that outlasts an election on a busy machine. The README's read without a quorum waits that
+    // long.
     let first = "export ETCDCTL_COMMAND_TIMEOUT=15s; kv local up --members 3 >up.log & \
         until grep -q Ready: up.log; do sleep 0.1; done";
     run_page(other.expect("another terminal"), first);

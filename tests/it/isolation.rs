@@ -27,7 +27,7 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::number;
 
-/// Puts of one transaction.
+/// The number of puts in one transaction.
 const BATCH: u64 = 2000;
 
 async fn fill(server: &Server, keys: u64) {
@@ -65,7 +65,8 @@ fn cpu_times(server: &Server, prefix: &str) -> Vec<u64> {
     named.map(ticks).collect()
 }
 
-/// The cluster grows from one member, so its consensus tasks have moved to their thread while they ran.
+/// The cluster starts with one member and grows, so that member's consensus tasks move to their own thread while they
+/// run.
 #[tokio::test]
 async fn large_deletion_causes_no_election() {
     let keys = number("KV_DELETED_KEYS").unwrap_or(60_000);
@@ -155,7 +156,7 @@ async fn single_member_with_a_hanging_disk_reports_it_and_obeys_sigterm() {
         return;
     };
     server.restart();
-    // After some quick syncs, the main thread writes the log itself.
+    // Make some puts first: after several quick syncs, the main thread writes the log itself.
     for _ in 0..50 {
         put(&server, "k").await.expect("a put");
     }
@@ -169,7 +170,7 @@ async fn single_member_with_a_hanging_disk_reports_it_and_obeys_sigterm() {
 
     server.signal("-TERM");
     until_logged(&server, "exiting without a clean shutdown").await;
-    // The kernel keeps the process until its last system call returns.
+    // End the disk's hang, because the process cannot exit until its last system call returns.
     drop(hang);
     let status = server.wait_exit(Duration::from_secs(60));
     assert_eq!(status.signal(), Some(15));
@@ -187,7 +188,7 @@ async fn member_obeys_sigterm_if_a_read_hangs_during_startup() {
     );
     let mut server = Server::prepare(dir.path(), &[&token]);
     server.spawn();
-    // Returns when the member has opened the file.
+    // Opening the FIFO for writing blocks until the member has opened it for reading.
     let _writer = std::fs::File::options()
         .write(true)
         .open(&key)
@@ -211,7 +212,7 @@ async fn follower_with_a_hanging_disk_serves_reads_and_recovers() {
     put(&servers[0], "before").await.expect("a put");
 
     let hang = disk.hang();
-    // If this member was the leader, it hands over.
+    // If the member with the hanging disk was the leader, it must transfer its leadership.
     eventually("another leader", async || {
         let is_written = put(&servers[1], "during").await.is_ok();
         (is_written && leader(&servers).await != 0).then_some(())
@@ -230,6 +231,6 @@ async fn follower_with_a_hanging_disk_serves_reads_and_recovers() {
     until_logged(&servers[0], "this member makes progress again").await;
     let count = eventually("a read", async || count(&servers[0]).await.ok()).await;
     assert_eq!(count, 2);
-    // Before the disk is unmounted.
+    // Stop the servers before the disk is unmounted.
     drop(servers);
 }

@@ -198,7 +198,7 @@ async fn kubeadm_init_join_and_reset_work() {
             };
             match client.cluster().add(learner).await {
                 Ok(added) => Some(added),
-                // Rejected until the members have been connected for a while.
+                // Retry: adding a member is rejected until the members have been connected for a while.
                 Err(error) => {
                     assert!(!error.is(ApiError::TooManyLearners), "{error:?}");
                     None
@@ -264,7 +264,7 @@ async fn kubeadm_init_join_and_reset_work() {
     );
     let gone = members.iter().find(|member| member.name == "node-2");
     let id = gone.expect("a member").id;
-    // Rejected until the other members have been connected for a while. kubeadm retries too.
+    // Retry, as kubeadm does: the removal is rejected until the other members have been connected for a while.
     let removed = eventually("a removal", async || {
         let removed = client.cluster().remove(MemberRemoveRequest { id }).await;
         removed.ok()

@@ -191,7 +191,7 @@ async fn lists_and_snapshots_contain_all_of_many_leases() {
     let mut maintenance = MaintenanceClient::new(server.channel());
     let responses = maintenance.snapshot(SnapshotRequest {}).await;
     let mut responses = responses.expect("a snapshot").into_inner();
-    // The snapshot has begun, so it contains this lease.
+    // Revoke a lease after the snapshot has begun. The snapshot must still contain it.
     let revoke = LeaseRevokeRequest { id: *ids.end() };
     client.call(Method::LeaseRevoke, revoke).await;
     let mut file = Vec::new();

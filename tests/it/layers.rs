@@ -41,7 +41,7 @@ fn rust_files(dir: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// `lease` for both `src/lease.rs` and `src/lease/tests.rs`.
+/// Returns the top-level module of a file: `lease` for both `src/lease.rs` and `src/lease/tests.rs`.
 fn module(path: &Path) -> String {
     let inside = path.strip_prefix("src").expect("a source file");
     let first = inside
@@ -174,7 +174,7 @@ fn lines_with_fixed_errors(code: &str) -> Vec<usize> {
         if is_other_type || !is_call || function == "Status::ok" {
             continue;
         }
-        // These constructors take the code first.
+        // `Status::new` and `Error::other` take the gRPC code first, and the text second.
         let text = match function {
             "Status::new" | "Error::other" => arguments.split_once(',').unwrap_or_default().1,
             _ => arguments,
@@ -183,7 +183,8 @@ fn lines_with_fixed_errors(code: &str) -> Vec<usize> {
             Some("match") => text.split("=>").nth(1).is_some_and(is_literal),
             Some(name) => {
                 let binding = before.rsplit_once(format!("let {name} =").as_str());
-                // Only a binding in the previous statement counts: an earlier one may be in another function.
+                // Follow a variable only to a `let` in the previous statement: an earlier one may be in another
+                // function.
                 is_literal(text)
                     || binding.is_some_and(|(_, value)| {
                         is_literal(value) && value.matches(";\n").count() == 1
@@ -216,7 +217,8 @@ fn fixed_error_texts_are_detected() {
     }
 }
 
-/// With one table, a text has the same code everywhere, and clients can look it up.
+/// All fixed error texts must be in one table, so that a text has the same gRPC code everywhere, and clients can look
+/// it up.
 #[test]
 fn fixed_error_texts_are_only_in_the_error_table() {
     let mut found = Vec::new();

@@ -70,7 +70,7 @@ struct Call<'a> {
     path: &'a str,
     headers: &'a [(&'a str, &'a str)],
     body: Vec<u8>,
-    /// Runs after the headers are sent and before the body is.
+    /// A future that runs after the call's headers are sent, and before its body is.
     meanwhile: Pin<Box<dyn Future<Output = ()> + 'a>>,
 }
 
@@ -502,7 +502,7 @@ fn send_raw(server: &Server, bytes: &[u8]) {
     stream
         .set_write_timeout(timeout_of(2000))
         .expect("a timeout");
-    // The server may close the connection before everything is sent.
+    // Ignore write errors: the server may close the connection before everything is sent.
     let _ = stream.write_all(bytes);
     let mut answer = [0; 16 << 10];
     while matches!(stream.read(&mut answer), Ok(read) if read > 0) {}
@@ -650,7 +650,7 @@ fn request_header_size_is_limited() {
         let mut stream = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a server");
         let query = "a".repeat(length);
         let request = format!("GET /version?{query} HTTP/1.1\r\nHost: x\r\n\r\n");
-        // The server may close the connection before everything is sent.
+        // Ignore write errors: the server may close the connection before everything is sent.
         let _ = stream.write_all(request.as_bytes());
         let mut answer = [0; 12];
         stream.read_exact(&mut answer).expect("a status");
@@ -751,7 +751,7 @@ fn ask_and_read_nothing(server: &Server, path: &str, request: &impl Message) {
     const CALLS: u32 = 500;
     let calls = (0..CALLS).map(|n| call(2 * n + 1, path, Some("x"), request));
     let calls = calls.collect::<Vec<_>>().concat();
-    // SETTINGS_INITIAL_WINDOW_SIZE 0.
+    // A SETTINGS frame that sets the flow-control window of each stream to 0.
     let window = frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
     send_raw(server, &[PREFACE, &window, &calls].concat());
 }
@@ -820,7 +820,7 @@ fn unread_write_responses_use_bounded_memory() {
             (head, body)
         });
         let (heads, bodies): (Vec<_>, Vec<_>) = calls.unzip();
-        // SETTINGS_INITIAL_WINDOW_SIZE 0.
+        // A SETTINGS frame that sets the flow-control window of each stream to 0.
         let window = frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
         let unread = TcpStream::connect(("127.0.0.1", server.client_port()));
         let mut unread = unread.expect("a connection");
@@ -843,8 +843,8 @@ fn unread_write_responses_use_bounded_memory() {
     });
 }
 
-/// The waiting calls are those that can load much data: the keys of a lease, writes with a range in their response, and
-/// transactions that compare the values of a range.
+/// The calls that wait for a leader in this test can all load much data: the keys of a lease, writes with a range in
+/// their response, and transactions that compare the values of a range.
 #[test]
 fn calls_waiting_for_a_leader_do_not_block_serializable_reads() {
     let dir = TempDir::new("hostile-leaderless");
@@ -959,7 +959,7 @@ async fn growth_by_unread(
     let path = format!("/{service}/{method}");
     let calls = (0..CALLS).map(|n| call(2 * n + 1, &path, Some("x"), request));
     let calls = calls.collect::<Vec<_>>().concat();
-    // SETTINGS_INITIAL_WINDOW_SIZE 1.
+    // A SETTINGS frame that sets the flow-control window of each stream to 1 byte.
     let window = frame(4, 0, 0, &[0, 4, 0, 0, 0, 1]);
     let unread = TcpStream::connect(("127.0.0.1", server.client_port()));
     let mut unread = unread.expect("a connection");
@@ -1197,7 +1197,7 @@ fn unread_proxy_responses_do_not_block_other_clients() {
             let calls = calls.collect::<Vec<_>>().concat();
             let begun = r#"grpc_server_started_total{grpc_method="Range",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
             let before = metric(&server, begun).await;
-            // SETTINGS_INITIAL_WINDOW_SIZE 0.
+            // A SETTINGS frame that sets the flow-control window of each stream to 0.
             let window = frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]);
             let mut unread = TcpStream::connect(&proxy.address).expect("a connection");
             let sent = unread.write_all(&[PREFACE, &window, &calls].concat());

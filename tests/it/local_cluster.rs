@@ -106,7 +106,7 @@ fn command(dir: &Path, word: &str, rest: &[&str]) -> Command {
 fn ctl(endpoints: &str, words: &[&str]) -> String {
     let mut command = Command::new(binary());
     command.args(["ctl", "--endpoints", endpoints]).args(words);
-    // Longer than an election takes on a slow machine.
+    // The command timeout must be longer than an election on a slow machine.
     command.env("ETCDCTL_COMMAND_TIMEOUT", "60s");
     let output = command.output().expect("the client runs");
     String::from_utf8_lossy(&output.stdout).into_owned()

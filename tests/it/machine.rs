@@ -266,7 +266,7 @@ fn proposal_of(who: &Who, command: Command) -> Proposal {
     command::proposal(1, Some(who.header(1)), command, origin)
 }
 
-// Golden texts
+// Tests with golden files.
 
 #[test]
 fn golden_texts() {
@@ -812,7 +812,7 @@ fn render_event(event: &Arc<Event>) -> String {
     }
 }
 
-// Two machines over one log
+// Tests that apply the same log to two state machines.
 
 /// Returns a random log entry. Most commands write to a few keys, so that leases, revisions and compactions interact.
 fn random_entry(random: &mut fastrand::Rng, revision: i64) -> Vec<Proposal> {
@@ -1042,7 +1042,7 @@ fn disturb(random: &mut fastrand::Rng, mut member: Member) -> Member {
     }
 }
 
-// Snapshots
+// Tests of snapshots.
 
 /// Makes `count` puts that cycle through 700 keys, each with a value of `length` bytes.
 fn put_many(member: &mut Member, count: usize, length: usize) {
@@ -1206,7 +1206,7 @@ fn restore_rejects_a_snapshot_with_missing_keys() {
     assert_eq!(reason, "damaged data in snapshot: found 2 keys, expected 3");
 }
 
-/// No internal format has a lower length limit than a request.
+/// Every internal format must be able to store names and values that are as long as a request allows.
 #[test]
 fn names_and_values_may_be_as_long_as_a_request() {
     let mut member = Member::new(Options::default());
@@ -1216,7 +1216,7 @@ fn names_and_values_may_be_as_long_as_a_request() {
         user: name.clone(),
         ..Origin::default()
     };
-    // More keys than fit into one leaf of the index.
+    // Put more keys than fit into one leaf of the index.
     for number in 0..70 {
         let key = [&long(b'k')[..100_000], &[number]].concat();
         let put = PutRequest {

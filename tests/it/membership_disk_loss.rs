@@ -146,7 +146,7 @@ async fn a_member_continues_when_its_disk_is_mounted_late() {
     let mut servers = Server::start_cluster(dir.path(), 3, &[]);
     eventually("a put", async || put(&servers[0], "key").await.ok()).await;
     let (data, disk) = (servers[2].data_dir(), dir.path().join("disk"));
-    // As with a real mount point, there is always a directory at the path.
+    // Simulate mounting by renaming. As with a real mount point, a directory always exists at the path.
     let mount = || fs::rename(&disk, &data).expect("an empty directory");
     let unmount = || {
         fs::rename(&data, &disk).expect("a directory");

@@ -147,7 +147,7 @@ fn read_until(stream: &mut TcpStream, kind: u8) {
 
 fn headers(stream: u32, path: &str) -> Vec<u8> {
     let field = |name: &[u8], value: &str| [name, &[value.len() as u8], value.as_bytes()].concat();
-    // POST, http, and then the path, the authority and the content type, by their numbers in the static table.
+    // HPACK: `POST` and `http`, then path, authority and content type. Header names are indexes into the static table.
     let head = [
         vec![0x83, 0x86],
         field(&[0x04], path),
@@ -160,7 +160,7 @@ fn headers(stream: u32, path: &str) -> Vec<u8> {
 fn preface(window: u32) -> Vec<u8> {
     [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
-        // The window of each stream, and that of the connection.
+        // Set the flow-control window of each stream (SETTINGS), and raise that of the connection (WINDOW_UPDATE).
         frame(4, 0, 0, &[&[0, 4], &window.to_be_bytes()[..]].concat()),
         frame(8, 0, 0, &window.max(1).to_be_bytes()),
     ]
@@ -255,7 +255,7 @@ async fn request_data_that_no_call_reads_stays_below_the_limit() {
         // The member's settings raise the flow-control windows. They apply once they are acknowledged.
         stream.read_exact(&mut [0; 9]).expect("settings");
         let rest = [&frame(4, 1, 0, &[]), &bytes[preface(0).len()..]];
-        // Fails when the member closes the connection.
+        // Ignore write errors, which occur when the member closes the connection.
         let _ = rest.iter().try_for_each(|part| stream.write_all(part));
         stream
     };
@@ -296,7 +296,8 @@ async fn rejected_requests_do_not_close_a_connection_with_an_open_watch() {
     eventually("the last put is applied", async || keys().await == 1.0).await;
 }
 
-/// A small window lets HTTP/2 take the event from the outbox, and keep it.
+/// With a small flow-control window, the HTTP/2 library takes the event from the watch's outbox, but cannot send all of
+/// it.
 #[tokio::test]
 async fn an_event_is_charged_until_the_client_has_read_it() {
     let dir = TempDir::new("memory-event");
@@ -308,7 +309,7 @@ async fn an_event_is_charged_until_the_client_has_read_it() {
     let mut stream = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a connection");
     let call = call(1000, "/etcdserverpb.Watch/Watch", &create(request));
     stream.write_all(&call).expect("an open connection");
-    // Only the event can fill the window.
+    // Read a whole window of 1000 bytes. Only the event is large enough to fill it, so its sending has begun.
     stream
         .read_exact(&mut [0; 1000])
         .expect("the start of the event");
@@ -318,7 +319,7 @@ async fn an_event_is_charged_until_the_client_has_read_it() {
     eventually("it is released", async || charged().await == 0.0).await;
 }
 
-/// The index is not charged, and long keys fill it quickly.
+/// The test uses long keys to reach the memory limit quickly: they fill the index, which is not charged to the budget.
 #[tokio::test]
 async fn a_member_at_its_limit_rejects_puts_and_accepts_deletions() {
     let dir = TempDir::new("memory-full");

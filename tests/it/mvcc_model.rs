@@ -71,7 +71,7 @@ fn store_matches_the_model() {
 #[derive(Clone)]
 struct Entry {
     key: Vec<u8>,
-    /// `None` is a deletion.
+    /// The key's new state. `None` is a deletion.
     kv: Option<KeyValue>,
 }
 

@@ -42,7 +42,7 @@ fn run_commands(text: &str, without: &str) {
     let commands = typed.iter().filter_map(|line| line.strip_prefix("$ "));
     let script = commands.fold(String::new(), |mut script, command| {
         let shown = command.replace('\'', r"'\''");
-        // One second is too short for a slow machine.
+        // Raise curl's time limit, because one second is too short for a slow machine.
         let command = command.replace("--max-time 1 ", "--max-time 4 ");
         writeln!(script, "printf '%s\\n' '$ {shown}'\n{command}").expect("a string");
         script

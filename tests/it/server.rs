@@ -87,7 +87,7 @@ fn the_sync_program_is_never_run() {
 
 fn run(args: &[&str], variables: &[(&str, &str)]) -> Output {
     let mut command = Command::new(binary());
-    // Under this name, the program prints etcd's messages.
+    // Invoked as `etcd`, the program prints etcd's messages.
     command.arg0("etcd").args(args);
     command.envs(variables.iter().copied());
     command.output().expect("the server ends by itself")

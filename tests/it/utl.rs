@@ -43,7 +43,7 @@ use crate::transcript;
 
 /// Runs `etcdctl` or `etcdutl` (the first word is `ctl` or `utl`) in `dir`. Returns its output and exit code.
 fn run(dir: &Path, words: &[&str]) -> String {
-    // Under this name, the program prints the messages of etcd's tool.
+    // Invoked as `etcdctl` or `etcdutl`, the program prints the messages of etcd's tool.
     let name = format!("etcd{}", words[0]);
     let output = Process::new(binary())
         .arg0(name)

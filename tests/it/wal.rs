@@ -209,7 +209,7 @@ impl Fixture {
     }
 }
 
-/// FNV-1a. The CRC that the file itself uses would give the same value for every valid file.
+/// Hashes a segment file with FNV-1a. The CRC that the file itself uses would give the same value for every valid file.
 fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)

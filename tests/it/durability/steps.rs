@@ -116,7 +116,7 @@ fn writer() {
     assert!(found == contents(last), "not all of generation {last}");
     tables.check().expect("sound tables");
     println!("has {last}");
-    // The parent closes stdin after it has set the number of operations until the power fails.
+    // Wait until the parent process has set the number of disk operations before the power cut. It then closes stdin.
     std::io::read_to_string(std::io::stdin()).expect("an input that ends");
 
     for _ in 0..READERS {

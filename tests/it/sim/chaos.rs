@@ -397,7 +397,8 @@ async fn listen(context: &ClientContext, host: Host, next: &mut i64) -> Option<(
     loop {
         match workload::parse_response(&responses.message().await.ok()??) {
             WatchMessage::Compacted(revision) => {
-                // The stream stays open, but this watch is cancelled.
+                // A compaction cancels the watch although its stream stays open. Start a new watch after the compacted
+                // revision.
                 *next = revision + 1;
                 return None;
             }

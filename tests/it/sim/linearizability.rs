@@ -80,8 +80,8 @@ impl Operation {
     }
 }
 
-/// The order in which operations are tried. Open writes come before other open operations, because a gap in the
-/// revisions shows at once whether one is needed.
+/// The order in which operations are tried. Unanswered writes come before other unanswered operations, because a gap in
+/// the revisions shows at once whether one is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pass {
     Answered,
@@ -110,8 +110,8 @@ pub fn check(history: &[Operation]) -> Result<Vec<usize>, Unexplained> {
 /// Returns true if the members applied this state transition at the new revision.
 pub type Past<'a> = &'a dyn Fn(&State, &State) -> bool;
 
-/// Like `check`, but each new revision must also match `past`. Two open operations may explain the responses in either
-/// order, although only one order really happened.
+/// Like `check`, but each new revision must also match `past`. Two unanswered operations may explain the responses in
+/// either order, although only one order really happened.
 pub fn check_against(past: Past<'_>, history: &[Operation]) -> Result<Vec<usize>, Unexplained> {
     Search::new(past, history).run()
 }
@@ -127,9 +127,9 @@ enum Mark {
 struct Placed {
     operation: usize,
     before: State,
-    /// The open grants directly before it, whose leases it had to use.
+    /// The leases of the unanswered grants that were placed directly before this operation, and that it had to use.
     granted: Vec<i64>,
-    /// It did not change the state, so trying it at another position cannot help.
+    /// True if the operation did not change the state, so that trying it at another position cannot help.
     free: bool,
 }
 
@@ -152,7 +152,7 @@ struct Search<'a> {
     set: u64,
     /// The operations that use each lease.
     users: HashMap<i64, Vec<usize>>,
-    /// The leases of the open grants at the end of the order. The next operation must use them all.
+    /// The leases of the unanswered grants at the end of the current order. The next operation must use them all.
     granted: Vec<i64>,
     limits: Limits,
     best: Unexplained,
@@ -273,7 +273,7 @@ impl<'a> Search<'a> {
         let (answer, next) = self.state.run(request);
         let changed = next.fingerprint() != self.state.fingerprint();
         let fits = match outcome {
-            // An open operation without an effect can be treated as never executed.
+            // An unanswered operation that has no effect can be treated as never executed.
             Outcome::Unknown => changed,
             Outcome::Seen(revision) => changed && next.revision() == *revision,
             Outcome::Answered(response) => answer == *response,
@@ -311,8 +311,8 @@ impl<'a> Search<'a> {
         true
     }
 
-    /// True if an operation may follow the pending open grants. It must use all their leases. If it is an open grant
-    /// itself, a later operation must use its lease and all of theirs.
+    /// True if an operation may follow the unanswered lease grants at the end of the order. It must use all their
+    /// leases. If it is an unanswered grant itself, a later operation must use its lease and all of theirs.
     fn names_granted(&self, operation: usize, grant: Option<i64>) -> bool {
         let names = |at: usize, lease: i64| self.users[&lease].contains(&at);
         let names_all = |at| self.granted.iter().all(|lease| names(at, *lease));

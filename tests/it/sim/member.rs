@@ -73,11 +73,11 @@ const COPY_HOST_OFFSET: Host = 1000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
     Disk,
-    /// The whole disk, which is mounted later.
+    /// The member starts without its disk, which is mounted later.
     DiskForNow,
-    /// A separate disk that holds the WAL directory.
+    /// The member has lost the separate disk that holds its WAL directory.
     LogDisk,
-    /// Only the WAL segments. Their directory is intact.
+    /// The member has lost only its WAL segments. Their directory is intact.
     Log,
 }
 
@@ -91,15 +91,15 @@ pub struct Member {
     pub has_disk_fault: bool,
     /// Bits were flipped or log data was lost, so the server may report damaged data.
     pub is_corrupted: bool,
-    /// The flags that determine how it starts with an empty disk.
+    /// The flags that determine how the member starts with an empty disk.
     pub initial: Initial,
-    /// The flags of another member, while it is wrongly started with those.
+    /// Another member's flags, while this member is wrongly started with them.
     pub borrowed: Option<Initial>,
     /// A duplicate process: it has the flags of a member on another host, so its address does not lead to it.
     is_copy: bool,
-    /// Its member ID when it last ran.
+    /// The member's ID when it last ran.
     id: Option<u64>,
-    /// IDs that it must not use again, because it lost the votes and entries that it acknowledged under them.
+    /// IDs that the member must not use again, because it lost its votes and acknowledged entries from that time.
     pub forgotten: BTreeSet<u64>,
     /// The disk that is not mounted, and the member ID that belongs to it.
     unmounted: Option<(SimDisk, Option<u64>)>,
@@ -110,7 +110,7 @@ pub struct Member {
 #[derive(Clone, Default)]
 struct Process {
     node: Arc<Mutex<Option<Node>>>,
-    /// The reason for its exit, once it has exited.
+    /// Why the server has exited, once it has.
     ended: Arc<Mutex<Option<String>>>,
     stop: CancellationToken,
 }
@@ -170,7 +170,7 @@ impl Member {
         self.borrowed.as_ref().unwrap_or(&self.initial)
     }
 
-    /// Returns the host of the peer URL in its flags.
+    /// Returns the host of the peer URL in the member's flags.
     pub fn address(&self) -> Host {
         host(&self.flags().advertise_peer_urls[0]).expect("every member has an address")
     }
@@ -179,7 +179,7 @@ impl Member {
         self.process.node.lock().clone()
     }
 
-    /// Returns true if it has ever run as a member.
+    /// Returns true if this server has ever run as a member.
     pub fn has_begun(&self) -> bool {
         self.id.is_some() || self.node().is_some()
     }
@@ -191,7 +191,7 @@ impl Member {
 
     /// Deletes data as `loss` describes. The server must be down.
     pub fn forget(&mut self, seed: u64, loss: Loss) {
-        // Without data, the flags of another member would turn it into that member.
+        // Stop using another member's flags: without its own data, this server would become that member.
         self.borrowed = None;
         self.forgotten.extend(self.id);
         if matches!(loss, Loss::Disk | Loss::DiskForNow) {
@@ -372,7 +372,7 @@ pub type Running = Arc<Mutex<BTreeMap<Host, Node>>>;
 
 struct Server {
     host: Host,
-    /// The host of the peer URL in its flags.
+    /// The host of the peer URL in the server's flags.
     address: Host,
     is_copy: bool,
     recorder: Recorder,

@@ -90,7 +90,7 @@ pub struct Response {
 pub enum Body {
     Done,
     Kvs(Vec<Kv>),
-    /// Contains the previous key-value pair.
+    /// The response to a put, with the previous key-value pair.
     Put(Option<Kv>),
     Deleted(Vec<Kv>),
     Txn(bool, Vec<Body>),

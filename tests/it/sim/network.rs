@@ -28,7 +28,8 @@ use tokio::sync::oneshot;
 /// The number of a computer on the network.
 pub type Host = usize;
 
-/// The `purpose` of client connections, which have no checksums. For peer connections, it is the sender's member ID.
+/// The `purpose` value that marks a client connection, which has no checksums. A peer connection uses the sender's
+/// member ID instead.
 pub const CLIENT: u64 = u64::MAX;
 
 /// A target ID that matches whichever member is at the address.

@@ -25,7 +25,7 @@ pub struct RevisionLog {
 
 #[derive(Debug)]
 struct Revision {
-    /// When the first member applied it.
+    /// The time at which the first member applied the revision.
     at: u64,
     events: Vec<Event>,
 }

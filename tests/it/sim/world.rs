@@ -72,7 +72,7 @@ enum Recovery {
 /// An earlier copy of a member's disk.
 struct Image {
     host: Host,
-    /// The member ID at that time.
+    /// The member's ID when the disk was copied.
     id: u64,
     disk: SimDisk,
     taken: Duration,
@@ -182,7 +182,7 @@ impl World {
         let fault_phase = Duration::from_secs(self.rng.u64(FAULT_PHASE_SECONDS));
         while self.now < fault_phase {
             self.tick();
-            // About twice a second.
+            // Inject a fault about twice a second.
             if self.rng.u32(..500) == 0 {
                 self.inject_fault();
             }
@@ -321,8 +321,8 @@ impl World {
             copy.initial.state = InitialState::Existing(None);
         }
         let joins = copy.initial.state != InitialState::New;
-        // A joining duplicate would make initial members that are still waiting conclude that they lost their data, and
-        // exit.
+        // Start a joining duplicate only after all members have run. Initial members that still wait would conclude
+        // that they lost their data, and exit.
         if self.members.len() > 1 && (begun || !joins) {
             self.log(|| format!("m{host} is started twice, to join: {joins}"));
             copy.start(&self.network, &self.recorder, &self.running);
@@ -721,7 +721,7 @@ impl World {
         self.network.heal();
         self.network.set_conditions(self.normal_conditions.clone());
         self.paused.clear();
-        // A disk may still be mounted late.
+        // Cancel all scheduled recoveries except mounts: a disk may still be mounted late.
         self.scheduled
             .retain(|(_, recovery)| matches!(recovery, Recovery::Mount(_)));
         self.end_copy();
