@@ -199,9 +199,9 @@ impl Run {
 
 /// Prints one line of statistics per second.
 enum Progress {
-    /// Each line overwrites the previous one, on stderr.
+    /// Each progress line overwrites the previous one, on stderr.
     Overwriting,
-    /// All lines stay visible, on stdout.
+    /// Each progress line is appended to stdout, so all stay visible.
     Appending,
 }
 

@@ -98,7 +98,7 @@ impl Channel {
     pub(super) fn share(self) -> Arc<Channel> {
         let channel = Arc::new(self);
         if channel.config.ranks_endpoints {
-            // The task ends when the channel is dropped.
+            // The probing task ends when the channel is dropped.
             task::spawn(probe::run(Arc::downgrade(&channel)));
         }
         channel

@@ -38,9 +38,10 @@ pub struct Watch {
 
 impl Watch {
     pub(super) fn open(client: &Client) -> Watch {
-        // Unbounded, because a watcher sends its removal from `drop`, which cannot wait.
+        // The command channel is unbounded, because a watcher sends its removal from `drop`, which cannot wait.
         let (control, requests) = mpsc::unbounded_channel();
-        // The task ends when the `Watch` and all its watchers are dropped, or on an error that a retry cannot fix.
+        // The stream's task ends when the `Watch` and all its watchers are dropped, or on an error that a retry cannot
+        // fix.
         task::spawn(Session::new(client.clone()).run(requests));
         Watch {
             control,

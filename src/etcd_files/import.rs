@@ -65,7 +65,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Disk space for the first log segments and the smallest storage engine.
 const BASE_BYTES: u64 = 16 << 20;
 
-/// The directories that the flags name.
+/// The directories that `--data-dir` and `--wal-dir` name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dirs {
     pub data: PathBuf,
@@ -76,9 +76,9 @@ pub struct Dirs {
 pub struct Options {
     pub engine: engine::Kind,
     pub rules: Rules,
-    /// `--enable-v2`: clients may need the keys of the v2 API.
+    /// True with `--enable-v2`, so that clients may need the keys of the v2 API.
     pub needs_v2: bool,
-    /// `--initial-cluster` lists other members, which can replace lost data.
+    /// True if `--initial-cluster` lists other members, from which lost data can be copied again.
     pub has_others: bool,
 }
 
@@ -445,8 +445,8 @@ pub fn check_space(dirs: &Dirs, needed: u64) -> Result<Option<u64>> {
     let Some((free, size)) = RealDisk.free(&dirs.data) else {
         return Ok(None);
     };
-    // Add twice the threshold for low disk space: a member allocates a reserve of that size, and rejects writes if less
-    // than that remains free.
+    // Add twice the threshold for low disk space: a member allocates a reserve file, and rejects writes if the
+    // remaining space is below that threshold.
     let needed = needed + 2 * free_space::low(size);
     match needed <= free {
         true => Ok(Some(free)),

@@ -22,7 +22,7 @@ pub enum Request {
     Nothing,
     Command(RequestHeader, Command),
     Members(ConfChange, Member),
-    /// Writes a key of the v2 API.
+    /// The entry writes a key of the v2 API.
     V2Key,
 }
 

@@ -183,7 +183,7 @@ struct Cursor<'a> {
     stream: Stream<'a>,
     import: Import,
     ahead: VecDeque<Pair>,
-    /// Key of the last pair returned.
+    /// The key of the last record that the scan has returned.
     last: Option<Bytes>,
 }
 

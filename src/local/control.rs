@@ -41,7 +41,7 @@ pub type Answer = Result<Vec<MemberState>, String>;
 pub struct MemberState {
     pub member: Member,
     pub state: State,
-    /// `None` if no process is running.
+    /// The member's process ID. `None` if it is not running.
     pub pid: Option<u32>,
 }
 

@@ -85,7 +85,7 @@ enum Event {
     Interrupted,
 }
 
-/// The process state of the member with the same index.
+/// The state of one member's process. Processes are stored in the same order as the members.
 struct Process {
     state: State,
     child: Option<Child>,

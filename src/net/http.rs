@@ -153,7 +153,7 @@ impl<S: Service> Connection<S> {
     pub async fn run(self, mut stream: Stream) -> Result<(), Failure> {
         let deadline = Instant::now() + tls::TIMEOUT;
         match self.greet(&mut stream).await? {
-            // Boxed, so that the future of a connection without TLS stays small.
+            // Box the future of a TLS connection, so that it does not enlarge the future of a connection without TLS.
             Protocol::Tls if self.tls.is_some() => {
                 Box::pin(self.run_secure(stream, deadline)).await
             }

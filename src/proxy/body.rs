@@ -107,7 +107,7 @@ impl Streamed {
             is_waiting: AtomicBool::new(false),
         });
         let watched = Arc::downgrade(&streamed);
-        // The task ends when the response is finished or dropped.
+        // The task that checks for a stalled client ends when the response is finished or dropped.
         task::spawn(async move {
             let mut seen = usize::MAX;
             while let Some(streamed) = watched.upgrade() {

@@ -65,7 +65,7 @@ impl Service for Front {
         let is_grpc = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         match is_grpc && request.version() == http::Version::HTTP_2 {
             true => self.answer(request, &remote).await,
-            // Boxed, to keep the future of gRPC calls small.
+            // Box the future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
             false => Box::pin(self.pages.answer(request)).await,
         }
     }
@@ -105,7 +105,7 @@ impl Front {
                     self.renewals.call(caller, requests, open, stop)
                 })
             }
-            // Boxed, so that the futures of long-lived streams stay small.
+            // Box the future of a single-request call, so that it does not enlarge the futures of long-lived streams.
             _ => within(timeout, Box::pin(self.call_single(method, request, remote))).await,
         };
         answered.unwrap_or_else(|status| body::refuse(&status))

@@ -96,7 +96,7 @@ impl Renewals {
     ) -> Response<Body> {
         let (sender, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let renewals = self.clone();
-        // The task ends with the client's stream, or with `stop`.
+        // The task that answers the renewals ends with the client's stream, or when the proxy stops.
         task::spawn(async move {
             let ended = tokio::select! {
                 ended = renewals.serve(&caller, requests, &sender) => ended,
@@ -173,7 +173,7 @@ impl Renewals {
             waiting: VecDeque::new(),
             _ticket: ticket,
         };
-        // The task ends after `IDLE_TIMEOUT` without renewals, or when all senders are dropped.
+        // The stream's task ends after `IDLE_TIMEOUT` without renewals, or when all senders are dropped.
         task::spawn(upstream.run());
         sender
     }

@@ -23,7 +23,7 @@ use crate::telemetry::raw;
 pub enum ConfigError {
     /// An unknown log level. etcd panics in this case.
     Level(String),
-    /// This environment variable sets a flag that is also on the command line.
+    /// The named environment variable sets a flag that is also on the command line.
     Shadowed(String),
     Flags(String),
 }

@@ -37,7 +37,7 @@ struct Row {
     peer_urls: Vec<String>,
     #[serde(default)]
     is_learner: bool,
-    /// Empty until the member has started for the first time.
+    /// The member's client URLs. Empty until it has started for the first time.
     #[serde(default, rename = "clientURLs")]
     client_urls: Vec<String>,
 }

@@ -58,7 +58,7 @@ enum Report {
 }
 
 impl Leaderless {
-    /// Records a check made `passed` after the previous one. Returns what to log, if anything.
+    /// Records a check for a leader, made `passed` after the previous check. Returns what to log, if anything.
     fn observe(&mut self, has_leader: bool, passed: Duration) -> Option<Report> {
         if has_leader {
             let before = std::mem::take(self);

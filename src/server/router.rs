@@ -39,7 +39,7 @@ impl net::Service for Router {
             && (!remote.is_secure || is_grpc(&request));
         match (&self.grpc, &self.http) {
             (Some(service), _) if grpc => service.call(request, remote).await,
-            // Boxed, so that this large future does not enlarge the future of every gRPC call.
+            // Box the large future of a plain HTTP request, so that it does not enlarge the future of every gRPC call.
             (_, Some(service)) => Box::pin(service.answer(request, remote)).await,
             _ => {
                 let mut response = Response::new(Body::empty());

@@ -136,7 +136,7 @@ fn seconds_until(time: SystemTime) -> i64 {
     }
 }
 
-/// Returns the smallest of the `WARNINGS` that applies to a certificate that expires in `left` seconds.
+/// Returns the smallest warning threshold, in days, that applies to a certificate that expires in `left` seconds.
 fn warning(left: i64) -> Option<i64> {
     WARNINGS.into_iter().find(|days| left <= days * DAY)
 }

@@ -895,7 +895,7 @@ fn random_txn(random: &mut fastrand::Rng) -> TxnRequest {
         ignore_value: true,
         ..random_put(random)
     };
-    // No key may be put twice.
+    // Use a separate key, because a transaction must not put the same key twice.
     let nested = PutRequest {
         key: b"nested".to_vec(),
         ..random_put(random)

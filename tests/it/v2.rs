@@ -172,7 +172,8 @@ fn extreme_ttls_and_indexes_are_handled() {
         let answer = ask(&server, request, "");
         assert!(answer.contains(part), "{request}: {answer}");
     }
-    // This index is never reached. The watch costs only its slot, which is freed when the client disconnects.
+    // Watch from a v2 index that is never reached. The watch costs only its slot, which is freed when the client
+    // disconnects.
     let waiting = send(
         &server,
         "GET /v2/keys/a?wait=true&waitIndex=18446744073709551615",

@@ -35,7 +35,7 @@ pub struct Bolt {
     path: PathBuf,
     file: File,
     meta: Meta,
-    /// One of the two meta pages is invalid. It may have described a later state than the other one.
+    /// True if one of the two meta pages is invalid. It may have described a later state than the valid one.
     pub has_damaged_meta: bool,
 }
 

@@ -15,7 +15,7 @@ pub mod record {
     pub const ENTRY: i64 = 2;
     /// The record's data is a `HardState` message.
     pub const STATE: i64 = 3;
-    /// No data: the record carries the checksum over from the previous file.
+    /// A record without data, which carries the checksum over from the previous file.
     pub const CRC: i64 = 4;
     /// The record's data is a `WalSnapshot` message.
     pub const SNAPSHOT: i64 = 5;

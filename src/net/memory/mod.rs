@@ -120,7 +120,7 @@ pub struct Budget {
 
 struct Pool {
     used: AtomicUsize,
-    /// Set when the share is too full for a charge. Cleared by [`enforce`], which then shrinks the caches.
+    /// Set when this memory share is too full for a charge. Cleared by [`enforce`], which then shrinks the caches.
     was_short: AtomicBool,
     waiters: AtomicUsize,
     released: Notify,
@@ -279,7 +279,7 @@ impl Account {
     async fn wait_while(&self, is_behind: impl Fn(&Held) -> bool) {
         let is_behind = || is_behind(&self.held.lock());
         while is_behind() {
-            // Boxed, so that the futures of calls stay small.
+            // Box the future of this wait, so that it does not enlarge the future of every call.
             let released = Box::pin(self.released.notified());
             if is_behind() {
                 released.await;
@@ -390,7 +390,7 @@ impl Charge {
     pub async fn wait(&mut self, bytes: usize) -> Result<(), ApiError> {
         match self.resize(bytes) {
             Ok(()) => Ok(()),
-            // Boxed, so that the futures of calls stay small.
+            // Box the future that waits for memory, so that it does not enlarge the future of every call.
             Err(_) => Box::pin(self.wait_in_queue(bytes)).await,
         }
     }

@@ -245,7 +245,7 @@ pub enum ReadResult {
     Batch(Arc<Batch>),
     /// A periodic progress notification from the cluster.
     Notice(ResponseHeader),
-    /// Nothing yet. The reader will be notified.
+    /// The feed has no new events yet. The reader will be notified.
     Nothing,
     /// The feed has ended, or no longer has the next events.
     Gone,

@@ -40,7 +40,7 @@ impl Batch {
         }
     }
 
-    /// Returns true if no event is older than revision `next`.
+    /// Returns true if no event of the batch is older than revision `next`.
     pub fn is_all_from(&self, next: i64) -> bool {
         self.events.iter().all(|event| revision(event) >= next)
     }

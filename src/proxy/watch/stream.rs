@@ -58,7 +58,7 @@ pub fn call(
         share_pause: MIN_SHARE_PAUSE,
         share_at: Instant::now() + MIN_SHARE_PAUSE,
     };
-    // The task ends with the client's stream, or with `stop`.
+    // The serving task ends with the client's watch stream, or when the proxy stops.
     task::spawn(stream.run(stop, leaderless));
     body::stream(pieces, open)
 }
@@ -66,7 +66,7 @@ pub fn call(
 struct Stream {
     watchers: Watchers,
     notifier: Arc<Notifier>,
-    /// `None` once the client has closed its sending side. Its watchers keep running.
+    /// The client's requests. `None` once the client has closed its sending side; its watchers then keep running.
     requests: Option<Requests>,
     responses: mpsc::Sender<Result<Piece, Status>>,
     share_pause: Duration,

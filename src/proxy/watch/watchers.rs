@@ -84,7 +84,7 @@ struct Dedicated {
 struct Watcher {
     /// The client's request. Its start revision is advanced to the next revision that the watcher needs.
     request: WatchCreateRequest,
-    /// The original start revision.
+    /// The watcher's start revision when it was created.
     from: i64,
     group: Arc<Group>,
     source: Source,

@@ -108,7 +108,7 @@ pub struct Config {
     pub warn_apply: Duration,
     pub defrag_threshold: u64,
     pub gates: BTreeMap<&'static str, bool>,
-    /// `None` if tracing is disabled.
+    /// The settings for distributed tracing. `None` if it is disabled.
     pub traces: Option<traces::Settings>,
     pub extensive_metrics: bool,
     pub client_tls: tls::Options,

@@ -14,7 +14,7 @@ fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// A used or ignored variable, for the log.
+/// An `ETCD_*` variable that was used or ignored. It is reported in the log.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Note {
     Used { name: String, value: String },

@@ -29,7 +29,7 @@ pub enum Kind {
     Choice(&'static [&'static str]),
     /// `*`, a list of URLs, or empty. etcd rejects the empty value from 3.4 on.
     Origins,
-    /// `Gate=true,…`. Repeated flags are merged.
+    /// A list of feature gates, as `Gate=true,…`. The values of a repeated flag are merged.
     Gates,
 }
 

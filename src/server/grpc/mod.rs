@@ -116,7 +116,7 @@ impl Grpc {
         let (parts, body) = request.into_parts();
         let headers = parts.headers;
         if method.shape() != Shape::Unary {
-            // Boxed, so that the future of a unary call stays small.
+            // Box the future of a streaming call, so that it does not enlarge the future of a unary call.
             return Box::pin(self.stream(method, headers, body, timeout, &remote)).await;
         }
         match self.unary(method, headers, body, timeout, &remote).await {
@@ -165,7 +165,7 @@ impl Grpc {
             }
             let frame = match encoding {
                 Encoding::Identity => message::seal(response, encoding)?,
-                // Boxed, so that the futures of other calls stay small.
+                // Box the future of the compression, so that it does not enlarge the futures of uncompressed calls.
                 Encoding::Gzip => Box::pin(message::pack(response, encoding)).await?,
             };
             counted::note_sent(method, frame.len() - message::PREFIX);

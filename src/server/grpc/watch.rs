@@ -160,7 +160,7 @@ impl Watching {
                     self.ticker = Some(jittered(self.session.member.config.progress_interval));
                 }
                 let now = match request.start_revision {
-                    // Boxed, so that the future of a stream stays small.
+                    // Box the future that finds the start revision, so that the future of a watch stream stays small.
                     0 => Box::pin(self.session.member.node.watch_start(arrival)).await,
                     _ => arrival.revision(),
                 };

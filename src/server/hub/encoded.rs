@@ -13,7 +13,8 @@ pub type Previous<'a> = dyn FnMut(&Event) -> Bytes + 'a;
 /// Events and their encodings, which are built on first use.
 pub struct Encoded<'a, 'b> {
     events: &'a [Arc<Event>],
-    /// Encodings with previous values, by position in `events`. Empty until a watcher needs a previous value.
+    /// The events encoded with their previous values, in the order of `events`. Empty until a watcher needs a previous
+    /// value.
     with_previous: Vec<Option<Bytes>>,
     previous: &'a mut Previous<'b>,
 }

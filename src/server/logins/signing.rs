@@ -18,7 +18,7 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::pem::parse_x509_pem;
 
-/// The kind of key and the parameters of an algorithm.
+/// The key type and the parameters of a JWT signature algorithm.
 #[derive(Clone, Copy)]
 enum Method {
     Secret(hmac::Algorithm),
@@ -113,7 +113,7 @@ enum Public {
     Key(Box<ParsedPublicKey>),
 }
 
-/// The keys for one method.
+/// The keys for one JWT signing method.
 pub struct Keys {
     pub method: &'static str,
     /// The private key. `None` if this member only verifies signatures.

@@ -123,7 +123,7 @@ impl Gateway {
         let charge = remote.memory.charge(Kind::Requests);
         let values = Values::new(body, self.member.config.max_receive_bytes(), charge);
         if route.method.shape() != Shape::Unary {
-            // Boxed, so that the future of a unary call stays small.
+            // Box the future of a streaming call, so that it does not enlarge the future of a unary call.
             return Box::pin(stream::call(self, route, parts, values, timeout, remote)).await;
         }
         let frame = first(route, values).await?;

@@ -14,7 +14,7 @@ use crate::v2::Refusal;
 /// Go's limit on the number of parameters in a query or a body.
 const MAX_PARAMETERS: usize = 10_000;
 
-/// Names and values, in order.
+/// The names and values of a request's parameters, in order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Form(Vec<(String, String)>);
 
