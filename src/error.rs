@@ -151,6 +151,7 @@ refusals! {
     ResponseTooLarge ResourceExhausted "etcdserver: the request was applied, but its response is too large to return; do not retry it, read the keys in smaller parts",
     DiskFull Unavailable "etcdserver: the disk of this member is full, and it misses recent changes; use another member",
     DataReplaced Unavailable "etcdserver: a snapshot replaced the data during the read; try again",
+    TooManyChanges InvalidArgument "etcdserver: too many changes in the request; ask for at most 1000 origins at a time",
     SnapshotNotTaken DeadlineExceeded "etcdserver: snapshot timed out: the client stopped reading it; start it again",
     UsersTooLarge ResourceExhausted "etcdserver: users and roles exceed their size limit; remove some roles or permissions first",
     WatcherUnknown Unavailable "etcdserver: watch stream closed: credentials are no longer valid; authenticate again",

@@ -88,6 +88,8 @@ impl Who {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub who: Who,
+    /// Set if the member acts for this user with its own rights, as when it cleans up after a cancelled call.
+    pub on_behalf_of: Option<String>,
     pub certificate: String,
     pub address: String,
 }

@@ -14,6 +14,10 @@ use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::RangeStreamResponse;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::TxnResponse;
+use crate::proto::kvpb::OriginsRequest;
+use crate::proto::kvpb::OriginsResponse;
+use crate::proto::kvpb::RevisionAtRequest;
+use crate::proto::kvpb::RevisionAtResponse;
 use crate::rpc;
 
 const RANGE: Method<RangeRequest, RangeResponse> = Method::of(rpc::Method::Range);
@@ -24,6 +28,9 @@ const DELETE: Method<DeleteRangeRequest, DeleteRangeResponse> =
     Method::of(rpc::Method::DeleteRange);
 const TXN: Method<TxnRequest, TxnResponse> = Method::of(rpc::Method::Txn);
 const COMPACT: Method<CompactionRequest, CompactionResponse> = Method::of(rpc::Method::Compact);
+const ORIGINS: Method<OriginsRequest, OriginsResponse> = Method::of(rpc::Method::Origins);
+const REVISION_AT: Method<RevisionAtRequest, RevisionAtResponse> =
+    Method::of(rpc::Method::RevisionAt);
 
 /// Reads, writes and compacts keys.
 #[derive(Clone)]
@@ -87,5 +94,19 @@ impl Kv {
 
     pub async fn compact(&self, request: CompactionRequest) -> Result<CompactionResponse> {
         self.0.unary(&COMPACT, &request).await
+    }
+}
+
+/// The History service. etcd answers its calls with `Unimplemented`.
+impl Client {
+    pub async fn origins(&self, mut request: OriginsRequest) -> Result<OriginsResponse> {
+        for change in &mut request.changes {
+            self.namespace.prefix_key(&mut change.key);
+        }
+        self.unary(&ORIGINS, &request).await
+    }
+
+    pub async fn revision_at(&self, request: RevisionAtRequest) -> Result<RevisionAtResponse> {
+        self.unary(&REVISION_AT, &request).await
     }
 }

@@ -25,6 +25,7 @@ use crate::proto::kvpb::Proposal;
 use crate::proto::kvpb::RequestHeader;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::follow_request::Step;
+use crate::proto::kvpb::origin::Kind;
 use crate::v2;
 
 /// Everything that can change the cluster's data.
@@ -202,6 +203,19 @@ pub fn min_lease_ttl(election_ms: u64, heartbeat_ms: u64) -> i64 {
     let ticks = election_ms / heartbeat_ms.max(1);
     let shortest_ms = (3 * ticks / 2) * heartbeat_ms;
     shortest_ms.div_ceil(1000) as i64
+}
+
+/// The kind of request that is stored with the keys that `command` changes.
+pub fn kind(command: &Command) -> Kind {
+    match command {
+        Command::Put(_) => Kind::Put,
+        Command::DeleteRange(_) => Kind::Delete,
+        Command::Txn(_) => Kind::Txn,
+        Command::LeaseRevoke(_) => Kind::LeaseRevoke,
+        Command::LeaseExpire(_) => Kind::LeaseExpiry,
+        Command::Follow(_) => Kind::Migration,
+        _ => Kind::Unknown,
+    }
 }
 
 /// The proposal that carries `command` into the log.

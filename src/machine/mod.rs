@@ -37,6 +37,7 @@ use crate::mvcc::Loaded;
 use crate::mvcc::RangeScan;
 use crate::mvcc::Store;
 use crate::mvcc::Values;
+use crate::mvcc::origin::Source;
 use crate::proto::etcdserverpb::AlarmResponse;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::CompactionResponse;
@@ -78,6 +79,8 @@ static NO_ORIGIN: Origin = Origin {
     certificate: String::new(),
     address: String::new(),
     wall_time_ms: 0,
+    kind: 0,
+    lease: 0,
 };
 
 /// The local settings of a member. None of them affects how a command changes the data.
@@ -547,7 +550,9 @@ impl Machine {
     /// Deletes the keys of a lease in one revision, then the lease.
     fn revoke(&mut self, batch: &mut Batch, id: LeaseId, origin: &Origin) -> Result<(), ApiError> {
         let keys = self.lessor.take_keys(id).ok_or(ApiError::LeaseNotFound)?;
-        self.store.delete_keys(batch, &keys, origin);
+        let lease = id.0;
+        self.store
+            .delete_keys(batch, &keys, Source { origin, lease });
         self.lessor.revoke(batch, id)?;
         Ok(())
     }

@@ -13,12 +13,14 @@ use crate::lease::Leases;
 use crate::mvcc::Chunks;
 use crate::mvcc::RangeScan;
 use crate::mvcc::Values;
+use crate::mvcc::origin::Changes;
 use crate::mvcc::txn;
 use crate::proto::KeyRange;
 use crate::proto::authpb::Permission;
 use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::kvpb::origins_request::Change;
 
 impl Machine {
     /// Begins a Range. Continue with [`Machine::step_range`].
@@ -59,6 +61,16 @@ impl Machine {
     pub fn watch(&self, who: &Who, range: &KeyRange) -> Result<i64, ApiError> {
         self.auth.check_range(who, Access::Read, range)?;
         Ok(self.store.revision())
+    }
+
+    /// Finds the records of changes, if the user may read all their keys.
+    pub fn changes(&self, who: &Who, changes: &[Change]) -> Result<Changes, ApiError> {
+        for change in changes {
+            let key = KeyRange::new(&change.key, &[]);
+            self.auth.check_range(who, Access::Read, &key)?;
+        }
+        let changes = changes.iter().map(|it| (&it.key[..], it.revision));
+        Ok(self.store.changes(changes))
     }
 
     /// Returns all leases, if the user may read all keys that are attached to any of them.

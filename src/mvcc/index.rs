@@ -131,6 +131,12 @@ impl<const N: usize> Index<N> {
         self.root.entry(key)?.at(revision)
     }
 
+    /// The last version of `key` up to `revision`, which may be a tombstone.
+    pub fn last_change(&self, key: &[u8], revision: i64) -> Option<Version> {
+        let stamp = self.root.entry(key)?.stamp_at(revision)?;
+        Some(stamp.version())
+    }
+
     /// Adds a version. Returns it, and the handle that the key had before this revision.
     pub fn put(&mut self, key: &[u8], at: Revision, value: Handle) -> (Version, Handle) {
         let made = self.write(key, Change::Put { at, value });

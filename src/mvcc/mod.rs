@@ -19,6 +19,7 @@ pub mod compact;
 pub mod event;
 pub mod hash;
 pub mod index;
+pub mod origin;
 mod page;
 mod pending_deletes;
 mod pin;

@@ -15,6 +15,8 @@ use prost::encoding::encoded_len_varint;
 use super::Event;
 use super::Revision;
 use super::index::Version;
+use super::origin;
+use super::origin::Source;
 use crate::error::Fault;
 use crate::proto::kvpb::Origin;
 use crate::proto::mvccpb::KeyValue;
@@ -75,11 +77,6 @@ impl Record {
         }
     }
 
-    pub fn origin(&self) -> storage::Result<Origin> {
-        Origin::decode(self.origin.clone())
-            .map_err(|_| damaged(self.at, "the origin does not decode"))
-    }
-
     /// The stored size in bytes, including the key.
     pub fn size(&self) -> usize {
         KEY_BYTES + 2 + self.origin.len() + self.encoded.len()
@@ -111,6 +108,32 @@ pub fn hash(hash: u32, at: Revision, is_tombstone: bool, encoded: &[u8]) -> u32 
 
 /// Reads the encoded `KeyValue` of a version that is known to exist.
 pub fn load(view: &dyn View, at: Revision) -> storage::Result<Bytes> {
+    load_parts(view, at).map(|(_, encoded)| encoded)
+}
+
+/// Reads the origin of a version that is known to exist.
+pub(super) fn load_origin(view: &dyn View, at: Revision) -> storage::Result<Origin> {
+    decode_origin(at, &load_parts(view, at)?.0)
+}
+
+/// Reads the origin of the first record in the revisions `from..=last`.
+pub(super) fn first_origin(
+    view: &dyn View,
+    from: i64,
+    last: i64,
+) -> storage::Result<Option<Origin>> {
+    let mut pages = Pages::new(from, last);
+    pages.limit = 1;
+    let first = pages.read(view)?.unwrap_or_default().into_iter().next();
+    let origin = first.map(|record| decode_origin(record.at, &record.origin));
+    origin.transpose()
+}
+
+fn decode_origin(at: Revision, stored: &[u8]) -> storage::Result<Origin> {
+    origin::decode(stored).ok_or_else(|| damaged(at, "the origin does not decode"))
+}
+
+fn load_parts(view: &dyn View, at: Revision) -> storage::Result<(Bytes, Bytes)> {
     let record = view.get(Table::Revisions, &key(at));
     let record = record.map_err(|fault| match fault {
         Fault::Damaged { reason, .. } => damaged(at, &reason),
@@ -119,10 +142,8 @@ pub fn load(view: &dyn View, at: Revision) -> storage::Result<Bytes> {
     let Some(record) = record? else {
         return Err(damaged(at, "the record is missing"));
     };
-    match split(record) {
-        Some((_, encoded)) if !encoded.is_empty() => Ok(encoded),
-        _ => Err(damaged(at, "the record does not decode")),
-    }
+    let parts = split(record).filter(|(_, encoded)| !encoded.is_empty());
+    parts.ok_or_else(|| damaged(at, "the record does not decode"))
 }
 
 /// Decodes what [`load`] has read.
@@ -185,21 +206,9 @@ pub struct Encoder {
 const TOMBSTONE_BUFFER_BYTES: usize = 64 << 10;
 
 impl Encoder {
-    pub fn new(origin: &Origin) -> Encoder {
-        let mut length = origin.encoded_len();
-        let mut encoded = Vec::with_capacity(2 + length);
-        // If the origin is too long for the length prefix, only its time is stored.
-        let short = Origin {
-            wall_time_ms: origin.wall_time_ms,
-            ..Origin::default()
-        };
-        let fits = u16::try_from(length).is_ok();
-        let origin = if fits { origin } else { &short };
-        length = origin.encoded_len();
-        encoded.extend_from_slice(&(length as u16).to_le_bytes());
-        origin.encode_raw(&mut encoded);
+    pub fn new<'a>(source: impl Into<Source<'a>>) -> Encoder {
         Encoder {
-            origin: encoded,
+            origin: origin::encode(source.into()),
             tombstones: BytesMut::new(),
         }
     }
@@ -378,7 +387,7 @@ mod tests {
             let record = Record::parse(&key(at), bytes).expect("readable");
             assert_eq!(record.kv, kv);
             assert_eq!(record.encoded, kv.encode_to_vec());
-            assert_eq!(record.origin().expect("readable"), origin);
+            assert_eq!(origin::decode(&record.origin).as_ref(), Some(&origin));
             assert_eq!(
                 (kv.key.as_ref(), kv.value.as_ref(), kv.lease),
                 (key_bytes, value, lease)
@@ -470,22 +479,6 @@ mod tests {
         let records: Vec<Bytes> = tombstones.collect();
         let buffers = records.chunk_by(|a, b| a.as_ptr_range().end == b.as_ptr());
         assert!(buffers.count() < 30);
-    }
-
-    #[test]
-    fn an_origin_that_is_too_long_keeps_its_time() {
-        let origin = Origin {
-            user: "u".repeat(1 << 17),
-            wall_time_ms: 7,
-            ..Origin::default()
-        };
-        let at = Revision { main: 2, sub: 0 };
-        let (bytes, _) = Encoder::new(&origin).tombstone(b"k", at);
-        let kept = Record::parse(&key(at), bytes)
-            .expect("readable")
-            .origin()
-            .expect("readable");
-        assert_eq!((kept.user.as_str(), kept.wall_time_ms), ("", 7));
     }
 
     #[test]

@@ -16,6 +16,7 @@ use super::index::Freed;
 use super::index::Handle;
 use super::index::Index;
 use super::index::Version;
+use super::origin::Source;
 use super::pin::Pin;
 use super::range::RangeScan;
 use super::range::header;
@@ -242,16 +243,16 @@ impl Store {
     }
 
     /// Deletes the given keys in ascending order and in one revision. Returns how many existed.
-    pub fn delete_keys(
+    pub fn delete_keys<'a>(
         &mut self,
         batch: &mut Batch,
         keys: &[impl AsRef<[u8]>],
-        origin: &Origin,
+        source: impl Into<Source<'a>>,
     ) -> usize {
         let mut keys: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
         keys.sort_unstable();
         metrics::DELETES.inc_by(keys.len() as u64);
-        let mut change = self.begin(origin);
+        let mut change = self.begin(source);
         let deleted = keys
             .into_iter()
             .filter(|key| self.delete_key(batch, &mut change, key))
@@ -286,10 +287,10 @@ impl Store {
         self.ranges.push(scan);
     }
 
-    pub(super) fn begin(&self, origin: &Origin) -> Change {
+    pub(super) fn begin<'a>(&self, source: impl Into<Source<'a>>) -> Change {
         Change {
             next: Revision::after(self.revision),
-            encoder: Encoder::new(origin),
+            encoder: Encoder::new(source),
         }
     }
 
@@ -479,13 +480,6 @@ impl Store {
             Some((version, handle)) => Ok(Some(self.lookup(key, version, handle).load(view)?)),
             None => Ok(None),
         }
-    }
-
-    /// The user, address and time of a revision. `None` if all its records are reclaimed.
-    pub fn origin(&self, view: &dyn View, revision: i64) -> storage::Result<Option<Origin>> {
-        let page = Pages::new(revision, revision).read(view)?;
-        let first = page.and_then(|page| page.into_iter().next());
-        first.map(|record| record.origin()).transpose()
     }
 
     /// Reads the events of revisions `from..=to`. Also returns the next revision to read.

@@ -1,5 +1,6 @@
 //! The client at the other end of a connection.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use prometheus::IntCounter;
@@ -9,6 +10,8 @@ use crate::metrics;
 
 pub struct Remote {
     pub address: String,
+    /// The address without its port. Empty for a Unix socket.
+    pub ip: String,
     /// Whether the connection is encrypted.
     pub is_secure: bool,
     /// The user in the client's certificate, with `--client-cert-auth`. Empty if the certificate names no user.
@@ -29,7 +32,9 @@ impl Remote {
     }
 
     fn with(address: String, is_secure: bool, common_name: Option<String>) -> Arc<Remote> {
+        let ip = address.parse().map(|it: SocketAddr| it.ip().to_canonical());
         Arc::new(Remote {
+            ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
             calls: metrics::calls_of(&address),
             address,
             is_secure,

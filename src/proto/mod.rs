@@ -59,7 +59,7 @@ answers_with_header! {
         AuthUserChangePasswordResponse AuthUserGrantRoleResponse AuthUserRevokeRoleResponse AuthRoleAddResponse
         AuthRoleGetResponse AuthRoleListResponse AuthRoleDeleteResponse AuthRoleGrantPermissionResponse
         AuthRoleRevokePermissionResponse;
-    kvpb: FollowResponse;
+    kvpb: FollowResponse OriginsResponse RevisionAtResponse;
     v3lockpb: LockResponse UnlockResponse;
     v3electionpb: CampaignResponse ProclaimResponse LeaderResponse ResignResponse;
 }

@@ -238,6 +238,12 @@ pub fn has_more_than(max: usize, request: &[u8]) -> bool {
     request.len() / 2 > max && take_parts(request, 0, max).is_none()
 }
 
+/// Returns true if an encoded message has more than `max` length-delimited fields, without the nested ones.
+pub fn has_more_fields_than(max: usize, mut message: &[u8]) -> bool {
+    let mut fields = std::iter::from_fn(|| next_bytes(&mut message));
+    fields.nth(max).is_some()
+}
+
 /// Subtracts the number of comparisons and operations from `left`. Returns `None` if there are more than `left`.
 fn take_parts(mut txn: &[u8], depth: usize, mut left: usize) -> Option<usize> {
     while let Some((tag, mut part)) = next_bytes(&mut txn) {

@@ -10,6 +10,7 @@ use crate::client::Error;
 use crate::proto::etcdserverpb::RangeStreamResponse;
 use crate::rpc::Encoding;
 use crate::rpc::Method;
+use crate::rpc::message::check_origins;
 use crate::rpc::message::decode;
 use crate::rpc::message::encode;
 
@@ -18,7 +19,7 @@ pub fn concerns(method: Method) -> bool {
     use Method::*;
     matches!(
         method,
-        Range | RangeStream | Put | DeleteRange | Txn | LeaseTimeToLive
+        Range | RangeStream | Put | DeleteRange | Txn | LeaseTimeToLive | Origins
     )
 }
 
@@ -48,6 +49,11 @@ pub async fn answer(
         Method::LeaseTimeToLive => {
             let lease = client.lease();
             let response = lease.time_to_live(decode(message)?).await.map_err(status)?;
+            encode(&response, encoding)
+        }
+        Method::Origins => {
+            check_origins(message)?;
+            let response = client.origins(decode(message)?).await.map_err(status)?;
             encode(&response, encoding)
         }
         other => Err(Status::internal(format!(

@@ -34,6 +34,7 @@ use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::txn;
+use crate::proto::txn::has_more_fields_than;
 use crate::runtime::blocking::blocking;
 use crate::runtime::blocking::blocking_if;
 use crate::runtime::task::Boxed;
@@ -369,6 +370,15 @@ fn inflate(data: &[u8], limit: usize) -> Result<Bytes, Status> {
         )));
     }
     Ok(message.into())
+}
+
+/// Rejects an `OriginsRequest` with too many changes. Call it before decoding, which expands each change 16 times.
+pub fn check_origins(message: &[u8]) -> Result<(), Status> {
+    // Finding this many changes holds the store's lock for about a millisecond.
+    match has_more_fields_than(1000, message) {
+        true => Err(Unlisted::TooManyChanges.into()),
+        false => Ok(()),
+    }
 }
 
 pub fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {

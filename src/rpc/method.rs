@@ -145,6 +145,10 @@ methods! {
     "kvpb.Adopt" {
         Follow "Follow" Unary Once Root VOTER None,
     }
+    "kvpb.History" {
+        Origins "Origins" Unary Read User VOTER None,
+        RevisionAt "RevisionAt" Unary Read User VOTER None,
+    }
     "v3lockpb.Lock" {
         Lock "Lock" Unary Once PerRequest VOTER None,
         Unlock "Unlock" Unary Once PerRequest VOTER None,

@@ -91,13 +91,14 @@ static ROUTES: LazyLock<HashMap<&'static str, Route>> = LazyLock::new(|| {
 mod tests {
     use super::*;
 
-    /// etcd's gateway has no path for RangeStream, for the health service, and for kv's own method.
+    /// etcd's gateway has no path for RangeStream, for the health service, and for kv's own methods.
     #[test]
     fn every_method_except_range_stream_and_health_has_a_path() {
         assert_eq!(ROUTES.len(), PATHS.len());
         for method in Method::ALL {
             let none = method.service() == "grpc.health.v1.Health"
-                || matches!(method, Method::RangeStream | Method::Follow);
+                || method.service().starts_with("kvpb.")
+                || *method == Method::RangeStream;
             let found = ROUTES.values().any(|route| route.method == *method);
             assert_eq!(found, !none, "{method:?}");
         }

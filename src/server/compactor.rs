@@ -17,6 +17,7 @@ use tracing::warn;
 
 use super::config::Config;
 use super::config::Retention;
+use super::keep_history;
 use super::member::Member;
 use super::member::hash_page;
 use crate::error::ApiError;
@@ -134,6 +135,7 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
         () = work => {}
+        () = keep_history::continue_postponed(&member) => {}
     }
 }
 
@@ -217,7 +219,10 @@ fn revision(member: &Member) -> i64 {
 }
 
 /// Proposes a compaction. Also succeeds if the store is already compacted at this or a later revision.
-async fn compact(member: &Member, revision: i64) -> Result<(), Error> {
+pub async fn compact(member: &Member, revision: i64) -> Result<(), Error> {
+    let Some(revision) = keep_history::limit(member, revision).await? else {
+        return Ok(());
+    };
     let request = CompactionRequest {
         revision,
         physical: false,

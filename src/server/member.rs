@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicI64;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -60,6 +61,8 @@ pub struct Member {
     pub allocated: AtomicU64,
     /// The ID of the tables whose peak size is in `allocated`, see [`Tables::id`](crate::storage::buffer::Tables::id).
     pub allocated_by: AtomicU64,
+    /// The highest revision whose compaction `--keep-history` has postponed.
+    pub postponed: AtomicI64,
     /// Revision of the last compaction whose records are all deleted.
     pub reclaimed: watch::Receiver<i64>,
     /// Permits to compute a hash for a request on the peer port.

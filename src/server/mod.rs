@@ -30,6 +30,7 @@ pub mod hub;
 mod ids;
 mod import;
 mod join;
+mod keep_history;
 mod late_disk;
 mod leases;
 mod logins;

@@ -109,6 +109,7 @@ impl Running {
             peer_connections: TaskTracker::new(),
             allocated: AtomicU64::new(0),
             allocated_by: AtomicU64::new(0),
+            postponed: Default::default(),
             peer_hashes: Semaphore::new(MAX_CONCURRENT_HASHES),
             reclaimed: finished,
         });

@@ -91,9 +91,20 @@ impl Session {
     pub fn caller(&self) -> Caller {
         Caller {
             who: self.who.clone(),
+            on_behalf_of: None,
             certificate: self.remote.common_name.clone().unwrap_or_default(),
-            address: self.remote.address.clone(),
+            address: self.remote.ip.clone(),
         }
+    }
+
+    /// Proposes a command with the member's rights. The change is still attributed to the client.
+    pub async fn clean_up(&self, command: Command) -> Result<Reply, Error> {
+        let caller = Caller {
+            who: Who::Member,
+            on_behalf_of: Some(self.who.name().to_string()),
+            ..self.caller()
+        };
+        self.member.node.propose(command, caller).await
     }
 
     /// Proposes a command, unless the early permission check rejects it. A rejected command needs no log entry.

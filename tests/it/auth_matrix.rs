@@ -10,6 +10,9 @@ use futures_util::future::join_all;
 use kv::proto::authpb::permission::Type;
 use kv::proto::etcdserverpb::*;
 use kv::proto::healthpb::HealthCheckRequest;
+use kv::proto::kvpb::OriginsRequest;
+use kv::proto::kvpb::RevisionAtRequest;
+use kv::proto::kvpb::origins_request::Change;
 use kv::proto::v3electionpb::CampaignRequest;
 use kv::proto::v3electionpb::LeaderKey;
 use kv::proto::v3electionpb::LeaderRequest;
@@ -428,6 +431,15 @@ fn rows(method: Method) -> Vec<Row> {
             ]
         }
         Method::Follow => vec![row(kv::proto::kvpb::FollowRequest::default(), root())],
+        Method::Origins => {
+            let ask = |span: &Span| {
+                let (key, revision) = (span.0.into(), 2);
+                let changes = vec![Change { key, revision }];
+                row(OriginsRequest { changes }, [Read(*span)])
+            };
+            SPANS.iter().filter(|it| it.1.is_empty()).map(ask).collect()
+        }
+        Method::RevisionAt => vec![row(RevisionAtRequest::default(), [Authenticated])],
         Method::AuthEnable => vec![row(AuthEnableRequest {}, root())],
         Method::AuthDisable => vec![row(AuthDisableRequest {}, root()).with_outcome(NotAttempted)],
         Method::AuthStatus => vec![row(AuthStatusRequest {}, NOTHING)],

@@ -45,6 +45,7 @@ mod membership_restore;
 mod memory;
 mod mvcc;
 mod mvcc_model;
+mod origins;
 mod proxy;
 mod proxy_cluster;
 mod readme;

@@ -130,7 +130,7 @@ impl Entry {
     }
 
     #[inline]
-    fn stamp_at(&self, revision: i64) -> Option<&Stamp> {
+    pub(super) fn stamp_at(&self, revision: i64) -> Option<&Stamp> {
         if self.newest.main() <= revision {
             return Some(&self.newest);
         }

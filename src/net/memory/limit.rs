@@ -107,6 +107,7 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
         let charged: usize = BUDGET.pools.iter().map(used).sum();
         data = data.clamp(size.saturating_sub(charged), size);
         BUDGET.capacity.store(capacity(limit, data), SeqCst);
+        BUDGET.is_mostly_data.store(data > limit / 5 * 3, SeqCst);
         for pool in &BUDGET.pools {
             pool.released.notify_waiters();
         }

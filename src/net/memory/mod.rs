@@ -115,6 +115,7 @@ pub struct Budget {
     limit: AtomicUsize,
     capacity: AtomicUsize,
     is_full: AtomicBool,
+    is_mostly_data: AtomicBool,
     pools: [Pool; TABLE.len()],
 }
 
@@ -132,6 +133,7 @@ impl Budget {
             limit: AtomicUsize::new(capacity),
             capacity: AtomicUsize::new(capacity),
             is_full: AtomicBool::new(false),
+            is_mostly_data: AtomicBool::new(false),
             pools: [const {
                 Pool {
                     used: AtomicUsize::new(0),
@@ -155,6 +157,11 @@ impl Budget {
     /// True if the process has nearly reached its limit, so that it must not store more data.
     pub fn is_full(&self) -> bool {
         self.is_full.load(SeqCst)
+    }
+
+    /// True if the data takes more than 60 % of the limit. Clients still have memory then, but will soon run short.
+    pub fn is_mostly_data(&self) -> bool {
+        self.is_mostly_data.load(SeqCst)
     }
 
     /// True if a charge of `bytes` would be granted in a process without data and without other charges.

@@ -116,13 +116,6 @@ impl Batch {
         self.0.encoded.get_or_init(encode)
     }
 
-    /// Caches the encoding of the batch. The proposals from index `first` on are already encoded, in `rest`.
-    pub fn keep_encoded_from(&self, first: usize, rest: &[u8]) {
-        let mut data = encode_proposals(&self.proposals()[..first]);
-        data.extend_from_slice(rest);
-        self.keep_encoded(data.into());
-    }
-
     /// Caches `data` as the encoding of this batch.
     pub fn keep_encoded(&self, data: Bytes) {
         self.0.encoded.get_or_init(|| data);

@@ -11,6 +11,7 @@ mod given_up;
 mod leaders;
 mod leases;
 mod members;
+mod origins;
 mod pings;
 mod ranges;
 mod reads;
@@ -345,6 +346,7 @@ impl Node {
             terms: inner.state.term.subscribe(),
             role: inner.role.clone(),
             links: inner.links.clone(),
+            clock: inner.clock.clone(),
             queue: receivers.proposals,
             forwarded: receivers.forwarded,
             stop: inner.tasks.stop.clone(),

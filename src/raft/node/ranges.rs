@@ -73,6 +73,8 @@ pub struct Limits {
     /// Permits for loading values on blocking threads. There are half as many as tokio has blocking threads, so that a
     /// thread is always free to load the values that a log entry needs.
     pub loads: Arc<Semaphore>,
+    /// Permits for reading origins. One small request can read a thousand large records.
+    pub origins: Arc<Semaphore>,
 }
 
 impl Default for Limits {
@@ -83,6 +85,7 @@ impl Default for Limits {
             heavy_writes: permits(1),
             heavy_reads: permits(4),
             loads: permits(256),
+            origins: permits(2),
         }
     }
 }

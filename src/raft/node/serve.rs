@@ -500,7 +500,7 @@ impl Connection {
         let forwarded = queue::Forwarded {
             term: forward.term,
             proposals: read.proposals,
-            encoded: forward.entry,
+            bytes: forward.entry.len(),
             taken,
         };
         self.node.take_forwarded(forwarded).await;

@@ -44,6 +44,7 @@ use super::state::adapter::Adapter;
 use super::state::waiters::Waiters;
 use crate::error::ApiError;
 use crate::proto::kvpb;
+use crate::runtime::clock::Clock;
 
 /// Capacity of the queue of proposals, enough for 32 full entries; further callers wait. Large proposals are also charged
 /// to the memory budget.
@@ -78,6 +79,7 @@ pub struct Proposer {
     pub terms: watch::Receiver<u64>,
     pub role: Arc<Role>,
     pub links: Arc<Links>,
+    pub clock: Arc<dyn Clock>,
     pub queue: mpsc::Receiver<Pending>,
     pub forwarded: mpsc::Receiver<Forwarded>,
     pub stop: CancellationToken,
@@ -104,7 +106,7 @@ impl Proposer {
                 {
                     queue.push(waiting);
                 }
-                let Some((batch, taken)) = queue.next_entry() else {
+                let Some((batch, taken)) = queue.next_entry(self.clock.wall_ms()) else {
                     break;
                 };
                 let sent = match to {

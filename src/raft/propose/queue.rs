@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -63,8 +62,8 @@ pub type Taken = oneshot::Sender<bool>;
 pub struct Forwarded {
     pub term: u64,
     pub proposals: Vec<kvpb::Proposal>,
-    /// The proposals, encoded as in a log record.
-    pub encoded: Bytes,
+    /// The encoded size of `proposals`.
+    pub bytes: usize,
     pub taken: Taken,
 }
 
@@ -122,7 +121,9 @@ impl Queue {
     }
 
     /// Returns the next entry, and the result senders of the forwarded batches in it. Cancelled proposals are left out.
-    pub fn next_entry(&mut self) -> Option<(Batch, Vec<Taken>)> {
+    ///
+    /// All proposals get the time `now_ms`. The leader does this last, so times follow the order of the log.
+    pub fn next_entry(&mut self, now_ms: i64) -> Option<(Batch, Vec<Taken>)> {
         let (mut proposals, mut waiters) = (Vec::new(), Vec::new());
         let (mut bytes, mut weight) = (0, 0);
         while let Some(next) = self.own.front() {
@@ -144,12 +145,12 @@ impl Queue {
         }
         let own = proposals.len();
         debug_assert!(own <= ENTRY_PROPOSALS);
-        let (mut taken, mut encoded, mut weight) = (Vec::new(), Vec::new(), 0);
+        let (mut taken, mut bytes, mut weight) = (Vec::new(), 0, 0);
         while let Some(next) = self.forwarded.front() {
             let count = proposals.len() - own + next.proposals.len();
             weight += next.proposals.iter().map(command::weight).sum::<usize>();
             let full = count > ENTRY_PROPOSALS
-                || encoded.len() + next.encoded.len() > ENTRY_BYTES
+                || bytes + next.bytes > ENTRY_BYTES
                 || weight > ENTRY_WEIGHT;
             if full && !taken.is_empty() {
                 break;
@@ -157,22 +158,20 @@ impl Queue {
             let next = self.forwarded.pop_front().expect("it has a front");
             waiters.extend(next.proposals.iter().map(|_| None));
             proposals.extend(next.proposals);
-            encoded.extend_from_slice(&next.encoded);
+            bytes += next.bytes;
             taken.push(next.taken);
         }
         debug_assert!(
-            taken.len() <= 1
-                || (proposals.len() - own <= ENTRY_PROPOSALS && encoded.len() <= ENTRY_BYTES),
+            taken.len() <= 1 || (proposals.len() - own <= ENTRY_PROPOSALS && bytes <= ENTRY_BYTES),
             "only a single forwarded batch may exceed the limits of an entry"
         );
         if proposals.is_empty() {
             return None;
         }
-        let batch = Batch::with_waiters(proposals, waiters);
-        if !taken.is_empty() {
-            batch.keep_encoded_from(own, &encoded);
+        for origin in proposals.iter_mut().flat_map(|it| &mut it.origin) {
+            origin.wall_time_ms = now_ms;
         }
-        Some((batch, taken))
+        Some((Batch::with_waiters(proposals, waiters), taken))
     }
 }
 
@@ -188,6 +187,8 @@ mod tests {
     use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::kvpb::internal_raft_request::Command;
 
+    const NOW: i64 = 1_800_000_000_000;
+
     type Response = oneshot::Receiver<Result<Unfilled, Error>>;
 
     fn pending(id: u64, bytes: usize) -> (Pending, Response) {
@@ -202,7 +203,7 @@ mod tests {
         };
         let proposal = kvpb::Proposal {
             request: Some(request),
-            origin: None,
+            origin: Some(kvpb::Origin::default()),
         };
         let (waiter, response) = oneshot::channel();
         (Pending::new(proposal, waiter), response)
@@ -225,11 +226,11 @@ mod tests {
 
     fn forward(term: u64, proposals: Vec<kvpb::Proposal>) -> (Forwarded, oneshot::Receiver<bool>) {
         let (taken, result) = oneshot::channel();
-        let encoded = Batch::new(proposals.clone()).encoded().clone();
+        let bytes = Batch::new(proposals.clone()).encoded().len();
         let forwarded = Forwarded {
             term,
             proposals,
-            encoded,
+            bytes,
             taken,
         };
         (forwarded, result)
@@ -241,7 +242,7 @@ mod tests {
     }
 
     fn next_ids(queue: &mut Queue) -> Option<Vec<u64>> {
-        queue.next_entry().map(|(batch, _)| ids(&batch))
+        queue.next_entry(NOW).map(|(batch, _)| ids(&batch))
     }
 
     #[test]
@@ -250,11 +251,12 @@ mod tests {
         let batches = [10..12, 20..23, 100..355].map(|ids| forwarded(7, ids));
         let (batches, _results): (Vec<_>, Vec<_>) = batches.into_iter().unzip();
         batches.into_iter().for_each(|it| queue.push_forwarded(it));
-        let (batch, taken) = queue.next_entry().expect("an entry");
+        let (batch, taken) = queue.next_entry(NOW).expect("an entry");
         assert_eq!(ids(&batch), [0, 1, 2, 10, 11, 20, 21, 22]);
         assert_eq!(taken.len(), 2);
-        let same = Batch::new(batch.proposals().to_vec());
-        assert_eq!(batch.encoded(), same.encoded());
+        let origins = batch.proposals().iter().flat_map(|it| &it.origin);
+        let times: Vec<i64> = origins.map(|origin| origin.wall_time_ms).collect();
+        assert_eq!(times, [NOW; 8], "all proposals have the leader's time");
         let waiters = batch.take_waiters();
         assert_eq!(
             waiters.iter().flatten().count(),
@@ -357,7 +359,7 @@ mod tests {
     fn cancelled_proposals_are_skipped_and_requeued_ones_come_first() {
         let (mut queue, mut response) = queue([1; 4]);
         response.remove(2);
-        let (batch, _) = queue.next_entry().expect("an entry");
+        let (batch, _) = queue.next_entry(NOW).expect("an entry");
         assert_eq!(ids(&batch), [0, 1, 3]);
         response.remove(0);
         let (late, _responses) = pending(9, 1);

@@ -38,10 +38,12 @@ impl Requests {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let header = caller.who.header(id);
         let origin = Origin {
-            user: header.username.clone(),
+            user: (caller.on_behalf_of).unwrap_or_else(|| header.username.clone()),
             certificate: caller.certificate,
             address: caller.address,
             wall_time_ms: self.clock.wall_ms(),
+            kind: command::kind(&command) as i32,
+            lease: 0,
         };
         command::proposal(0, Some(header), command, origin)
     }

@@ -106,6 +106,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
         corrupt_check: duration(typed, "corrupt-check-time"),
         compact_hash_check,
         downgrade_check: duration(typed, "downgrade-check-time"),
+        keep_history: duration(typed, "keep-history"),
         compaction_batch: given("compaction-batch-limit")
             .then(|| limit("compaction-batch-limit", 1_000)),
         compaction_pause: given("compaction-sleep-interval").then(|| {

@@ -100,6 +100,8 @@ pub struct Config {
     pub compact_hash_check: Duration,
     /// How often to check whether a downgrade is complete. Zero disables the check.
     pub downgrade_check: Duration,
+    /// Compactions keep the changes of this period. Zero keeps none.
+    pub keep_history: Duration,
     /// Maximum number of records per compaction batch, and the pause between batches. `None` if the flag was not set.
     pub compaction_batch: Option<usize>,
     pub compaction_pause: Option<Duration>,

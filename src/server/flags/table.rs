@@ -133,6 +133,7 @@ pub const FLAGS: &[Flag] = &[
     row("pre-vote", Bool, "true", Full, CLUSTERING, "Hold an election only if this member can win it, so that a restarted member does not interrupt the leader."),
     row("auto-compaction-mode", Text, "periodic", Full, CLUSTERING, "'periodic' keeps the history of a period, 'revision' keeps a number of revisions."),
     row("auto-compaction-retention", Text, "0", Full, CLUSTERING, "History to keep: a duration or number of hours, or a number of revisions. 0 keeps everything."),
+    row("keep-history", Duration, "0s", Full, CLUSTERING, "Compactions keep the changes of this period, such as 72h, unless the store is near its quota or memory limit. Set it on all members."),
     row("v2-deprecation", Choice(&["write-only", "write-only-skip-check", "write-only-drop-data", "gone"]), "write-only", Inert, CLUSTERING, "No effect. Deprecated."),
 
     row("cert-file", Text, "", Full, SECURITY, "Server certificate for clients."),

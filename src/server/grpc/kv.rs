@@ -27,6 +27,7 @@ use crate::rpc::Method;
 use crate::rpc::message::decode;
 use crate::runtime::blocking::blocking;
 use crate::runtime::blocking::blocking_if;
+use crate::server::keep_history;
 use crate::server::session::Session;
 
 /// Maximum number of comparisons and operations in a transaction, including nested ones, unless `--max-txn-ops` allows
@@ -178,8 +179,22 @@ pub async fn txn(session: &mut Session, request: TxnRequest) -> Result<TxnRespon
 /// With `physical`, responds only when the old revisions are deleted from the storage engine.
 pub async fn compact(
     session: &mut Session,
-    request: CompactionRequest,
+    mut request: CompactionRequest,
 ) -> Result<CompactionResponse> {
+    let member = &session.member;
+    if !member.config.keep_history.is_zero() {
+        // The member may complete the compaction later, without another check.
+        member.allow_root(&session.who).await?;
+    }
+    let Some(revision) = keep_history::limit(member, request.revision).await? else {
+        // Nothing is proposed, so check the alarms here.
+        let command = Command::Compaction(request);
+        (member.node).query_local(|machine| machine.check_access(&session.who, &command))?;
+        let header = Some(member.header());
+        return Ok(CompactionResponse { header });
+    };
+    let is_lowered = revision < request.revision;
+    request.revision = revision;
     let reply = session.submit(Command::Compaction(request)).await;
     let node = &session.member.node;
     let revision = match &reply {
@@ -201,7 +216,13 @@ pub async fn compact(
         done.await.map_err(|_| ApiError::Stopped)?;
         flush().await?;
     }
-    Ok(expect_reply!(reply?, Compaction))
+    match reply {
+        // Another compaction has reached the lowered revision first. The client's own revision is not compacted.
+        Err(Error::Api(ApiError::Compacted)) if is_lowered => {}
+        reply => return Ok(expect_reply!(reply?, Compaction)),
+    }
+    let header = Some(session.member.header());
+    Ok(CompactionResponse { header })
 }
 
 #[cfg(test)]

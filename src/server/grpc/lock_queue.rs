@@ -178,7 +178,7 @@ pub async fn acquire(
         let _ = sender.send(outcome);
         if owns_lease && has_failed {
             let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: lease });
-            let _ = client.0.member.propose(revoke).await;
+            let _ = client.0.clean_up(revoke).await;
         }
     }));
     acquired
@@ -222,7 +222,7 @@ impl Attempt<'_> {
         let written = self.keys().leave(&self.key, outcome.as_ref().ok());
         if let Some(written) = written {
             let delete = delete_if(&self.key, TargetUnion::ModRevision(written));
-            let _ = self.client.0.member.propose(Command::Txn(delete)).await;
+            let _ = self.client.0.clean_up(Command::Txn(delete)).await;
         }
         outcome
     }

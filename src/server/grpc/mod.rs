@@ -9,6 +9,7 @@ pub mod counted;
 mod downgrade;
 mod election;
 mod health;
+mod history;
 mod kv;
 mod lease;
 mod lock;
@@ -213,6 +214,7 @@ async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<En
     match method {
         Method::MemberAdd => cluster::check_add(&message)?,
         Method::Txn => kv::check_count(session, &message)?,
+        Method::Origins => message::check_origins(&message)?,
         _ => {}
     }
     authorize(session, method, &message).await?;
@@ -257,6 +259,8 @@ async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<En
         Method::MoveLeader => serve!(maintenance::move_leader),
         Method::Downgrade => serve!(downgrade::downgrade),
         Method::Follow => serve!(maintenance::follow),
+        Method::Origins => serve!(history::origins),
+        Method::RevisionAt => serve!(history::revision_at),
         Method::Lock => serve!(lock::lock),
         Method::Unlock => serve!(lock::unlock),
         Method::Campaign => serve!(election::campaign),

@@ -1,0 +1,62 @@
+//! Reads the origins of changes. They are stored only in the records, so each request reads from disk.
+
+use super::Node;
+use crate::auth::Who;
+use crate::error::ApiError;
+use crate::error::Error;
+use crate::machine::Machine;
+use crate::mvcc::origin::Moment;
+use crate::proto::kvpb::Origin;
+use crate::proto::kvpb::origins_request::Change;
+use crate::runtime::blocking::blocking;
+use crate::storage::View;
+
+impl Node {
+    /// Returns the origin of each change, if the user may read all their keys. Also returns the store's revision.
+    pub async fn origins(
+        &self,
+        who: &Who,
+        changes: &[Change],
+    ) -> Result<(Vec<Origin>, i64), Error> {
+        let find = |it: &Machine| Ok((it.changes(who, changes)?, it.store.revision()));
+        self.read_for_client(find, |(changes, revision), view| {
+            Ok((changes.origins(view)?, revision))
+        })
+        .await
+    }
+
+    /// Finds the revision at a time, for any authenticated user.
+    pub async fn moment(&self, who: &Who, time_ms: i64) -> Result<Moment, Error> {
+        let find = |it: &Machine| it.auth.check_user(who).map(|()| it.store.timeline());
+        self.read_for_client(find, move |timeline, view| timeline.find(view, time_ms))
+            .await
+    }
+
+    /// Like [`Node::moment`], for the member itself. It does not wait behind the requests of clients.
+    pub async fn own_moment(&self, time_ms: i64) -> Result<Moment, Error> {
+        let timeline = self.query(|machine| machine.store.timeline()).await?;
+        let tables = self.tables().clone();
+        blocking(move || timeline.find(&*tables, time_ms)).await
+    }
+
+    /// Runs `find` as a linearizable query, and then `read` on a blocking thread.
+    ///
+    /// The permit is acquired first, because `find` pins records and so delays their deletion by a compaction. The
+    /// thread holds the permit, because it continues if the call is cancelled.
+    async fn read_for_client<F: Send + 'static, T: Send + 'static>(
+        &self,
+        find: impl FnOnce(&Machine) -> Result<F, ApiError>,
+        read: impl FnOnce(F, &dyn View) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        self.read_index().await?;
+        let permit = self.0.limits.origins.clone().acquire_owned();
+        let permit = tokio::time::timeout(self.timing().request(), permit).await;
+        let permit = permit.map_err(|_| ApiError::TooManyRequests)?;
+        let (found, tables) = (self.query_local(find)?, self.tables().clone());
+        blocking(move || {
+            let _permit = permit;
+            read(found, &*tables)
+        })
+        .await
+    }
+}
