@@ -31,9 +31,6 @@ const KEY_BYTES: usize = 12;
 /// The length of etcd's key for a revision. The key of a tombstone is one byte longer.
 pub const ETCD_KEY_BYTES: usize = 17;
 
-/// With this many records or more, load them on a blocking thread: it takes several milliseconds.
-pub const BLOCKING_LOAD_RECORDS: usize = 64;
-
 /// The key of a revision in [`Table::Revisions`]: main and sub, big endian, so that keys sort like revisions.
 pub fn key(at: Revision) -> [u8; KEY_BYTES] {
     let mut key = [0; KEY_BYTES];

@@ -56,7 +56,6 @@ use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::machine::Reply;
 use crate::mvcc::RangeScan;
-use crate::mvcc::record::BLOCKING_LOAD_RECORDS;
 use crate::net::memory;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::CompactionRequest;
@@ -86,6 +85,7 @@ use crate::storage::Pair;
 use crate::storage::Removed;
 use crate::storage::Table;
 use crate::storage::View;
+use crate::storage::buffer::SLOW_READ_RECORDS;
 use crate::storage::disk::DirLock;
 use crate::storage::disk::Disk;
 use crate::storage::disk::File;
@@ -341,8 +341,11 @@ impl Engine for HeldEngine {
         self.0.flush()
     }
 
-    fn blocks_readers(&self) -> bool {
-        self.1.reads.load(Ordering::SeqCst)
+    fn condition(&self) -> storage::Condition {
+        match self.1.reads.load(Ordering::SeqCst) {
+            true => storage::Condition::Busy,
+            false => storage::Condition::Ready,
+        }
     }
 
     fn size(&self) -> storage::Result<u64> {
@@ -1110,7 +1113,7 @@ async fn a_canceled_read_keeps_its_permit_while_values_are_loaded() {
     let permit = permits.clone().try_acquire_owned().ok().map(Arc::new);
     let (end, ended) = std::sync::mpsc::channel::<()>();
     let work = move || ended.recv().is_err();
-    let mut canceled = Box::pin(node.load(BLOCKING_LOAD_RECORDS, &permit, work));
+    let mut canceled = Box::pin(node.load(SLOW_READ_RECORDS, &permit, work));
     assert!((&mut canceled).now_or_never().is_none());
     drop(canceled);
     drop(permit);

@@ -32,6 +32,7 @@ use self::generation::Generation;
 use self::record::Live;
 use super::Batch;
 use super::Budget;
+use super::Condition;
 use super::Engine;
 use super::Pair;
 use super::Result;
@@ -63,6 +64,9 @@ impl Default for Options {
         }
     }
 }
+
+/// Reading this many records from the engine takes several milliseconds.
+pub const SLOW_READ_RECORDS: usize = 64;
 
 /// A writer blocks when this many bytes are buffered in addition to the generation that is being flushed.
 const BACKLOG_BYTES: usize = 16 << 20;
@@ -181,9 +185,11 @@ impl Tables {
         self.shared.waiting_bytes.load(Ordering::Relaxed) >= BACKLOG_BYTES / 2
     }
 
-    /// True while a read may block for a long time. Async tasks should then read on a blocking thread.
-    pub fn blocks_readers(&self) -> bool {
-        self.shared.engine.blocks_readers()
+    /// True if reading this many records can take several milliseconds or more. An async task then has to read them
+    /// on a blocking thread.
+    pub fn is_slow_read(&self, records: usize) -> bool {
+        records >= SLOW_READ_RECORDS
+            || records > 0 && self.shared.engine.condition() == Condition::Busy
     }
 
     /// Log index up to which the engine holds everything durably. Later log entries must not be purged.
@@ -535,7 +541,7 @@ impl Shared {
             buffered.retain(|(key, _)| key <= last);
             next = Some([&last[..], &[0]].concat().into());
         }
-        if self.engine.is_bloated() {
+        if self.engine.condition() == Condition::NeedsRefresh {
             self.notify_work(false);
         }
         let stored = sealed.into_iter().map(|(key, sealed)| {

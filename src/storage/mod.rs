@@ -231,6 +231,17 @@ impl Removed {
     }
 }
 
+/// Whether an engine can serve reads at its usual speed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    Ready,
+    /// Reads have used so much memory that [`Engine::refresh`] should be called.
+    NeedsRefresh,
+    /// Reads may block for a long time. This is reported shortly before the blocking begins, so that a short read
+    /// that has already started can still finish.
+    Busy,
+}
+
 /// An ordered byte store with all tables in one key space. A commit is atomic; only a flush makes it durable.
 ///
 /// Engines treat values as opaque bytes. [`buffer::Tables`] adds and verifies the checksums.
@@ -252,15 +263,9 @@ pub trait Engine: View + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns true if reads have used so much memory that [`Engine::refresh`] should be called.
-    fn is_bloated(&self) -> bool {
-        false
-    }
-
-    /// Returns true while reads may block for a long time. Turns true shortly before the blocking begins, so that a
-    /// short read that started while this was false can still finish.
-    fn blocks_readers(&self) -> bool {
-        false
+    /// Returns the engine's current condition. This never blocks.
+    fn condition(&self) -> Condition {
+        Condition::Ready
     }
 
     /// Returns the bytes on disk, live and garbage.
@@ -303,12 +308,8 @@ impl<E: Engine + ?Sized> Engine for Arc<E> {
         (**self).refresh()
     }
 
-    fn is_bloated(&self) -> bool {
-        (**self).is_bloated()
-    }
-
-    fn blocks_readers(&self) -> bool {
-        (**self).blocks_readers()
+    fn condition(&self) -> Condition {
+        (**self).condition()
     }
 
     fn size(&self) -> Result<u64> {

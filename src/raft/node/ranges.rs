@@ -24,7 +24,6 @@ use crate::mvcc::Chunks;
 use crate::mvcc::Found;
 use crate::mvcc::RangeScan;
 use crate::mvcc::Values;
-use crate::mvcc::record::BLOCKING_LOAD_RECORDS;
 use crate::mvcc::txn;
 use crate::mvcc::txn::Fill;
 use crate::net::memory::Account;
@@ -42,6 +41,7 @@ use crate::rpc::message;
 use crate::runtime::blocking::Permit;
 use crate::runtime::blocking::blocking;
 use crate::runtime::blocking::blocking_if;
+use crate::storage::buffer::SLOW_READ_RECORDS;
 
 /// If the response to a write may contain this many keys or more, memory is reserved before the keys are read.
 const LONG_REPLY_KEYS: usize = 64;
@@ -347,7 +347,7 @@ impl Node {
             if bytes > most {
                 return Err(Error::Status(Box::new(message::too_long(bytes))));
             }
-            if keys >= BLOCKING_LOAD_RECORDS {
+            if keys >= SLOW_READ_RECORDS {
                 tokio::task::yield_now().await;
                 keys = 0;
             }
@@ -428,8 +428,7 @@ impl Node {
         permit: &Permit,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let waits = missing > 0 && self.tables().blocks_readers();
-        if missing < BLOCKING_LOAD_RECORDS && !waits {
+        if !self.tables().is_slow_read(missing) {
             return work();
         }
         let load = self.0.limits.loads.clone().acquire_owned().await;

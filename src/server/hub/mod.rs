@@ -37,7 +37,6 @@ use crate::error::Fault;
 use crate::error::reason;
 use crate::mvcc::Event;
 use crate::mvcc::Lookup;
-use crate::mvcc::record::BLOCKING_LOAD_RECORDS;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
 use crate::net::memory::Kind;
@@ -362,9 +361,9 @@ impl HubTask {
             return Ok(true);
         };
         let events = changes.iter().flat_map(|change| &change.events);
-        let wanted = match events.clone().count() {
-            ..BLOCKING_LOAD_RECORDS if !self.node.tables().blocks_readers() => Vec::new(),
-            _ => self.core.with_previous(events),
+        let wanted = match self.node.tables().is_slow_read(events.clone().count()) {
+            true => self.core.with_previous(events),
+            false => Vec::new(),
         };
         let Some(loaded) = load_previous(&self.node, wanted).await? else {
             self.jump();
@@ -410,9 +409,9 @@ impl HubTask {
             }
             Slice::Replaced => return Ok(true),
         };
-        let wanted = match events.len() {
-            ..BLOCKING_LOAD_RECORDS if !self.node.tables().blocks_readers() => Vec::new(),
-            _ => self.core.with_previous_behind(&events, next),
+        let wanted = match self.node.tables().is_slow_read(events.len()) {
+            true => self.core.with_previous_behind(&events, next),
+            false => Vec::new(),
         };
         let Some(loaded) = load_previous(&self.node, wanted).await? else {
             return Ok(true);
@@ -436,8 +435,7 @@ fn address(event: &Event) -> usize {
 /// Loads previous values on a blocking thread, if there are many or the storage engine would block. Otherwise
 /// [`Previous`] loads them during dispatch. Returns `None` if a snapshot has replaced the store meanwhile.
 async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Loaded>, Fault> {
-    let waits = !events.is_empty() && node.tables().blocks_readers();
-    if !waits && events.len() < BLOCKING_LOAD_RECORDS {
+    if !node.tables().is_slow_read(events.len()) {
         return Ok(Some(Loaded::default()));
     }
     let (pin, compacted) = {
@@ -558,6 +556,7 @@ mod tests {
     use crate::raft::Held;
     use crate::storage::Batch;
     use crate::storage::Table;
+    use crate::storage::buffer::SLOW_READ_RECORDS;
 
     /// While another watcher exists, the test writes more changes than the hub dispatches in one step.
     #[tokio::test]
@@ -741,7 +740,7 @@ mod tests {
     /// The values are loaded on a blocking thread, first for a synced watcher and then for an unsynced one.
     #[tokio::test]
     async fn a_large_deletion_has_all_previous_values() {
-        const KEYS: usize = 4 * BLOCKING_LOAD_RECORDS;
+        const KEYS: usize = 4 * SLOW_READ_RECORDS;
         with_member("previous-values", async |node, _| {
             let (hub, mut task) = Hub::new(node, 1 << 20, false);
             let (early, early_stream) = hub.open(None, Arc::default()).await.expect("a hub");
@@ -769,7 +768,7 @@ mod tests {
         let held = Held::default();
         with_member_on(held.clone(), 1 << 20, "cached-values", async |node, _| {
             let (mut task, stream) = watched(node).await;
-            for keys in [3, 4 * BLOCKING_LOAD_RECORDS] {
+            for keys in [3, 4 * SLOW_READ_RECORDS] {
                 put_names(node, keys).await;
                 held.reads.store(true, Ordering::SeqCst);
                 delete_names(node).await;

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 
 use crate::storage::Batch;
 use crate::storage::Budget;
+use crate::storage::Condition;
 use crate::storage::Engine;
 use crate::storage::Pair;
 use crate::storage::Removed;
@@ -458,12 +459,8 @@ impl<E: Engine> Engine for Packed<E> {
         self.engine.refresh()
     }
 
-    fn is_bloated(&self) -> bool {
-        self.engine.is_bloated()
-    }
-
-    fn blocks_readers(&self) -> bool {
-        self.engine.blocks_readers()
+    fn condition(&self) -> Condition {
+        self.engine.condition()
     }
 
     fn size(&self) -> Result<u64> {

@@ -46,6 +46,7 @@ use crate::error::Fault;
 use crate::metrics;
 use crate::storage::Batch;
 use crate::storage::Budget;
+use crate::storage::Condition;
 use crate::storage::Engine;
 use crate::storage::Pair;
 use crate::storage::Removed;
@@ -73,7 +74,7 @@ const REOPEN_PAUSE_FACTOR: u32 = 4;
 /// between reopens.
 const REOPEN_MAX_FACTOR: usize = 8;
 
-/// [`Engine::blocks_readers`] starts to return true this long before sled is reopened.
+/// How long before a reopen the engine reports [`Condition::Busy`].
 const REOPEN_NOTICE: Duration = Duration::from_millis(5);
 
 /// How long a reopen waits for sled's threads to unlock the directory.
@@ -450,7 +451,8 @@ impl Engine for Sled {
         if self.handles.read().is_none() {
             return Err(closed(&self.db));
         }
-        let due = self.is_due(writer.written, REOPEN_BYTES) || self.is_bloated();
+        let due = self.is_due(writer.written, REOPEN_BYTES)
+            || self.condition() == Condition::NeedsRefresh;
         // Reopen only if everything is flushed: a reopen would make unflushed commits durable.
         match due && !writer.dirty {
             true => self.reopen(&mut writer),
@@ -458,12 +460,14 @@ impl Engine for Sled {
         }
     }
 
-    fn is_bloated(&self) -> bool {
-        self.is_due(self.read_bytes.load(Ordering::Relaxed), REOPEN_READ_BYTES)
-    }
-
-    fn blocks_readers(&self) -> bool {
-        self.reopens.load(Ordering::Acquire)
+    fn condition(&self) -> Condition {
+        if self.reopens.load(Ordering::Acquire) {
+            Condition::Busy
+        } else if self.is_due(self.read_bytes.load(Ordering::Relaxed), REOPEN_READ_BYTES) {
+            Condition::NeedsRefresh
+        } else {
+            Condition::Ready
+        }
     }
 
     fn size(&self) -> Result<u64> {

@@ -9,6 +9,7 @@ use parking_lot::RwLock;
 use crate::error::Fault;
 use crate::storage::Batch;
 use crate::storage::Budget;
+use crate::storage::Condition;
 use crate::storage::Engine;
 use crate::storage::Pair;
 use crate::storage::Removed;
@@ -89,18 +90,13 @@ impl Engine for EngineSlot {
         self.with(|engine| engine.refresh())
     }
 
-    fn is_bloated(&self) -> bool {
-        let current = self.current.read();
-        current.as_ref().is_some_and(|engine| engine.is_bloated())
-    }
-
-    fn blocks_readers(&self) -> bool {
+    fn condition(&self) -> Condition {
         // The write lock is held while the engine is being replaced.
         let Some(current) = self.current.try_read() else {
-            return true;
+            return Condition::Busy;
         };
         let engine = current.as_ref();
-        engine.is_some_and(|engine| engine.blocks_readers())
+        engine.map_or(Condition::Ready, |engine| engine.condition())
     }
 
     fn size(&self) -> Result<u64> {

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::*;
+use crate::storage::Condition;
 use crate::storage::Removed;
 use crate::storage::Result;
 
@@ -59,16 +60,16 @@ impl Engine for Watched {
     }
 
     fn refresh(&self) -> Result<()> {
-        let bloated = self.engine.is_bloated();
+        let was_needed = self.condition() == Condition::NeedsRefresh;
         self.engine.refresh()?;
-        if bloated && !self.engine.is_bloated() {
+        if was_needed && self.condition() == Condition::Ready {
             self.refreshed.store(true, Ordering::SeqCst);
         }
         Ok(())
     }
 
-    fn is_bloated(&self) -> bool {
-        self.engine.is_bloated()
+    fn condition(&self) -> Condition {
+        self.engine.condition()
     }
 
     fn size(&self) -> Result<u64> {
@@ -134,10 +135,10 @@ fn reopen_is_announced_to_readers() {
                 tables.compact().unwrap();
             }
         });
-        until(|| tables.blocks_readers());
+        until(|| tables.is_slow_read(1));
         announced.store(true, Ordering::SeqCst);
     });
-    assert!(!tables.blocks_readers());
+    assert!(!tables.is_slow_read(1));
     tables.close().unwrap();
 }
 
@@ -158,7 +159,7 @@ fn readers_make_nothing_durable() {
                     return;
                 }
                 // Wait until the reads have used enough memory to make a refresh due.
-                until(|| engine.is_bloated() || kind != Kind::Sled);
+                until(|| engine.condition() == Condition::NeedsRefresh || kind != Kind::Sled);
                 let seen = scans.load(Ordering::SeqCst);
                 until(|| scans.load(Ordering::SeqCst) > seen + READERS);
                 let copy = TempDir::new();
