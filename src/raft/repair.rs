@@ -152,7 +152,8 @@ pub async fn start(options: Options, environment: Environment) -> Result<Node, F
             let files = repair.clone();
             blocking(move || files.drop_caches()).await?;
             let node = Node::start(options, environment).await?;
-            node.spawn_until_stopped(repair.clear_suspicion(node.clone(), reason));
+            let check = repair.clear_suspicion(node.clone(), reason);
+            node.tasks().spawn("check suspicion", check);
             Ok(node)
         }
         (Some(note), InitialState::Existing(Some(identity))) => {

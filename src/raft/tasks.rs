@@ -3,18 +3,18 @@
 use std::future::Future;
 
 use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::runtime::task::boxed;
+use crate::runtime::task::named;
 use crate::runtime::threads::Threads;
 
 /// Spawns and stops the background tasks of a member. Clones share the same tasks.
 #[derive(Clone)]
 pub struct Tasks {
     pub threads: Threads,
-    /// Shutdown waits for the tasks in this tracker.
-    pub tracker: TaskTracker,
+    tracker: TaskTracker,
     pub stop: CancellationToken,
 }
 
@@ -27,18 +27,43 @@ impl Tasks {
         }
     }
 
-    /// Runs `task` on the main thread until the member stops.
-    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_on(&self.threads.main, task);
+    /// Runs `task` on the main thread, and cancels it when the member stops.
+    pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_on(&self.threads.main, name, task);
     }
 
-    /// Runs `task` on the consensus thread until the member stops. The task must not take the store's lock.
-    pub fn spawn_consensus(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_on(&self.threads.consensus, task);
+    /// Like [`Tasks::spawn`], on the consensus thread. The task must not take the store's lock.
+    pub fn spawn_consensus(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.spawn_on(&self.threads.consensus, name, task);
     }
 
-    fn spawn_on(&self, thread: &Handle, task: impl Future<Output = ()> + Send + 'static) {
+    /// Runs `task` on the current thread, and never cancels it. The task has to end when `stop` is cancelled.
+    pub fn spawn_graceful<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        self.tracker.spawn(named(name, task))
+    }
+
+    /// Waits until all tasks have ended. Cancel `stop` first.
+    pub async fn finish(&self) {
+        debug_assert!(self.stop.is_cancelled(), "the tasks would never end");
+        self.tracker.close();
+        self.tracker.wait().await;
+    }
+
+    fn spawn_on(
+        &self,
+        thread: &Handle,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         let task = self.stop.clone().run_until_cancelled_owned(task);
-        self.tracker.spawn_on(boxed(task), thread);
+        self.tracker.spawn_on(named(name, task), thread);
     }
 }

@@ -16,6 +16,20 @@ pub fn boxed<T>(task: impl Future<Output = T> + Send + 'static) -> Boxed<T> {
     Box::pin(task)
 }
 
+tokio::task_local! {
+    static NAME: &'static str;
+}
+
+/// Boxes a background task, and gives it a name for the report of a panic.
+pub fn named<T>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> Boxed<T> {
+    boxed(NAME.scope(name, task))
+}
+
+/// The name of the current task, if it has one.
+pub fn name() -> Option<&'static str> {
+    NAME.try_with(|name| *name).ok()
+}
+
 /// Runs `task` to completion on this thread.
 pub fn run<T>(runtime: &Runtime, task: impl Future<Output = T>) -> T {
     let task: Pin<Box<dyn Future<Output = T> + '_>> = Box::pin(task);

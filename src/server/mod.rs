@@ -158,7 +158,12 @@ fn report_panics() {
             error!("{fault}");
             repair::restart_after(&fault);
         }
-        None => otherwise(panic),
+        None => {
+            if let Some(task) = task::name() {
+                error!(task, "a background task panicked; this is a bug in kv");
+            }
+            otherwise(panic);
+        }
     }));
 }
 

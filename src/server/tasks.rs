@@ -9,7 +9,7 @@ use tracing::error;
 use tracing::warn;
 
 use crate::error::Fault;
-use crate::runtime::task::boxed;
+use crate::runtime::task::named;
 
 /// Tasks that are shut down together.
 #[derive(Default)]
@@ -23,7 +23,8 @@ impl Tasks {
         name: &'static str,
         task: impl Future<Output = Result<(), Fault>> + Send + 'static,
     ) {
-        self.running.spawn(boxed(async move { (name, task.await) }));
+        self.running
+            .spawn(named(name, async move { (name, task.await) }));
     }
 
     /// Like [`Tasks::spawn`], on the runtime of `thread`.

@@ -33,7 +33,6 @@ use crate::raft::log::entry;
 use crate::raft::log::entry::Batch;
 use crate::raft::propose::queue::Pending;
 use crate::runtime::blocking::Permit;
-use crate::runtime::task::boxed;
 
 /// New proposals are rejected if more entries than this are committed but not applied. The limit is etcd's.
 const MAX_BACKLOG: u64 = 5000;
@@ -84,12 +83,12 @@ impl Node {
         caller: Caller,
     ) -> Result<Unfilled, Error> {
         let node = self.clone();
-        let submitted = self.0.tasks.tracker.spawn(boxed(async move {
+        let submitted = self.tasks().spawn_graceful("heavy write", async move {
             let submitted = node.submit(command, caller);
             let submitted = node.0.tasks.stop.run_until_cancelled(submitted).await;
             drop(permit);
             submitted
-        }));
+        });
         let submitted = submitted.await.ok().flatten();
         submitted.unwrap_or_else(|| Err(ApiError::Stopped.into()))
     }

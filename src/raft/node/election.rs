@@ -146,9 +146,8 @@ impl Node {
         }
         let term = self.leading_term().ok_or(ApiError::NotLeader)?;
         if self.record_transfer(term) {
-            self.0
-                .tasks
-                .spawn_consensus(self.clone().retry_transfer(term));
+            let retry = self.clone().retry_transfer(term);
+            self.tasks().spawn_consensus("retry transfer", retry);
         }
         let asked = self.raft().trigger().transfer_leader(to).await;
         asked.map_err(|_| ApiError::Stopped)
@@ -237,7 +236,8 @@ impl Node {
     /// Called when the last connection from a member has closed.
     pub(in crate::raft) fn on_disconnect(&self, id: u64) {
         if id == self.leader() && self.has_vote(self.identity().member_id) {
-            self.0.tasks.spawn_consensus(self.clone().replace(id));
+            let replace = self.clone().replace(id);
+            self.tasks().spawn_consensus("replace leader", replace);
         }
     }
 

@@ -22,7 +22,6 @@ mod view;
 mod watches;
 
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -87,7 +86,6 @@ use crate::lease::LeaseId;
 use crate::proto::kvpb::Introduction;
 use crate::runtime::blocking::blocking;
 use crate::runtime::clock::Clock;
-use crate::runtime::task::boxed;
 use crate::runtime::threads::Threads;
 use crate::storage::disk::DirLock;
 use crate::storage::free_space::FreeSpace;
@@ -297,9 +295,9 @@ impl Node {
         // Start the tasks that use the membership last: with `--force-new-cluster`, it contained the former members
         // until now.
         let tasks = &node.0.tasks;
-        tasks.spawn_consensus(node.clone().watch_peers());
-        tasks.spawn_consensus(node.clone().transfer_when_unfit());
-        tasks.spawn(node.clone().promote_added_members());
+        tasks.spawn_consensus("ping peers", node.clone().watch_peers());
+        tasks.spawn_consensus("transfer when unfit", node.clone().transfer_when_unfit());
+        tasks.spawn("promote members", node.clone().promote_added_members());
         node.watch_stalls();
         Ok(node)
     }
@@ -368,27 +366,25 @@ impl Node {
             retention: components.retention,
             clock: inner.clock.clone(),
         };
-        inner.tasks.tracker.spawn(boxed(proposer.run()));
-        inner.tasks.tracker.spawn(boxed(reads.run()));
-        self.spawn_until_stopped(inner.leaders.clone().follow());
-        inner
-            .tasks
-            .spawn_consensus(inner.leaders.clone().send_heartbeats());
+        let (tasks, leaders) = (&inner.tasks, &inner.leaders);
+        tasks.spawn_graceful("propose", proposer.run());
+        tasks.spawn_graceful("read index", reads.run());
+        tasks.spawn("follow leader changes", leaders.clone().follow());
+        tasks.spawn_consensus("heartbeats", leaders.clone().send_heartbeats());
         // An in-memory engine is rebuilt from the log at each start, so its log is never purged.
         if inner.checkpoint.is_some() {
-            self.spawn_until_stopped(purger.run());
+            tasks.spawn("purge log", purger.run());
         }
-        self.spawn_until_stopped(inner.state.clone().keep_measured(inner.fatal.clone()));
+        let measure = inner.state.clone().keep_measured(inner.fatal.clone());
+        tasks.spawn("measure size", measure);
         if let Some(checkpointer) = self.checkpointer() {
             let node = self.clone();
             let is_needed = move || !node.has_quorum_without_self();
-            inner
-                .tasks
-                .tracker
-                .spawn(boxed(checkpointer.run(is_needed)));
+            tasks.spawn_graceful("checkpoint", checkpointer.run(is_needed));
         }
-        self.spawn_until_stopped(self.clone().raise_space_alarms(components.full));
-        self.spawn_until_stopped(self.clone().watch_free_space());
+        let alarms = self.clone().raise_space_alarms(components.full);
+        tasks.spawn("space alarms", alarms);
+        tasks.spawn("free space", self.clone().watch_free_space());
     }
 
     /// Returns the task that maintains the index checkpoint, if the engine is persistent.
@@ -403,11 +399,8 @@ impl Node {
         })
     }
 
-    pub(in crate::raft) fn spawn_until_stopped(
-        &self,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) {
-        self.0.tasks.spawn(task);
+    pub(in crate::raft) fn tasks(&self) -> &Tasks {
+        &self.0.tasks
     }
 
     /// Stops the member: rejects new requests, flushes all writes, and unlocks the data directory. If a thread is still
@@ -418,8 +411,7 @@ impl Node {
         if let Err(error) = inner.raft.shutdown().await {
             error!(error = %error, "failed to stop consensus cleanly");
         }
-        inner.tasks.tracker.close();
-        inner.tasks.tracker.wait().await;
+        inner.tasks.finish().await;
         let (tables, log) = (inner.state.tables.clone(), inner.log.clone());
         let (checkpointer, installer) = (self.checkpointer(), inner.installer.clone());
         let closed = blocking(move || {

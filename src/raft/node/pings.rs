@@ -245,7 +245,7 @@ impl Node {
                     info!("peer-id" = peer, "peer became active");
                     // The member is reachable again, so end openraft's retry backoff for it.
                     let raft = self.raft().clone();
-                    self.0.tasks.spawn_consensus(async move {
+                    self.tasks().spawn_consensus("reset backoff", async move {
                         raft.trigger().reset_backoff([id]).await.ok();
                     });
                 }
@@ -305,7 +305,7 @@ impl Node {
                 "members have different data at the same log index; raising alarm"
             );
             let node = self.clone();
-            self.spawn_until_stopped(async move {
+            self.tasks().spawn("corrupt alarm", async move {
                 node.raise_alarm(AlarmType::Corrupt, member_id).await;
             });
         }

@@ -158,7 +158,8 @@ impl Node {
     /// Frees a partly received snapshot whose sender is no longer the leader.
     pub(super) fn drop_outdated_snapshot(&self) {
         if let Some(outdated) = self.installer().incoming.take_outdated(self.vote()) {
-            self.spawn_until_stopped(blocking(move || drop(outdated)));
+            let discard = blocking(move || drop(outdated));
+            self.tasks().spawn("discard snapshot", discard);
         }
     }
 

@@ -114,14 +114,16 @@ impl Node {
     /// Starts the periodic stall checks. They end when the node is dropped.
     pub(super) fn watch_stalls(&self) {
         let node = Arc::downgrade(&self.0);
-        self.threads().monitor.spawn(task::boxed(async move {
-            let mut watchdog = Watchdog::default();
-            while let Some(node) = node.upgrade().map(Node) {
-                node.report(watchdog.check(&node));
-                drop(node);
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
-        }));
+        self.threads()
+            .monitor
+            .spawn(task::named("stalls", async move {
+                let mut watchdog = Watchdog::default();
+                while let Some(node) = node.upgrade().map(Node) {
+                    node.report(watchdog.check(&node));
+                    drop(node);
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                }
+            }));
     }
 
     fn report(&self, now: Progress) {

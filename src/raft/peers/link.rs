@@ -216,7 +216,8 @@ impl Links {
             requests,
             number: 0,
         };
-        self.tasks.spawn_consensus(use_connection.run());
+        self.tasks
+            .spawn_consensus("peer link", use_connection.run());
         Link {
             to,
             queue,
