@@ -13,6 +13,7 @@ mod discovery;
 mod endpoint;
 mod error;
 mod forward;
+pub mod history;
 mod kv;
 mod lease;
 mod metrics;

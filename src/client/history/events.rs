@@ -1,0 +1,154 @@
+//! Reads the events of a range up to a revision.
+//!
+//! A watch does not report that it has sent all past events. If the range has no event at the last revision, only a
+//! progress notification shows that. Old versions of etcd send this notification too early. There, all keys are watched,
+//! because each revision then has an event.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio::time::timeout;
+
+use super::Error;
+use super::Keys;
+use super::Result;
+use crate::client::Client;
+use crate::client::Watch;
+use crate::client::Watcher;
+use crate::error::ApiError;
+use crate::proto::KeyRange;
+use crate::proto::etcdserverpb::StatusRequest;
+use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::proto::etcdserverpb::WatchResponse;
+use crate::proto::mvccpb::Event;
+
+/// Maximum time between two watch responses. etcd reads gigabytes of history before the first one.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Interval of progress requests. A server ignores them until the watcher has caught up.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
+
+pub struct Events {
+    watch: Watch,
+    watcher: Watcher,
+    range: KeyRange,
+    /// All events up to this revision have been returned.
+    reached: i64,
+    until: Option<i64>,
+    trusts_progress: bool,
+}
+
+impl Events {
+    /// Starts to read the events of the revisions `after + 1..=until`. Without `until`, the events never end.
+    pub async fn open(
+        client: &Client,
+        keys: &Keys,
+        (after, until): (i64, Option<i64>),
+        prev_kv: bool,
+    ) -> Result<Events> {
+        let trusts_progress = match client.maintenance().status(StatusRequest {}).await {
+            Ok(status) => has_ordered_progress(&status.version),
+            // Only recent versions restrict the status to root.
+            Err(error) if error.is(ApiError::PermissionDenied) => true,
+            Err(error) => return Err(error.into()),
+        };
+        let watched = match trusts_progress || until.is_none() {
+            true => keys.clone(),
+            false => Keys::prefix(b""),
+        };
+        let watch = client.watch();
+        let watcher = watch.start(WatchCreateRequest {
+            key: watched.key,
+            range_end: watched.end,
+            start_revision: after.saturating_add(1),
+            prev_kv,
+            fragment: true,
+            ..Default::default()
+        })?;
+        Ok(Events {
+            watch,
+            watcher,
+            range: KeyRange::new(&keys.key, &keys.end),
+            reached: after,
+            until,
+            trusts_progress,
+        })
+    }
+
+    pub fn reached(&self) -> i64 {
+        self.reached
+    }
+
+    /// Returns the events of the next revisions, which may be none. A revision is never split.
+    pub async fn next(&mut self) -> Result<Option<Vec<Event>>> {
+        let until = self.until.unwrap_or(i64::MAX);
+        if self.reached >= until {
+            return Ok(None);
+        }
+        let mut response = self.response().await?;
+        if response.compact_revision != 0 {
+            let oldest = response.compact_revision;
+            return Err(Error::Compacted { oldest });
+        }
+        if response.canceled {
+            let mut reason = response.cancel_reason;
+            if !self.trusts_progress && self.until.is_some() {
+                reason += "; this old version of etcd needs a user that can read all keys";
+            }
+            return Err(Error::Watch(reason));
+        }
+        let reached = match response.events.last().and_then(|event| event.kv.as_ref()) {
+            Some(kv) => kv.mod_revision,
+            None if self.trusts_progress => response.header.unwrap_or_default().revision,
+            None => 0,
+        };
+        self.reached = self.reached.max(reached.min(until));
+        response.events.retain(|event| {
+            let kv = event.kv.as_ref();
+            kv.is_some_and(|kv| kv.mod_revision <= until && self.range.contains(&kv.key))
+        });
+        Ok(Some(response.events))
+    }
+
+    async fn response(&mut self) -> Result<WatchResponse> {
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let response = loop {
+            if self.until.is_none() {
+                break self.watcher.next().await;
+            }
+            match timeout(PROGRESS_INTERVAL, self.watcher.next()).await {
+                Ok(response) => break response,
+                Err(_) if Instant::now() > deadline => break None,
+                Err(_) if self.trusts_progress => self.watch.request_progress(),
+                Err(_) => {}
+            }
+        };
+        Ok(response.ok_or_else(|| Error::Watch("the server stopped sending it".into()))??)
+    }
+}
+
+/// Returns true if this version of etcd never sends a progress notification before the events that it covers.
+fn has_ordered_progress(version: &str) -> bool {
+    let numbers = version.split(['.', '-']).map(|it| it.parse().unwrap_or(0));
+    match numbers.collect::<Vec<u32>>()[..] {
+        [3, 4, patch, ..] => patch >= 31,
+        [3, 5, patch, ..] => patch >= 13,
+        [major, minor, ..] => (major, minor) >= (3, 6),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_of_old_versions_is_not_trusted() {
+        for old in ["3.3.27", "3.4.30", "3.5.12", "3.5.0-rc.1", "", "unknown"] {
+            assert!(!has_ordered_progress(old), "{old}");
+        }
+        for fixed in ["3.4.31", "3.5.13", "3.6.0-rc.1", "3.7.1", "4.0.0"] {
+            assert!(has_ordered_progress(fixed), "{fixed}");
+        }
+    }
+}

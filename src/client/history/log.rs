@@ -1,0 +1,259 @@
+//! Lists the changes of a range by revision, and the versions of one key.
+
+use std::collections::VecDeque;
+
+use super::Bounds;
+use super::Events;
+use super::Keys;
+use super::Origin;
+use super::Result;
+use super::bounds;
+use super::origins;
+use super::read;
+use crate::client::Client;
+use crate::proto::mvccpb::Event;
+use crate::proto::mvccpb::KeyValue;
+use crate::proto::mvccpb::event::EventType;
+
+/// A watch only reads forwards, so [`log`] reads windows of revisions, the newest window first. This is the size of
+/// the first one, which etcd sends in one response.
+const FIRST_WINDOW_REVISIONS: i64 = 1000;
+
+/// Each window is this many times larger than the previous one, so that a rare key needs few watches.
+const WINDOW_GROWTH: i64 = 8;
+
+/// A page of versions ends when its values reach this size.
+const MAX_VERSIONS_BYTES: usize = 16 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    Create,
+    Update,
+    Delete,
+}
+
+impl Action {
+    /// Returns the action that led to a version. `None` stands for a deletion.
+    pub fn of(kv: Option<&KeyValue>) -> Action {
+        match kv {
+            None => Action::Delete,
+            Some(kv) if kv.version == 1 => Action::Create,
+            Some(_) => Action::Update,
+        }
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Action::Create => "create",
+            Action::Update => "update",
+            Action::Delete => "delete",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    pub key: Vec<u8>,
+    pub action: Action,
+    /// The size of the new value in bytes.
+    pub size: usize,
+}
+
+/// The changes of one revision that match a filter.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Revision {
+    pub revision: i64,
+    pub origin: Option<Origin>,
+    pub count: usize,
+    /// The number of deletions among the changes.
+    pub deleted: usize,
+    /// The longest prefix of all changed keys.
+    pub common_prefix: Vec<u8>,
+    /// The first [`Filter::max_changes`] changes, and at least one.
+    pub changes: Vec<Change>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Filter {
+    pub keys: Keys,
+    /// A user, the name in a certificate, or an IP address.
+    pub author: Option<String>,
+    pub action: Option<Action>,
+    /// Further changes of a revision are only counted.
+    pub max_changes: usize,
+}
+
+impl Filter {
+    pub fn new(keys: Keys) -> Filter {
+        Filter {
+            keys,
+            author: None,
+            action: None,
+            max_changes: 100,
+        }
+    }
+
+    fn group(&self, events: Vec<Event>) -> Vec<Revision> {
+        let mut revisions: Vec<Revision> = Vec::new();
+        for event in events {
+            let is_put = event.r#type() == EventType::Put;
+            let Some(kv) = event.kv else { continue };
+            let action = Action::of(is_put.then_some(&kv));
+            if self.action.is_some_and(|wanted| wanted != action) {
+                continue;
+            }
+            let same = revisions.pop_if(|last| last.revision == kv.mod_revision);
+            let mut group = same.unwrap_or_else(|| Revision {
+                revision: kv.mod_revision,
+                common_prefix: kv.key.to_vec(),
+                ..Revision::default()
+            });
+            let pairs = group.common_prefix.iter().zip(&kv.key);
+            let common = pairs.take_while(|(a, b)| a == b).count();
+            group.common_prefix.truncate(common);
+            group.count += 1;
+            group.deleted += usize::from(!is_put);
+            if group.changes.len() < self.max_changes.max(1) {
+                let (key, size) = (kv.key.to_vec(), kv.value.len());
+                group.changes.push(Change { key, action, size });
+            }
+            revisions.push(group);
+        }
+        revisions
+    }
+
+    /// Adds the origins, and removes the revisions of other authors.
+    async fn attribute(&self, client: &Client, revisions: &mut Vec<Revision>) -> Result<()> {
+        let firsts = revisions.iter();
+        let firsts = Vec::from_iter(firsts.map(|it| (&it.changes[0].key[..], it.revision)));
+        let found = origins(client, &firsts).await?;
+        for (revision, origin) in revisions.iter_mut().zip(found) {
+            revision.origin = origin;
+        }
+        if let Some(name) = &self.author {
+            let is_author = |it: &Origin| [&it.user, &it.certificate, &it.address].contains(&name);
+            revisions.retain(|revision| revision.origin.as_ref().is_some_and(is_author));
+        }
+        Ok(())
+    }
+}
+
+/// The revisions that match a filter, oldest first.
+pub struct Feed {
+    client: Client,
+    filter: Filter,
+    events: Events,
+}
+
+impl Feed {
+    /// Starts to read the revisions `after + 1..=until`. Without `until`, the feed never ends.
+    pub async fn open(
+        client: &Client,
+        filter: &Filter,
+        after: i64,
+        until: Option<i64>,
+    ) -> Result<Feed> {
+        Ok(Feed {
+            client: client.clone(),
+            filter: filter.clone(),
+            events: Events::open(client, &filter.keys, (after, until), false).await?,
+        })
+    }
+
+    /// Returns the next revisions, which may be none.
+    pub async fn next(&mut self) -> Result<Option<Vec<Revision>>> {
+        let Some(events) = self.events.next().await? else {
+            return Ok(None);
+        };
+        let mut revisions = self.filter.group(events);
+        self.filter.attribute(&self.client, &mut revisions).await?;
+        Ok(Some(revisions))
+    }
+}
+
+/// Returns the newest `limit` revisions in `after + 1..=until` that match the filter, newest first.
+pub async fn log(
+    client: &Client,
+    filter: &Filter,
+    after: i64,
+    mut until: i64,
+    limit: usize,
+) -> Result<Vec<Revision>> {
+    let (mut found, mut size) = (Vec::new(), FIRST_WINDOW_REVISIONS);
+    while found.len() < limit && until > after {
+        let start = after.max(until.saturating_sub(size));
+        let mut events = Events::open(client, &filter.keys, (start, Some(until)), false).await?;
+        let mut window = VecDeque::new();
+        while let Some(events) = events.next().await? {
+            let mut revisions = filter.group(events);
+            if filter.author.is_some() {
+                filter.attribute(client, &mut revisions).await?;
+            }
+            window.extend(revisions);
+            window.drain(..window.len().saturating_sub(limit - found.len()));
+        }
+        found.extend(window.into_iter().rev());
+        (until, size) = (start, size.saturating_mul(WINDOW_GROWTH));
+    }
+    if filter.author.is_none() {
+        filter.attribute(client, &mut found).await?;
+    }
+    Ok(found)
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Version {
+    pub revision: i64,
+    /// `None` if this revision deleted the key.
+    pub kv: Option<KeyValue>,
+    pub origin: Option<Origin>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Versions {
+    /// The newest version comes first.
+    pub versions: Vec<Version>,
+    /// True if there may be older versions that can be read.
+    pub more: bool,
+    pub bounds: Bounds,
+}
+
+/// Returns up to `limit` versions of a key, from revision `until` backwards. 0 stands for the newest revision.
+pub async fn versions(client: &Client, key: &[u8], until: i64, limit: usize) -> Result<Versions> {
+    let filter = Filter::new(Keys::one(key));
+    let bounds = bounds(client, &filter.keys).await?;
+    let mut at = if until == 0 { bounds.newest } else { until };
+    bounds.check(at.max(bounds.oldest))?;
+    let (mut versions, mut bytes) = (Vec::new(), 0);
+    while at >= bounds.oldest && versions.len() < limit && bytes < MAX_VERSIONS_BYTES {
+        let kv = read(client, key, at).await?;
+        let revision = match &kv {
+            Some(kv) => kv.mod_revision,
+            // A read does not show when a missing key was deleted.
+            None => match log(client, &filter, bounds.oldest, at, 1).await {
+                Ok(deletions) => deletions.first().map_or(0, |it| it.revision),
+                Err(error) if versions.is_empty() => return Err(error),
+                // The next page reports the error.
+                Err(_) => break,
+            },
+        };
+        at = revision - 1;
+        if revision > 0 {
+            bytes += kv.as_ref().map_or(0, |kv| kv.value.len());
+            versions.push(Version {
+                revision,
+                kv,
+                origin: None,
+            });
+        }
+    }
+    let changes = Vec::from_iter(versions.iter().map(|version| (key, version.revision)));
+    for (version, origin) in versions.iter_mut().zip(origins(client, &changes).await?) {
+        version.origin = origin;
+    }
+    Ok(Versions {
+        versions,
+        more: at >= bounds.oldest,
+        bounds,
+    })
+}

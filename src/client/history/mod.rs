@@ -1,0 +1,64 @@
+//! Reads the history of keys, and undoes changes.
+//!
+//! Changes are read with etcd's API: `Range` at a revision, and `Watch` from a revision. So this also works with etcd,
+//! and needs only the usual permissions. Authors and times come from kv's `History` service.
+
+mod events;
+mod log;
+mod origin;
+mod read;
+mod undo;
+
+pub use events::Events;
+pub use log::Action;
+pub use log::Change;
+pub use log::Feed;
+pub use log::Filter;
+pub use log::Revision;
+pub use log::Version;
+pub use log::Versions;
+pub use log::log;
+pub use log::versions;
+pub use origin::Point;
+pub use origin::author;
+pub use origin::has_origins;
+pub use origin::origins;
+pub use origin::revision_at;
+pub use read::Bounds;
+pub use read::Keys;
+pub use read::bounds;
+pub use read::read;
+pub use undo::Effect;
+pub use undo::Plan;
+pub use undo::Step;
+pub use undo::Target;
+pub use undo::Undo;
+pub use undo::plan;
+
+use crate::client;
+pub use crate::proto::kvpb::Origin;
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Client(#[from] client::Error),
+    #[error("the history does not go back that far: it begins at revision {oldest}")]
+    Compacted { oldest: i64 },
+    #[error("this revision does not exist yet: the newest is {newest}")]
+    Future { newest: i64 },
+    #[error("this server is etcd, which does not record times or authors")]
+    NoTimes,
+    #[error(
+        "no revision is known for that time: it is before the first change, or the changes are compacted or imported"
+    )]
+    TooEarly,
+    /// A guard of [`Plan::apply`] failed. That transaction wrote nothing.
+    #[error("another client has changed the keys since the preview")]
+    Changed,
+    #[error("the changes are too large to undo at once: undo them for longer prefixes, one by one")]
+    TooLarge,
+    #[error("cannot read the history: {0}")]
+    Watch(String),
+}

@@ -1,0 +1,405 @@
+//! Undoes changes: [`plan`] compares two revisions, and [`Plan::apply`] writes the differences as new changes.
+//!
+//! A plan contains the old values, so a compaction does not affect it. It contains no key that already has its old
+//! value, so a new plan continues an interrupted one.
+
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+
+use tonic::Code;
+
+use super::Error;
+use super::Events;
+use super::Keys;
+use super::Result;
+use super::bounds;
+use super::read::Pages;
+use crate::client::Client;
+use crate::error::ApiError;
+use crate::proto::etcdserverpb::Compare;
+use crate::proto::etcdserverpb::DeleteRangeRequest;
+use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
+use crate::proto::etcdserverpb::PutRequest;
+use crate::proto::etcdserverpb::RequestOp;
+use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::etcdserverpb::compare::CompareResult;
+use crate::proto::etcdserverpb::compare::CompareTarget;
+use crate::proto::etcdserverpb::compare::TargetUnion;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::mvccpb::KeyValue;
+
+/// Steps per transaction. The default of `--max-txn-ops` is 128, and the guard of the range needs one comparison.
+const BATCH_STEPS: usize = 127;
+
+/// Bytes per transaction. The default of `--max-request-bytes` is 1.5 MiB.
+const BATCH_BYTES: usize = 1_500_000;
+
+/// If a revision changed at most this many keys, each one is read separately, because they may be far apart.
+const MAX_SINGLE_READS: usize = 128;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// Undo all changes after this revision.
+    To(i64),
+    /// Undo only the changes of this revision, and skip the keys that have changed again.
+    Revert(i64),
+}
+
+#[derive(Clone, Debug)]
+pub struct Undo {
+    pub keys: Keys,
+    pub target: Target,
+    /// Write keys whose lease has ended. They are skipped by default: a lock without a lease would never be released.
+    pub without_lease: bool,
+    /// The memory limit for the plan.
+    pub max_bytes: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    Create,
+    Update,
+    Delete,
+    SkipChanged,
+    SkipLeaseEnded,
+}
+
+impl Effect {
+    pub const ALL: [Effect; 5] = [
+        Effect::Create,
+        Effect::Update,
+        Effect::Delete,
+        Effect::SkipChanged,
+        Effect::SkipLeaseEnded,
+    ];
+
+    pub fn is_skip(self) -> bool {
+        matches!(self, Effect::SkipChanged | Effect::SkipLeaseEnded)
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Effect::Create => "create",
+            Effect::Update => "update",
+            Effect::Delete => "delete",
+            Effect::SkipChanged => "skip-changed",
+            Effect::SkipLeaseEnded => "skip-lease-ended",
+        }
+    }
+}
+
+/// What an undo does to one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    pub key: Vec<u8>,
+    pub effect: Effect,
+    /// The value and the lease to write.
+    pub value: Vec<u8>,
+    pub lease: i64,
+    /// True if the key had a lease that has ended.
+    pub drops_lease: bool,
+    /// The key's revision when the plan was created, or 0 if the key did not exist.
+    pub mod_revision: i64,
+    has_same_value: bool,
+}
+
+impl Step {
+    pub fn verb(&self) -> &'static str {
+        match self.effect {
+            effect if effect.is_skip() => "skip",
+            effect => effect.name(),
+        }
+    }
+
+    /// "Then" is the revision [`Plan::to`].
+    pub fn reason(&self) -> &'static str {
+        match self.effect {
+            Effect::SkipChanged => "it was changed again later",
+            Effect::SkipLeaseEnded => "its lease has ended",
+            Effect::Delete => "it did not exist then",
+            _ if self.drops_lease => "its lease has ended, so it will never expire",
+            _ if self.lease != 0 && !self.has_same_value => "with the value and lease it had then",
+            Effect::Create => "it existed then",
+            Effect::Update if self.has_same_value => "only its lease was different then",
+            Effect::Update => "it had another value then",
+        }
+    }
+
+    /// An upper bound for the step's size, in memory and in a request.
+    fn bytes(&self) -> usize {
+        2 * self.key.len() + self.value.len() + size_of::<Step>()
+    }
+
+    fn operation(&self) -> RequestOp {
+        let key = self.key.clone();
+        let request = match self.effect {
+            Effect::Delete => Request::RequestDeleteRange(DeleteRangeRequest {
+                key,
+                ..Default::default()
+            }),
+            _ => Request::RequestPut(PutRequest {
+                key,
+                value: self.value.clone(),
+                lease: self.lease,
+                ..Default::default()
+            }),
+        };
+        RequestOp {
+            request: Some(request),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The revision that the values come from.
+    pub to: i64,
+    /// The revision that they were compared with.
+    pub at: i64,
+    /// The writes, in the order of their keys.
+    pub steps: Vec<Step>,
+    pub skipped: Vec<Step>,
+    /// A range in which no key may be created or updated after revision `at`.
+    guarded: Option<Keys>,
+}
+
+/// Finds the writes that undo changes, if the store is still at revision `at`. 0 stands for the newest revision.
+pub async fn plan(client: &Client, undo: &Undo, at: i64) -> Result<Plan> {
+    let mut bounds = bounds(client, &undo.keys).await?;
+    if at != 0 {
+        bounds.check(at)?;
+        bounds.newest = at;
+    }
+    let (Target::To(named) | Target::Revert(named)) = undo.target;
+    bounds.check(named)?;
+    let is_revert = matches!(undo.target, Target::Revert(_));
+    let to = named - i64::from(is_revert);
+    bounds.check(to)?;
+    let mut planner = Planner {
+        client,
+        undo,
+        plan: Plan {
+            to,
+            at: bounds.newest,
+            steps: Vec::new(),
+            skipped: Vec::new(),
+            guarded: (!is_revert && !undo.keys.end.is_empty()).then(|| undo.keys.clone()),
+        },
+        reverted: None,
+        leases: HashMap::new(),
+        bytes: 0,
+    };
+    let ranges = match is_revert {
+        true => planner.find_reverted().await?,
+        false => vec![undo.keys.clone()],
+    };
+    for keys in ranges {
+        planner.compare(&keys).await?;
+    }
+    Ok(planner.plan)
+}
+
+struct Planner<'a> {
+    client: &'a Client,
+    undo: &'a Undo,
+    plan: Plan,
+    /// For [`Target::Revert`]: the keys of that revision, and whether each one has changed again.
+    reverted: Option<BTreeMap<Vec<u8>, bool>>,
+    /// Whether each lease still exists.
+    leases: HashMap<i64, bool>,
+    bytes: usize,
+}
+
+impl Planner<'_> {
+    /// Fills `reverted`, and returns ranges that contain its keys. This needs the events: a read would not show that
+    /// a deleted key was created and deleted again.
+    async fn find_reverted(&mut self) -> Result<Vec<Keys>> {
+        let (to, at) = (self.plan.to, self.plan.at);
+        let mut events = Events::open(self.client, &self.undo.keys, (to, Some(at)), false).await?;
+        let mut keys = BTreeMap::new();
+        while let Some(events) = events.next().await? {
+            for kv in events.into_iter().filter_map(|event| event.kv) {
+                if kv.mod_revision == to + 1 {
+                    self.charge(kv.key.len() + size_of::<Keys>())?;
+                    keys.insert(kv.key.to_vec(), false);
+                } else if let Some(has_changed) = keys.get_mut(&kv.key[..]) {
+                    *has_changed = true;
+                }
+            }
+        }
+        let ranges = match (keys.first_key_value(), keys.last_key_value()) {
+            (Some((first, _)), Some((last, _))) if keys.len() > MAX_SINGLE_READS => vec![Keys {
+                key: first.clone(),
+                end: [last, &[0][..]].concat(),
+            }],
+            _ => keys.keys().map(|key| Keys::one(key)).collect(),
+        };
+        self.reverted = Some(keys);
+        Ok(ranges)
+    }
+
+    /// Reads a range at both revisions side by side.
+    async fn compare(&mut self, keys: &Keys) -> Result<()> {
+        let mut olds = Pages::new(self.client, keys, self.plan.to);
+        let mut news = Pages::new(self.client, keys, self.plan.at);
+        let (mut old, mut new) = (olds.next().await?, news.next().await?);
+        while let Some(key) = old.iter().chain(&new).map(|kv| kv.key.clone()).min() {
+            let (then, now) = (
+                old.take_if(|it| it.key == key),
+                new.take_if(|it| it.key == key),
+            );
+            if then.is_some() {
+                old = olds.next().await?;
+            }
+            if now.is_some() {
+                new = news.next().await?;
+            }
+            self.add(&key, then, now).await?;
+        }
+        Ok(())
+    }
+
+    async fn add(
+        &mut self,
+        key: &[u8],
+        then: Option<KeyValue>,
+        now: Option<KeyValue>,
+    ) -> Result<()> {
+        let has_changed = match self.reverted.as_ref().map(|keys| keys.get(key)) {
+            Some(None) => return Ok(()),
+            found => found == Some(Some(&true)),
+        };
+        let lease = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.lease);
+        let has_same_value = then.as_ref().map(|it| &it.value) == now.as_ref().map(|it| &it.value);
+        if has_same_value && lease(&then) == lease(&now) {
+            return Ok(());
+        }
+        let drops_lease = lease(&then) != 0 && !self.lease_exists(lease(&then)).await?;
+        if has_same_value && drops_lease && lease(&now) == 0 {
+            return Ok(());
+        }
+        let effect = match (&then, &now) {
+            _ if has_changed => Effect::SkipChanged,
+            _ if drops_lease && !self.undo.without_lease => Effect::SkipLeaseEnded,
+            (None, _) => Effect::Delete,
+            (_, None) => Effect::Create,
+            _ => Effect::Update,
+        };
+        let step = Step {
+            key: key.to_vec(),
+            effect,
+            lease: if drops_lease { 0 } else { lease(&then) },
+            // A copy, because a slice would keep the whole page in memory.
+            value: then.filter(|_| !effect.is_skip()).unwrap_or_default().value[..].to_vec(),
+            drops_lease,
+            mod_revision: now.map_or(0, |kv| kv.mod_revision),
+            has_same_value,
+        };
+        self.charge(step.bytes())?;
+        match effect.is_skip() {
+            true => self.plan.skipped.push(step),
+            false => self.plan.steps.push(step),
+        }
+        Ok(())
+    }
+
+    async fn lease_exists(&mut self, id: i64) -> Result<bool> {
+        if !self.leases.contains_key(&id) {
+            let request = LeaseTimeToLiveRequest { id, keys: false };
+            let ttl = self.client.lease().time_to_live(request).await?.ttl;
+            self.leases.insert(id, ttl >= 0);
+        }
+        Ok(self.leases[&id])
+    }
+
+    fn charge(&mut self, bytes: usize) -> Result<()> {
+        self.bytes += bytes;
+        match self.bytes > self.undo.max_bytes {
+            true => Err(Error::TooLarge),
+            false => Ok(()),
+        }
+    }
+}
+
+impl Plan {
+    /// Returns the number of transactions that a server with the default limits needs.
+    pub fn transactions(&self) -> usize {
+        let (mut done, mut count) = (0, 0);
+        while done < self.steps.len() {
+            done = self.batch_end(done, BATCH_STEPS);
+            count += 1;
+        }
+        count
+    }
+
+    /// Writes the steps, and returns the last revision. A transaction fails if its keys have changed since the plan.
+    ///
+    /// After each transaction, `progress` gets the number of finished steps and the revision.
+    pub async fn apply(
+        &self,
+        client: &Client,
+        mut progress: impl FnMut(usize, i64),
+    ) -> Result<i64> {
+        let (mut done, mut most, mut revision) = (0, BATCH_STEPS, self.at);
+        while done < self.steps.len() {
+            let end = self.batch_end(done, most);
+            match client.kv().txn(self.transaction(done, end)).await {
+                Ok(response) if response.succeeded => {
+                    (done, revision) = (end, response.header.unwrap_or_default().revision);
+                    progress(done, revision);
+                }
+                Ok(_) => return Err(Error::Changed),
+                // The server has lower limits, and has rejected the whole transaction.
+                Err(error) if end - done > 1 && exceeds_limit(&error) => most = (end - done) / 2,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(revision)
+    }
+
+    /// Returns the end of the batch that begins at step `start`. It has from one to `most` steps.
+    fn batch_end(&self, start: usize, most: usize) -> usize {
+        let mut bytes = 0;
+        let fitting = self.steps[start..].iter().take(most).take_while(|step| {
+            bytes += step.bytes();
+            bytes <= BATCH_BYTES
+        });
+        start + fitting.count().max(1)
+    }
+
+    fn transaction(&self, start: usize, end: usize) -> TxnRequest {
+        let guard = |keys: Keys, result: CompareResult, revision| Compare {
+            result: result.into(),
+            target: CompareTarget::Mod.into(),
+            key: keys.key,
+            range_end: keys.end,
+            target_union: Some(TargetUnion::ModRevision(revision)),
+        };
+        let steps = &self.steps[start..end];
+        let unchanged =
+            |it: &Step| guard(Keys::one(&it.key), CompareResult::Equal, it.mod_revision);
+        let mut compare = Vec::from_iter(steps.iter().map(unchanged));
+        // Each batch guards the range up to the next batch. This part contains no write of an earlier batch.
+        if let Some(mut part) = self.guarded.clone() {
+            if start > 0 {
+                part.key = steps[0].key.clone();
+            }
+            if let Some(next) = self.steps.get(end) {
+                part.end = next.key.clone();
+            }
+            compare.push(guard(part, CompareResult::Less, self.at + 1));
+        }
+        TxnRequest {
+            compare,
+            success: steps.iter().map(Step::operation).collect(),
+            failure: Vec::new(),
+        }
+    }
+}
+
+fn exceeds_limit(error: &crate::client::Error) -> bool {
+    match error.refusal() {
+        Some(refusal) => matches!(refusal, ApiError::TooManyOps | ApiError::RequestTooLarge),
+        None => error.code() == Code::ResourceExhausted,
+    }
+}
