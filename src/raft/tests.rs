@@ -77,6 +77,10 @@ use crate::proto::kvpb::MemberChange;
 use crate::proto::kvpb::member_change::Change;
 use crate::runtime::clock::RealClock;
 use crate::runtime::threads::Threads;
+use crate::runtime::wait::holds_within;
+use crate::runtime::wait::inject_delay_async;
+use crate::runtime::wait::retry;
+use crate::runtime::wait::until;
 use crate::storage;
 use crate::storage::Batch as Writes;
 use crate::storage::Budget;
@@ -150,16 +154,6 @@ async fn start(options: Options) -> Node {
     Node::start(options, environment().0)
         .await
         .expect("the member starts")
-}
-
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let met = async {
-        while !condition() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    let met = tokio::time::timeout(Duration::from_secs(60), met).await;
-    assert!(met.is_ok(), "timed out waiting until: {what}");
 }
 
 fn put_request(key: &str, value: &str) -> PutRequest {
@@ -289,11 +283,7 @@ struct HeldEngine(Memory, Held);
 /// Waits until `held` is cleared. Returns false after 20 seconds: a member that blocks its only thread here would
 /// otherwise deadlock the test.
 fn wait_for_release(held: &AtomicBool) -> bool {
-    let start = Instant::now();
-    while held.load(Ordering::SeqCst) && start.elapsed() < Duration::from_secs(20) {
-        std::thread::sleep(Duration::from_millis(1));
-    }
-    !held.load(Ordering::SeqCst)
+    holds_within(Duration::from_secs(20), || !held.load(Ordering::SeqCst))
 }
 
 impl HeldEngine {
@@ -362,10 +352,11 @@ async fn slow_engine_blocks_writes_but_not_other_tasks() {
     let scratch = Scratch::new();
     let held = Arc::new(AtomicBool::new(true));
     let (mut environment, _) = environment();
-    environment.disk = Arc::new(Held {
+    let disk = Held {
         flushes: held.clone(),
         ..Held::default()
-    });
+    };
+    environment.disk = Arc::new(disk.clone());
     let mut options = scratch.options(Kind::Memory);
     // A long election timeout lengthens the request timeout. The last put needs that, because it waits for all other
     // puts.
@@ -375,9 +366,14 @@ async fn slow_engine_blocks_writes_but_not_other_tasks() {
     let value = "v".repeat(1 << 20);
     let puts = (0..80).map(|key| node.propose(put(&key.to_string(), &value), Caller::default()));
     let full = async {
-        until("it is full", || !node.tables().has_capacity()).await;
+        let is_behind = || node.status().committed > node.status().applied;
+        let is_full = || disk.is_stuck.load(Ordering::SeqCst) && !node.tables().has_capacity();
+        until("writes wait for the engine", || is_full() && is_behind()).await;
         let start = Instant::now();
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        // The applier runs on this thread. Yield, so that it tries to write to the full buffer.
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
         held.store(false, Ordering::SeqCst);
         assert!(
             start.elapsed() < Duration::from_secs(10),
@@ -878,7 +874,7 @@ fn pipe(way: Duration) -> (DuplexStream, DuplexStream) {
 async fn relay(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, way: Duration) {
     let mut bytes = vec![0; 1 << 16];
     while let Ok(count @ 1..) = from.read(&mut bytes).await {
-        tokio::time::sleep(way).await;
+        inject_delay_async(way).await;
         if to.write_all(&bytes[..count]).await.is_err() {
             return;
         }

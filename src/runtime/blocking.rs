@@ -151,6 +151,7 @@ pub async fn blocking_if<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::wait::until;
 
     fn noted(list: &Arc<Mutex<Vec<u32>>>, number: u32) -> impl FnOnce() + Send + use<> {
         let list = list.clone();
@@ -163,10 +164,7 @@ mod tests {
         let done = Arc::new(Mutex::new(Vec::new()));
         turns.take(Duration::from_secs(3600), noted(&done, 1));
         turns.take(Duration::from_millis(1), noted(&done, 2));
-        while done.lock().is_empty() {
-            tokio::task::yield_now().await;
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
+        until("some work is done", || !done.lock().is_empty()).await;
         assert_eq!(*done.lock(), [2]);
         assert!(turns.give());
         assert_eq!(*done.lock(), [2, 1]);

@@ -6,4 +6,6 @@ pub mod signals;
 pub mod systemd;
 pub mod task;
 pub mod threads;
+#[cfg(test)]
+pub mod wait;
 pub mod worker;

@@ -284,6 +284,7 @@ mod tests {
 
     use super::super::disk::sim::SimDisk;
     use super::*;
+    use crate::runtime::wait::inject_delay;
 
     const OWNER: Owner = Owner {
         cluster_id: 1,
@@ -339,10 +340,10 @@ mod tests {
             let finishing = scope.spawn(|| {
                 for _ in 0..1000 {
                     disk.open(&unfinished, true).expect("made");
-                    std::thread::sleep(Duration::from_micros(20));
+                    inject_delay(Duration::from_micros(20));
                     // `discard` may have removed the unfinished file already.
                     disk.rename(&unfinished, &finished).ok();
-                    std::thread::sleep(Duration::from_micros(20));
+                    inject_delay(Duration::from_micros(20));
                 }
             });
             while !finishing.is_finished() {

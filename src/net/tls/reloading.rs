@@ -123,6 +123,7 @@ fn stamp(path: &str) -> Option<Stamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::wait::block_until;
     use std::sync::atomic::AtomicUsize;
     use std::sync::atomic::Ordering;
 
@@ -149,9 +150,7 @@ mod tests {
         fs::remove_file(&path).expect("a file");
         assert_eq!(*reloading.get(), 3);
         fs::write(&path, "4").expect("a file");
-        while stamp(&path).is_none() {
-            std::thread::yield_now();
-        }
+        block_until("the file has a stamp", || stamp(&path).is_some());
         assert_eq!(*reloading.get(), 4);
         let before = reads.load(Ordering::Relaxed);
         assert_eq!(*reloading.get(), 4);

@@ -22,6 +22,7 @@ use crate::raft::peers::wire::Lane;
 use crate::raft::peers::wire::Wire;
 use crate::raft::peers::wire::write_frame;
 use crate::runtime::clock::RealClock;
+use crate::runtime::wait::until;
 use crate::storage::disk::sim::SimDisk;
 
 const SILENT: u64 = 2;
@@ -398,13 +399,8 @@ async fn damage_must_be_found_twice_before_data_is_replaced() {
     repair(&disk).report_damage(&fault).expect("noted");
     let node = start().await.expect("sound data");
     assert_eq!(node.identity(), identity);
-    let cleared = async {
-        while repair(&disk).note().expect("readable").is_some() {
-            tokio::time::sleep(RETRY_PAUSE / 100).await;
-        }
-    };
-    let cleared = tokio::time::timeout(RETRY_PAUSE * 60, cleared).await;
-    cleared.expect("the note is gone in time");
+    let is_cleared = || repair(&disk).note().expect("readable").is_none();
+    until("the note is gone", is_cleared).await;
     node.shutdown().await;
 
     disk.flip(&log(), 99);

@@ -425,11 +425,13 @@ async fn added_member_catches_up_becomes_voter_and_removes_the_founder() {
         .await
         .expect("it has caught up");
     until("the member leads", || nodes[1].is_leader()).await;
-    let mut rules = nodes[1].change_members(change(removal.clone())).await;
-    while matches!(rules, Err(Error::Api(ApiError::Unhealthy))) {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        rules = nodes[1].change_members(change(removal.clone())).await;
-    }
+    let rules = retry("the cluster is healthy", async || {
+        match nodes[1].change_members(change(removal.clone())).await {
+            Err(Error::Api(ApiError::Unhealthy)) => None,
+            rules => Some(rules),
+        }
+    })
+    .await;
     rules.expect("one member is a quorum");
     tokio::time::timeout(Duration::from_secs(10), nodes[0].removed())
         .await

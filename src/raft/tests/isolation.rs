@@ -22,11 +22,8 @@ fn block_main_threads(nodes: &[Node], leader: &Node) {
     let timing = leader.timing();
     let heartbeats = 2 * timing.election.div_duration_f64(timing.heartbeat) as u64;
     let goal = leader.appends().0 + heartbeats * (nodes.len() as u64 - 1);
-    let deadline = std::time::Instant::now() + Duration::from_secs(60);
-    while leader.appends().0 < goal {
-        assert!(std::time::Instant::now() < deadline, "no heartbeats");
-        std::thread::sleep(timing.heartbeat);
-    }
+    let has_sent = holds_within(Duration::from_secs(60), || leader.appends().0 >= goal);
+    assert!(has_sent, "no heartbeats");
 }
 
 #[tokio::test]
@@ -90,12 +87,16 @@ async fn leader_with_a_blocked_main_thread_is_replaced() {
     let blocked = blocked.await.expect("no panic");
     let others = [net.start(options(2)).await, net.start(options(3)).await];
     put_at(&blocked, "k", "v").await;
-    while !blocked.is_leader() {
+    retry("the first member leads", async || {
+        if blocked.is_leader() {
+            return Some(());
+        }
         for other in &others {
             let _ = other.transfer_leader(blocked.identity().member_id).await;
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+        None
+    })
+    .await;
 
     let (unblock, wait) = std::sync::mpsc::channel::<()>();
     main.spawn(async move { wait.recv() });

@@ -267,8 +267,9 @@ async fn watch_on_a_deposed_leader_reports_no_stale_events() {
     former.hand_over(id(next)).await.expect("the member leads");
     until("the successor leads", || next.is_leader()).await;
     let old = put_at(next, "k", "w").await;
-    // Wait after the write: the slower the leader responds, the earlier the revision at which a new watch may start.
-    tokio::time::sleep(10 * former.timing().heartbeat).await;
+    // Prolong the partition, so that the write becomes old. A watch may report recent writes, and how recent depends on
+    // the round trip that follows its request.
+    inject_delay_async(10 * former.timing().heartbeat).await;
     net.1.lock().remove(&id(&former));
     assert_eq!(former.watch_start(former.arrival()).await, old);
     for node in nodes.into_iter().chain([former]) {

@@ -71,9 +71,7 @@ async fn reclaim(node: &Node) {
         node.tables().write(batch, applied);
         progress
     };
-    while slice() != Progress::Done {
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
+    until("all records are deleted", || slice() == Progress::Done).await;
 }
 
 #[tokio::test]

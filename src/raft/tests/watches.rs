@@ -35,8 +35,9 @@ async fn new_watch_on_a_lagging_member_reports_no_stale_events() {
     net.1.lock().entry(id).or_default().cancel();
     let leads = leader(&nodes).await;
     let old = put_at(&nodes[leads], "k", "old").await;
-    // Wait after the write: the slower the leader responds, the earlier the revision at which a new watch may start.
-    tokio::time::sleep(10 * lagging.timing().heartbeat).await;
+    // Prolong the partition, so that the write becomes old. A watch may report recent writes, and how recent depends on
+    // the round trip that follows its request.
+    inject_delay_async(10 * lagging.timing().heartbeat).await;
     let request = lagging.arrival();
     assert!(request.revision() < old);
     net.1.lock().remove(&id);

@@ -228,11 +228,11 @@ pub async fn compact(
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::Ordering;
-    use std::time::Duration;
 
     use super::super::super::alone::with_member_on;
     use super::*;
     use crate::raft::Held;
+    use crate::runtime::wait::until;
     use crate::storage::Table;
     use crate::storage::View;
 
@@ -245,7 +245,7 @@ mod tests {
             let tables = node.tables().clone();
             let read = move || tables.get(Table::Meta, b"none").map_err(Error::from);
             let release = async {
-                tokio::time::sleep(Duration::from_millis(1)).await;
+                until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
                 held.reads.store(false, Ordering::SeqCst);
             };
             let (read, ()) = tokio::join!(node.load(1, &None, read), release);

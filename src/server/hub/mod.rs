@@ -537,7 +537,6 @@ impl<'a> Previous<'a> {
 #[cfg(test)]
 mod tests {
     use std::task::Waker;
-    use std::time::Duration;
 
     use futures_util::future::join_all;
     use prost::Message;
@@ -554,6 +553,8 @@ mod tests {
     use crate::proto::etcdserverpb::PutRequest;
     use crate::proto::etcdserverpb::WatchResponse;
     use crate::raft::Held;
+    use crate::runtime::wait::block_until;
+    use crate::runtime::wait::until;
     use crate::storage::Batch;
     use crate::storage::Table;
     use crate::storage::buffer::SLOW_READ_RECORDS;
@@ -794,9 +795,7 @@ mod tests {
             std::thread::scope(|scope| {
                 let reader =
                     scope.spawn(|| Previous::new(node, Loaded::default()).fetch(&deletion));
-                while !held.has_reader.load(Ordering::SeqCst) {
-                    std::thread::yield_now();
-                }
+                block_until("a read waits", || held.has_reader.load(Ordering::SeqCst));
                 drop(node.machine_mut());
                 held.reads.store(false, Ordering::SeqCst);
                 let previous = reader.join().expect("no panic");
@@ -817,7 +816,7 @@ mod tests {
             delete_names(node).await;
             let dispatch = async { while task.step().await.expect("the store is readable") {} };
             let let_go = async {
-                tokio::time::sleep(Duration::from_millis(1)).await;
+                until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
                 held.reads.store(false, Ordering::SeqCst);
             };
             tokio::join!(dispatch, let_go);

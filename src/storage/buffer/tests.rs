@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
 
 use super::*;
+use crate::runtime::wait::block_until;
 use crate::storage::engine::faulty::Faulty;
 use crate::storage::engine::memory::Memory;
 
@@ -157,9 +158,7 @@ fn a_write_reaches_the_engine_after_the_interval() {
     let tables = open(&disk, &log, options);
     let start = Instant::now();
     tables.write(put("a", "1"), 7);
-    while tables.flushed() < 7 {
-        std::thread::yield_now();
-    }
+    block_until("the write is flushed", || tables.flushed() >= 7);
     assert!(start.elapsed() >= interval);
 }
 
@@ -393,9 +392,7 @@ fn a_writer_waits_for_an_engine_that_is_behind() {
     let waiting = || tables.shared.waiting_bytes.load(Ordering::SeqCst);
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| (0..3 * WRITES).for_each(|_| tables.write(batch(), 1)));
-        while tables.has_capacity() {
-            std::thread::yield_now();
-        }
+        block_until("the buffer is full", || !tables.has_capacity());
         assert!(waiting() >= BACKLOG_BYTES && !writer.is_finished());
         log.0.store(1, Ordering::SeqCst);
         while !writer.is_finished() {
@@ -412,9 +409,9 @@ fn frozen_generation_counts_as_live_bytes() {
     let log = Log::default();
     let tables = open(&Disk::default(), &log, eager());
     tables.write(put("key", &"v".repeat(5000)), 3);
-    while tables.shared.buffer.read().frozen.is_none() {
-        std::thread::yield_now();
-    }
+    block_until("a generation is frozen", || {
+        tables.shared.buffer.read().frozen.is_some()
+    });
     assert!(tables.live() >= 5003, "the engine waits for the log");
     log.0.store(3, Ordering::SeqCst);
     tables.flush().unwrap();

@@ -6,10 +6,10 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::thread;
-use std::time::Instant;
 
 use super::queue::QUEUE_BYTES;
 use super::*;
+use crate::runtime::wait::holds_within;
 use crate::storage::disk::File;
 use crate::storage::disk::RealDisk;
 use crate::storage::disk::sim::Failure;
@@ -222,11 +222,8 @@ fn bulk_purged_segments_are_reused_or_removed_one_by_one() {
     let dir = Scratch::new("soon");
     let _wal = purged_at_once(&dir, Duration::from_millis(1));
     // The active segment and two spares remain.
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while dir.segments().len() > 3 {
-        assert!(Instant::now() < deadline, "{:?}", dir.segments());
-        thread::yield_now();
-    }
+    let shrinks = holds_within(Duration::from_secs(60), || dir.segments().len() <= 3);
+    assert!(shrinks, "{:?}", dir.segments());
 }
 
 #[test]

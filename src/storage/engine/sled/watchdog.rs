@@ -95,6 +95,7 @@ mod tests {
     use std::sync::Barrier;
 
     use super::*;
+    use crate::runtime::wait::block_until;
 
     #[test]
     fn only_a_long_running_read_is_stuck() {
@@ -118,9 +119,7 @@ mod tests {
         let stuck = thread::scope(|scope| {
             scope.spawn(|| watchdog.during(2, || disk.wait()));
             let has_begun = || watchdog.in_progress[2].load(Ordering::Relaxed) != 0;
-            while !has_begun() || watchdog.is_running(2) {
-                thread::yield_now();
-            }
+            block_until("the read blocks", || has_begun() && !watchdog.is_running(2));
             let stuck = (0..2 * CHECKS_UNTIL_STUCK).any(|_| watchdog.is_stuck(&mut seen));
             disk.wait();
             stuck

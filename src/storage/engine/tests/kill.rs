@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use super::*;
+use crate::runtime::wait::inject_delay;
 
 const ROUNDS: u32 = 10;
 
@@ -89,8 +90,7 @@ fn run_and_kill(kind: Kind, dir: &Path, seed: u64, random: &mut fastrand::Rng) -
         }
     };
     lines.by_ref().take(random.usize(..12)).for_each(&mut note);
-    // This sleep only varies the moment of the kill.
-    std::thread::sleep(Duration::from_micros(random.u64(..20_000)));
+    inject_delay(Duration::from_micros(random.u64(..20_000)));
     child.kill().unwrap();
     let status = child.wait().unwrap();
     assert!(

@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::*;
+use crate::runtime::wait::block_until;
 use crate::storage::Condition;
 use crate::storage::Removed;
 use crate::storage::Result;
@@ -81,12 +82,6 @@ impl Engine for Watched {
     }
 }
 
-fn until(condition: impl Fn() -> bool) {
-    while !condition() {
-        thread::sleep(Duration::from_millis(1));
-    }
-}
-
 /// Fills the engine in `dir` with the data for the readers.
 fn fill(kind: Kind, dir: &Path) {
     let tables = tables(kind, dir, buffer::Options::default());
@@ -135,7 +130,7 @@ fn reopen_is_announced_to_readers() {
                 tables.compact().unwrap();
             }
         });
-        until(|| tables.is_slow_read(1));
+        block_until("a reopen is announced", || tables.is_slow_read(1));
         announced.store(true, Ordering::SeqCst);
     });
     assert!(!tables.is_slow_read(1));
@@ -159,9 +154,13 @@ fn readers_make_nothing_durable() {
                     return;
                 }
                 // Wait until the reads have used enough memory to make a refresh due.
-                until(|| engine.condition() == Condition::NeedsRefresh || kind != Kind::Sled);
+                block_until("a refresh is due", || {
+                    engine.condition() == Condition::NeedsRefresh || kind != Kind::Sled
+                });
                 let seen = scans.load(Ordering::SeqCst);
-                until(|| scans.load(Ordering::SeqCst) > seen + READERS);
+                block_until("the readers have scanned", || {
+                    scans.load(Ordering::SeqCst) > seen + READERS
+                });
                 let copy = TempDir::new();
                 copy_dir(&path, copy.path());
                 copies.lock().get_or_insert_with(Vec::new).push(copy);
@@ -196,7 +195,9 @@ fn readers_make_nothing_durable() {
                 });
             }
             // Memory is freed even without writes.
-            until(|| refreshed.load(Ordering::SeqCst));
+            block_until("the engine is refreshed", || {
+                refreshed.load(Ordering::SeqCst)
+            });
             *copies.lock() = Some(Vec::new());
             tables.write(generation(2), 2);
             tables.flush().unwrap();
