@@ -27,9 +27,10 @@ use crate::auth::login;
 use crate::auth::put;
 use crate::auth::range;
 use crate::auth::watch;
-use crate::cluster::eventually;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually;
+use crate::support::inject_delay_async;
 
 const PASSWORD: &str = "secret";
 
@@ -342,9 +343,9 @@ async fn new_watch_on_a_lagging_member_reports_no_old_events() {
                 .await;
             written += 1;
         }
-        // Wait before the watch starts, because it may also report writes that were acknowledged shortly before its
-        // request: within a heartbeat interval, or longer if the leader is slow.
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        // Keep the member paused, so that the writes become old. A watch may report writes that were acknowledged
+        // shortly before its request: within a heartbeat interval, or longer if the leader is slow.
+        inject_delay_async(Duration::from_secs(2)).await;
         cluster.servers[paused].signal("-CONT");
         // Create several watches at once, as a client does when it reconnects.
         let creates = stream::iter((0..3).map(|_| create(watch("k", ""))));

@@ -53,6 +53,7 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;
 use crate::support::free_port;
+use crate::support::inject_delay_async;
 
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
@@ -359,7 +360,7 @@ impl FaultyProxy {
             }
             _ => return,
         };
-        tokio::time::sleep(delay).await;
+        inject_delay_async(delay).await;
     }
 
     async fn unary(
@@ -435,7 +436,7 @@ impl FaultyProxy {
                         if proxy.behaviour == Behaviour::LateEvents {
                             let (answers, delay) = (answers.clone(), Duration::from_secs(1));
                             tokio::spawn(async move {
-                                tokio::time::sleep(delay).await;
+                                inject_delay_async(delay).await;
                                 let _ = answers.send(response);
                             });
                             continue;

@@ -16,6 +16,7 @@ use tokio::io::AsyncReadExt;
 
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually;
 
 /// A timeout that is long enough for a slow machine. A passing test never waits this long.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -111,12 +112,10 @@ async fn progress_request_is_answered_after_a_restart_without_writes() {
     let last = put(&client, "a").await;
     assert_eq!(revisions(&mut watcher, 1).await, [last]);
     let _server = kill_and_restart(server).await;
-    let asking = async {
-        loop {
-            stream.request_progress();
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
+    let asking = eventually("a progress notification", async || {
+        stream.request_progress();
+        false
+    });
     let progress = tokio::select! {
         () = asking => None,
         progress = tokio::time::timeout(TIMEOUT, watcher.next()) => progress.expect("an answer in time"),
@@ -147,14 +146,7 @@ async fn lease_is_renewed_until_its_handle_is_dropped() {
         let answer = client.lease().time_to_live(request).await;
         answer.expect("an answer").ttl
     };
-    let gone = async {
-        while ttl(dropped).await != -1 {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, gone)
-        .await
-        .expect("the end of the lease");
+    eventually("the lease expires", async || ttl(dropped).await == -1).await;
     // The renewed lease must still exist. It is the older one, so without renewals it would have expired first.
     assert!(ttl(kept).await >= 0);
 }

@@ -37,10 +37,9 @@ use crate::doctor::between;
 use crate::proxy_cluster::leader;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually;
 use crate::support::initial_cluster;
-
-/// Tests wait for log lines, and some lines are logged only once a minute.
-const TIMEOUT: Duration = Duration::from_secs(180);
+use crate::support::inject_delay;
 
 pub async fn put(server: &Server, key: &str) -> Result<i64, Status> {
     let request = PutRequest {
@@ -76,19 +75,6 @@ pub async fn member_id(server: &Server) -> Result<u64, Status> {
     let mut maintenance = MaintenanceClient::new(server.channel());
     let answer = maintenance.status(StatusRequest {}).await?.into_inner();
     Ok(answer.header.unwrap_or_default().member_id)
-}
-
-/// Retries `ask` until it returns `Some`. Panics with `what` on timeout.
-pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let found = tokio::time::timeout_at(deadline.into(), ask()).await;
-        if let Ok(Some(found)) = found {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
 }
 
 /// Asserts that all members have the same hash at `revision`, once they have reached it.
@@ -341,7 +327,7 @@ async fn corruption_checks_pass_on_identical_members() {
         "finished peer corruption check",
     ] {
         let is_logged = || servers.iter().any(|server| server.log().contains(line));
-        eventually(line, async || is_logged().then_some(())).await;
+        eventually(line, async || is_logged()).await;
     }
     servers[2].stop();
     servers[2].restart();
@@ -354,7 +340,7 @@ async fn corruption_checks_pass_on_identical_members() {
     };
     let before = checks();
     // Wait for two checks, because the first may have started before the member was back.
-    let two_more = async || (checks() > before + 1).then_some(());
+    let two_more = async || checks() > before + 1;
     eventually("checks of all members", two_more).await;
     let mut maintenance = MaintenanceClient::new(servers[0].channel());
     let alarms = maintenance.alarm(AlarmRequest::default()).await;
@@ -408,17 +394,13 @@ async fn member_without_quorum_logs_the_unreachable_members() {
     let before = servers[2].log().len();
     servers[0].kill();
     servers[1].kill();
-    let deadline = Instant::now() + TIMEOUT;
-    let line = loop {
+    let line = eventually("a warning about the quorum", async || {
         let log = servers[2].log();
         let mut news = log[before..].lines();
         let found = news.find(|line| line.contains("writes and linearizable reads wait"));
-        if let Some(line) = found {
-            break line.to_string();
-        }
-        assert!(Instant::now() < deadline, "{log}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    };
+        found.map(str::to_string).ok_or(log)
+    })
+    .await;
     for field in [
         r#""voting-members":3"#,
         r#""needed":2"#,
@@ -438,7 +420,7 @@ async fn lease_renewals_on_one_stream_are_pipelined() {
     let dir = TempDir::new("far-renewals");
     let far = |number| {
         let mut server = Server::prepare_member(dir.path(), number, &[]);
-        let gate = between(server.peer_port(), |_| std::thread::sleep(DELAY));
+        let gate = between(server.peer_port(), |_| inject_delay(DELAY));
         server.set_advertised_peer_port(gate);
         server
     };

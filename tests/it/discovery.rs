@@ -12,7 +12,7 @@ use crate::support::binary;
 use crate::support::free_port;
 use crate::tls::Authority;
 use crate::v2::ask;
-use crate::v2::ask_until;
+use crate::v2::poll;
 
 const DOMAIN: &str = "kv.test";
 
@@ -83,7 +83,7 @@ fn start_cluster(mut servers: Vec<Server>) -> Vec<Server> {
     for server in &mut servers {
         assert_eq!(server.wait_ready_or_end(), Ok(()), "{}", server.log());
     }
-    let list = ask_until(&servers[1], "GET /v2/members", r#""name":"m0""#);
+    let list = poll(&servers[1], "GET /v2/members", r#""name":"m0""#);
     assert!(list.contains(r#""name":"m1""#), "{list}");
     servers
 }
@@ -169,7 +169,7 @@ fn discovery_service_forms_a_cluster_and_extra_members_become_proxies() {
     let mut late = prepare_member(2);
     late.add_flag("--discovery-fallback=proxy".into());
     late.spawn();
-    ask_until(
+    poll(
         &late,
         "GET /v2/config/local/proxy",
         &members[0].client_url(),
@@ -181,5 +181,5 @@ fn discovery_service_forms_a_cluster_and_extra_members_become_proxies() {
     late.stop();
     drop(service);
     late.spawn();
-    ask_until(&late, "GET /v2/keys/a", r#""value":"1""#);
+    poll(&late, "GET /v2/keys/a", r#""value":"1""#);
 }

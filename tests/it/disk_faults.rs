@@ -27,6 +27,9 @@ use tonic::Status;
 use crate::cluster::corrupt_files;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::ask_until;
+use crate::support::inject_delay;
+use crate::support::wait_until;
 
 const ENGINES: [&str; 2] = ["sled", "redb"];
 
@@ -258,9 +261,10 @@ fn second_process_waits_for_the_data_directory_lock() {
     let data = format!("--data-dir={}", first.data_dir().display());
     let mut second = Server::prepare(elsewhere.path(), &[&data]);
     second.spawn();
-    while !second.log().contains("in use by another process") {
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    ask_until(
+        || second.log(),
+        |log| log.contains("in use by another process"),
+    );
     assert_eq!(fill(&first, 0, 1, 10).0, 1, "the first server suffered");
     first.kill();
     second.wait_ready_or_end().expect("it is free now");
@@ -283,9 +287,8 @@ impl SmallDisk {
             .spawn()
             .expect("unshare");
         let disk = SmallDisk { holder };
-        while !disk.outside_path(dir).join("mounted").exists() {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let marker = disk.outside_path(dir).join("mounted");
+        wait_until("the disk is mounted", || marker.exists());
         disk
     }
 
@@ -367,13 +370,15 @@ fn on_small_disk(dir: &Path, engine: &str, mebibytes: u32) -> (SmallDisk, PathBu
 
 /// Repeats a put until it succeeds (`is_accepted`) or fails (otherwise).
 fn put_until(server: &Server, is_accepted: bool) -> Option<Status> {
-    loop {
+    wait_until("the wanted result of a put", || {
         let (done, refusal) = fill(server, 0, 1, 10);
         if (done == 1) == is_accepted {
-            return refusal;
+            return Some(refusal);
         }
-        std::thread::sleep(Duration::from_millis(50));
-    }
+        // Write slowly, so that the member notices a full disk before these puts need more space.
+        inject_delay(Duration::from_millis(50));
+        None
+    })
 }
 
 #[test]
@@ -413,11 +418,11 @@ fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
         // wait instead of serving.
         block_on(defragment(&server)).expect("all is written");
         let reserve = disk.outside_path(&dir.path().join("small/data/member/.reserve"));
-        while fs::metadata(&reserve).expect("a reserve").len() > 0 {
+        wait_until("the member frees its reserve", || {
+            let is_freed = fs::metadata(&reserve).expect("a reserve").len() == 0;
             fill_disk(&filler);
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        fill_disk(&filler);
+            is_freed
+        });
         put_until(&server, false);
         block_on(async {
             delete(&server, b"key-000000".into(), Vec::new()).await;
@@ -429,9 +434,10 @@ fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
 
         server.stop();
         server.spawn();
-        while !server.log().contains("this member waits for free space") {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        ask_until(
+            || server.log(),
+            |log| log.contains("this member waits for free space"),
+        );
         fs::remove_file(&filler).expect("space again");
         server.wait_ready_or_end().expect("there is space");
         assert_eq!(count(&server), 99, "{engine}");

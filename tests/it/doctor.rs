@@ -8,7 +8,6 @@ use std::net::Shutdown;
 use std::net::TcpListener;
 use std::net::TcpStream;
 use std::time::Duration;
-use std::time::Instant;
 
 use kv::client::Client;
 use kv::client::Config;
@@ -31,6 +30,8 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::ask_until;
 use crate::support::initial_cluster;
+use crate::support::inject_delay;
+use crate::support::wait_within;
 use crate::tls::Authority;
 use crate::tls::files;
 use crate::tls::named;
@@ -70,12 +71,14 @@ impl Target {
     /// Runs `kv doctor` until it has reported each of these conditions at least once.
     fn wait_for(&self, wanted: &[&str]) {
         let mut missing: BTreeSet<&str> = wanted.iter().copied().collect();
-        let (deadline, mut last) = (Instant::now() + TIMEOUT, BTreeSet::new());
-        while !missing.is_empty() {
-            assert!(Instant::now() < deadline, "no {missing:?}, but {last:?}");
-            last = self.conditions();
+        wait_within(TIMEOUT, "the doctor reports all conditions", || {
+            let last = self.conditions();
             missing.retain(|name| !last.contains(*name));
-        }
+            missing
+                .is_empty()
+                .then_some(())
+                .ok_or_else(|| format!("no {missing:?}, but {last:?}"))
+        });
     }
 }
 
@@ -264,7 +267,7 @@ fn reports_a_slow_network_and_a_lagging_member() {
     let near = Server::found(vec![near]).remove(0);
     let mut far = Server::prepare_member(dir.path(), 1, &["--initial-cluster-state=existing"]);
     far.set_advertised_peer_port(between(far.peer_port(), |bytes| {
-        std::thread::sleep(Duration::from_millis(100 + bytes.len() as u64 / 10));
+        inject_delay(Duration::from_millis(100 + bytes.len() as u64 / 10));
     }));
     far.add_flag(initial_cluster([&near, &far]));
     let target = Target::of([&near, &far]);

@@ -41,6 +41,8 @@ use tonic::transport::Channel;
 use crate::fuse_disk::LossyDisk;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually_within;
+use crate::support::inject_delay_async;
 
 const WRITERS: usize = 8;
 const KEYS_PER_WRITER: usize = 24;
@@ -161,7 +163,7 @@ async fn write_once(channel: Channel, id: usize, record: &Shared) -> Result<(), 
 async fn compact_now_and_then(channel: Channel, record: Shared) {
     let mut kv = KvClient::new(channel);
     loop {
-        tokio::time::sleep(Duration::from_millis(fastrand::u64(5..60))).await;
+        inject_delay_async(Duration::from_millis(fastrand::u64(5..60))).await;
         let revision = record.borrow().last_seen() - 100;
         let physical = fastrand::bool();
         let _ = kv.compact(CompactionRequest { revision, physical }).await;
@@ -222,12 +224,12 @@ async fn load_then_kill(server: &mut Server, record: &Shared) -> Option<(i64, i6
         record.clone(),
     )));
     let watch = tokio::task::spawn_local(watch_all(server.channel(), record.clone()));
-    tokio::time::sleep(Duration::from_millis(fastrand::u64(30..400))).await;
+    inject_delay_async(Duration::from_millis(fastrand::u64(30..400))).await;
 
     let revision = record.borrow().last_seen();
     let hash = hash_at(server.channel(), revision).await;
     if fastrand::bool() {
-        tokio::time::sleep(Duration::from_millis(fastrand::u64(..150))).await;
+        inject_delay_async(Duration::from_millis(fastrand::u64(..150))).await;
     }
     server.kill();
     for task in tasks {
@@ -274,19 +276,17 @@ async fn caught_up(
     revision: i64,
     watch: &tokio::task::JoinHandle<Result<(), Status>>,
 ) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while record.borrow().last_seen() < revision {
-        assert!(
-            !watch.is_finished(),
-            "the watch ended before revision {revision}"
-        );
+    let limit = Duration::from_secs(20);
+    eventually_within(limit, "the watch catches up", async || {
         let last = record.borrow().last_seen();
-        assert!(
-            Instant::now() < deadline,
-            "the watch stands at {last}, the store at {revision}"
-        );
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
+        let is_behind = last < revision;
+        assert!(!(is_behind && watch.is_finished()), "the watch has ended");
+        match is_behind {
+            true => Err(format!("it is at {last}, the store at {revision}")),
+            false => Ok(()),
+        }
+    })
+    .await;
 }
 
 /// Checks the restarted server against all acknowledged writes and watch events so far.

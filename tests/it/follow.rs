@@ -34,7 +34,11 @@ use crate::support;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::ask_until;
+use crate::support::assert_throughout;
 use crate::support::binary;
+use crate::support::eventually;
+use crate::support::inject_delay;
+use crate::support::inject_delay_async;
 use crate::tls;
 
 /// A cluster of one member, and a client that is root if authentication is on.
@@ -207,7 +211,6 @@ impl Follow {
     /// Waits until the command has printed `text`, or has ended. Returns its output.
     fn until(&mut self, text: &str) -> String {
         let read = || {
-            std::thread::sleep(Duration::from_millis(1));
             let has_ended = self.child.try_wait().unwrap().is_some();
             (has_ended, fs::read_to_string(&self.log).unwrap())
         };
@@ -308,17 +311,14 @@ impl Writers {
             }
             // Pause longer after a slow write, so that the copy keeps up on a busy machine.
             let pause = Duration::from_millis(10) + start.elapsed() * 5;
-            tokio::time::sleep(pause.min(Duration::from_secs(1))).await;
+            inject_delay_async(pause.min(Duration::from_secs(1))).await;
         }
         written
     }
 
     /// Waits for some more acknowledged writes.
     fn progress(&self) {
-        let count = || {
-            std::thread::sleep(Duration::from_millis(5));
-            self.state.acknowledged.load(SeqCst)
-        };
+        let count = || self.state.acknowledged.load(SeqCst);
         let before = count();
         ask_until(count, |now| *now > before + 10);
     }
@@ -362,7 +362,7 @@ fn kill_at_random(from: &Cluster, to: &Cluster, flags: &[&str], random: &mut fas
             let mut follow = from.follow(to, &[flags, &[flag]].concat());
             let log = follow.until(text);
             assert!(!log.contains("Error"), "{log}");
-            std::thread::sleep(Duration::from_micros(random.u64(..most_us)));
+            inject_delay(Duration::from_micros(random.u64(..most_us)));
         }
     }
 }
@@ -543,9 +543,7 @@ async fn copy_rejects_writes_and_keeps_leases_until_the_cut_over() {
         assert_eq!(lease.granted_ttl, 4, "the lease has expired");
         lease.ttl
     };
-    while ttl().await >= 0 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    eventually("the TTL runs out", async || ttl().await < 0).await;
     assert_eq!(
         step(revision - 1, Step::Open(true)).await,
         Err(Unlisted::OtherRevision.into())
@@ -799,14 +797,18 @@ mod real_etcd {
                 .await;
             assert!(revoked.unwrap_err().is(ApiError::Corrupt));
             let request = LeaseTimeToLiveRequest { id: 1, keys: false };
-            while old.client.lease().time_to_live(request).await.unwrap().ttl > -2 {
+            eventually("the TTL runs out", async || {
+                if old.client.lease().time_to_live(request).await.unwrap().ttl <= -2 {
+                    return true;
+                }
                 assert_eq!(
                     old.all().await.1,
                     revision,
                     "the lease has expired behind the fence"
                 );
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
+                false
+            })
+            .await;
             new.put("later", 1).await.unwrap();
             let mut follow = new.follow(&old, &[]);
             follow.prints("Restart its leader");
@@ -819,11 +821,8 @@ mod real_etcd {
             follow.signal("-CONT");
             follow.prints("Equal at revision");
             // The lease outlives its TTL, although its client renews it only at the source.
-            let start = Instant::now();
-            while start.elapsed() < Duration::from_secs(7) {
-                assert_eq!(old.leases().await.len(), 1);
-                tokio::time::sleep(Duration::from_millis(200)).await;
-            }
+            let has_lease = async || assert_eq!(old.leases().await.len(), 1);
+            assert_throughout(Duration::from_secs(7), has_lease).await;
             follow.signal("-USR1");
             follow.ends(0, "Cut over");
             assert_eq!(old.all().await.2, new.all().await.2);

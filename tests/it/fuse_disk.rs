@@ -44,6 +44,8 @@ use fuser::Request;
 use fuser::TimeOrNow;
 use fuser::WriteFlags;
 
+use crate::support::inject_delay;
+
 const ROOT: u64 = 1;
 const SECTOR: usize = 512;
 /// The kernel must not cache entries or attributes, because a cut changes files without notifying it.
@@ -567,7 +569,7 @@ impl Filesystem for Disk {
             Duration::ZERO => reply.ok(),
             // Reply from another thread, so that concurrent writes do not wait.
             takes => drop(std::thread::spawn(move || {
-                std::thread::sleep(takes);
+                inject_delay(takes);
                 reply.ok();
             })),
         }

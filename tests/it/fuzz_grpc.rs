@@ -46,11 +46,11 @@ use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::request_op::Request;
 use kv::proto::txn::MAX_DEPTH;
 
-use crate::cluster::eventually;
 use crate::cluster::put;
 use crate::cluster::same_everywhere;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually;
 use crate::support::number;
 
 const FLAGS: [&str; 2] = ["--max-txn-ops=1000", "--bcrypt-cost=4"];

@@ -18,6 +18,7 @@ use kv::server::file;
 
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::inject_delay;
 use crate::support::number;
 
 /// Fragments that are inserted at random positions of a request or a file.
@@ -290,7 +291,7 @@ fn slow_clients_block_no_writes_and_use_bounded_memory() {
                 for stream in slow.iter_mut().skip(2).step_by(4) {
                     let _ = stream.write_all(b" ");
                 }
-                std::thread::sleep(Duration::from_millis(100));
+                inject_delay(Duration::from_millis(100));
             }
         });
         write(60);

@@ -5,10 +5,10 @@ use std::io::Read;
 use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
-use std::time::Instant;
 
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::wait_within;
 
 fn connect(server: &Server) -> TcpStream {
     let address = ("127.0.0.1", server.client_port());
@@ -71,11 +71,9 @@ fn watch_ends_when_its_client_disconnects() {
     let clients: Vec<TcpStream> = clients.collect();
     assert_eq!(streams(), "2");
     drop(clients);
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while streams() != "0" {
-        assert!(Instant::now() < deadline, "{} streams are left", streams());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    wait_within(Duration::from_secs(10), "no stream is left", || {
+        streams() == "0"
+    });
 }
 
 /// Encodes a masked WebSocket frame, as a client sends it.

@@ -17,7 +17,6 @@ use kv::proto::etcdserverpb::request_op::Request;
 
 use crate::cluster::added;
 use crate::cluster::count;
-use crate::cluster::eventually;
 use crate::cluster::put;
 use crate::fuse_disk::LossyDisk;
 use crate::proxy_cluster::leader;
@@ -25,6 +24,7 @@ use crate::server::get;
 use crate::server::metric;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually;
 use crate::support::number;
 
 /// The number of puts in one transaction.
@@ -118,7 +118,7 @@ async fn connections_are_spread_over_the_threads() {
         }
         let times = cpu_times(&server, "clients-");
         assert_eq!(times.len(), 3);
-        times.iter().all(|ticks| *ticks > 0).then_some(())
+        times.iter().all(|ticks| *ticks > 0)
     })
     .await;
 }
@@ -133,12 +133,8 @@ fn with_log_disk(dir: &TempDir, server: &mut Server) -> Option<LossyDisk> {
     Some(disk)
 }
 
-async fn until_logged(server: &Server, text: &str) {
-    eventually(text, async || server.log().contains(text).then_some(())).await;
-}
-
 async fn assert_hang_is_reported(server: &Server) {
-    until_logged(server, "disk writes of this member hang").await;
+    server.logged("disk writes of this member hang").await;
     let health = get(server, "/health");
     assert!(health.contains(" 503 "), "{health}");
     assert!(
@@ -164,12 +160,12 @@ async fn single_member_with_a_hanging_disk_reports_it_and_obeys_sigterm() {
     let hang = disk.hang();
     tokio::select! {
         put = put(&server, "lost") => assert!(put.is_err(), "acknowledged without a sync"),
-        () = until_logged(&server, "disk writes of this member hang") => {}
+        () = server.logged("disk writes of this member hang") => {}
     }
     assert_hang_is_reported(&server).await;
 
     server.signal("-TERM");
-    until_logged(&server, "exiting without a clean shutdown").await;
+    server.logged("exiting without a clean shutdown").await;
     // End the disk's hang, because the process cannot exit until its last system call returns.
     drop(hang);
     let status = server.wait_exit(Duration::from_secs(60));
@@ -215,7 +211,7 @@ async fn follower_with_a_hanging_disk_serves_reads_and_recovers() {
     // If the member with the hanging disk was the leader, it must transfer its leadership.
     eventually("another leader", async || {
         let is_written = put(&servers[1], "during").await.is_ok();
-        (is_written && leader(&servers).await != 0).then_some(())
+        is_written && leader(&servers).await != 0
     })
     .await;
     assert_hang_is_reported(&servers[0]).await;
@@ -228,7 +224,7 @@ async fn follower_with_a_hanging_disk_serves_reads_and_recovers() {
     assert_eq!(read.expect("a read").into_inner().count, 1);
 
     drop(hang);
-    until_logged(&servers[0], "this member makes progress again").await;
+    servers[0].logged("this member makes progress again").await;
     let count = eventually("a read", async || count(&servers[0]).await.ok()).await;
     assert_eq!(count, 2);
     // Stop the servers before the disk is unmounted.

@@ -1,5 +1,5 @@
 //! Checks of the source tree: modules import only lower layers, core modules are deterministic, fixed error
-//! texts are in one table, and no to-do markers remain.
+//! texts are in one table, no to-do markers remain, and tests do not sleep.
 
 use std::fs;
 use std::path::Path;
@@ -140,6 +140,30 @@ fn sources_contain_no_unfinished_code_markers() {
         }
     }
     assert!(found.is_empty(), "leftover marks:\n{}", found.join("\n"));
+}
+
+/// A test that sleeps instead of waiting for a condition fails on a busy machine. `sim` is exempt: its sleeps use the
+/// simulated clock or schedule faults.
+#[test]
+fn integration_tests_sleep_only_through_the_support_module() {
+    let calls = [concat!("sle", "ep("), concat!("::sle", "ep")];
+    let mut found = Vec::new();
+    for path in rust_files(Path::new("tests/it")) {
+        if path == Path::new("tests/it/support.rs") || path.starts_with("tests/it/sim") {
+            continue;
+        }
+        let text = fs::read_to_string(&path).expect("readable source");
+        for (number, line) in text.lines().enumerate() {
+            if calls.iter().any(|call| line.contains(call)) {
+                found.push(format!("{}:{}", path.display(), number + 1));
+            }
+        }
+    }
+    assert!(
+        found.is_empty(),
+        "use `wait_until`, `eventually` or `inject_delay` from support.rs:\n{}",
+        found.join("\n")
+    );
 }
 
 /// Services read through `Node`, which holds the lock only for one short step.

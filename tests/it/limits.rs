@@ -51,11 +51,12 @@ use crate::auth::create;
 use crate::auth::put;
 use crate::auth::watch;
 use crate::proxy::Proxy;
-use crate::proxy::eventually;
 use crate::proxy::metric;
 use crate::support::LONG_REQUESTS;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually;
+use crate::support::eventually_within;
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()
@@ -734,13 +735,10 @@ fn call_is_served_only_at_its_exact_path() {
                 call(3, "/etcdserverpb.KV/Put", Some("x"), &put(&next)),
             ];
             let _connection = begin(&address, calls.into_iter());
-            let deadline = Instant::now() + Duration::from_secs(30);
-            while count(&next).await == 0 {
-                assert!(
-                    Instant::now() < deadline,
-                    "nothing was served after {asked}"
-                );
-            }
+            eventually_within(Duration::from_secs(30), &next, async || {
+                count(&next).await > 0
+            })
+            .await;
             assert_eq!(count(&asked).await, i64::from(served), "{asked}");
         }
     });
@@ -835,7 +833,7 @@ fn unread_write_responses_use_bounded_memory() {
         sent.expect("an open connection");
         let [kept, refused] = ["OK", "ResourceExhausted"]
             .map(|code| format!(r#"grpc_server_handled_total{{grpc_code="{code}",{method}}}"#));
-        eventually("all are done", async || {
+        eventually_within(Duration::from_secs(60), "all are done", async || {
             metric(&server, &kept).await + metric(&server, &refused).await >= all
         })
         .await;

@@ -10,7 +10,6 @@ use std::process::Stdio;
 use std::sync::mpsc;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
-use std::time::Instant;
 
 use serde_json::Value;
 
@@ -18,6 +17,7 @@ use crate::support::TempDir;
 use crate::support::ask_until;
 use crate::support::binary;
 use crate::support::free_ports;
+use crate::support::wait_within;
 
 /// A running `kv local up` and its output lines.
 struct Up {
@@ -201,11 +201,9 @@ fn members_exit_with_up_and_the_next_up_reuses_their_data() {
     killed.ctl(&["put", "greeting", "hello"]);
     let pid = killed.pid(0);
     killed.child.kill().expect("a process to kill");
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while is_running(pid) {
-        assert!(Instant::now() < deadline, "process {pid} is left");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_within(Duration::from_secs(10), "the member exits", || {
+        !is_running(pid)
+    });
     assert!(
         killed
             .local("status", &[])

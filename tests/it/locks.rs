@@ -19,6 +19,7 @@ use crate::proxy_cluster::leader;
 use crate::support::LONG_REQUESTS;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually_within;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -66,8 +67,8 @@ async fn queue_keys(channel: &Channel) -> Vec<Vec<u8>> {
 }
 
 async fn until_waiting(channel: &Channel, count: usize) {
-    let come = async { while queue_keys(channel).await.len() != count {} };
-    tokio::time::timeout(TIMEOUT, come).await.expect("in time");
+    let has_count = async || queue_keys(channel).await.len() == count;
+    eventually_within(TIMEOUT, "the length of the queue", has_count).await;
 }
 
 /// One member cleans up after the cancelled first call, while the retry at another member uses the same key.

@@ -5,20 +5,21 @@
 
 use std::fs;
 use std::time::Duration;
-use std::time::Instant;
 
 use kv::net::Dialer;
 use kv::net::Url;
 use kv::proto::etcdserverpb::MemberListRequest;
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
+use tokio::time::timeout;
 
 use crate::cluster::count;
-use crate::cluster::eventually;
 use crate::cluster::member_id;
 use crate::cluster::put;
 use crate::cluster::same_everywhere;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::assert_throughout;
+use crate::support::eventually;
 use crate::support::free_port;
 use crate::support::initial_cluster;
 
@@ -40,16 +41,15 @@ async fn cluster_with_a_stale_member(dir: &TempDir) -> Vec<Server> {
 
 /// Reads from these members for a while. Reads may fail, but every successful read must return all keys.
 async fn assert_no_stale_leader(servers: &[&Server]) {
-    let until = Instant::now() + OBSERVATION_TIME;
-    while Instant::now() < until {
+    assert_throughout(OBSERVATION_TIME, async || {
         for server in servers {
-            let asked = tokio::time::timeout(Duration::from_millis(300), count(server)).await;
+            let asked = timeout(Duration::from_millis(300), count(server)).await;
             if let Ok(Ok(found)) = asked {
                 assert_eq!(found, KEYS, "acknowledged writes are lost");
             }
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -63,11 +63,7 @@ async fn member_with_an_empty_disk_rejoins_under_a_new_id() {
     servers[2].add_flag("--wait-for-disk=0s".into());
     servers[2].spawn();
     // Give the member time to start under its old ID, which would be the bug.
-    let asked = || servers[2].log().contains("serving peer traffic");
-    let until = Instant::now() + OBSERVATION_TIME;
-    while !asked() && Instant::now() < until {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let _ = timeout(OBSERVATION_TIME, servers[2].logged("serving peer traffic")).await;
     servers[0].kill();
     servers[1].spawn();
     assert_no_stale_leader(&[&servers[1], &servers[2]]).await;
@@ -125,10 +121,11 @@ async fn initial_member_with_an_empty_disk_elects_no_stale_leader() {
     fs::remove_dir_all(servers[2].data_dir()).expect("a directory");
     servers[2].add_flag("--wait-for-disk=0s".into());
     servers[2].spawn();
-    let until = Instant::now() + OBSERVATION_TIME;
-    while !servers[2].log().contains("starting a new cluster") && Instant::now() < until {
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let _ = timeout(
+        OBSERVATION_TIME,
+        servers[2].logged("starting a new cluster"),
+    )
+    .await;
     servers[1].spawn();
     assert_no_stale_leader(&[&servers[1], &servers[2]]).await;
 
@@ -164,7 +161,7 @@ async fn a_member_continues_when_its_disk_is_mounted_late() {
             .log()
             .contains("its data is missing or must not be used")
     };
-    eventually("it waits", async || waits().then_some(())).await;
+    eventually("it waits", async || waits()).await;
     mount();
     assert_eq!(id(&servers[2]).await, before);
 
@@ -219,7 +216,7 @@ async fn initial_member_can_start_late_and_keeps_its_id() {
     assert_eq!(after, before, "it is the one that was planned");
     // The member becomes a voter as soon as it has caught up.
     let votes = || servers.iter().any(|it| it.log().contains("is now a voter"));
-    eventually("its vote", async || votes().then_some(())).await;
+    eventually("its vote", async || votes()).await;
     servers[0].kill();
     put(&servers[2], "with its vote").await;
 }
@@ -291,8 +288,7 @@ async fn restarted_member_without_quorum_is_live_but_not_ready() {
     let metrics = format!("http://127.0.0.1:{}", free_port());
     servers[0].add_flag(format!("--listen-metrics-urls={metrics}"));
     servers[0].spawn();
-    let begun = || servers[0].log().contains("serving metrics");
-    eventually("a member", async || begun().then_some(())).await;
+    servers[0].logged("serving metrics").await;
 
     let page = async |path: &str| eventually(path, async || ask(&metrics, path).await).await;
     assert_eq!(page("/livez").await, (200, "ok\n".to_string()));

@@ -10,13 +10,13 @@ use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use crate::cluster::added;
 use crate::cluster::count;
-use crate::cluster::eventually;
 use crate::cluster::member_id;
 use crate::cluster::put;
 use crate::cluster::same_everywhere;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;
+use crate::support::eventually;
 use crate::support::initial_cluster;
 
 /// The text that a member without a leader logs about members of another cluster.
@@ -68,10 +68,6 @@ async fn move_leader_to(servers: &[Server], number: usize) {
     .await;
 }
 
-async fn until_logged(server: &Server, text: &str) {
-    eventually(text, async || server.log().contains(text).then_some(())).await;
-}
-
 /// In the first round, the third member has the data from before the restore. In the second round, the same file is
 /// restored again, and the third member has the data of the first restored cluster.
 #[tokio::test]
@@ -103,8 +99,10 @@ async fn an_old_member_does_not_undo_a_restore() {
             eventually("a put", async || put(&servers[0], &key).await.ok()).await;
         }
         servers[2].spawn();
-        until_logged(&servers[2], OTHER_CLUSTER).await;
-        until_logged(&servers[0], "refusing members of another cluster").await;
+        servers[2].logged(OTHER_CLUSTER).await;
+        servers[0]
+            .logged("refusing members of another cluster")
+            .await;
         let revision = eventually("a put", async || put(&servers[1], "last").await.ok()).await;
         for server in &servers[..2] {
             assert_eq!(count(server).await.expect("an answer"), 12);
@@ -123,7 +121,7 @@ async fn an_old_member_does_not_undo_a_restore() {
     servers[0].kill();
     restore(&servers, 0, file);
     servers[0].spawn();
-    until_logged(&servers[0], OTHER_CLUSTER).await;
+    servers[0].logged(OTHER_CLUSTER).await;
     assert_eq!(count(&servers[1]).await.expect("an answer"), 12);
 }
 
@@ -146,7 +144,9 @@ async fn a_member_of_another_cluster_does_not_stop_a_single_member() {
     servers[0].kill();
     restore(&servers, 0, file);
     servers[0].restart();
-    until_logged(&servers[0], "refusing members of another cluster").await;
+    servers[0]
+        .logged("refusing members of another cluster")
+        .await;
     eventually("a put", async || put(&servers[0], "kept").await.ok()).await;
     assert_eq!(count(&servers[0]).await.expect("an answer"), 2);
 }
@@ -173,5 +173,7 @@ async fn running_cluster_rejects_restored_copies_of_its_members() {
         restore(&copies, number, file);
     }
     copies[1..].iter_mut().for_each(Server::spawn);
-    until_logged(&servers[0], "refusing members of another cluster").await;
+    servers[0]
+        .logged("refusing members of another cluster")
+        .await;
 }

@@ -5,6 +5,7 @@
 use std::io::Read;
 use std::io::Write;
 use std::net::TcpStream;
+use std::time::Duration;
 
 use kv::error::ApiError;
 use kv::proto::etcdserverpb::DeleteRangeRequest;
@@ -22,12 +23,16 @@ use prost::Message;
 use crate::auth::create;
 use crate::auth::watch;
 use crate::limits::peak;
-use crate::proxy::eventually;
 use crate::proxy::metric;
 use crate::support::LONG_REQUESTS;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually;
+use crate::support::eventually_within;
 use crate::support::number;
+
+/// After this time, a member closes any connection that is not read. Memory must be freed before that.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 const VALUE_BYTES: usize = 100_000;
 
@@ -76,7 +81,7 @@ impl Limited {
     /// Waits until the member has closed a connection because its memory was short, and then checks that it serves others.
     async fn check(&self, flood: Vec<TcpStream>) {
         let mut kv = KvClient::new(self.server.channel()).max_decoding_message_size(usize::MAX);
-        eventually("a connection is closed", async || {
+        eventually_within(WRITE_TIMEOUT, "a connection is closed", async || {
             assert!(peak(&self.server) < self.limit, "{}", self.report());
             kv.clone().put(put("other", 10)).await.expect("served");
             let value = RangeRequest {
@@ -182,7 +187,10 @@ async fn unread_ranges_stay_below_the_limit() {
     let cached = async || metric(&member.server, r#"kv_budget_used_bytes{budget="values"}"#).await;
     let before = cached().await;
     let flood = member.flood(&call(1 << 30, RANGE, &everything()));
-    eventually("the cache shrinks", async || cached().await < before / 2.0).await;
+    eventually_within(WRITE_TIMEOUT, "the cache shrinks", async || {
+        cached().await < before / 2.0
+    })
+    .await;
     member.check(flood).await;
 }
 
@@ -316,7 +324,10 @@ async fn an_event_is_charged_until_the_client_has_read_it() {
     let charged = async || metric(&server, r#"kv_budget_used_bytes{budget="events"}"#).await;
     eventually("it is charged", async || charged().await > 900e3).await;
     drop(stream);
-    eventually("it is released", async || charged().await == 0.0).await;
+    eventually_within(WRITE_TIMEOUT, "it is released", async || {
+        charged().await == 0.0
+    })
+    .await;
 }
 
 /// The test uses long keys to reach the memory limit quickly: they fill the index, which is not charged to the budget.

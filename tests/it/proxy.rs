@@ -8,7 +8,6 @@ use std::process::Child;
 use std::process::Command;
 use std::process::Stdio;
 use std::time::Duration;
-use std::time::Instant;
 
 use futures_util::StreamExt;
 use kv::client::Client;
@@ -42,7 +41,11 @@ use kv::proto::etcdserverpb::WatchCreateRequest;
 
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::ask_until;
+use crate::support::assert_throughout;
 use crate::support::binary;
+use crate::support::eventually;
+use crate::support::eventually_within;
 use crate::support::free_port;
 
 /// A timeout long enough for a slow machine. A passing test never waits this long.
@@ -82,11 +85,7 @@ impl Proxy {
             log,
             child,
         };
-        let deadline = Instant::now() + TIMEOUT;
-        while !proxy.log().contains(ready) {
-            assert!(Instant::now() < deadline, "not ready:\n{}", proxy.log());
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        ask_until(|| proxy.log(), |log| log.contains(ready));
         proxy
     }
 
@@ -181,14 +180,6 @@ pub async fn metric(server: &Server, name: &str) -> f64 {
     value.expect("a value").parse().expect("a number")
 }
 
-pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "never: {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 /// Waits until the proxy has received the client's pending requests. The proxy answers MemberList itself, even if the
 /// cluster is down.
 async fn wait_until_received(client: &Client) {
@@ -277,12 +268,10 @@ async fn shared_watch_answers_progress_requests() {
             put_elsewhere(&client).await;
             revision = 2;
         }
-        let asking = async {
-            loop {
-                stream.request_progress();
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
+        let asking = eventually_within(TIMEOUT, "a progress notification", async || {
+            stream.request_progress();
+            false
+        });
         let receiving = async {
             loop {
                 let response = watcher.next().await.expect("open").expect("no error");
@@ -295,7 +284,6 @@ async fn shared_watch_answers_progress_requests() {
         tokio::select! {
             () = asking => {}
             () = receiving => {}
-            () = tokio::time::sleep(TIMEOUT) => panic!("no progress notification"),
         }
     }
 }
@@ -318,8 +306,14 @@ async fn watchers_get_each_event_once_across_member_restarts() {
             };
             watchers.push((first, watch(&proxy.client().await, from).await));
         }
+        let (acknowledge, acknowledged) = std::sync::mpsc::channel();
         let crash = tokio::task::spawn_blocking(move || {
-            std::thread::sleep(Duration::from_millis(50));
+            // Kill the member while writes are in progress.
+            for _ in 0..3 {
+                acknowledged
+                    .recv_timeout(TIMEOUT)
+                    .expect("a successful put");
+            }
             server.kill();
             server.restart();
             server
@@ -330,7 +324,9 @@ async fn watchers_get_each_event_once_across_member_restarts() {
                 ..Default::default()
             };
             // A failed put may still have been applied, so the expected revisions are read from the history.
-            let _ = writer.kv().put(request).await;
+            if writer.kv().put(request).await.is_ok() {
+                let _ = acknowledge.send(());
+            }
             put_elsewhere(&writer).await;
         }
         server = crash.await.expect("a server again");
@@ -485,7 +481,8 @@ async fn proxies_register_and_deregister_in_the_member_list() {
     let start = |name: &str| {
         let words = [
             "--resolver-prefix=proxies",
-            "--resolver-ttl=60",
+            // The TTL is longer than the wait below, so an expiry cannot hide a missing deregistration.
+            "--resolver-ttl=600",
             "--advertise-client-url",
             name,
         ];
@@ -725,12 +722,9 @@ async fn expired_token_cannot_renew_on_a_new_stream() {
     assert_eq!(early.renew(7).await, Ok(60));
     // Each successful use extends the token by five seconds.
     eventually("the end of the token", async || {
-        let until = Instant::now() + Duration::from_millis(5100);
-        while Instant::now() < until {
-            // As on a member, an open stream outlives its token.
-            assert_eq!(early.renew(7).await, Ok(60));
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        // As on a member, an open stream outlives its token.
+        let renews = async || assert_eq!(early.renew(7).await, Ok(60));
+        assert_throughout(Duration::from_millis(5100), renews).await;
         let refused = reader.kv().range(range(false)).await;
         refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken))
     })

@@ -1,7 +1,6 @@
 //! Three members behind a proxy. If one member fails, the proxy's clients notice only higher latency.
 
 use std::time::Duration;
-use std::time::Instant;
 
 use kv::client::Client;
 use kv::proto::etcdserverpb::LeaseGrantRequest;
@@ -13,7 +12,6 @@ use kv::proto::etcdserverpb::StatusRequest;
 use crate::proxy::Proxy;
 use crate::proxy::TIMEOUT;
 use crate::proxy::connect;
-use crate::proxy::eventually;
 use crate::proxy::metric;
 use crate::proxy::put;
 use crate::proxy::read_in_json;
@@ -21,23 +19,24 @@ use crate::proxy::revisions;
 use crate::proxy::watch;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::eventually;
+use crate::support::eventually_within;
 
 /// Returns the index of the leader.
 pub async fn leader(servers: &[Server]) -> usize {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    eventually("a leader", async || {
         for (at, server) in servers.iter().enumerate() {
             let client = connect(&server.client_url()).await;
             let status = client.maintenance().status(StatusRequest {}).await;
             let status = status.expect("a status");
             let id = status.header.expect("a header").member_id;
             if status.leader == id {
-                return at;
+                return Some(at);
             }
         }
-        assert!(Instant::now() < deadline, "no leader");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        None
+    })
+    .await
 }
 
 async fn calls(server: &Server, method: &str) -> f64 {
@@ -152,7 +151,7 @@ async fn leader_failure_causes_only_a_short_delay() {
             Fault::Paused => servers[lost].signal("-STOP"),
         }
         // The following checks must all pass while the old leader is still down.
-        eventually("a change without the old leader", async || {
+        eventually_within(TIMEOUT, "a change without the old leader", async || {
             let request = PutRequest {
                 key: b"a".to_vec(),
                 ..Default::default()

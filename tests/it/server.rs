@@ -39,6 +39,9 @@ use tonic::transport::Channel;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;
+use crate::support::eventually;
+use crate::support::wait_until;
+use crate::support::wait_within;
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -175,14 +178,6 @@ pub fn metric(server: &Server, name: &str) -> f64 {
         .find(|line| line.split(' ').next() == Some(name));
     let value = line.and_then(|line| line.split(' ').nth(1));
     value.expect(name).parse().expect("a number")
-}
-
-fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(15);
-    while !holds() {
-        assert!(Instant::now() < deadline, "still not so: {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// `kv top` uses these counters to show the busiest clients.
@@ -366,7 +361,8 @@ fn closed_watch_streams_leak_no_watchers() {
         }
     });
     let gone = |name| move || metric(&server, name) == 0.0;
-    eventually(
+    wait_within(
+        Duration::from_secs(15),
         "no watcher is left",
         gone("etcd_debugging_mvcc_watcher_total"),
     );
@@ -439,7 +435,7 @@ fn godebug_http2debug_logs_request_headers() {
     block_on(async { put(&server.channel(), "a", "1").await });
     let authority = server.client_url().replace("http://", "");
     let line = format!("http2: decoded hpack field header field \":authority\" = {authority:?}\n");
-    eventually("the log has the header", || server.log().contains(&line));
+    wait_until("the log has the header", || server.log().contains(&line));
 }
 
 #[test]
@@ -525,19 +521,15 @@ fn lease_expiry_deletes_attached_keys() {
         let (requests, stream) = mpsc::channel(1);
         let answers = leases.lease_keep_alive(ReceiverStream::new(stream)).await;
         let mut answers = answers.expect("a stream").into_inner();
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
+        eventually("the lease without renewals expires", async || {
             let keep = LeaseKeepAliveRequest { id: ids[0] };
             requests.send(keep).await.expect("an open stream");
             let answer = answers.message().await.expect("no error");
             assert_eq!(answer.expect("an answer").ttl, 6);
             let found = kv.range(range("gone")).await.expect("a range").into_inner();
-            if found.count == 0 {
-                break;
-            }
-            assert!(Instant::now() < deadline, "the lease did not end");
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+            found.count == 0
+        })
+        .await;
         let found = kv.range(range("kept")).await.expect("a range").into_inner();
         assert_eq!(found.count, 1);
     });
@@ -583,7 +575,7 @@ fn physical_compaction_responds_after_it_finishes() {
         let refusal = kv.range(old).await.expect_err("a refusal");
         assert_eq!(refusal.code(), Code::OutOfRange);
     });
-    eventually("the log tells", || {
+    wait_until("the compaction is logged", || {
         server.log().contains("finished scheduled compaction")
     });
 }

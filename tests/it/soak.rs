@@ -16,6 +16,7 @@ use crate::cluster::same_everywhere;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;
+use crate::support::inject_delay;
 use crate::support::number;
 
 const SECONDS: u64 = 5;
@@ -65,9 +66,9 @@ async fn members_survive_sustained_load_and_pauses() {
                     return;
                 }
                 paused.signal("-STOP");
-                thread::sleep(Duration::from_secs(2));
+                inject_delay(Duration::from_secs(2));
                 paused.signal("-CONT");
-                thread::sleep(Duration::from_secs(seconds.min(20)));
+                inject_delay(Duration::from_secs(seconds.min(20)));
             }
         });
         let mut writes = 0;

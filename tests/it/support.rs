@@ -1,6 +1,7 @@
-//! Test helpers that start, kill, stop and restart real servers on loopback.
+//! Test helpers that wait for conditions, and that start, kill, stop and restart real servers on loopback.
 
 use std::fmt::Debug;
+use std::fmt::Display;
 use std::fs;
 use std::fs::File;
 use std::net::TcpListener;
@@ -94,16 +95,127 @@ pub fn initial_cluster<'a>(servers: impl IntoIterator<Item = &'a Server>) -> Str
 /// it.
 pub const LONG_REQUESTS: &str = "--election-timeout=20000";
 
-/// Retries `ask` until its result is wanted, and returns that result. After 60 seconds, panics with the last result.
-pub fn ask_until<T: Debug>(mut ask: impl FnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        let answer = ask();
-        if is_wanted(&answer) {
-            return answer;
-        }
-        assert!(Instant::now() < deadline, "still {answer:#?}");
+/// The default limit for a wait. Tests wait for log lines, and some lines are logged only once a minute.
+const WAIT_LIMIT: Duration = Duration::from_secs(180);
+
+/// The result of checking a condition. `true`, `Some` and `Ok` end the wait.
+pub trait Check {
+    type Value;
+
+    /// Returns the awaited value, or what a timeout should report about this check.
+    fn into_result(self) -> Result<Self::Value, String>;
+}
+
+impl Check for bool {
+    type Value = ();
+
+    fn into_result(self) -> Result<(), String> {
+        self.then_some(()).into_result()
     }
+}
+
+impl<T> Check for Option<T> {
+    type Value = T;
+
+    fn into_result(self) -> Result<T, String> {
+        self.ok_or_else(String::new)
+    }
+}
+
+impl<T, E: Display> Check for Result<T, E> {
+    type Value = T;
+
+    fn into_result(self) -> Result<T, String> {
+        self.map_err(|error| error.to_string())
+    }
+}
+
+/// Blocks until `check` succeeds, and returns its value. On timeout, panics with `what` and the last error.
+#[track_caller]
+pub fn wait_until<C: Check>(what: &str, check: impl FnMut() -> C) -> C::Value {
+    wait_within(WAIT_LIMIT, what, check)
+}
+
+/// Like [`wait_until`], for a test whose rule includes the time limit.
+#[track_caller]
+pub fn wait_within<C: Check>(
+    limit: Duration,
+    what: &str,
+    mut check: impl FnMut() -> C,
+) -> C::Value {
+    let start = Instant::now();
+    loop {
+        match check().into_result() {
+            Ok(value) => return value,
+            Err(last) => assert!(start.elapsed() < limit, "timed out: {what}\n{last}"),
+        }
+        // The pause is short, because some tests kill a process in a phase that lasts only milliseconds.
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Like [`wait_until`], but returns the wanted answer, and reports the last answer on timeout.
+#[track_caller]
+pub fn ask_until<T: Debug>(mut ask: impl FnMut() -> T, is_wanted: impl Fn(&T) -> bool) -> T {
+    wait_until("the wanted answer", || match ask() {
+        answer if is_wanted(&answer) => Ok(answer),
+        answer => Err(format!("{answer:#?}")),
+    })
+}
+
+/// The async form of [`wait_until`].
+pub async fn eventually<C: Check>(what: &str, check: impl AsyncFnMut() -> C) -> C::Value {
+    eventually_within(WAIT_LIMIT, what, check).await
+}
+
+/// The async form of [`wait_within`]. It also cancels a check that hangs.
+pub async fn eventually_within<C: Check>(
+    limit: Duration,
+    what: &str,
+    mut check: impl AsyncFnMut() -> C,
+) -> C::Value {
+    let (deadline, mut last) = (Instant::now() + limit, String::new());
+    while let Ok(checked) = tokio::time::timeout_at(deadline.into(), check()).await {
+        match checked.into_result() {
+            Ok(value) => return value,
+            Err(error) => last = error,
+        }
+        if Instant::now() >= deadline {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("timed out: {what}\n{last}")
+}
+
+/// Repeats `assertions` for `period`, to show that something does not happen, such as the expiry of a lease.
+pub async fn assert_throughout(period: Duration, mut assertions: impl AsyncFnMut()) {
+    let start = Instant::now();
+    eventually("the end of the assertions", async || {
+        assertions().await;
+        start.elapsed() >= period
+    })
+    .await;
+}
+
+/// Sleeps as part of the scenario: a slow disk, network or client, or the random moment of a fault. Never use it to
+/// wait for a result.
+pub fn inject_delay(delay: Duration) {
+    std::thread::sleep(delay);
+}
+
+/// The async form of [`inject_delay`].
+pub async fn inject_delay_async(delay: Duration) {
+    tokio::time::sleep(delay).await;
+}
+
+/// Ends this process with a failure if it still runs after `limit`.
+pub fn exit_after(limit: Duration) {
+    std::thread::spawn(move || {
+        std::thread::sleep(limit);
+        eprintln!("still running after {limit:?}");
+        std::process::exit(1);
+    });
 }
 
 /// A server process, with its ports, data directory and log file.
@@ -195,6 +307,11 @@ impl Server {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
+    /// Waits until the log contains `text`.
+    pub async fn logged(&self, text: &str) {
+        eventually(text, async || self.log().contains(text)).await;
+    }
+
     pub fn client_url(&self) -> String {
         format!("http://127.0.0.1:{}", self.client_port)
     }
@@ -224,20 +341,11 @@ impl Server {
     /// Starts the process with the same flags and waits until it is ready.
     pub fn restart(&mut self) {
         self.spawn();
-        let deadline = Instant::now() + Duration::from_secs(120);
-        while !self.log().contains(READY) {
-            if let Some(status) = self.exited() {
-                panic!(
-                    "the server ended with {status} before it was ready:\n{}",
-                    self.tail()
-                );
-            }
-            assert!(
-                Instant::now() < deadline,
-                "not ready after 120 s:\n{}",
+        if let Err(status) = self.wait_ready_or_end() {
+            panic!(
+                "the server ended with {status} before it was ready:\n{}",
                 self.tail()
             );
-            std::thread::sleep(Duration::from_millis(5));
         }
     }
 
@@ -277,35 +385,26 @@ impl Server {
 
     /// Waits until the server accepts requests. Returns the exit status as the error if it exits first.
     pub fn wait_ready_or_end(&mut self) -> Result<(), ExitStatus> {
-        let deadline = Instant::now() + Duration::from_secs(120);
-        while !self.log().contains(READY) {
-            if let Some(status) = self.exited() {
-                self.child = None;
-                return Err(status);
+        wait_until("the server is ready or exits", || {
+            match self.log().contains(READY) {
+                true => Ok(Ok(())),
+                false => self.exited().map(Err).ok_or_else(|| self.tail()),
             }
-            assert!(Instant::now() < deadline, "neither:\n{}", self.tail());
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        Ok(())
+        })
     }
 
+    /// Returns the exit status if the process has ended. The server can then be started again.
     fn exited(&mut self) -> Option<ExitStatus> {
-        self.child
-            .as_mut()
-            .and_then(|child| child.try_wait().expect("a child to ask"))
+        let status = self.child.as_mut()?.try_wait().expect("a child to ask")?;
+        self.child = None;
+        Some(status)
     }
 
     /// Waits up to `within` for the process to exit by itself.
     pub fn wait_exit(&mut self, within: Duration) -> ExitStatus {
-        let deadline = Instant::now() + within;
-        loop {
-            if let Some(status) = self.exited() {
-                self.child = None;
-                return status;
-            }
-            assert!(Instant::now() < deadline, "still running:\n{}", self.tail());
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_within(within, "the server exits", || {
+            self.exited().ok_or_else(|| self.tail())
+        })
     }
 
     /// Ends the process with SIGKILL.

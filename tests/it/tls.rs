@@ -43,7 +43,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::auth::call;
 use crate::auth::secure_channel;
-use crate::cluster::eventually;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::free_port;
@@ -332,10 +331,7 @@ async fn peers_from_another_ca_are_rejected() {
     member.add_flag(format!("--initial-cluster=default={peers},m1={joining}"));
     member.spawn();
     let rejected = "rejected connection on peer endpoint";
-    eventually("a refusal", async || {
-        server.log().contains(rejected).then_some(())
-    })
-    .await;
+    server.logged(rejected).await;
     assert!(!member.log().contains("ready to serve client requests"));
     put(std::slice::from_ref(&server), &Dialer::new(own)).await;
 }

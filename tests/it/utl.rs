@@ -7,8 +7,6 @@ use std::path::PathBuf;
 use std::process::Command as Process;
 use std::process::Stdio;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
 
 use aws_lc_rs::digest;
 use kv::machine::Command;
@@ -39,6 +37,7 @@ use prost::Message;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;
+use crate::support::wait_until;
 use crate::transcript;
 
 /// Runs `etcdctl` or `etcdutl` (the first word is `ctl` or `utl`) in `dir`. Returns its output and exit code.
@@ -173,7 +172,7 @@ fn rewrite(path: &Path, change: impl FnOnce(&mut Vec<u8>)) -> String {
 }
 
 #[test]
-fn golden_texts() {
+fn commands_print_the_golden_texts() {
     transcript::replay("tests/golden/utl", || {
         let dir = TempDir::new("utl");
         move |line| {
@@ -434,11 +433,7 @@ fn server_refuses_to_start_from_an_interrupted_restore() {
             .stderr(Stdio::null())
             .spawn()
             .expect("the program runs");
-        let start = Instant::now();
-        while !engine.exists() {
-            assert!(start.elapsed() < Duration::from_secs(30), "no engine");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        wait_until("the restore creates the engine", || engine.exists());
         restoring.kill().expect("a process to kill");
         restoring.wait().expect("a process to reap")
     };

@@ -6,12 +6,12 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
-use std::time::Instant;
 
 use crate::limits::peak;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::binary;
+use crate::support::wait_within;
 
 pub fn send(server: &Server, head: &str, form: &str) -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect(("127.0.0.1", server.client_port()))?;
@@ -31,16 +31,15 @@ pub fn ask(server: &Server, head: &str, form: &str) -> String {
     read.map_or_else(|_| String::new(), |_| answer)
 }
 
-pub fn ask_until(server: &Server, head: &str, text: &str) -> String {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    loop {
-        let answer = ask(server, head, "");
-        if answer.contains(text) {
-            return answer;
+/// Repeats a request until its response contains `text`, and returns that response.
+#[track_caller]
+pub fn poll(server: &Server, head: &str, text: &str) -> String {
+    wait_within(Duration::from_secs(30), text, || {
+        match ask(server, head, "") {
+            answer if answer.contains(text) => Ok(answer),
+            answer => Err(answer),
         }
-        assert!(Instant::now() < deadline, "no {text} in {answer}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    })
 }
 
 /// Starts a member that finds its peers through a discovery service.
@@ -75,7 +74,7 @@ fn v2_and_v3_discovery_form_a_cluster() {
         for member in &mut members {
             assert_eq!(member.wait_ready_or_end(), Ok(()), "{flags:?}");
         }
-        let list = ask_until(&members[1], "GET /v2/members", r#""name":"m0""#);
+        let list = poll(&members[1], "GET /v2/members", r#""name":"m0""#);
         assert!(list.contains(r#""name":"m1""#), "{list}");
         let mut late = spawn_with_discovery(dir.path(), 2, &flags);
         assert!(!late.wait_exit(Duration::from_secs(60)).success());
@@ -96,8 +95,8 @@ fn watcher_is_removed_when_it_fires_or_disconnects() {
             send(&server, &head, "").expect("a connection")
         })
         .collect();
-    ask_until(&server, "GET /v2/stats/store", r#""watchers":20}"#);
-    ask_until(&server, "GET /metrics", "_store_watchers 20\n");
+    poll(&server, "GET /v2/stats/store", r#""watchers":20}"#);
+    poll(&server, "GET /metrics", "_store_watchers 20\n");
     ask(&server, "PUT /v2/keys/k1", "value=new");
     let mut waiting = waiting.into_iter();
     let (mut left, mut received) = (Vec::new(), 0);
@@ -109,7 +108,7 @@ fn watcher_is_removed_when_it_fires_or_disconnects() {
     }
     assert_eq!(received, 10);
     left.truncate(1);
-    ask_until(&server, "GET /v2/stats/store", r#""watchers":1}"#);
+    poll(&server, "GET /v2/stats/store", r#""watchers":1}"#);
     // A waiting watch does not delay the shutdown.
     server.stop();
     let mut rest = String::new();
@@ -125,12 +124,12 @@ fn v2_proxy_forwards_requests() {
     let cluster = format!("--initial-cluster=default={}", server.peer_url());
     let mut proxy = Server::prepare(&own, &["--proxy=on", &cluster]);
     proxy.spawn();
-    ask_until(&proxy, "GET /v2/config/local/proxy", &server.client_url());
+    poll(&proxy, "GET /v2/config/local/proxy", &server.client_url());
     assert!(proxy.log().contains("successfully notified init daemon"));
     let answer = ask(&proxy, "PUT /v2/keys/a", "value=1");
     assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
     let mut waiting = send(&proxy, "GET /v2/keys/a?wait=true", "").expect("a connection");
-    ask_until(&server, "GET /v2/stats/store", r#""watchers":1}"#);
+    poll(&server, "GET /v2/stats/store", r#""watchers":1}"#);
     ask(&server, "PUT /v2/keys/a", "value=2");
     let mut received = String::new();
     waiting.read_to_string(&mut received).expect("an answer");
@@ -179,9 +178,9 @@ fn extreme_ttls_and_indexes_are_handled() {
         "GET /v2/keys/a?wait=true&waitIndex=18446744073709551615",
         "",
     );
-    ask_until(&server, "GET /v2/stats/store", r#""watchers":1}"#);
+    poll(&server, "GET /v2/stats/store", r#""watchers":1}"#);
     drop(waiting);
-    ask_until(&server, "GET /v2/stats/store", r#""watchers":0}"#);
+    poll(&server, "GET /v2/stats/store", r#""watchers":0}"#);
 }
 
 /// One client announces a body of 1 GiB. Many others announce a size just within the limit and never finish it.

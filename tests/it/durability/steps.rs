@@ -30,7 +30,9 @@ use kv::storage::engine::Kind;
 
 use crate::fuse_disk::LossyDisk;
 use crate::support::TempDir;
+use crate::support::exit_after;
 use crate::support::number;
+use crate::support::wait_until;
 
 /// Generations that a writer commits unless the power fails first. It then compacts the engine.
 const GENERATIONS: u64 = 2;
@@ -98,11 +100,7 @@ fn read(tables: &Tables) -> storage::Result<Contents> {
 fn writer() {
     let name = std::env::var("KV_TEST_ENGINE").expect("KV_TEST_ENGINE says which");
     let dir = std::env::var_os("KV_TEST_DIR").expect("KV_TEST_DIR says where");
-    thread::spawn(|| {
-        thread::sleep(WRITER_TIMEOUT);
-        eprintln!("still running after {WRITER_TIMEOUT:?}");
-        std::process::exit(1);
-    });
+    exit_after(WRITER_TIMEOUT);
     let kind: Kind = name.parse().expect("the name of an engine");
     let tables = Tables::open(
         engine::open(kind, Path::new(&dir)).expect("a sound engine"),
@@ -122,13 +120,7 @@ fn writer() {
     for _ in 0..READERS {
         let tables = tables.clone();
         thread::spawn(move || {
-            let fault = loop {
-                match read(&tables) {
-                    // Leave CPU time for the FUSE file system.
-                    Ok(_) => thread::sleep(Duration::from_millis(1)),
-                    Err(fault) => break fault,
-                }
-            };
+            let fault = wait_until("a read fails", || read(&tables).err());
             eprintln!("a reader: {fault}");
             std::process::exit(1);
         });
@@ -166,9 +158,9 @@ fn run(kind: Kind, disk: &LossyDisk, log: &Path, changes: u64) -> (u64, u64) {
     let found = generations.next();
     disk.fail_after(changes);
     drop(writer.stdin.take());
-    while disk.has_power() && writer.try_wait().expect("a child to ask").is_none() {
-        thread::sleep(Duration::from_millis(1));
-    }
+    wait_until("the power is cut or the writer exits", || {
+        !disk.has_power() || writer.try_wait().expect("a child to ask").is_some()
+    });
     writer.kill().expect("a process to kill");
     let status = writer.wait().expect("a process to reap");
     match found {
