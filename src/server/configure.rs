@@ -46,7 +46,7 @@ pub fn configure(typed: FlagValues, for_people: bool) -> Result<Config, ConfigEr
         .collect();
     let typed = match config_file(&typed, &environment) {
         Some(path) => from_file(&path)?,
-        None => from_environment(typed, &environment)?,
+        None => from_environment(typed, environment, for_people)?,
     };
     let logging = config::logging(&typed).map_err(|refusal| match refusal {
         LogRefusal::Level(_) => ConfigError::Level(refusal.to_string()),
@@ -108,11 +108,18 @@ fn use_default_host(typed: &mut FlagValues) {
     }
 }
 
+/// At a terminal, a flag overrides its variable, because the user has just typed it and sees the warning. In a service
+/// or a script, both come from files, and the conflict is an error as in etcd.
 fn from_environment(
     mut typed: FlagValues,
-    environment: &[(String, String)],
+    mut environment: Vec<(String, String)>,
+    is_at_terminal: bool,
 ) -> Result<FlagValues, ConfigError> {
-    match flags::read_environment(&mut typed, environment) {
+    let is_overridden = |name: &str| is_at_terminal && flags::is_shadowed(&typed, name);
+    for (name, _) in environment.extract_if(.., |(name, _)| is_overridden(name)) {
+        warn!("a flag overrides {name}; without a terminal, this is an error");
+    }
+    match flags::read_environment(&mut typed, &environment) {
         Ok(notes) => notes.into_iter().for_each(note),
         Err(Conflict::Shadowed(name)) => return Err(ConfigError::Shadowed(name)),
         Err(Conflict::Invalid(reason)) => return Err(early(reason)),

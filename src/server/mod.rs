@@ -135,9 +135,6 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             eprintln!("panic: {reason}");
             ExitCode::from(MISUSED)
         }
-        Err(ConfigError::Shadowed(name)) if is_interactive => print_error(&format!(
-            "a flag and its environment variable are both set. To use the flag:  unset {name}"
-        )),
         Err(ConfigError::Shadowed(name)) => {
             error!(
                 target: telemetry::FATAL,

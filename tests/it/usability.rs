@@ -328,3 +328,20 @@ fn top_switches_views_on_key_presses() {
     drop(server);
     writer.join().expect("an end");
 }
+
+#[test]
+fn server_flag_overrides_its_variable_only_at_a_terminal() {
+    // The flag's value is invalid, so the error shows which value was used.
+    let line = "ETCD_HEARTBEAT_INTERVAL=100 kv server --heartbeat-interval=0";
+    let shown = text(&run(line, true));
+    assert!(
+        shown.contains("overrides ETCD_HEARTBEAT_INTERVAL"),
+        "{shown}"
+    );
+    assert!(shown.contains("--heartbeat-interval must be >0"), "{shown}");
+    let logged = text(&run(line, false));
+    assert!(
+        logged.contains("conflicting environment variable"),
+        "{logged}"
+    );
+}

@@ -30,6 +30,12 @@ pub enum Conflict {
     Invalid(String),
 }
 
+/// Returns true if `name` is the variable of a flag that is on the command line.
+pub fn is_shadowed(typed: &FlagValues, name: &str) -> bool {
+    let mut given = FLAGS.iter().filter(|flag| typed.is_explicit(flag.name));
+    given.any(|flag| variable(flag.name) == name)
+}
+
 /// Sets flags from `ETCD_` variables. Setting both a flag and its variable is an error.
 pub fn read_environment(
     typed: &mut FlagValues,

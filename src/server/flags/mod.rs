@@ -24,6 +24,7 @@ mod values;
 
 pub use self::environment::Conflict;
 pub use self::environment::Note;
+pub use self::environment::is_shadowed;
 pub use self::environment::read_environment;
 pub use self::help::USAGE;
 pub use self::help::help;
