@@ -19,7 +19,8 @@ use serde::Deserialize;
 use serde::Serialize;
 
 /// Client ports of the members. Each peer port is one higher. The first three are those of etcd's example cluster.
-const CLIENT_PORTS: [u16; 7] = [2379, 22379, 32379, 42379, 52379, 62379, 12379];
+/// All are below 32768: Linux assigns higher ports to outgoing connections, which would block a member's start.
+const CLIENT_PORTS: [u16; 7] = [2379, 22379, 32379, 12379, 13379, 14379, 15379];
 
 pub const MAX_MEMBERS: i64 = CLIENT_PORTS.len() as i64;
 
