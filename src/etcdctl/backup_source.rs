@@ -1,4 +1,4 @@
-//! Chooses the member that `snapshot save` reads from, if there are several endpoints.
+//! Chooses the member that `snapshot save` reads from, and warns if that member may lack writes.
 //!
 //! A follower is preferred, because sending a snapshot would slow down the leader, and with it all writes.
 
@@ -54,14 +54,30 @@ pub async fn choose(context: &mut Context) -> Result<String, Failure> {
         )));
     };
     if !best.is_current {
-        cli::remark(format_args!(
-            "Warning: {} reaches no quorum, so its snapshot may lack the latest writes.",
-            best.endpoint
-        ));
+        warn_of_old_data(&best.endpoint);
     } else if progress::is_shown(context.voice) {
         cli::remark(format_args!("Saving the data of {}", best.endpoint));
     }
     Ok(best.endpoint)
+}
+
+/// Waits until the only endpoint has applied all acknowledged writes, and warns if it cannot confirm that.
+///
+/// The snapshot is saved in any case: after the loss of a quorum, it may be the only copy.
+pub async fn check(endpoint: &str, config: &Config) {
+    // The snapshot request reports an endpoint that does not respond, or that is a learner.
+    if let Ok(candidate) = probe(endpoint, config).await
+        && !candidate.is_current
+        && !candidate.status.is_learner
+    {
+        warn_of_old_data(endpoint);
+    }
+}
+
+fn warn_of_old_data(endpoint: &str) {
+    cli::remark(format_args!(
+        "Warning: {endpoint} reaches no quorum, so its snapshot may lack the latest writes."
+    ));
 }
 
 async fn probe(endpoint: &str, config: &Config) -> client::Result<Candidate> {

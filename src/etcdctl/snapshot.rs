@@ -97,9 +97,13 @@ impl Snapshot {
 /// Downloads a snapshot to `path`. Returns the server's storage version.
 async fn save(path: &Path, for_etcd: bool, context: &mut Context) -> Result<String, Failure> {
     let mut endpoints = context.settings()?.config.endpoints.clone();
-    if context.voice == Voice::Own && endpoints.len() > 1 {
-        endpoints = vec![backup_source::choose(context).await?];
-        context.use_endpoints(endpoints.clone())?;
+    match (context.voice, &endpoints[..]) {
+        (Voice::Etcd, _) | (_, []) => {}
+        (Voice::Own, [only]) => backup_source::check(only, &context.settings()?.config).await,
+        (Voice::Own, _) => {
+            endpoints = vec![backup_source::choose(context).await?];
+            context.use_endpoints(endpoints.clone())?;
+        }
     }
     let [endpoint] = &endpoints[..] else {
         return Err(interrupted(format!(

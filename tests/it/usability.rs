@@ -345,3 +345,19 @@ fn server_flag_overrides_its_variable_only_at_a_terminal() {
         "{logged}"
     );
 }
+
+#[test]
+fn backup_of_one_endpoint_warns_without_a_quorum() {
+    let dir = TempDir::new("lone-backup");
+    let mut servers = Server::start_cluster(dir.path(), 2, &[]);
+    let line = format!("{}kv backup {}/b.db", at(&servers[0]), dir.path().display());
+    let save = || text(&run(&line, false));
+    let warning = "may lack the latest writes";
+    ask_until(save, |shown| {
+        shown.contains("Snapshot saved") && !shown.contains(warning)
+    });
+    servers[1].kill();
+    ask_until(save, |shown| {
+        shown.contains("Snapshot saved") && shown.contains(warning)
+    });
+}
