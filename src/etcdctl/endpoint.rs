@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use crate::cli;
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
+use crate::cli::progress;
 use crate::cli::render::Format;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
@@ -89,7 +90,9 @@ pub async fn endpoints(cluster: bool, context: &mut Context) -> Result<Vec<Strin
         return Ok(context.settings()?.config.endpoints.clone());
     }
     let client = context.client().await?.cluster();
-    let members = client.list(MemberListRequest { linearizable: true }).await;
+    // At a terminal, `kv status` must also work without a quorum, which is when an operator needs it most.
+    let linearizable = !progress::is_shown(context.voice);
+    let members = client.list(MemberListRequest { linearizable }).await;
     let members = members.map_err(|error| {
         Failure::error(format!(
             "failed to fetch endpoints from etcd cluster member list: {error}"

@@ -361,3 +361,14 @@ fn backup_of_one_endpoint_warns_without_a_quorum() {
         shown.contains("Snapshot saved") && shown.contains(warning)
     });
 }
+
+#[test]
+fn status_lists_the_members_without_a_quorum() {
+    let dir = TempDir::new("lone-status");
+    let mut servers = Server::start_cluster(dir.path(), 2, &[]);
+    let line = format!("{}kv status", at(&servers[0]));
+    let status = || text(&run(&line, true));
+    ask_until(status, |shown| shown.matches("http://").count() == 2);
+    servers[1].kill();
+    ask_until(status, |shown| shown.contains("no reply"));
+}
