@@ -44,8 +44,19 @@ pub fn count(voice: Voice, doing: &'static str, total: u64, unit: &'static str) 
 
 /// Returns a spinner with the elapsed time, for an operation that reports no progress.
 pub fn time(voice: Voice, doing: String) -> ProgressBar {
-    let bar = ProgressBar::new_spinner().with_message(doing);
-    begin(voice, style("{spinner} {msg}, {elapsed}"), bar)
+    estimate(voice, doing, Duration::ZERO)
+}
+
+/// Like [`time`], but also counts down the `expected` duration. An estimate that has run out is no longer shown.
+pub fn estimate(voice: Voice, doing: String, expected: Duration) -> ProgressBar {
+    let remaining = move |state: &ProgressState, out: &mut dyn Write| {
+        if let Some(time) = expected.checked_sub(state.elapsed()) {
+            // Writing to a string cannot fail.
+            let _ = write!(out, ", about {}", left(time));
+        }
+    };
+    let style = style("{spinner} {msg}, {elapsed}{left}").with_key("left", remaining);
+    begin(voice, style, ProgressBar::new_spinner().with_message(doing))
 }
 
 /// Formats the estimated time until an operation ends.

@@ -1,14 +1,24 @@
 //! `compaction`: discards the history before a revision.
 
+use std::convert::Infallible;
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::Args;
+use indicatif::ProgressBar;
 
+use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::progress;
+use crate::client::Client;
 use crate::etcdctl::context::Context;
+use crate::etcdctl::long_call;
 use crate::proto::etcdserverpb::CompactionRequest;
+use crate::proto::etcdserverpb::StatusResponse;
 use crate::text::go;
+
+/// How often the progress is updated at a terminal. Each update costs one status request.
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Compacts the event history in etcd
 #[derive(Debug, Args)]
@@ -32,10 +42,48 @@ impl Compaction {
             revision,
             physical: self.physical,
         };
-        let kv = context.client().await?.kv();
+        let (client, before) = long_call::prepare(&context.client().await?, context).await;
+        let (kv, is_shown) = (client.kv(), before.is_some());
         let bar = progress::time(context.voice, "compacting".into());
-        kv.compact(request).await?;
+        let result = tokio::select! {
+            result = kv.compact(request) => result,
+            never = show_freed(&client, before, &bar) => match never {},
+        };
         bar.finish_and_clear();
-        context.line(format_args!("compacted revision {revision}"))
+        result?;
+        context.line(format_args!("compacted revision {revision}"))?;
+        if is_shown && !self.physical {
+            cli::remark(
+                "The old versions are deleted in the background; --physical waits for that.",
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Keeps showing how much less space the member uses than `before`. The total is unknown until the compaction ends.
+async fn show_freed(
+    client: &Client,
+    before: Option<StatusResponse>,
+    bar: &ProgressBar,
+) -> Infallible {
+    let Some(before) = before else {
+        return std::future::pending().await;
+    };
+    let member = |status: &StatusResponse| status.header.unwrap_or_default().member_id;
+    loop {
+        tokio::time::sleep(STATUS_INTERVAL).await;
+        // With several endpoints, another member may respond. A member hashes its data before it deletes any.
+        if let Some(now) = long_call::status(client).await
+            && member(&now) == member(&before)
+            && now.db_size_in_use < before.db_size_in_use
+        {
+            let freed = before.db_size_in_use.saturating_sub(now.db_size_in_use);
+            let (size, rate) = (
+                long_call::size(freed),
+                long_call::rate(freed, bar.elapsed()),
+            );
+            bar.set_message(format!("compacting, {size} freed, {rate}"));
+        }
     }
 }

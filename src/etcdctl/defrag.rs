@@ -1,15 +1,15 @@
 //! `defrag`: makes members release unused disk space.
 
-use std::time::Instant;
-
 use clap::Args;
 
 use crate::cli;
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
-use crate::cli::progress;
+use crate::client::Client;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::endpoint::endpoints;
+use crate::etcdctl::long_call;
+use crate::etcdctl::long_call::Series;
 use crate::proto::etcdserverpb::DefragmentRequest;
 use crate::text::format_duration;
 
@@ -26,19 +26,31 @@ impl Defrag {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let mut failed = false;
         let endpoints = endpoints(self.cluster, context).await?;
-        let all = endpoints.len();
-        for (number, endpoint) in (1..).zip(endpoints) {
-            let maintenance = context.client_of(&endpoint).await?.maintenance();
-            let start = Instant::now();
-            let doing = format!("defragmenting {endpoint} ({number} of {all})");
-            let bar = progress::time(context.voice, doing);
-            let result = maintenance.defragment(DefragmentRequest {}).await;
-            bar.finish_and_clear();
-            let took = format_duration(start.elapsed());
-            match result {
-                Ok(_) => context.line(format_args!(
-                    "Finished defragmenting etcd member[{endpoint}]. took {took}"
-                ))?,
+        let mut series = Series::new("defragmenting", endpoints.len());
+        for endpoint in endpoints {
+            let call = async |client: Client| {
+                let maintenance = client.maintenance();
+                maintenance.defragment(DefragmentRequest {}).await?;
+                Ok(client)
+            };
+            let outcome = series.run(&endpoint, context, call).await?;
+            let took = format_duration(outcome.took);
+            match outcome.result {
+                Ok(client) => {
+                    context.line(format_args!(
+                        "Finished defragmenting etcd member[{endpoint}]. took {took}"
+                    ))?;
+                    if let Some(before) = outcome.before
+                        && let Some(after) = long_call::status(&client).await
+                    {
+                        cli::remark(format_args!(
+                            "  {} on disk before, {} now, processed at {}",
+                            long_call::size(before.db_size),
+                            long_call::size(after.db_size),
+                            long_call::rate(before.db_size_in_use, outcome.took)
+                        ));
+                    }
+                }
                 Err(error) => {
                     cli::remark(format_args!(
                         "Failed to defragment etcd member[{endpoint}]. took {took}. ({error})"

@@ -19,6 +19,7 @@ use crate::client;
 use crate::client::Client;
 use crate::error::ApiError;
 use crate::etcdctl::context::Context;
+use crate::etcdctl::long_call::Series;
 use crate::proto::etcdserverpb::AlarmRequest;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::HashKvRequest;
@@ -206,9 +207,11 @@ async fn hash_kv(
 ) -> Result<(), Failure> {
     let mut rows = Vec::new();
     let mut last = None;
+    let mut series = Series::new("hashing", endpoints.len());
     for endpoint in endpoints {
-        let maintenance = context.client_of(&endpoint).await?.maintenance();
-        match maintenance.hash_kv(HashKvRequest { revision }).await {
+        let request = HashKvRequest { revision };
+        let call = async |client: Client| client.maintenance().hash_kv(request).await;
+        match series.run(&endpoint, context, call).await?.result {
             Ok(response) => rows.push((endpoint, response)),
             Err(error) => {
                 cli::remark(format_args!(

@@ -25,6 +25,7 @@ mod input;
 mod keys;
 mod lease;
 mod lock;
+mod long_call;
 mod make_mirror;
 mod member;
 mod move_leader;

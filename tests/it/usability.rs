@@ -372,3 +372,15 @@ fn status_lists_the_members_without_a_quorum() {
     servers[1].kill();
     ask_until(status, |shown| shown.contains("no reply"));
 }
+
+#[test]
+fn defrag_reports_sizes_only_at_a_terminal() {
+    let dir = TempDir::new("defrag");
+    let server = Server::start(dir.path(), &[]);
+    let line = format!("{}kv defrag --command-timeout=2m", at(&server));
+    for terminal in [true, false] {
+        let shown = text(&run(&line, terminal));
+        assert!(shown.contains("Finished defragmenting"), "{shown}");
+        assert_eq!(shown.contains(" on disk before, "), terminal, "{shown}");
+    }
+}

@@ -1,0 +1,104 @@
+//! Progress of the calls that process a member's whole database: defragment, hash and compact.
+//!
+//! The API reports no progress for them. A client can only know the size of the database, which `Status` returns, and
+//! how fast the previous member was. Without a terminal, or under etcd's names, no extra request is sent.
+
+use std::time::Duration;
+use std::time::Instant;
+
+use crate::cli::failure::Failure;
+use crate::cli::progress;
+use crate::client;
+use crate::client::Client;
+use crate::etcdctl::context::Context;
+use crate::proto::etcdserverpb::StatusRequest;
+use crate::proto::etcdserverpb::StatusResponse;
+use crate::text::human_size;
+
+/// Returns the client for a long call, and the status of its member if progress is shown.
+///
+/// If the member responds, the call has no default timeout: the user sees it run, and can press Ctrl-C.
+pub async fn prepare(client: &Client, context: &Context) -> (Client, Option<StatusResponse>) {
+    let status = match progress::is_shown(context.voice) {
+        true => status(client).await,
+        false => None,
+    };
+    match status.is_some() && !context.is_set("command-timeout") {
+        true => (client.with_timeout(None), status),
+        false => (client.clone(), status),
+    }
+}
+
+/// Returns the status of a member. An error is ignored, because it only leaves the progress without sizes.
+pub async fn status(client: &Client) -> Option<StatusResponse> {
+    client.maintenance().status(StatusRequest {}).await.ok()
+}
+
+/// Formats a size from a status.
+pub fn size(bytes: i64) -> String {
+    human_size(bytes.max(0) as u64)
+}
+
+/// Formats the rate at which `bytes` were processed.
+pub fn rate(bytes: i64, took: Duration) -> String {
+    format!("{}/s", size((bytes as f64 / took.as_secs_f64()) as i64))
+}
+
+/// The same call on one member after the other.
+pub struct Series {
+    doing: &'static str,
+    members: usize,
+    started: usize,
+    /// The duration of the last successful call. All members have the same data, so it predicts the next call.
+    previous: Duration,
+}
+
+/// The result of one call of a [`Series`].
+pub struct Outcome<T> {
+    pub result: client::Result<T>,
+    pub took: Duration,
+    /// The member's status before the call, if progress is shown.
+    pub before: Option<StatusResponse>,
+}
+
+impl Series {
+    pub fn new(doing: &'static str, members: usize) -> Series {
+        Series {
+            doing,
+            members,
+            started: 0,
+            previous: Duration::ZERO,
+        }
+    }
+
+    /// Runs `call` with a client of `endpoint`, and shows its progress meanwhile.
+    pub async fn run<T>(
+        &mut self,
+        endpoint: &str,
+        context: &mut Context,
+        call: impl AsyncFnOnce(Client) -> client::Result<T>,
+    ) -> Result<Outcome<T>, Failure> {
+        let (client, before) = prepare(&context.client_of(endpoint).await?, context).await;
+        self.started += 1;
+        let mut doing = format!(
+            "{} {endpoint} ({}/{})",
+            self.doing, self.started, self.members
+        );
+        if let Some(status) = &before {
+            doing = format!("{doing}, {}", size(status.db_size_in_use));
+        }
+        let bar = progress::estimate(context.voice, doing, self.previous);
+        let start = Instant::now();
+        let result = call(client).await;
+        let took = start.elapsed();
+        bar.finish_and_clear();
+        if result.is_ok() {
+            self.previous = took;
+        }
+        Ok(Outcome {
+            result,
+            took,
+            before,
+        })
+    }
+}
