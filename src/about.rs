@@ -10,13 +10,14 @@ use kv::cli::examples;
 use kv::cli::failure::Failure;
 use kv::cli::help;
 use kv::cli::parse;
+use kv::cli::redis;
 use kv::cli::voice::Voice;
 
 use crate::manual;
 use crate::programs;
 
 const HELP: &str = "\
-kv: etcd 3.7 in one binary
+kv: a distributed key-value store, compatible with etcd 3.7
 
 Usage:
   kv <command> [arguments]
@@ -30,6 +31,7 @@ Examples:
 Everyday commands (all: kv ctl --help):
   put, get, del, keys  Write, read, delete and list keys
   watch                Print changes as they happen
+  lock, elect          Run a command under a lock, or elect a leader
   shell                Type commands, with history and completion
   status, health       Show the state of each member
   doctor               Find problems, and suggest a fix for each
@@ -69,7 +71,7 @@ pub fn is_command(word: &str) -> bool {
     COMMANDS.contains(&word)
 }
 
-/// Runs a top-level command. Any other word is reported as an unknown program.
+/// Runs a top-level command. Any other word is reported as an unknown command.
 pub fn main(word: &str, words: &[OsString]) -> ExitCode {
     match (word, words) {
         ("--help" | "-h" | "help", _) => print(help::present(HELP).as_bytes()),
@@ -104,7 +106,7 @@ pub fn main(word: &str, words: &[OsString]) -> ExitCode {
         ("completions", _) => {
             usage_error("completions needs a shell: bash, zsh, fish or powershell")
         }
-        (other, _) => usage_error(&format!("unknown program {other:?}{}", suggestion(other))),
+        (other, _) => usage_error(&format!("unknown command {other:?}{}", suggestion(other))),
     }
 }
 
@@ -118,6 +120,9 @@ fn program_name(words: &[OsString]) -> String {
 
 /// Returns a "Did you mean" line with the program or subcommand closest to `word`, or an empty string.
 fn suggestion(word: &str) -> String {
+    if let Some(line) = redis::equivalent(word) {
+        return format!("\n{line}");
+    }
     let family = programs::family();
     let programs = family.iter().flat_map(|(name, program)| {
         let below = program.get_subcommands().map(move |command| {
@@ -127,7 +132,11 @@ fn suggestion(word: &str) -> String {
         std::iter::once((*name, format!("kv {name}"))).chain(below)
     });
     let known: Vec<(&str, String)> = programs.collect();
-    let closest = parse::closest(word, known.iter().map(|(name, _)| *name));
+    let names = known.iter().map(|(name, _)| *name);
+    let completed = names
+        .clone()
+        .find(|name| word.len() > 2 && name.starts_with(word));
+    let closest = completed.or_else(|| parse::closest(word, names));
     let line = closest.and_then(|closest| known.iter().find(|(name, _)| *name == closest));
     line.map_or(String::new(), |(_, line)| {
         format!("\nDid you mean `{line}`?")

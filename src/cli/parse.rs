@@ -18,6 +18,7 @@ use clap::Command;
 
 use crate::cli::failure::Failure;
 use crate::cli::help;
+use crate::cli::redis;
 use crate::cli::voice::Voice;
 use crate::text::go;
 
@@ -291,7 +292,12 @@ pub fn check_extra_words(line: &Line<'_>) -> Result<(), Failure> {
         "too many arguments: `{name}` takes at most {allowed}, but got {}",
         words.len()
     );
-    let advice = format!("\n  If this is one argument, put it in quotes:  '{quoted}'\n");
+    let advice = match words {
+        [_, _, option, _] if option.eq_ignore_ascii_case("ex") && name.ends_with(" put") => {
+            format!("\n  {}\n", redis::equivalent("setex").unwrap_or_default())
+        }
+        _ => format!("\n  If this is one argument, put it in quotes:  '{quoted}'\n"),
+    };
     Err(Failure::args(message).with_advice(advice))
 }
 
@@ -320,10 +326,14 @@ pub fn usage_error(line: &Line<'_>, message: impl std::fmt::Display) -> Failure 
     let flags = flags(&line.path);
     let wrong = message.strip_prefix("unknown flag: --");
     let likely = wrong.and_then(|wrong| closest(wrong, flags.iter().filter_map(|f| f.get_long())));
+    let has_endpoints = flags.iter().any(|f| f.get_long() == Some("endpoints"));
     let likely = match likely {
+        _ if has_endpoints && matches!(wrong, Some("host" | "port")) => {
+            "  To select a server:  --endpoints=HOST:PORT\n".into()
+        }
         Some(name) => format!("  Did you mean --{name}?\n"),
         None if message.starts_with("unknown shorthand flag") => {
-            "  If this is a key or a value, write -- before it.\n".into()
+            "  If this is an argument and not a flag, write -- before it.\n".into()
         }
         None => String::new(),
     };
@@ -368,7 +378,9 @@ fn unknown_command(path: &[&Command], word: &OsStr) -> Failure {
             strsim::levenshtein(&word, &name) <= 2 || name.starts_with(&word)
         })
         .collect();
-    if !likely.is_empty() {
+    if let Some(line) = redis::equivalent(&word).filter(|_| name == "kv ctl") {
+        message.push_str(&format!("\n{line}"));
+    } else if !likely.is_empty() {
         message.push_str("\n\nDid you mean this?\n");
         likely
             .iter()

@@ -12,6 +12,7 @@ use tokio::signal::unix::signal;
 
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
+use crate::cli::progress;
 use crate::client::Error;
 use crate::client::QueueEntry;
 use crate::client::Session;
@@ -45,7 +46,11 @@ impl Lock {
         let ttl = if self.ttl > 0 { self.ttl as u64 } else { 60 };
         let ttl = Duration::from_secs(ttl);
         let session = stop.unless(Session::open(&client, ttl)).await?;
-        let (mut session, turn, own) = stop.acquire(session, name.as_bytes(), b"").await?;
+        let waiting = format!("waiting for the lock {}", name.to_string_lossy());
+        let bar = progress::time(context.voice, waiting);
+        let acquired = stop.acquire(session, name.as_bytes(), b"").await;
+        bar.finish_and_clear();
+        let (mut session, turn, own) = acquired?;
         if own.kvs.is_empty() {
             return Err(Failure::error("mutex: session is expired"));
         }

@@ -59,6 +59,8 @@ use crate::cli::failure::Failure;
 use crate::cli::help;
 use crate::cli::help::Group;
 use crate::cli::parse;
+use crate::cli::progress;
+use crate::cli::redis;
 use crate::cli::voice::Voice;
 use crate::runtime::task;
 
@@ -205,6 +207,9 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     }
     about::check_completion(&line)?;
     parse::check_extra_words(&line)?;
+    if let Some(note) = redis::wildcard_note(&line).filter(|_| progress::is_shown(voice)) {
+        cli::remark(note);
+    }
     // The line has passed kv's own parser. If clap rejects it, that parser is missing one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let ctl = matches.and_then(|matches| Ctl::from_arg_matches(&matches));

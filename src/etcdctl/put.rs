@@ -1,14 +1,18 @@
 //! `put`: stores one key.
 
 use std::ffi::OsString;
+use std::io;
+use std::io::IsTerminal;
 use std::io::Read;
 
 use clap::Args;
 use prost::Message;
 
+use crate::cli;
 use crate::cli::diagnostics::Diagnostics;
 use crate::cli::failure::Failure;
 use crate::cli::parse;
+use crate::cli::progress;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
 use crate::cli::voice::OWN;
@@ -75,6 +79,10 @@ impl Put {
         }
         if has_lease && let Some(id) = lease_of_key(self.lease.as_ref(), context).await? {
             self.lease = go::lease_id(id);
+        }
+        let reads_value = self.words.len() == 1 && !self.ignore_value;
+        if reads_value && progress::is_shown(context.voice) && io::stdin().is_terminal() {
+            cli::remark("Type the value, and end it with Ctrl-D.");
         }
         let mut request = self.into_request(&mut context.input())?;
         let client = context.client().await?;

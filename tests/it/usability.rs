@@ -63,6 +63,11 @@ fn usage_errors_suggest_the_right_command() {
             ),
         ),
         ("kv sevrer".into(), "Did you mean `kv server`?\n".into()),
+        ("kv compact 5".into(), "`kv ctl compaction`?\n".into()),
+        ("kv expire a 5".into(), "--ignore-value --ttl=60\n".into()),
+        ("kv ctl SET a b".into(), "use:  kv put KEY VALUE\n".into()),
+        ("kv set a b EX 5".into(), "VALUE --ttl=60\n".into()),
+        ("kv get a --port=1".into(), "--endpoints=HOST:PORT\n".into()),
         ("kv hashkv".into(), "Did you mean `kv utl hashkv`?\n".into()),
         (
             "kv get --prefx a".into(),
@@ -170,6 +175,7 @@ fn output_formats_are_readable_at_a_terminal() {
             true,
             "ROLE    ERRORS  DB SIZE".into(),
         ),
+        ("kv get 'a*'".into(), true, "kv get 'a' --prefix".into()),
         ("kv member list".into(), true, "NAME     STATUS".into()),
         (
             "kv member list -w simple".into(),
