@@ -222,6 +222,10 @@ const TABLE: &[Row] = &[
         "Write the address with its scheme:  http://HOST:PORT",
     ),
     Row(
+        "--advertise-client-urls is required",
+        "Add the address that clients connect to:  --advertise-client-urls=http://HOST:2379",
+    ),
+    Row(
         "URL scheme must be http",
         "Write the address with its scheme:  http://HOST:PORT",
     ),
@@ -265,6 +269,14 @@ const TABLE: &[Row] = &[
     Row(
         "permission denied",
         "This user has no access to the file. Compare its owner (ls -ld) with the user (id).",
+    ),
+    Row(
+        "not empty or could not be read",
+        "A restore never overwrites data. Choose a new --data-dir, or stop the member and rename its directory.",
+    ),
+    Row(
+        "not supported as output format",
+        "This command does not have this format. Leave out -w, or try:  -w json",
     ),
     // Commands given to the wrong program.
     Row(

@@ -117,7 +117,10 @@ pub fn parse_own<T: Parser>(args: impl IntoIterator<Item = OsString>) -> Result<
     let text = error.render().to_string();
     match text.strip_prefix("error: ") {
         Some(message) => cli::print_error(Voice::Own, &Failure::error(message.trim_end())),
-        None => cli::show(&present(&text)),
+        None => {
+            let text = text.replace("\nCommands:", "\nAvailable Commands:");
+            cli::show(&present(&text.replace("\nOptions:", "\nFlags:")));
+        }
     }
     Err(ExitCode::from(error.exit_code() as u8))
 }
@@ -157,7 +160,8 @@ pub fn usage(path: &[&Command]) -> String {
             list(voice, &commands, "")
         ));
     }
-    if path.len() > 1 || !apart {
+    // The client's flags would push the commands of `kv adopt` off the screen. Each of its commands lists them.
+    if (path.len() > 1 || !apart) && name != "kv adopt" {
         let own = command.get_arguments();
         let own: Vec<&Arg> = own
             .filter(|arg| is_flag(arg) && voice.has_flag(arg))

@@ -219,7 +219,7 @@ impl Restore {
         if progress::is_shown(globals.voice) {
             let data = data.display();
             cli::remark(format_args!(
-                "Restored. Start the member with the same flags:  kv server --data-dir={data}"
+                "Restored. Start `kv server` with the member's usual flags, and:  --data-dir={data}"
             ));
         }
         Ok(())

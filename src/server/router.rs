@@ -11,6 +11,8 @@ use super::grpc::Grpc;
 use super::http;
 use super::http::Http;
 use crate::cli::headers;
+use crate::cli::terminal;
+use crate::cli::terminal::Terminal;
 use crate::net;
 use crate::net::Remote;
 use crate::net::RequestBody;
@@ -91,9 +93,10 @@ pub fn greet(config: &Config) {
         Some(url) if url.port() != "2379" => format!(" --endpoints={}", url.address()),
         _ => String::new(),
     };
+    let example = format!("Try in another terminal:  kv put greeting hello{flag}\n");
+    let example = terminal::wrap(&example, Terminal::errors());
     telemetry::tell(&format!(
-        "kv {version} is listening on {addresses}. Data directory: {dir}\n\
-         Try in another terminal:  kv put greeting hello{flag}\n\
+        "kv {version} is listening on {addresses}. Data directory: {dir}\n{example}\
          Press Ctrl-C to stop. For the full log, start it with --log-format=json."
     ));
 }

@@ -8,6 +8,7 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::GeneralName;
 
 use super::files;
+use crate::error::os_text;
 use crate::net::dns;
 
 /// The hosts that a certificate is for.
@@ -44,7 +45,7 @@ pub async fn check(certificate: &CertificateDer<'_>, remote: IpAddr) -> io::Resu
             return Ok(());
         }
     }
-    let why = found.err().map(|error| format!(" ({error})"));
+    let why = found.err().map(|error| format!(" ({})", os_text(&error)));
     let hosts: Vec<String> = names.hosts.iter().map(|host| format!("{host:?}")).collect();
     let text = format!(
         "tls: \"{remote}\" does not match any of DNSNames [{}]{}",

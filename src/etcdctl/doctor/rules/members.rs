@@ -149,6 +149,6 @@ pub fn recent_restarts(cluster: &Cluster) -> Vec<Finding> {
         Level::Note,
         "A member was restarted",
         Vec::from_iter(since).join(", "),
-        "If nobody restarted it, find out why it ended: its log, or dmesg | grep -i oom",
+        "If this was not planned, read its log. To check for lack of memory:  dmesg | grep -i oom",
     )]
 }
