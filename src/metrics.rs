@@ -252,6 +252,7 @@ table! {
     SCRAPES_IN_FLIGHT: IntGauge = gauge("promhttp_metric_handler_requests_in_flight", "Scrapes being answered");
     // Metrics that etcd does not have.
     CERTIFICATE_DAYS: GaugeVec = reals("kv_tls_certificate_days_left", "Days until a certificate of this member ends", &["file"]);
+    KV_VERSION: IntGaugeVec = gauges("kv_version", "1 for the version of kv that runs", &["version"]);
     DISK_FREE: IntGauge = gauge("kv_disk_free_bytes", "Free space on the disk of the data or of the log, whichever has less");
     STALLED: IntGauge = gauge("kv_stalled", "1 if the log, a thread or the state machine has made no progress for several seconds");
     CLIENT_CALLS: IntCounterVec = counters("kv_client_calls_total", "Calls of each client, by its address", &["client"]);

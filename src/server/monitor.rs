@@ -91,6 +91,8 @@ async fn announce(member: &Member, urls: &[String]) -> Result<(), Error> {
 pub fn describe(member: &Member) {
     let id = format!("{:x}", member.identity().member_id);
     metrics::VERSION.with_label_values(&[VERSION]).set(1);
+    let own = env!("CARGO_PKG_VERSION");
+    metrics::KV_VERSION.with_label_values(&[own]).set(1);
     metrics::GO_VERSION.with_label_values(&["none"]).set(1);
     metrics::SERVER_ID.with_label_values(&[&id]).set(1);
     metrics::QUOTA.set(member.config.effective_quota());
