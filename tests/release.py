@@ -51,7 +51,14 @@ def check_server(server_command, client_command):
         server.wait()
 
 
+def check_licenses(directory):
+    text = (directory / "THIRD-PARTY-LICENSES").read_text()
+    assert "GNU LESSER GENERAL PUBLIC LICENSE" in text and "cargo build" in text, "glibc's license is missing"
+
+
 def check_archive(path, root):
+    run("tar", "-xzf", path, "--strip-components=1", "--wildcards", "*/THIRD-PARTY-LICENSES", cwd=root)
+    check_licenses(root)
     run("sh", path.with_name("install.sh"), f"--prefix={root}", path)
     check_server([root / "bin/kv", "server", f"--data-dir={root}/data"], [root / "bin/kv", "ctl"])
 
@@ -60,6 +67,7 @@ def check_package(root):
     assert [path.name for path in (root / "usr/bin").iterdir()] == ["kv"], "the package would conflict with etcd"
     for path in ["usr/lib/systemd/system/kv.service", "etc/kv/kv.yaml", "usr/share/man/man1/kv.1.gz"]:
         assert (root / path).is_file(), path
+    check_licenses(root / "usr/share/doc/kv")
     check_server([root / "usr/bin/kv", "server", f"--data-dir={root}/data"], [root / "usr/bin/kv", "ctl"])
 
 
@@ -89,6 +97,7 @@ def check_image(path, root):
         layer = gzip.decompress(read(manifest["layers"][0]))
     assert config["rootfs"]["diff_ids"] == ["sha256:" + hashlib.sha256(layer).hexdigest()]
     tarfile.open(fileobj=io.BytesIO(layer)).extractall(root, filter="tar")
+    check_licenses(root / "usr/share/doc/kv")
     # In its own process namespace, the server has PID 1, as in a container.
     inside = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "chroot", root]
     check_server([*inside, *config["config"]["Cmd"], "--data-dir", "/etcd-data"], [*inside, "/usr/local/bin/etcdctl"])

@@ -61,6 +61,9 @@ def build(options, out):
     etcd_version = re.search(r'const VERSION: &str = "(.*)"', Path("src/release.rs").read_text())[1]
     (out / "RELEASE-NOTES.md").write_text(release_notes(version, etcd_version))
     shutil.copy("install.sh", out)
+    # glibc's license requires that users can link kv again.
+    source = ["git", "archive", "--format=tar.gz", f"--prefix=kv-{version}/", "HEAD"]
+    output(*source, f"--output={out}/kv-{version}-source.tar.gz")
 
     layers = {}
     for architecture, ready in options.binaries:

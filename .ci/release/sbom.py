@@ -8,6 +8,25 @@ import tomllib
 from pathlib import Path
 
 LICENSE_FILE = re.compile(r"LICEN[SC]E|COPYING|COPYRIGHT|NOTICE", re.IGNORECASE)
+# On Debian, the notices for the parts of glibc that have other licenses than the LGPL.
+GLIBC_NOTICES = Path("/usr/share/doc/libc6/copyright")
+RELINKING = """\
+kv contains the GNU C Library (glibc), which is copyright of the Free Software
+Foundation and others, and licensed under the GNU Lesser General Public License,
+version 2.1 or later. The text of that license follows.
+
+You may change glibc, link kv with your version, and reverse engineer kv to
+debug such changes. The source code of kv is published with each release, as
+kv-VERSION-source.tar.gz. That of glibc is at https://sourceware.org/glibc/, and
+with Debian's changes at https://snapshot.debian.org/package/glibc/. In the
+source code of kv, link with the libc.a and libm.a in DIR:
+
+    RUSTFLAGS="-C target-feature=+crt-static -L native=DIR" cargo build --release
+
+Or build a binary that uses the shared glibc of the system that runs it:
+
+    RUSTFLAGS="-C target-feature=-crt-static" cargo build --release
+"""
 
 
 def cargo(*words):
@@ -57,7 +76,10 @@ def licenses(linked, libraries):
     lines = ["kv is linked statically with the following software.", ""]
     for item in libraries:
         lines.append(f"{item['name']} {item.get('version', '')}".strip() + ": " + item["licenses"][0]["expression"])
-    users = {}
+    glibc = [RELINKING, Path(__file__).with_name("LGPL-2.1").read_text()]
+    if GLIBC_NOTICES.exists():
+        glibc.append(GLIBC_NOTICES.read_text("utf-8", "replace"))
+    users = {"\n".join(glibc).strip(): {"glibc"}}
     for crate in linked:
         # Crates that bundle C code have its license in a subdirectory.
         for path in sorted(Path(crate["manifest_path"]).parent.rglob("*")):
