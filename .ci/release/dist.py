@@ -76,6 +76,7 @@ def build(options, out):
         (out / f"{name}.cdx.json").write_bytes(sbom.document(version, libraries))
         licenses = tracked("LICENSE") | {"THIRD-PARTY-LICENSES": sbom.licenses(crates, libraries)}
         documents = tracked(*DOCUMENTS) | licenses
+        documents["SECURITY.md"] += f"\n## Maintainer of this release\n\n{options.maintainer}\n".encode()
 
         if "tar" in options.formats:
             entries = {path: file(content) for path, content in (documents | tracked("man", "completions")).items()}
@@ -98,13 +99,18 @@ def parse_options():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, required=True, help="directory for the files; replaces an earlier release")
     parser.add_argument("--formats", nargs="+", choices=FORMATS, default=list(FORMATS))
-    parser.add_argument("--maintainer", default="The kv maintainers", help="name and address in the packages")
+    parser.add_argument("--maintainer", help="NAME <ADDRESS> for the packages and SECURITY.md; default: the commit's author")
     parser.add_argument("binaries", nargs="+", metavar="ARCH[=BINARY]", type=lambda word: word.partition("=")[::2],
                         help="amd64 or arm64; without a binary, it is compiled")
     options = parser.parse_args()
     for architecture, _ in options.binaries:
         if architecture not in ARCHITECTURES:
             parser.error(f"unknown architecture {architecture}: use amd64 or arm64")
+    options.maintainer = options.maintainer or output("git", "log", "-1", "--format=%an <%ae>").strip()
+    if not re.fullmatch(r".+ <\S+@\S+>", options.maintainer):
+        parser.error(f"invalid maintainer {options.maintainer!r}: write NAME <ADDRESS>")
+    if "noreply" in options.maintainer:
+        print(f"warning: users cannot write to {options.maintainer}; set MAINTAINER to publish", file=sys.stderr)
     for kind in options.formats:
         if FORMATS[kind] and not shutil.which(FORMATS[kind]):
             sys.exit(f"cannot build the .{kind} package: {FORMATS[kind]} is missing; install it, or set FORMATS")
