@@ -9,6 +9,7 @@ import hashlib
 import io
 import json
 import platform
+import shutil
 import socket
 import subprocess
 import sys
@@ -73,6 +74,8 @@ def check_package(root):
 
 def check_deb(path, root):
     assert run("dpkg-deb", "--field", path, "Architecture") == f"{NATIVE}\n"
+    if shutil.which("lintian"):
+        subprocess.run(["lintian", "--allow-root", "--fail-on=error", path], check=True)
     run("dpkg-deb", "--extract", path, root)
     check_package(root)
 

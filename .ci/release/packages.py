@@ -4,8 +4,12 @@ A package contains no program with an etcd name, so it can be installed next to 
 service: a member that starts before it is configured creates its own cluster, and members must restart one at a time.
 """
 
+import email.utils
 import gzip
+import hashlib
+import os
 import subprocess
+import time
 from pathlib import Path
 
 SUMMARY = "distributed key-value store that is compatible with etcd"
@@ -13,8 +17,30 @@ DESCRIPTION = """\
 kv keeps configuration, locks and the objects of Kubernetes consistent on
 several servers. One static binary is the server, the client and the proxy."""
 COPYRIGHT = """\
+Copyright {year} the authors of kv
+
 kv is licensed under Apache 2.0: /usr/share/common-licenses/Apache-2.0
-THIRD-PARTY-LICENSES in this directory lists the linked libraries.
+It contains glibc, under the LGPL 2.1: /usr/share/common-licenses/LGPL-2.1
+THIRD-PARTY-LICENSES in this directory lists all linked libraries.
+"""
+CHANGELOG = """\
+kv ({version}-1) stable; urgency=medium
+
+  * Release {version}. See CHANGELOG.md.
+
+ -- {maintainer}  {date}
+"""
+LINTIAN_OVERRIDES = """\
+# The YAML parser is a Rust translation of libyaml, with the same error messages.
+kv: embedded-library libyaml [usr/bin/kv]
+# The function names let operators profile a member with perf.
+kv: unstripped-binary-or-object [usr/bin/kv]
+# The binary is static and position-independent, which looks like a shared library.
+kv: shared-library-lacks-prerequisites [usr/bin/kv]
+# The other documents link to this name.
+kv: wrong-name-for-upstream-changelog [usr/share/doc/kv/CHANGELOG.md]
+# This is no upload to Debian, so there is no bug to close.
+kv: initial-upload-closes-no-bugs *
 """
 CONFIG = "/etc/kv/kv.yaml"
 
@@ -107,15 +133,26 @@ def package_version(version):
     return version.replace("-", "~")
 
 
+def add_debian_documents(root, version, maintainer):
+    """Adds the files that Debian's policy requires."""
+    seconds = int(os.environ["SOURCE_DATE_EPOCH"])
+    changelog = CHANGELOG.format(version=version, maintainer=maintainer, date=email.utils.formatdate(seconds))
+    write(root / "usr/share/doc/kv/changelog.Debian.gz", gzip.compress(changelog.encode(), mtime=0))
+    write(root / "usr/share/doc/kv/copyright", COPYRIGHT.format(year=time.gmtime(seconds).tm_year).encode())
+    write(root / "usr/share/lintian/overrides/kv", LINTIAN_OVERRIDES.encode())
+
+
 def deb(root, out, version, architecture, maintainer):
     # Debian's zsh reads the completions of packages from another directory.
     (root / "usr/share/zsh/site-functions").rename(root / "usr/share/zsh/vendor-completions")
-    write(root / "usr/share/doc/kv/copyright", COPYRIGHT.encode())
+    add_debian_documents(root, package_version(version), maintainer)
     control = CONTROL.format(
         version=package_version(version), architecture=architecture, maintainer=maintainer, summary=SUMMARY,
         kib=sum(path.stat().st_size // 1024 + 1 for path in files(root)), description=DESCRIPTION.replace("\n", "\n "),
     )
     write(root / "DEBIAN/control", control.encode())
+    sums = (f"{hashlib.md5(path.read_bytes()).hexdigest()}  {path.relative_to(root)}\n" for path in files(root / "usr"))
+    write(root / "DEBIAN/md5sums", "".join(sums).encode())
     write(root / "DEBIAN/conffiles", f"{CONFIG}\n".encode())
     scripts = {"postinst": ADD_USER + RELOAD, "prerm": '[ "$1" = remove ] || exit 0\n' + STOP, "postrm": RELOAD}
     for name, script in scripts.items():
