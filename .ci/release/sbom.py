@@ -27,6 +27,8 @@ Or build a binary that uses the shared glibc of the system that runs it:
 
     RUSTFLAGS="-C target-feature=-crt-static" cargo build --release
 """
+# The web console embeds two npm packages. The files with this name record their versions and licenses.
+PREACT = Path("src/console/page/preact")
 
 
 def cargo(*words):
@@ -57,6 +59,8 @@ def components(linked, binary, glibc_version):
         component("glibc", glibc_version, "LGPL-2.1-or-later"),
         component("rust-std", rust_version, "MIT OR Apache-2.0"),
     ]
+    for package in json.loads(PREACT.with_suffix(".json").read_text())["packages"]:
+        found.append(component(**package, purl=f"pkg:npm/{package['name']}@{package['version']}"))
     for crate in linked:
         name, version = crate["name"], crate["version"]
         hashes = [{"alg": "SHA-256", "content": checksums[name, version]}]
@@ -80,6 +84,7 @@ def licenses(linked, libraries):
     if GLIBC_NOTICES.exists():
         glibc.append(GLIBC_NOTICES.read_text("utf-8", "replace"))
     users = {"\n".join(glibc).strip(): {"glibc"}}
+    users[PREACT.with_suffix(".LICENSE").read_text().strip()] = {"htm", "preact"}
     for crate in linked:
         # Crates that bundle C code have its license in a subdirectory.
         for path in sorted(Path(crate["manifest_path"]).parent.rglob("*")):

@@ -1,0 +1,184 @@
+// The entry point: login, the sidebar, and the choice of the view.
+//
+// preact.js is Preact with htm: see preact.sh.
+
+import { html, render, useEffect, useErrorBoundary, useLayoutEffect } from "./preact.js";
+import { call, credentials, reload, setCredentials, useAction, useCall } from "./api.js";
+import { Changes } from "./changes.js";
+import { onKeyDown, openHelp, openJump } from "./keyboard.js";
+import { Keys } from "./keys.js";
+import { Leases } from "./leases.js";
+import { Members, health } from "./members.js";
+import { bookmarks, consoleToken, dialog, link, rejected, route, session, theme, toast } from "./state.js";
+import { Badge, Button, Empty, Failure, Header, Icon, Pending, keyLink } from "./ui.js";
+import { Usage } from "./usage.js";
+import { Users } from "./users.js";
+
+const VIEWS = {
+  keys: { title: "Keys", View: Keys },
+  changes: { title: "Changes", View: Changes },
+  usage: { title: "Usage", View: Usage },
+  leases: { title: "Leases", View: Leases },
+  members: { title: "Members", View: Members },
+  users: { title: "Users", View: Users, rootOnly: true },
+};
+
+/** Each poll reads the metrics of all members, so it is frequent only while they are on the screen. */
+const MEMBERS_POLL_MS = { shown: 2000, hidden: 10000 };
+const SESSION_POLL_MS = 30000;
+const TOAST_MS = 8000;
+
+const Brand = () => html`<span class="brand"><img src="icon.svg" alt="" /><span>kv console</span></span>`;
+
+/** A modal screen that cannot be closed. The view stays behind it, so an expired token does not lose an edit. */
+function Gate({ title, children }) {
+  const show = (element) => element && !element.open && queueMicrotask(() => element.showModal());
+  return html`
+    <dialog class="gate" ref=${show} aria-label=${title} closedby="none">
+      <div class="stack"><${Brand} /><h1>${title}</h1>${children}</div>
+    </dialog>`;
+}
+
+function Login() {
+  const login = useAction(async (event) => {
+    const { user, password } = Object.fromEntries(new FormData(event.target));
+    const { token } = await call("login", { user, password });
+    const previous = credentials()?.user;
+    setCredentials({ user, token });
+    // Another user must not see the data that is still on the page.
+    if (previous && previous !== user) return location.reload();
+    rejected.set(null);
+    reload();
+  });
+  return html`
+    <${Gate} title="Log in">
+      <p class="muted">${credentials() ? "Your login has expired." : `Enter your user and password for the cluster at ${location.host}.`}</p>
+      <form class="stack" onSubmit=${(event) => { event.preventDefault(); login.run(event); }}>
+        <label class="field">User<input name="user" required autocomplete="username" autocapitalize="off" /></label>
+        <label class="field">Password<input name="password" type="password" required autocomplete="current-password" /></label>
+        <${Failure} error=${login.error} />
+        <${Button} type="submit" kind="primary">${login.busy && html`<span class="spinner" />`}Log in<//>
+      </form>
+    <//>`;
+}
+
+function MissingToken() {
+  return html`
+    <${Gate} title="Open the link from your terminal">
+      <p class="muted"><code>kv console</code> prints a link with a token that is new at each start. The token keeps other users of this machine out.</p>
+    <//>`;
+}
+
+function logOut() {
+  setCredentials(null);
+  location.reload();
+}
+
+function switchTheme() {
+  const dark = theme.get() ? theme.get() === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  theme.set(dark ? "light" : "dark");
+}
+
+function Bookmarks() {
+  const all = bookmarks.use();
+  return all.length > 0 && html`
+    <nav class="bookmarks" aria-label="Bookmarks">
+      <p>Bookmarks</p>
+      ${all.map(({ key, prefix }) => html`
+        <a href=${key == null ? link("keys", { prefix }) : keyLink(key)} title=${key ?? prefix}>
+          <${Icon} name=${key == null ? "folder" : "file"} /><span class="name"><bdi>${key ?? prefix}</bdi></span>
+        </a>`)}
+    </nav>`;
+}
+
+function Sidebar({ current, cluster }) {
+  const { root, write, server, version, user, endpoints } = session.get();
+  const views = Object.entries(VIEWS).filter(([, { rootOnly }]) => root || !rootOnly);
+  const { tone, text } = health(cluster);
+  return html`
+    <aside class="sidebar" aria-label="Console">
+      <div class="sidebar-head"><${Brand} />${!write && html`<${Badge}>Read-only<//>`}</div>
+      <button class="jump-button" aria-keyshortcuts="o" onClick=${openJump}>
+        <${Icon} name="search" /><span class="label">Go to key</span><kbd aria-hidden="true">o</kbd>
+      </button>
+      <nav class="views" aria-label="Views">
+        ${views.map(([name, { title }], index) => html`
+          <a href=${link(name)} aria-keyshortcuts=${index + 1} aria-current=${name === current ? "page" : null}>
+            <${Icon} name=${name} />${title}
+          </a>`)}
+      </nav>
+      <${Bookmarks} />
+      <a class="health" href=${link("members")} title=${endpoints.join(", ")}>
+        <span class="dot ${tone}" /><span aria-live="polite">${text}</span>${tone === "good" && html`<small>${server} ${version}</small>`}
+      </a>
+      <div class="sidebar-foot">
+        <span class="name">${user}</span>
+        ${credentials() && html`<${Button} icon="logout" label="Log out" onClick=${logOut} />`}
+        <${Button} icon="theme" label="Switch the theme" shortcut="t" onClick=${switchTheme} />
+        <${Button} icon="help" label="Keyboard shortcuts" shortcut="?" onClick=${openHelp} />
+      </div>
+    </aside>`;
+}
+
+function Toast() {
+  const current = toast.use();
+  useEffect(() => {
+    const timer = setTimeout(() => current && toast.set(null), TOAST_MS);
+    return () => clearTimeout(timer);
+  }, [current]);
+  const undo = () => {
+    toast.set(null);
+    current.undo();
+  };
+  return html`
+    <div class="toasts" role="status">
+      ${current && html`<div class="toast">${current.text}${current.undo && html`<${Button} kind="small" onClick=${undo}>Undo<//>`}</div>`}
+    </div>`;
+}
+
+/** Shows a view. If it throws, the sidebar still works. */
+function Guarded({ View, cluster }) {
+  const [error] = useErrorBoundary(reportError);
+  if (!error) return html`<${View} cluster=${cluster} />`;
+  return html`
+    <${Header} title="Error" />
+    <${Empty} icon="alert" title="This view failed">This is a bug in the console. Reload the page, and please report it: ${error.message}<//>`;
+}
+
+function Shell() {
+  const { view, params } = route.use();
+  const current = Object.hasOwn(VIEWS, view) ? view : "keys";
+  const cluster = useCall("members", {}, current === "members" ? MEMBERS_POLL_MS.shown : MEMBERS_POLL_MS.hidden);
+  document.title = [params.key ?? params.prefix, VIEWS[current].title, "kv console"].filter(Boolean).join(" · ");
+  return html`
+    <div class="shell">
+      <button class="skip button" onClick=${() => document.querySelector("main").focus()}>Skip to the content</button>
+      <${Sidebar} current=${current} cluster=${cluster} />
+      <main tabindex="-1"><${Guarded} key=${current} View=${VIEWS[current].View} cluster=${cluster} /><${Toast} /></main>
+    </div>`;
+}
+
+/** Lets the user see the members even if no quorum can say who the user is. It allows no writes. */
+const UNKNOWN_SESSION = { write: false, root: true, origins: false, prefixes: [], endpoints: [], oldest_revision: 1 };
+
+function App() {
+  const { data, error } = useCall("session", { user: credentials()?.user }, SESSION_POLL_MS);
+  const [gate, colours, token] = [rejected.use(), theme.use(), consoleToken.use()];
+  useLayoutEffect(() => void (document.documentElement.style.colorScheme = colours ?? ""), [colours]);
+  useLayoutEffect(() => {
+    if (!error && !gate) return;
+    rejected.set(null);
+    reload();
+  }, [token]);
+  session.set(data ?? (error?.code === "unavailable" ? UNKNOWN_SESSION : session.get()));
+  return html`
+    ${session.get()
+      ? html`<${Shell} />`
+      : !gate && html`<main class="starting stack"><h1><${Brand} /></h1><${Pending} error=${error} /></main>`}
+    ${dialog.use()}
+    ${gate === "login" && html`<${Login} />`}
+    ${gate === "token" && html`<${MissingToken} />`}`;
+}
+
+addEventListener("keydown", onKeyDown);
+render(html`<${App} />`, document.body.appendChild(document.createElement("div")));

@@ -1,0 +1,105 @@
+// Turns numbers, times, keys and values into text.
+
+/** Shown in place of a figure that is unknown. */
+export const UNKNOWN = "–";
+
+export const number = (value) => value?.toLocaleString("en") ?? UNKNOWN;
+export const count = (value, noun, plural = `${noun}s`) => `${number(value)} ${value === 1 ? noun : plural}`;
+export const rounded = (value) => number(value >= 100 ? Math.round(value) : Number(value.toPrecision(2)));
+export const percent = (share) => `${share < 0.01 ? "< 1" : Math.round(100 * share)} %`;
+export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+export function bytes(value) {
+  if (value == null) return UNKNOWN;
+  const power = Math.min(4, Math.floor(Math.log2(value || 1) / 10));
+  const scaled = value / 1024 ** power;
+  return `${scaled.toFixed(power && scaled < 10 ? 1 : 0)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+/** Returns the two largest units of a duration, such as "3 h 20 min". */
+export function duration(seconds) {
+  const whole = Math.max(0, Math.floor(seconds));
+  const parts = [[whole / 86400, "d"], [(whole / 3600) % 24, "h"], [(whole / 60) % 60, "min"], [whole % 60, "s"]];
+  const first = parts.findIndex(([amount]) => amount >= 1);
+  if (first < 0) return "0 s";
+  const shown = parts.slice(first, first + 2).filter(([amount]) => amount >= 1);
+  return shown.map(([amount, unit]) => `${number(Math.floor(amount))} ${unit}`).join(" ");
+}
+
+export function ago(time, now) {
+  const seconds = (now - time) / 1000;
+  return seconds < 10 ? "just now" : `${duration(seconds).split(" ", 2).join(" ")} ago`;
+}
+
+export const clock = (time) => new Date(time).toLocaleTimeString("en-GB");
+export const dateTime = (time) => new Date(time).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "long" });
+
+/** Splits a key after each separator. The escapes `\\` and `\xNN` stand for one byte, and are never split. */
+export function segments(key, separator) {
+  const units = (text) => text.match(/\\x[\da-f]{2}|\\\\|./gisu) ?? [];
+  const length = units(separator).length;
+  const parts = [[]];
+  for (const unit of units(key)) {
+    parts.at(-1).push(unit);
+    if (length && parts.at(-1).slice(-length).join("") === separator) parts.push([]);
+  }
+  return parts.map((part) => part.join(""));
+}
+
+/** Returns the folder that contains a key. */
+export const folderOf = (key, separator) => segments(key, separator).slice(0, -1).join("");
+
+/** Returns the stored bytes of a value. */
+export function bytesOf(value) {
+  if (value.base64 == null) return new TextEncoder().encode(value.text);
+  return Uint8Array.from(atob(value.base64), (character) => character.charCodeAt(0));
+}
+
+export function hexDump(data) {
+  const lines = [];
+  for (let offset = 0; offset < data.length; offset += 16) {
+    const row = [...data.subarray(offset, offset + 16)];
+    const hex = row.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
+    const text = row.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : ".")).join("");
+    lines.push(`${offset.toString(16).padStart(6, "0")}  ${hex.padEnd(47)}  ${text}`);
+  }
+  return lines.join("\n");
+}
+
+/** Deeper levels are not indented further, so that the output grows linearly with the input. */
+const MAX_INDENT = 20;
+
+/** Indents valid JSON. Unlike `JSON.parse`, this keeps large numbers, duplicate names and the order of names. */
+export function indentJson(text) {
+  let depth = 0;
+  const newline = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT))}`;
+  return text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+    if (token === "{" || token === "[") depth++;
+    if (token === "}" || token === "]") depth--;
+    if (token === "{" || token === "[" || token === ",") return token + newline();
+    if (token === "}" || token === "]") return newline() + token;
+    return token === ":" ? ": " : token.trim();
+  });
+}
+
+export function isJson(text) {
+  try {
+    JSON.parse(text);
+    return true;
+  } catch {
+    return false;
+  }
+}
+
+/** True if the text starts like a YAML document. This only selects the colours, so a wrong guess is harmless. */
+export function looksLikeYaml(text) {
+  const lines = text.slice(0, 2000).split("\n").filter((line) => !/^\s*(#|$)/.test(line));
+  return lines.length > 1 && lines.slice(0, 2).every((line) => /^\s*(---|- |[\w./-]+:(\s|$))/.test(line));
+}
+
+/** Returns a value as the text that people read most easily. */
+export function readable(value) {
+  if (value == null) return "";
+  if (value.text == null) return hexDump(bytesOf(value));
+  return value.format === "json" ? indentJson(value.text) : value.text;
+}

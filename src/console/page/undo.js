@@ -1,0 +1,90 @@
+// The dialogs that return a key or a prefix to an earlier revision. Nothing is written before the plan is confirmed.
+
+import { html, useState } from "./preact.js";
+import { call, useAction, useCall } from "./api.js";
+import { RevisionDiff } from "./diff.js";
+import { count, dateTime, number } from "./format.js";
+import { dialog, session } from "./state.js";
+import { Badge, Button, Dialog, Disclosure, Kind, Notice, Pending, Scope, finish } from "./ui.js";
+
+/** Opens the plan for a `target`. It has a `key` or a `prefix`, and the revision to `revert` or to return `to`. */
+export const openUndo = (target) => dialog.set(html`<${Undo} target=${target} />`);
+
+function Steps({ steps, total, plan }) {
+  return total > 0 && html`
+    <div class="card steps">
+      ${steps.map((step) => html`
+        <${Disclosure} key=${step.key} open=${total === 1 && step.action !== "skip"} summary=${html`
+          <${Kind} type=${step.action} />
+          <span class="what">${step.action} <span class="mono">${step.key}</span> <span class="muted">(${step.reason})</span></span>`}>
+          <${RevisionDiff} name=${step.key} from=${plan.revision} to=${plan.to} />
+        <//>`)}
+      ${total > steps.length && html`<p class="note">and ${count(total - steps.length, "more key")}</p>`}
+    </div>`;
+}
+
+function Totals({ plan }) {
+  const badge = (keys, tone, verb) => keys > 0 && html`<${Badge} tone=${tone}>${count(keys, "key")} to ${verb}<//>`;
+  return html`
+    <div class="toolbar">
+      ${badge(plan.creates, "good", "create")}${badge(plan.updates, "accent", "overwrite")}
+      ${badge(plan.deletes, "bad", "delete")}${badge(plan.skipped_count, "", "skip")}
+      <span class="spacer" />
+      ${plan.count > 1 && html`<span class="muted">in ${count(plan.transactions, "transaction")}</span>`}
+    </div>`;
+}
+
+function Undo({ target: initial }) {
+  // Each attempt loads a new plan, which the user has to confirm.
+  const [{ attempt, target }, setState] = useState({ attempt: 0, target: initial });
+  const retry = (options) => setState({ attempt: attempt + 1, target: { ...target, ...options } });
+  return html`<${Attempt} key=${attempt} target=${target} retry=${retry} />`;
+}
+
+function Attempt({ target, retry }) {
+  const { write } = session.get();
+  const { data: plan, error } = useCall("undo/plan", target);
+  const apply = useAction(async () => {
+    const { applied } = await call("undo/apply", { ...target, to: plan.to, revision: plan.revision });
+    finish(`Changed ${count(applied, "key")}`);
+  });
+  const scope = target.key == null ? html`<${Scope} prefix=${target.prefix} />` : html`<code>${target.key}</code>`;
+  const title = target.revert ? `Undo revision ${number(target.revert)}` : plan ? `Return to revision ${number(plan.to)}` : "Undo";
+  const submit = write && plan?.count > 0 && `Change ${count(plan.count, "key")}`;
+  return html`
+    <${Dialog} title=${title} kind="wide" submit=${submit} danger=${plan?.deletes > 0} action=${apply}
+      disabled=${Boolean(apply.error)} recover=${html`<${Button} onClick=${() => retry()}>Plan again<//>`}>
+      <${Pending} error=${error} ready=${plan} />
+      ${plan && html`
+        <p>${target.revert ? html`This undoes only that revision, for ${scope}.` : html`This undoes every later change to ${scope}.`}</p>
+        ${plan.count === 0 && html`<${Notice} title="There is nothing to change" />`}
+        ${plan.count > 0 && !write && html`<${ReadOnly} />`}
+        ${plan.lease_ended > 0 && html`
+          <${Notice} tone="warn" action=${html`<${Button} onClick=${() => retry({ without_lease: true })}>Include them<//>`}>
+            <p>The plan skips ${count(plan.lease_ended, "key")} whose lease has ended. Without a lease, such keys never expire.</p>
+          <//>`}
+        ${plan.count + plan.skipped_count > 0 && html`<${Totals} plan=${plan} />`}
+        <${Steps} steps=${plan.steps} total=${plan.count} plan=${plan} />
+        <${Steps} steps=${plan.skipped} total=${plan.skipped_count} plan=${plan} />`}
+    <//>`;
+}
+
+function ReadOnly() {
+  const flag = session.get().mode === "local" ? "kv console --write" : "kv server --console-write";
+  return html`<${Notice}><p>The console is read-only. To apply this plan, start it with <code>${flag}</code>.</p><//>`;
+}
+
+/** Asks for the revision or time to which a prefix returns. */
+export function RollBack({ prefix }) {
+  const { origins, oldest_revision, oldest_time } = session.get();
+  const [to, setTo] = useState("");
+  const next = useAction(async () => openUndo({ prefix, to: /^[\d,\s]+$/.test(to) ? Number(to.replace(/\D/g, "")) : to }));
+  return html`
+    <${Dialog} title="Roll back" submit="Show the plan" action=${next} disabled=${!to.trim()}>
+      <p>Return <${Scope} prefix=${prefix} /> to an earlier state. You see the plan before anything is written.</p>
+      <label class="field">${origins ? "Time or revision" : "Revision"}
+        <input value=${to} placeholder=${origins ? "10 minutes ago" : ""} onInput=${(event) => setTo(event.target.value)} />
+      </label>
+      <p class="muted">The history starts at revision ${number(oldest_revision)}${oldest_time && `, ${dateTime(oldest_time)}`}.</p>
+    <//>`;
+}
