@@ -19,8 +19,7 @@ export const credentials = () => JSON.parse(sessionStorage.getItem("kv.login"));
 export const setCredentials = (login) => sessionStorage.setItem("kv.login", JSON.stringify(login));
 
 /** Sends one call. Throws an error with the server's `code` and `message`. */
-export async function call(name, request = {}, signal = undefined) {
-  const token = credentials()?.token ?? consoleToken.get();
+async function send(name, request, token, signal) {
   const headers = { "Content-Type": "application/json", ...(token && { Authorization: `Bearer ${token}` }) };
   let response, body;
   try {
@@ -32,8 +31,30 @@ export async function call(name, request = {}, signal = undefined) {
   }
   if (response.ok) return body;
   const { code = "failed", message = `HTTP status ${response.status}` } = body.error ?? {};
-  if (response.status === 401) rejected.set(code);
   throw failure(code, message);
+}
+
+/** Sends a call with the user's token. If the server rejects the token, the page asks for a new one. */
+export async function call(name, request = {}, signal = undefined) {
+  try {
+    return await send(name, request, credentials()?.token ?? consoleToken.get(), signal);
+  } catch (error) {
+    if (error.code === "login" || error.code === "token") rejected.set(error.code);
+    throw error;
+  }
+}
+
+/**
+ * Removes the token of `kv console` from the URL, so that a shared link does not contain it. Stores it only if the
+ * server accepts it: otherwise any link could replace the token that works.
+ */
+export async function adoptToken() {
+  const token = location.hash.match(/^#token=(\w+)$/)?.[1];
+  if (!token) return;
+  history.replaceState(null, "", "#/keys");
+  // `kv console` checks the token before it finds out that the cluster is unavailable.
+  const accepted = await send("session", {}, token).then(({ mode }) => mode === "local", ({ code }) => code === "unavailable");
+  if (accepted) consoleToken.set(token);
 }
 
 const reloads = store(0);

@@ -3,7 +3,7 @@
 // preact.js is Preact with htm: see preact.sh.
 
 import { html, render, useEffect, useErrorBoundary, useLayoutEffect } from "./preact.js";
-import { call, credentials, reload, setCredentials, useAction, useCall } from "./api.js";
+import { adoptToken, call, credentials, reload, setCredentials, useAction, useCall } from "./api.js";
 import { Changes } from "./changes.js";
 import { onKeyDown, openHelp, openJump } from "./keyboard.js";
 import { Keys } from "./keys.js";
@@ -26,7 +26,7 @@ const VIEWS = {
 /** Each poll reads the metrics of all members, so it is frequent only while they are on the screen. */
 const MEMBERS_POLL_MS = { shown: 2000, hidden: 10000 };
 const SESSION_POLL_MS = 30000;
-const TOAST_MS = 8000;
+const TOAST_MS = 6000;
 
 const Brand = () => html`<span class="brand"><img src="icon.svg" alt="" /><span>kv console</span></span>`;
 
@@ -65,7 +65,7 @@ function Login() {
 function MissingToken() {
   return html`
     <${Gate} title="Open the link from your terminal">
-      <p class="muted"><code>kv console</code> prints a link with a token that is new at each start. The token keeps other users of this machine out.</p>
+      <p class="muted"><code>kv console</code> prints a link with a token, which is new at each start.</p>
     <//>`;
 }
 
@@ -120,19 +120,26 @@ function Sidebar({ current, cluster }) {
     </aside>`;
 }
 
+/** Confirms an action. If it offers to undo the action, it stays until the user closes it or navigates. */
 function Toast() {
   const current = toast.use();
+  const close = () => toast.set(null);
+  useLayoutEffect(() => void (current?.undo && close()), [route.use()]);
   useEffect(() => {
-    const timer = setTimeout(() => current && toast.set(null), TOAST_MS);
+    const timer = current && !current.undo && setTimeout(close, TOAST_MS);
     return () => clearTimeout(timer);
   }, [current]);
   const undo = () => {
-    toast.set(null);
+    close();
     current.undo();
   };
   return html`
     <div class="toasts" role="status">
-      ${current && html`<div class="toast">${current.text}${current.undo && html`<${Button} kind="small" onClick=${undo}>Undo<//>`}</div>`}
+      ${current && html`
+        <div class="toast">
+          ${current.text}${current.undo && html`<${Button} kind="small" onClick=${undo}>Undo<//>`}
+          <${Button} icon="close" label="Dismiss" onClick=${close} />
+        </div>`}
     </div>`;
 }
 
@@ -152,7 +159,7 @@ function Shell() {
   document.title = [params.key ?? params.prefix, VIEWS[current].title, "kv console"].filter(Boolean).join(" · ");
   return html`
     <div class="shell">
-      <button class="skip button" onClick=${() => document.querySelector("main").focus()}>Skip to the content</button>
+      <button class="skip-link button" onClick=${() => document.querySelector("main").focus()}>Skip to the content</button>
       <${Sidebar} current=${current} cluster=${cluster} />
       <main tabindex="-1"><${Guarded} key=${current} View=${VIEWS[current].View} cluster=${cluster} /><${Toast} /></main>
     </div>`;
@@ -181,4 +188,6 @@ function App() {
 }
 
 addEventListener("keydown", onKeyDown);
+addEventListener("hashchange", adoptToken);
+await adoptToken();
 render(html`<${App} />`, document.body.appendChild(document.createElement("div")));

@@ -3,7 +3,7 @@
 import { html, useState } from "./preact.js";
 import { reload, useFollow, usePages } from "./api.js";
 import { RevisionDiff } from "./diff.js";
-import { bytes, count, dateTime, folderOf, number } from "./format.js";
+import { bytes, clip, count, dateTime, folderOf, number } from "./format.js";
 import { dialog, route, separator, session, setParams } from "./state.js";
 import { Button, Choice, Disclosure, Empty, Facts, Filter, Header, Kind, More, Pending, Stamp, keyLink } from "./ui.js";
 import { RollBack, openUndo } from "./undo.js";
@@ -29,7 +29,7 @@ function Summary({ commit }) {
   const type = commit.count === 1 ? changes[0].type : several;
   const folder = folderOf(commit.prefix, separator());
   const what = commit.count === 1
-    ? html`<span class="mono">${changes[0].key}</span>`
+    ? html`<span class="mono">${clip(changes[0].key)}</span>`
     : html`<b>${count(commit.count, "key")}</b>${folder && html` in <span class="mono">${folder}</span>`}`;
   const mixed = !type && deleted > 0 && `, ${number(deleted)} of them deleted`;
   return html`
@@ -55,7 +55,7 @@ function Details({ commit: { changes, count: total, origin, revision } }) {
   const history = (key) => html`<a class="button small" href=${keyLink(key, { tab: "history" })}>History</a>`;
   const summary = ({ type, key, size }) => html`
     <${Kind} type=${type} /><span class="visually-hidden">${VERBS[type]}</span>
-    <span class="what mono">${key}</span><span class="muted">${size != null && bytes(size)}</span>`;
+    <span class="what mono">${clip(key)}</span><span class="muted">${size != null && bytes(size)}</span>`;
   return html`
     <${OriginFacts} origin=${origin} />
     <div class="card">
@@ -66,7 +66,9 @@ function Details({ commit: { changes, count: total, origin, revision } }) {
 }
 
 function Commit({ commit }) {
-  const target = commit.count === 1 ? { key: commit.changes[0].key } : { prefix: commit.prefix };
+  // The server cuts a very long key, and marks the cut. The prefix is always valid.
+  const [{ key }] = commit.changes;
+  const target = commit.count === 1 && !key.endsWith("\\…") ? { key } : { prefix: commit.prefix };
   const undo = html`
     <${Button} kind="small quiet" icon="undo" label="Undo revision ${commit.revision}"
       onClick=${() => openUndo({ ...target, revert: commit.revision })}>Undo<//>`;

@@ -9,6 +9,7 @@ import { Pending } from "./ui.js";
 import { visible } from "./value.js";
 
 /** These limits keep the layout fast for values of a megabyte. */
+const MAX_LINES = 20000;
 const MAX_ROWS = 600;
 const MAX_PART_CHARACTERS = 400;
 
@@ -27,11 +28,16 @@ function Row({ sign, text, ends, skipped }) {
   return html`<${sign === "+" ? "ins" : "del"}>${shorten(text.slice(0, start))}${changed}${shorten(text.slice(end))}<//>`;
 }
 
-/** Compares the most readable forms that differ: indented JSON hides a change of spaces, and gzip one of bytes. */
+/**
+ * Compares the most readable forms that differ: indented JSON hides a change of spaces, and gzip one of bytes.
+ * Returns null if there are too many lines.
+ */
 function compare(before, after) {
   for (const form of [readable, (value) => value.text ?? "", (value) => hexDump(bytesOf(value))]) {
     const [a, b] = [before, after].map((value) => (value ? form(value) : ""));
-    if (a !== b) return foldRows(pairRows(diffLines(a, b)));
+    if (a === b) continue;
+    const tooLong = [a, b].some((text) => text.split("\n", MAX_LINES + 1).length > MAX_LINES);
+    return tooLong ? null : foldRows(pairRows(diffLines(a, b)));
   }
   return [];
 }
@@ -39,6 +45,7 @@ function compare(before, after) {
 /** `before` and `after` are values of the API, or null if the key does not exist. */
 export function Diff({ before, after }) {
   const rows = useMemo(() => compare(before, after), [before, after]);
+  if (!rows) return html`<p class="note">The values differ, but have more than ${count(MAX_LINES, "line")}: too many to compare here.</p>`;
   if (!rows.length) return html`<p class="note">The value is ${before && after ? "the same" : "empty"}.</p>`;
   return html`
     <div class="diff" role="group" aria-label="Difference" tabindex="0">

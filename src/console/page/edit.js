@@ -70,9 +70,11 @@ function Review({ name, opened, draft, onSaved, onClose }) {
     }
   });
   const conflict = base !== opened;
+  // Each conflict needs its own confirmation, so that a double click cannot overwrite a value that the user has not seen.
+  const [confirmed, setConfirmed] = useState(opened);
   return html`
     <${Dialog} title="Review your change" kind="wide" submit=${conflict ? "Overwrite" : "Save"} danger=${conflict}
-      action=${save} onClose=${onClose}>
+      disabled=${confirmed !== base} action=${save} onClose=${onClose}>
       <p><code>${name}</code></p>
       ${conflict && html`
         <${Notice} tone="bad" title="Not saved: the key was ${base.entry ? "changed" : "deleted"} while you edited it">
@@ -82,6 +84,11 @@ function Review({ name, opened, draft, onSaved, onClose }) {
       ${base.value?.format === "json" && draft.format !== "json" && html`
         <${Notice} tone="warn"><p>The current value is JSON, but the new one is not valid JSON.</p><//>`}
       <div class="card"><${Diff} before=${base.value} after=${draft} /></div>
+      ${conflict && html`
+        <label class="confirm">
+          <input type="checkbox" checked=${confirmed === base} onChange=${(event) => setConfirmed(event.target.checked && base)} />
+          Replace the other change with mine
+        </label>`}
     <//>`;
 }
 

@@ -34,16 +34,28 @@ export function ago(time, now) {
 export const clock = (time) => new Date(time).toLocaleTimeString("en-GB");
 export const dateTime = (time) => new Date(time).toLocaleString("en-GB", { dateStyle: "medium", timeStyle: "long" });
 
+/** A key can have a megabyte. Only this many characters are split into folders, or shown in a list. */
+const MAX_KEY_CHARACTERS = 1000;
+
+export const clip = (key) => (key.length > MAX_KEY_CHARACTERS ? `${key.slice(0, MAX_KEY_CHARACTERS)}…` : key);
+
+/** Escapes invisible characters in a key that does not come from the server, in the same way as the server. */
+export function escapeKey(key) {
+  const invisible = /[\p{Cc}\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u2069\ufeff]/gu;
+  return key.replace(invisible, (character) => encodeURIComponent(character).toLowerCase().replaceAll("%", "\\x"));
+}
+
 /** Splits a key after each separator. The escapes `\\` and `\xNN` stand for one byte, and are never split. */
 export function segments(key, separator) {
-  const units = (text) => text.match(/\\x[\da-f]{2}|\\\\|./gisu) ?? [];
-  const length = units(separator).length;
-  const parts = [[]];
-  for (const unit of units(key)) {
-    parts.at(-1).push(unit);
-    if (length && parts.at(-1).slice(-length).join("") === separator) parts.push([]);
+  const parts = [];
+  let start = 0;
+  for (const { index } of separator ? key.matchAll(/\\x[\da-f]{2}|\\\\|./gisu) : []) {
+    if (index > MAX_KEY_CHARACTERS) break;
+    if (index < start || !key.startsWith(separator, index)) continue;
+    parts.push(key.slice(start, index + separator.length));
+    start = index + separator.length;
   }
-  return parts.map((part) => part.join(""));
+  return [...parts, key.slice(start)];
 }
 
 /** Returns the folder that contains a key. */
@@ -68,9 +80,12 @@ export function hexDump(data) {
 
 /** Deeper levels are not indented further, so that the output grows linearly with the input. */
 const MAX_INDENT = 20;
+/** Longer JSON is left as it is: indenting can make it twenty times as long. */
+const MAX_INDENTED_CHARACTERS = 256 * 1024;
 
 /** Indents valid JSON. Unlike `JSON.parse`, this keeps large numbers, duplicate names and the order of names. */
 export function indentJson(text) {
+  if (text.length > MAX_INDENTED_CHARACTERS) return text;
   let depth = 0;
   const newline = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT))}`;
   return text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {

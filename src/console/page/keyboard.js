@@ -4,7 +4,7 @@
 
 import { html, useState } from "./preact.js";
 import { useCall } from "./api.js";
-import { number } from "./format.js";
+import { clip, number } from "./format.js";
 import { dialog, link, separator } from "./state.js";
 import { Dialog, Icon, closeDialog, keyLink } from "./ui.js";
 
@@ -81,7 +81,7 @@ function Jump() {
       <ul class="flat">
         ${data?.items.map((item) => html`
           <li><a class="row" data-row href=${href(item)} onClick=${closeDialog}>
-            <${Icon} name=${item.folder ? "folder" : "file"} /><span class="mono name">${item.key}</span>
+            <${Icon} name=${item.folder ? "folder" : "file"} /><span class="mono name">${clip(item.key)}</span>
             ${item.folder && html`<span class="count">${number(item.count)}</span>`}
           </a></li>`)}
         ${data?.items.length === 0 && html`<li class="note">No key starts with this text. Press Enter to look for a deleted one.</li>`}

@@ -4,7 +4,7 @@ import { html, useLayoutEffect, useState } from "./preact.js";
 import { reload, usePages, usePrefix } from "./api.js";
 import { Feed } from "./changes.js";
 import { DeletePrefix, NewKey } from "./edit.js";
-import { count, number } from "./format.js";
+import { clip, count, number } from "./format.js";
 import { KeyPane } from "./key.js";
 import { dialog, go, link, route, separator, session, setParams } from "./state.js";
 import { Breadcrumbs, Button, Choice, Empty, Filter, Header, Icon, More, Pending, Share } from "./ui.js";
@@ -14,9 +14,9 @@ const BATCH = 200;
 function KeyRow({ item, name, top }) {
   const { params } = route.get();
   return html`
-    <li><a class="row" data-row href=${link("keys", { ...params, prefix: top, key: item.key })} title=${item.key}
+    <li><a class="row" data-row href=${link("keys", { ...params, prefix: top, key: item.key })} title=${clip(item.key)}
       aria-current=${item.key === params.key ? "true" : null}>
-      <${Icon} name="file" /><span class="mono name">${name || html`<i class="muted">(the folder's own key)</i>`}</span>
+      <${Icon} name="file" /><span class="mono name">${clip(name) || html`<i class="muted">(the folder's own key)</i>`}</span>
       ${item.lease && html`<span role="img" aria-label="has a lease" title="Has a lease"><${Icon} name="leases" /></span>`}
     </a></li>`;
 }
@@ -32,8 +32,8 @@ function FolderRow({ item, top }) {
       <button class="unfold" tabindex="-1" aria-label="Unfold ${item.name}" aria-expanded=${open} onClick=${() => setOpen(!open)}>
         <${Icon} name="chevron" />
       </button>
-      <a class="row folder" data-row href=${link("keys", { prefix: item.key })} title=${item.key} onKeyDown=${onKeyDown}>
-        <${Icon} name="folder" /><span class="mono name">${item.name}</span><span class="count">${number(item.count)}</span>
+      <a class="row folder" data-row href=${link("keys", { prefix: item.key })} title=${clip(item.key)} onKeyDown=${onKeyDown}>
+        <${Icon} name="folder" /><span class="mono name">${clip(item.name)}</span><span class="count">${number(item.count)}</span>
       </a>
       ${open && html`<${Branch} prefix=${item.key} top=${top} />`}
     </li>`;

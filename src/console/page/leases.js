@@ -2,7 +2,7 @@
 
 import { html, useMemo, useState } from "./preact.js";
 import { useCall } from "./api.js";
-import { count, duration } from "./format.js";
+import { clip, count, duration } from "./format.js";
 import { link, route } from "./state.js";
 import { Button, Empty, Facts, Header, Icon, Meter, Pending, Table, keyLink, useNow } from "./ui.js";
 
@@ -21,7 +21,7 @@ function LeaseKeys({ lease, limit }) {
   const keys = lease.keys.slice(0, limit);
   return html`
     <ul class="lease-keys">
-      ${keys.map((key) => html`<li><a class="mono" href=${keyLink(key)}>${key}</a></li>`)}
+      ${keys.map((key) => html`<li><a class="mono" href=${keyLink(key)}>${clip(key)}</a></li>`)}
       ${lease.count > keys.length && html`<li class="muted">and ${count(lease.count - keys.length, "more key")}</li>`}
     </ul>`;
 }

@@ -1,6 +1,7 @@
 // State that several views share: the route in the URL's fragment, the session, and the user's preferences.
 
 import { useLayoutEffect, useState } from "./preact.js";
+import { escapeKey } from "./format.js";
 
 /** Creates a shared value. A component that calls `use()` renders again when the value changes. */
 export function store(value) {
@@ -54,15 +55,10 @@ export const toast = store(null);
 export const unsaved = store(false);
 
 function readRoute() {
-  const token = location.hash.match(/^#token=(\w+)$/)?.[1];
-  if (token) {
-    // The token leaves the URL, so that a shared link does not contain it.
-    consoleToken.set(token);
-    rejected.set(null);
-    history.replaceState(null, "", "#/keys");
-  }
   const [, view, query] = location.hash.match(/^#\/(\w+)\??(.*)$/) ?? [];
-  return { view: view ?? "keys", params: Object.fromEntries(new URLSearchParams(query)) };
+  // A link must not be able to make one key look like another.
+  const params = [...new URLSearchParams(query)].map(([name, value]) => [name, escapeKey(value)]);
+  return { view: view ?? "keys", params: Object.fromEntries(params) };
 }
 
 export const route = store(readRoute());

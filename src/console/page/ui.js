@@ -2,7 +2,7 @@
 
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
 import { isTemporary, reload } from "./api.js";
-import { ago, capitalize, dateTime, folderOf, number, segments } from "./format.js";
+import { ago, capitalize, clip, dateTime, folderOf, number, segments } from "./format.js";
 import { bookmarks, dialog, link, separator, toast } from "./state.js";
 
 const CIRCLE = "M8 1.75a6.25 6.25 0 1 0 0 12.5 6.25 6.25 0 0 0 0-12.5";
@@ -249,14 +249,20 @@ export const keyLink = (key, params) => link("keys", { prefix: folderOf(key, sep
 /** Names a range in a sentence. */
 export const Scope = ({ prefix }) => (prefix ? html`keys that start with <code>${prefix}</code>` : "all keys");
 
+/** Of a deeper path, only the last folders are shown. */
+const MAX_CRUMBS = 8;
+
 export function Breadcrumbs({ view, prefix }) {
   const parts = segments(prefix, separator()).filter(Boolean);
-  const crumb = (text, length) => html`
-    <a href=${link(view, { prefix: parts.slice(0, length).join("") })}
-      aria-current=${length === parts.length ? "location" : null} aria-keyshortcuts=${length === parts.length - 1 ? "u" : null}>${text}</a>`;
+  const hidden = Math.max(0, parts.length - MAX_CRUMBS);
+  const crumb = (text, depth) => html`
+    <a href=${link(view, { prefix: parts.slice(0, depth).join("") })} aria-keyshortcuts=${depth === parts.length - 1 ? "u" : null}
+      aria-current=${depth === parts.length ? "location" : null}>${clip(text)}</a>`;
+  const arrow = html`<${Icon} name="chevron" />`;
   return html`
     <nav class="breadcrumbs" aria-label="Folders">
-      ${crumb("All keys", 0)}${parts.map((part, index) => [html`<${Icon} name="chevron" />`, crumb(part, index + 1)])}
+      ${crumb("All keys", 0)}${hidden > 0 && [arrow, crumb("…", hidden)]}
+      ${parts.slice(hidden).map((part, index) => [arrow, crumb(part, hidden + index + 1)])}
     </nav>`;
 }
 

@@ -3,7 +3,7 @@
 import { html, useState } from "./preact.js";
 import { call, useAction, useCall } from "./api.js";
 import { RevisionDiff } from "./diff.js";
-import { count, dateTime, number } from "./format.js";
+import { clip, count, dateTime, number } from "./format.js";
 import { dialog, session } from "./state.js";
 import { Badge, Button, Dialog, Disclosure, Kind, Notice, Pending, Scope, finish } from "./ui.js";
 
@@ -16,7 +16,7 @@ function Steps({ steps, total, plan }) {
       ${steps.map((step) => html`
         <${Disclosure} key=${step.key} open=${total === 1 && step.action !== "skip"} summary=${html`
           <${Kind} type=${step.action} />
-          <span class="what">${step.action} <span class="mono">${step.key}</span> <span class="muted">(${step.reason})</span></span>`}>
+          <span class="what">${step.action} <span class="mono">${clip(step.key)}</span> <span class="muted">(${step.reason})</span></span>`}>
           <${RevisionDiff} name=${step.key} from=${plan.revision} to=${plan.to} />
         <//>`)}
       ${total > steps.length && html`<p class="note">and ${count(total - steps.length, "more key")}</p>`}
@@ -61,7 +61,7 @@ function Attempt({ target, retry }) {
         ${plan.count > 0 && !write && html`<${ReadOnly} />`}
         ${plan.lease_ended > 0 && html`
           <${Notice} tone="warn" action=${html`<${Button} onClick=${() => retry({ without_lease: true })}>Include them<//>`}>
-            <p>The plan skips ${count(plan.lease_ended, "key")} whose lease has ended. Without a lease, such keys never expire.</p>
+            <p>Keys whose lease has ended are skipped. If you include them, they never expire.</p>
           <//>`}
         ${plan.count + plan.skipped_count > 0 && html`<${Totals} plan=${plan} />`}
         <${Steps} steps=${plan.steps} total=${plan.count} plan=${plan} />

@@ -2,7 +2,7 @@
 
 import { html } from "./preact.js";
 import { usePages, usePrefix } from "./api.js";
-import { bytes, count, number, percent } from "./format.js";
+import { bytes, clip, count, number, percent } from "./format.js";
 import { link, route, separator } from "./state.js";
 import { Breadcrumbs, Empty, Facts, Header, Icon, Meter, More, Pending, Table, keyLink } from "./ui.js";
 
@@ -30,7 +30,7 @@ function Row({ item, share }) {
     <tr>
       <th scope="row">${href
         ? html`<a class="item" data-row href=${href}>
-            <${Icon} name=${item.folder ? "folder" : "file"} /><span class="mono name">${item.name || item.key}</span></a>`
+            <${Icon} name=${item.folder ? "folder" : "file"} /><span class="mono name">${clip(item.name || item.key)}</span></a>`
         : html`<span class="muted">Everything else</span>`}</th>
       <td class="share"><div><${Meter} share=${share} /><span>${percent(share)}</span></div></td>
       <td class="figure">${bytes(item.bytes)}</td>
@@ -54,10 +54,11 @@ function Sizes({ prefix, member }) {
         "On disk": member && figure(bytes(member.db_size), member.quota ? `of a quota of ${bytes(member.quota)}` : `on ${member.name}`),
       }} />`}
     <div class="section-head">
-      <${Breadcrumbs} view="usage" prefix=${prefix} /><a href=${link("keys", { prefix })}>Browse these keys</a>
+      <${Breadcrumbs} view="usage" prefix=${prefix} /><span class="spacer" />
+      <${More} pages=${pages} label="Count the rest" progress="Counting…" />
+      <a href=${link("keys", { prefix })}>Browse these keys</a>
     </div>
     <${Pending} error=${pages.error} ready=${pages.last} />
-    <${More} pages=${pages} label="Count the rest" progress=${left} />
     ${pages.items.length > 0 && html`
       <${Table} label="Sizes" kind="sizes" headings=${["Name", "Share", ">Size", ">Keys", ">Writes"]}>
         ${total(pages.items, MAX_ROWS).map((item) => html`<${Row} item=${item} share=${item.bytes / size} />`)}

@@ -8,12 +8,12 @@ import { Badge, Button, Choice, copy } from "./ui.js";
 const PORTION = { lines: 1000, characters: 50000 };
 
 /** Control characters except the tab, and characters that are invisible or change the direction of text. */
-const INVISIBLE = /([\0-\x08\x0a-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff]+)/;
+const INVISIBLE = /([[\p{Cc}\p{Default_Ignorable_Code_Point}\u2028\u2029]--\t]+)/v;
 
 /** Replaces invisible characters with marked escapes. */
 export function visible(text) {
   const escape = (character) => {
-    const code = character.charCodeAt(0);
+    const code = character.codePointAt(0);
     return code < 256 ? `\\x${code.toString(16).padStart(2, "0")}` : `\\u${code.toString(16).padStart(4, "0")}`;
   };
   const mark = (part) => html`<span class="escape">${[...part].map(escape).join("")}</span>`;
