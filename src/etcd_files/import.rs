@@ -50,6 +50,7 @@ use crate::storage::wal::Position;
 use crate::telemetry;
 use crate::text::format_duration;
 use crate::text::human_size;
+use crate::text::quote_for_shell;
 
 const OWN_DIR: &str = "kv";
 const UNFINISHED_DIR: &str = "kv.tmp";
@@ -176,9 +177,9 @@ impl Dirs {
     /// The shell command that deletes etcd's files.
     fn removal(&self) -> String {
         let wal = self.own().wal.and(self.wal.as_ref());
-        let wal = wal.map(|wal| format!(" {}/0*.wal", shell_word(wal)));
+        let wal = wal.map(|wal| format!(" {}/0*.wal", quote(wal)));
         let member = self.data.join("member");
-        format!("rm -r {}{}", shell_word(&member), wal.unwrap_or_default())
+        format!("rm -r {}{}", quote(&member), wal.unwrap_or_default())
     }
 
     /// The shell command that deletes kv's files, so that the next start imports again.
@@ -189,7 +190,7 @@ impl Dirs {
             .chain(own.wal);
         format!(
             "rm -rf {}",
-            Vec::from_iter(paths.map(|it| shell_word(&it))).join(" ")
+            Vec::from_iter(paths.map(|it| quote(&it))).join(" ")
         )
     }
 
@@ -223,16 +224,8 @@ impl Dirs {
     }
 }
 
-/// Quotes a path for a command that the operator will paste into a shell.
-fn shell_word(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    match text
-        .chars()
-        .all(|c| c.is_alphanumeric() || "/._-".contains(c))
-    {
-        true => text.into(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
-    }
+fn quote(path: &Path) -> String {
+    quote_for_shell(&path.to_string_lossy())
 }
 
 /// The first bytes of a file; none if it cannot be read.
