@@ -22,8 +22,9 @@ use crate::etcd_files::database::Contents;
 use crate::etcd_files::database::Database;
 use crate::etcd_files::directory::Directory;
 use crate::etcd_files::directory::Rules;
+use crate::etcd_files::dirs;
+use crate::etcd_files::dirs::Dirs;
 use crate::etcd_files::import;
-use crate::etcd_files::import::Dirs;
 use crate::etcdutl::saved::Saved;
 use crate::text::format_duration;
 use crate::text::human_size;
@@ -94,7 +95,7 @@ fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     }
     // Release the database lock now. Holding it would delay an etcd that is restarted during the check.
     drop(lock);
-    import::check_target(dirs)?;
+    dirs::check_target(dirs)?;
     let read = || Directory::read(&dirs.data, &dirs.etcd_wal(), Rules::default());
     let retries = if is_running { ATTEMPTS - 1 } else { 0 };
     let mut directory = (0..retries).fold(read(), |last, _| last.or_else(|_| read()))?;

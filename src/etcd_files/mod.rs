@@ -11,6 +11,7 @@
 pub mod bolt;
 pub mod database;
 pub mod directory;
+pub mod dirs;
 pub mod export;
 pub mod import;
 mod members;

@@ -209,7 +209,7 @@ pub struct Member {
 impl Member {
     /// Opens the tables in `data_dir`.
     pub fn of(data_dir: &str, timeout: Duration) -> Result<Member, Failure> {
-        let (data_dir, _) = etcd_files::import::own_dirs(Path::new(data_dir), None);
+        let (data_dir, _) = etcd_files::dirs::own_dirs(Path::new(data_dir), None);
         let snap = data_dir.join("member/snap");
         stat(&snap.join("db"))?;
         Member::open(&snap, timeout)

@@ -13,7 +13,7 @@ use crate::etcd_files::DATABASE;
 use crate::etcd_files::database;
 use crate::etcd_files::database::Contents;
 use crate::etcd_files::database::Database;
-use crate::etcd_files::import;
+use crate::etcd_files::dirs;
 use crate::etcd_files::wal;
 
 pub struct EtcdFile {
@@ -32,7 +32,7 @@ impl EtcdFile {
         let log = path.parent().map(|snap| snap.with_file_name("wal"));
         let has_log = |log: &&Path| wal::read::files(log).is_ok_and(|files| !files.is_empty());
         let data_dir = path.ancestors().nth(3).filter(|_| path.ends_with(DATABASE));
-        let own = data_dir.map(|dir| import::own_dirs(dir, None).0);
+        let own = data_dir.map(|dir| dirs::own_dirs(dir, None).0);
         if let Some(own) = own.filter(|own| Some(&**own) != data_dir) {
             cli::remark(format_args!(
                 "Warning: this database is outdated, because kv has imported it. The current one is {}.",

@@ -17,8 +17,8 @@ use crate::cli::voice;
 use crate::cli::voice::Voice;
 use crate::error::Fault;
 use crate::etcd_files;
+use crate::etcd_files::dirs;
 use crate::etcd_files::export;
-use crate::etcd_files::import;
 use crate::machine::Machine;
 use crate::machine::command::DEFAULT_QUOTA_BYTES;
 use crate::machine::snapshot::ReadError;
@@ -77,7 +77,7 @@ impl Export {
             export::check_target(target).map_err(Failure::error)?;
         }
         let wal_dir = Some(Path::new(&self.wal_dir)).filter(|_| !self.wal_dir.is_empty());
-        let (data_dir, wal_dir) = import::own_dirs(Path::new(&self.data_dir), wal_dir);
+        let (data_dir, wal_dir) = dirs::own_dirs(Path::new(&self.data_dir), wal_dir);
         check_owner(&data_dir)?;
         let open = || Stopped::open(&data_dir, wal_dir.as_deref());
         let member = database::retry_while_in_use(globals.timeout, open)?;

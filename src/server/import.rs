@@ -4,8 +4,8 @@ use super::config::Config;
 use super::join;
 use crate::error::Fault;
 use crate::etcd_files::directory::Rules;
+use crate::etcd_files::dirs::Dirs;
 use crate::etcd_files::import;
-use crate::etcd_files::import::Dirs;
 use crate::machine::command;
 use crate::runtime::blocking::blocking;
 

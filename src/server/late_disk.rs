@@ -15,7 +15,7 @@ use tracing::warn;
 use super::config::Config;
 use super::repair;
 use crate::error::Fault;
-use crate::etcd_files::import;
+use crate::etcd_files::dirs;
 use crate::raft;
 use crate::runtime::blocking::blocking;
 use crate::storage::disk::RealDisk;
@@ -82,7 +82,7 @@ impl Directories {
     /// Returns true if the paths now lead to other directories, and those contain data.
     pub fn are_covered(&self) -> bool {
         let is_blank = || {
-            let (data, wal) = import::own_dirs(&self.data_dir, self.wal_dir.as_deref());
+            let (data, wal) = dirs::own_dirs(&self.data_dir, self.wal_dir.as_deref());
             raft::is_blank(&RealDisk, &data, wal.as_deref())
         };
         let is_other = |(path, before): &(PathBuf, Option<Id>)| id(path) != *before;

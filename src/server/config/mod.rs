@@ -41,7 +41,7 @@ use self::logged::Logged;
 use self::source::Source;
 use super::flags::FlagValues;
 use super::traces;
-use crate::etcd_files::import::Dirs;
+use crate::etcd_files::dirs::Dirs;
 use crate::machine::command;
 use crate::net::Url;
 use crate::net::tls;
