@@ -6,7 +6,8 @@
 //! DATA/kv/          kv's data directory. It appears with one rename, when everything is synced
 //! DATA/kv/imported  the end of etcd's log at that time, to notice if etcd runs again
 //! DATA/kv.imported  a copy of it, so that the loss of DATA/kv never causes a second import
-//! WAL/kv.wal/       kv's log, if --wal-dir is set
+//! WAL/kv.wal/       kv's log, if --wal-dir is set. It is never deleted
+//! WAL/kv.wal.tmp/   that log until DATA/kv exists
 //! ```
 
 use std::fs;
@@ -35,13 +36,14 @@ use crate::storage::engine;
 use crate::text::quote_for_shell;
 
 const OWN_DIR: &str = "kv";
-pub(super) const UNFINISHED_DIR: &str = "kv.tmp";
+const UNFINISHED_DIR: &str = "kv.tmp";
 pub(super) const MARKER: &str = "imported";
 pub(super) const OUTER_MARKER: &str = "kv.imported";
 
 /// The directory of kv's log inside `--wal-dir`. The name ends in `.wal`, because etcd deletes a `--wal-dir` that has
 /// no such name, with all its contents.
 const OWN_WAL_DIR: &str = "kv.wal";
+const UNFINISHED_WAL_DIR: &str = "kv.wal.tmp";
 
 /// The directories that `--data-dir` and `--wal-dir` name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,6 +139,15 @@ impl Dirs {
         }
     }
 
+    /// The directories in which an import creates those of [`Dirs::own`].
+    pub(super) fn unfinished(&self) -> Dirs {
+        let wal = self.own().wal;
+        Dirs {
+            data: self.data.join(UNFINISHED_DIR),
+            wal: wal.map(|wal| wal.with_file_name(UNFINISHED_WAL_DIR)),
+        }
+    }
+
     pub fn etcd_wal(&self) -> PathBuf {
         self.wal.clone().unwrap_or_else(|| self.data.join(WAL_DIR))
     }
@@ -215,8 +226,12 @@ pub fn lost_data(dirs: &Dirs) -> Fault {
 
 /// Fails unless the directories for kv's files are unused, and on the same disk as etcd's.
 pub fn check_target(dirs: &Dirs) -> Result<()> {
-    if dirs.has_own_log() && !dirs.data.join(UNFINISHED_DIR).exists() {
-        return Err(lost_data(dirs));
+    if let Some(log) = dirs.own().wal.filter(|log| log.exists()) {
+        return Err(Fault::Misconfigured(format!(
+            "{} is the log of an earlier import. If that was into another --data-dir, pass that one. Otherwise {}",
+            log.display(),
+            lost_data(dirs)
+        )));
     }
     let own = dirs.own().data;
     if fs::symlink_metadata(&own).is_ok() {

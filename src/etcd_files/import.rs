@@ -17,7 +17,6 @@ use super::directory::Rules;
 use super::dirs::Dirs;
 use super::dirs::MARKER;
 use super::dirs::OUTER_MARKER;
-use super::dirs::UNFINISHED_DIR;
 use super::dirs::check_target;
 use super::dirs::lost_data;
 use super::wal;
@@ -60,6 +59,7 @@ pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
         false => import(dirs, options).map_err(|fault| explain(dirs, fault))?,
     }
     if !dirs.data.join(OUTER_MARKER).exists() {
+        rename_log(dirs)?;
         disk::replace_text(&RealDisk, &dirs.data, OUTER_MARKER, &dirs.marker()?)?;
     }
     if dirs.has_lost_data()? {
@@ -68,6 +68,18 @@ pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
         }
         warn!("{}", lost_data(dirs));
         warn!("trying to get the data from the other members");
+    }
+    Ok(())
+}
+
+/// Gives a log in `--wal-dir` its final name. A crash may have interrupted the import just before this step.
+fn rename_log(dirs: &Dirs) -> Result<()> {
+    if let Some((unfinished, log)) = dirs.unfinished().wal.zip(dirs.own().wal)
+        && unfinished.exists()
+        && !log.exists()
+    {
+        RealDisk.rename(&unfinished, &log)?;
+        RealDisk.sync_dir(&dirs.etcd_wal())?;
     }
     Ok(())
 }
@@ -100,7 +112,6 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
     );
     // Another process may have finished an import before the lock was taken.
     check_target(dirs)?;
-    let own = dirs.own();
     let start = Instant::now();
     let directory = Directory::read(&dirs.data, &dirs.etcd_wal(), options.rules)?;
     if directory.has_v2_keys && options.needs_v2 {
@@ -108,10 +119,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
             "{V2_WARNING}. Copy them from etcd with a v2 client, start kv once without --enable-v2, and write them again"
         )));
     }
-    let unfinished = Dirs {
-        data: dirs.data.join(UNFINISHED_DIR),
-        wal: own.wal,
-    };
+    let unfinished = dirs.unfinished();
     let remove_unfinished = || {
         let mut dirs = unfinished.wal.iter().chain([&unfinished.data]);
         dirs.try_for_each(|dir| disk::remove_if_there(&RealDisk, dir))
@@ -124,13 +132,11 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
         check_space(dirs, needed_bytes(&directory, Some(&contents)))?;
     }
     announce(&directory, dirs);
-    // Create the temporary data directory before the log, because its presence marks the log as unfinished.
-    RealDisk.create_dir(&unfinished.data)?;
     let contents = write(&directory, &unfinished, options.engine).inspect_err(|_| {
         // Report the original error. The next start deletes any files that remain.
         remove_unfinished().ok();
     })?;
-    RealDisk.rename(&unfinished.data, &own.data)?;
+    RealDisk.rename(&unfinished.data, &dirs.own().data)?;
     RealDisk.sync_dir(&dirs.data)?;
     report(&format!(
         "imported {} keys up to revision {} in {}. etcd's files are outdated from the first write on; to go back to \

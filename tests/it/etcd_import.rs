@@ -313,6 +313,26 @@ fn lost_data_of_kv_is_not_imported_again() {
     let before = contents(&log);
     assert_refused(&mut server, "but its data in");
     assert!(contents(&log) == before);
+
+    // The restored disk has an interrupted import.
+    fs::create_dir(server.data_dir().join("kv.tmp")).expect("created");
+    assert_refused(&mut server, "is the log of an earlier import");
+    assert!(contents(&log) == before);
+}
+
+#[test]
+fn import_that_was_interrupted_between_its_two_renames_is_completed() {
+    let fixture = Fixture::new("3.6").with_old_database();
+    let mut server = fixture.server("replayed");
+    let (data, log) = (server.data_dir(), server.data_dir().with_file_name("log"));
+    fs::rename(data.join("member/wal"), &log).expect("moved");
+    server.add_flag(format!("--wal-dir={}", log.display()));
+    server.restart();
+    server.kill();
+    fs::remove_file(data.join("kv.imported")).expect("removed");
+    fs::rename(log.join("kv.wal"), log.join("kv.wal.tmp")).expect("moved");
+    server.restart();
+    fixture.compare(&server, "late");
 }
 
 #[test]
@@ -490,6 +510,11 @@ fn killed_import_starts_again() {
     while kills > 0 {
         let mut server = fixture.server("replayed");
         let data = server.data_dir();
+        if random.bool() {
+            let log = data.with_file_name("log");
+            fs::rename(data.join("member/wal"), &log).expect("moved");
+            server.add_flag(format!("--wal-dir={}", log.display()));
+        }
         let before = contents(&data.join("member"));
         // Kill at random times, until an import finishes.
         while !data.join("kv").exists() {
