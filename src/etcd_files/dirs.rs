@@ -12,7 +12,6 @@
 
 use std::fs;
 use std::fs::File;
-use std::io;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -118,16 +117,10 @@ impl Dirs {
     /// Returns kv's directories after the import. None of them is inside etcd's directory `member`, which the operator
     /// deletes.
     pub fn own(&self) -> Dirs {
-        let (data, member) = (
-            self.data.join(OWN_DIR),
-            self.data.join("member").canonicalize(),
-        );
-        let is_below = |wal: io::Result<PathBuf>, member: &io::Result<PathBuf>| matches!((wal, member), (Ok(wal), Ok(member)) if wal.starts_with(member));
-        // Also check the unresolved path: deleting `member` removes a symbolic link in it, even if the link's target is
-        // elsewhere.
-        let is_in_member = |wal: &Path| {
-            is_below(wal.canonicalize(), &member)
-                || is_below(absolute(wal), &absolute(self.data.join("member")))
+        let (data, member) = (self.data.join(OWN_DIR), self.data.join("member"));
+        let is_in_member = |wal: &Path| match (member.canonicalize(), wal.exists()) {
+            (Ok(member), true) => absolute(wal).is_ok_and(|wal| leads_through(&wal, &member)),
+            _ => wal.starts_with(&member),
         };
         let wal = self.wal.as_ref();
         // If kv's log already exists in its data directory, keep it there. The check for `member` fails once the
@@ -200,6 +193,15 @@ impl Dirs {
              keep kv's data: {removal}. To import etcd's data again: {undo}"
         )))
     }
+}
+
+/// Returns true if `path` would no longer exist without the canonical `dir`. It has to exist, so its links have no cycle.
+fn leads_through(path: &Path, dir: &Path) -> bool {
+    path.ancestors().any(|step| {
+        let target = step.read_link().map(|target| step.with_file_name(target));
+        step.canonicalize().is_ok_and(|step| step.starts_with(dir))
+            || target.is_ok_and(|target| leads_through(&target, dir))
+    })
 }
 
 fn quote(path: &Path) -> String {

@@ -354,18 +354,21 @@ fn members_that_all_lost_the_data_of_kv_do_not_start_an_empty_cluster() {
 #[test]
 fn log_survives_the_removal_of_a_symbolic_link_in_etcds_directory() {
     let fixture = Fixture::new("3.6");
-    let mut server = fixture.server("early");
-    let data = server.data_dir();
-    let (link, target) = (data.join("member/wal"), data.with_file_name("log"));
-    fs::rename(&link, &target).expect("moved");
-    std::os::unix::fs::symlink(&target, &link).expect("a link");
-    server.add_flag(format!("--wal-dir={}", link.display()));
-    server.restart();
-    ctl(&server, &["put", "new", "x"]);
-    server.kill();
-    fixture.sh(&format!("rm -r {}/member", data.display()));
-    server.restart();
-    assert_eq!(ctl(&server, &["get", "new"]), "new\nx\n");
+    for wal in ["data/member/wal", "alias/member/wal", "chain"] {
+        let mut server = fixture.server("early");
+        let home = server.data_dir().with_file_name("");
+        fixture.sh(&format!(
+            "cd {}; mv data/member/wal log; ln -s ../../log data/member/wal; ln -s data alias; ln -s data/member/wal chain",
+            home.display()
+        ));
+        server.add_flag(format!("--wal-dir={}", home.join(wal).display()));
+        server.restart();
+        ctl(&server, &["put", "new", "x"]);
+        server.kill();
+        fs::remove_dir_all(home.join("data/member")).expect("removed");
+        server.restart();
+        assert_eq!(ctl(&server, &["get", "new"]), "new\nx\n");
+    }
 }
 
 #[test]
