@@ -79,6 +79,9 @@ impl Check {
 fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     if dirs.is_imported() {
         dirs.check_one_history()?;
+        if dirs.has_lost_data()? {
+            return Err(dirs::lost_data(dirs));
+        }
         let own = dirs.own().data;
         return Ok(vec![format!(
             "was already imported into {}.",

@@ -188,6 +188,12 @@ impl Dirs {
                 format!("cannot tell whether etcd has run since kv imported {data} ({fault})")
             }
         };
+        if self.has_lost_data()? {
+            return Err(Fault::Misconfigured(format!(
+                "{change}, and kv's data is missing. If other members run kv, start this one with empty directories \
+                 and --initial-cluster-state=existing. To import etcd's data again, on all members: {undo}"
+            )));
+        }
         Err(Fault::Misconfigured(format!(
             "{change}, so each may have writes that the other lacks. Choose one history, the same on all members. To \
              keep kv's data: {removal}. To import etcd's data again: {undo}"

@@ -301,6 +301,13 @@ fn lost_data_of_kv_is_not_imported_again() {
     server.kill();
     fixture.sh(&format!("rm -r {}/kv/*", server.data_dir().display()));
     assert_refused(&mut server, "but its data in");
+    let data = server.data_dir().display().to_string();
+    assert!(!fixture.kv(&["adopt", "check", &data]).status.success());
+
+    // etcd has continued, so its files are the only data.
+    fixture.sh(&format!("cp -r late/member {data}"));
+    assert_refused(&mut server, "kv's data is missing");
+    assert!(!server.log().contains("To keep kv's data"));
 
     // Simulate a data disk that is restored from before the import, so that only the separate log has the later writes.
     let mut server = fixture.server("early");
@@ -344,10 +351,13 @@ fn members_that_all_lost_the_data_of_kv_do_not_start_an_empty_cluster() {
         fixture.sh(&format!("rm -r {}/kv", server.data_dir().display()));
         server.add_flag("--wait-for-disk=0s".into());
     }
-    servers.iter_mut().for_each(Server::spawn);
-    for server in &mut servers {
-        assert!(server.wait_ready_or_end().is_err(), "{}", server.log());
-        assert!(server.log().contains("but its data in"), "{}", server.log());
+    // A failed start must not leave files that look like data.
+    for _ in 0..2 {
+        servers.iter_mut().for_each(Server::spawn);
+        for server in &mut servers {
+            assert!(server.wait_ready_or_end().is_err(), "{}", server.log());
+            assert!(server.log().contains("but its data in"), "{}", server.log());
+        }
     }
 }
 
