@@ -19,7 +19,7 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
-from support import KV, REAL, TIMEOUT, Test, free_port, post, run, until
+from support import KV, REAL, ROOT, TIMEOUT, Test, free_port, post, run, until
 
 APISERVER = os.environ.get("KUBE_APISERVER")
 OBJECTS = int(os.environ.get("OBJECTS", 10_000))
@@ -31,6 +31,7 @@ class Balancer(socketserver.ThreadingTCPServer):
     """The address that the API server uses for etcd."""
 
     daemon_threads = True
+    is_grpc_only = False
 
     def __init__(self, cluster):
         super().__init__(("127.0.0.1", free_port()), None)
@@ -53,6 +54,8 @@ class Balancer(socketserver.ThreadingTCPServer):
                     target.sendall(data)
                 target.shutdown(socket.SHUT_RDWR)
 
+        if self.is_grpc_only and client.recv(3, socket.MSG_PEEK) == b"GET":
+            return
         with self.lock:
             server = socket.create_connection(("127.0.0.1", self.port))
             self.sockets += [client, server]
@@ -115,7 +118,7 @@ class Follow:
     def __init__(self, test, source, target):
         urls = [",".join(member.url for member in cluster.members) for cluster in (source, target)]
         self.log = source.top / "follow.log"
-        words = [KV, "adopt", "follow", f"--from={urls[0]}", f"--to={urls[1]}"]
+        words = [KV, "adopt", "follow", f"--from={urls[0]}", f"--to={urls[1]}", *source.client]
         env = {**os.environ, "TMPDIR": str(source.top)}
         with open(self.log, "w") as log:
             self.process = subprocess.Popen(words, stdout=log, stderr=log, env=env)
@@ -172,6 +175,38 @@ class Members(Test):
         hashes = lambda members: {post(it.url, "maintenance/hashkv", revision=last)["hash"] for it in members}
         self.assertEqual(until(lambda: hashes(new.members)), hashes(old.members[1:]))
         print(f"{KEYS} keys, compacted at {compacted}, killed at {interrupted}")
+
+    def test_users_of_3_4_are_followed(self):
+        old, new = self.cluster(), self.cluster()
+        old.start("3.4")
+        new.start("kv")
+        for words in ["user add root:secret", "role add root", "user grant-role root root", "user add late:first"]:
+            old.kv(*words.split())
+        old.client = new.client = [ROOT]
+        follow = Follow(self, old, new)
+        until(lambda: "Equal at" in follow.log.read_text())
+        # Neither change is visible in the lists of users and roles.
+        old.kv("auth", "enable")
+        until(lambda: "true" in new.kv("auth", "status"))
+        old.kv("user", "passwd", "late", "--interactive=false", input="second\n")
+        until(lambda: post(new.members[0].url, "auth/authenticate", name="late", password="second"))
+        follow.cut_over()
+
+    def test_users_are_copied_in_the_cut_over_if_3_4_serves_no_metrics(self):
+        old, new = self.cluster(), self.cluster()
+        old.start("3.4")
+        new.start("kv")
+        old.enable_auth()
+        new.client, balancer = old.client, Balancer(old)
+        self.addCleanup(balancer.server_close)
+        self.addCleanup(balancer.shutdown)
+        balancer.is_grpc_only, old.members[0].url = True, f"http://127.0.0.1:{balancer.server_address[1]}"
+        follow = Follow(self, old, new)
+        until(lambda: "Equal at" in follow.log.read_text())
+        old.kv("user", "add", "late:password")
+        follow.cut_over()
+        self.assertRegex(follow.log.read_text(), "Blocking writes.*\nCopying users")
+        self.assertEqual(new.kv("user", "list"), "late\nroot\n")
 
     def test_etcd_that_is_restored_from_a_snapshot_follows_and_takes_over(self):
         old, new = self.cluster(), self.cluster()

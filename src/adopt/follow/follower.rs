@@ -90,7 +90,7 @@ impl Follower {
             revision: Rc::new(Cell::new(target.revision().await?)),
             compacted: 1,
             leases: BTreeSet::new(),
-            auth: target.auth_status().await?,
+            auth: target.auth_status(None).await?,
             watcher: None,
             retired: None,
             source,
@@ -146,7 +146,7 @@ impl Follower {
             "Copying a snapshot of {} to {}.",
             self.source, self.target
         ));
-        self.auth = self.source.auth_status().await?;
+        self.auth = self.source.auth_status(None).await?;
         let (mut snapshot, head) = Snapshot::download(&self.source).await?;
         // Copy the users before the keys, so that their permissions protect the keys from the start.
         self.replace_users(head.users).await?;
@@ -213,11 +213,9 @@ impl Follower {
         };
         let is_due = || cut_over.is_set.get() && is_verified.get();
         let follow = async {
-            let (mut has_final_users, mut has_reported_lag) = (false, false);
+            let mut has_reported_lag = false;
             loop {
-                if is_due() && !std::mem::replace(&mut has_final_users, true) {
-                    self.copy_unversioned_users().await?;
-                }
+                let was_due = is_due();
                 self.catch_up().await?;
                 let start = Instant::now();
                 self.poll_compaction().await?;
@@ -225,10 +223,10 @@ impl Follower {
                 self.poll_users().await?;
                 let polled = Instant::now();
                 self.catch_up().await?;
-                if has_final_users && polled.elapsed() < MAX_CATCH_UP {
+                if was_due && polled.elapsed() < MAX_CATCH_UP {
                     return Ok(());
                 }
-                if has_final_users && !std::mem::replace(&mut has_reported_lag, true) {
+                if was_due && !std::mem::replace(&mut has_reported_lag, true) {
                     say("The cut-over waits until the copy keeps up with the source.");
                 }
                 let next_poll = polled + POLL_PAUSE.max((polled - start) * PAUSE_FACTOR);
@@ -277,7 +275,10 @@ impl Follower {
                 self.source
             )));
         }
-        self.poll_users().await
+        if !self.poll_users().await? && self.is_kv && self.retired.is_none() {
+            self.copy_unversioned_users().await?;
+        }
+        Ok(())
     }
 
     /// Fails if another process has completed a cut-over. The next attempt of the migration finds out which cluster
@@ -504,10 +505,11 @@ impl Follower {
         Ok(self.leases.len() == ours.len())
     }
 
-    async fn poll_users(&mut self) -> Result<()> {
-        let auth = self.source.auth_status().await?;
+    /// Copies the users if they have changed. Returns false if the source does not report such changes.
+    async fn poll_users(&mut self) -> Result<bool> {
+        let auth = self.source.auth_status(self.auth).await?;
         if auth.is_none() || auth == self.auth {
-            return Ok(());
+            return Ok(auth.is_some());
         }
         if self.is_kv {
             self.copy_users().await?;
@@ -519,14 +521,11 @@ impl Follower {
             ));
         }
         self.auth = auth;
-        Ok(())
+        Ok(true)
     }
 
-    /// Copies the users once more before a cut-over, if the source does not report changes of users, as in etcd 3.4.
+    /// Copies the users during a cut-over, if there are any. This prolongs it by the download of a snapshot.
     async fn copy_unversioned_users(&self) -> Result<()> {
-        if !self.is_kv || self.source.auth_status().await?.is_some() {
-            return Ok(());
-        }
         for side in [&self.source, &self.target] {
             let auth = side.client.auth();
             let users = side.check(auth.user_list(Default::default()).await)?.users;

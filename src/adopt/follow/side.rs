@@ -9,6 +9,8 @@ use tonic::Code;
 use crate::client;
 use crate::client::Client;
 use crate::client::Config;
+use crate::client::Endpoint;
+use crate::client::Metrics;
 use crate::error::ApiError;
 use crate::machine::follow::Fence;
 use crate::proto::etcdserverpb::AlarmRequest;
@@ -20,6 +22,9 @@ use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 
 /// The timeout of calls whose duration grows with the data.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Shorter than the default `--command-timeout`, which limits a cut-over.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -45,6 +50,7 @@ pub struct Side {
     /// The ID by which the source's fences (CORRUPT alarms) name this cluster as the copy. See [`Side::identify_copy`].
     pub copy_id: u64,
     pub client: Client,
+    http: Endpoint,
 }
 
 impl fmt::Display for Side {
@@ -67,6 +73,7 @@ impl Side {
                     id,
                     copy_id: id,
                     client: client.with_required_leader(),
+                    http: config.endpoint(endpoint),
                 })
             };
             match connect.await {
@@ -122,10 +129,32 @@ impl Side {
         Ok(self.implemented(probed)?.is_some())
     }
 
-    /// Returns whether authentication is on, and the revision of users and roles. etcd 3.4 does not report them.
-    pub async fn auth_status(&self) -> Result<Option<(bool, u64)>> {
-        let status = self.implemented(self.client.auth().status(Default::default()).await)?;
-        Ok(status.map(|status| (status.enabled, status.auth_revision)))
+    /// Returns whether authentication is on, and the revision of users and roles; `None` if the cluster does not report
+    /// them. `last` is an earlier result.
+    pub async fn auth_status(&self, last: Option<(bool, u64)>) -> Result<Option<(bool, u64)>> {
+        let auth = self.client.auth();
+        if let Some(status) = self.implemented(auth.status(Default::default()).await)? {
+            return Ok(Some((status.enabled, status.auth_revision)));
+        }
+        // etcd 3.4 has the revision only as a metric.
+        let page = self.http.http_get("/metrics", METRICS_TIMEOUT).await;
+        let metrics = page
+            .map(|it| Metrics::parse(&it.text()))
+            .unwrap_or_default();
+        let Some(revision) = metrics.get("etcd_debugging_auth_revision") else {
+            return Ok(None);
+        };
+        let revision = revision as u64;
+        // etcd logs each failed login, so avoid it: turning authentication off changes the revision.
+        if last == Some((true, revision)) {
+            return Ok(last);
+        }
+        let is_enabled = match auth.authenticate(Default::default()).await {
+            Err(error) if error.is(ApiError::AuthNotEnabled) => false,
+            Err(error) if error.is(ApiError::AuthFailed) => true,
+            result => self.check(result).map(|_| true)?,
+        };
+        Ok(Some((is_enabled, revision)))
     }
 
     fn implemented<T>(&self, result: client::Result<T>) -> Result<Option<T>> {
