@@ -17,6 +17,7 @@ use crate::cli::terminal::Terminal;
 use crate::cli::voice::Voice;
 use crate::error::Fault;
 use crate::etcd_files::DATABASE;
+use crate::etcd_files::ambiguity;
 use crate::etcd_files::database;
 use crate::etcd_files::database::Contents;
 use crate::etcd_files::database::Database;
@@ -99,7 +100,10 @@ fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     // Release the database lock now. Holding it would delay an etcd that is restarted during the check.
     drop(lock);
     dirs::check_target(dirs)?;
-    let read = || Directory::read(&dirs.data, &dirs.etcd_wal(), Rules::default());
+    let read = || {
+        let directory = Directory::read(&dirs.data, &dirs.etcd_wal(), Rules::default())?;
+        ambiguity::check(&directory, is_running).map(|()| directory)
+    };
     let retries = if is_running { ATTEMPTS - 1 } else { 0 };
     let mut directory = (0..retries).fold(read(), |last, _| last.or_else(|_| read()))?;
     directory.log.is_torn &= !is_running;

@@ -323,25 +323,35 @@ impl Database {
 
     /// Returns kv's tables for this database, without members. Call [`Database::read`] first, which verifies them.
     pub fn view(&self) -> Result<DatabaseView<'_>> {
-        let small = Memory::new();
-        small.commit(&self.small)?;
         Ok(DatabaseView {
             database: self,
-            small,
+            small: self.small_tables()?,
             position: Mutex::new((None, self.records())),
         })
     }
 
+    /// Returns kv's tables without keys and members.
+    pub fn small_tables(&self) -> Result<Memory> {
+        let small = Memory::new();
+        small.commit(&self.small)?;
+        Ok(small)
+    }
+
+    /// All stored versions of all keys.
+    pub fn key_values(&self) -> impl Iterator<Item = Result<KeyValue>> {
+        self.changes().map(|change| Ok(change?.kv))
+    }
+
+    fn changes(&self) -> impl Iterator<Item = Result<Change>> {
+        let parse = |(key, value): Pair| Change::parse(&self.bolt, &key, &value);
+        let changes = self.pairs(bucket::KEY).map(move |pair| parse(pair?));
+        changes.filter_map(Result::transpose)
+    }
+
     fn records(&self) -> Records<'_> {
         let encoder = Encoder::new(&Origin::default());
-        let convert = move |pair: Result<Pair>| {
-            let (key, value) = pair?;
-            let change = Change::parse(&self.bolt, &key, &value)?;
-            Ok(change.map(|change| change.record(&encoder)))
-        };
-        let records = self.pairs(bucket::KEY).map(convert);
-        let records: Box<dyn Iterator<Item = _> + Send> =
-            Box::new(records.filter_map(Result::transpose));
+        let records = self.changes().map(move |it| Ok(it?.record(&encoder)));
+        let records: Box<dyn Iterator<Item = _> + Send> = Box::new(records);
         records.peekable()
     }
 }

@@ -1,6 +1,7 @@
 //! Reads etcd's data directory: the database, the members at its last entry, and the log entries after that.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -18,6 +19,7 @@ use super::wal::read::Log;
 use crate::error::Fault;
 use crate::machine::Command;
 use crate::machine::command;
+use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::kvpb::LogEntry;
 use crate::proto::kvpb::Origin;
@@ -58,8 +60,8 @@ pub struct Directory {
     pub has_v2_keys: bool,
     /// True if the database file has an active alarm.
     pub has_alarms: bool,
-    /// True if the log has a membership change that is not known to be committed.
-    pub changes_members: bool,
+    /// The alarms, by member and type, that the database has, or that an entry up to its last one raises or clears.
+    pub known_alarms: BTreeSet<(u64, AlarmType)>,
     rules: Rules,
 }
 
@@ -86,9 +88,10 @@ impl Directory {
         }
         let term = log.term_at(index)?;
         let (from, members, has_v2_keys) = earlier_members(&snap, &database, &log)?;
+        let alarms = database.cluster.alarms(AlarmType::None.into());
         let mut directory = Directory {
             has_alarms: database.cluster.has_alarms(),
-            changes_members: false,
+            known_alarms: alarms.iter().map(|it| (it.member_id, it.alarm())).collect(),
             database,
             log,
             applied: Position { term, index },
@@ -106,14 +109,12 @@ impl Directory {
     fn follow_log(&mut self, from: u64) -> Result<()> {
         let own = self.log.metadata.member_id;
         let (mut members, mut bytes, mut has_v2_keys) = (self.members.clone(), 0, false);
-        let (mut alarms, mut changes_members) = (BTreeMap::new(), false);
+        let mut alarms = BTreeMap::new();
         self.log.entries(from, &mut |entry| {
             let request = self.decode(&entry)?;
             has_v2_keys |= matches!(request, Request::V2Key);
             if entry.index > self.applied.index {
                 bytes += entry.data.len() as u64;
-                changes_members |=
-                    entry.kind == Entry::CONF_CHANGE && entry.index > self.log.state.commit;
                 return Ok(());
             }
             match request {
@@ -122,7 +123,7 @@ impl Directory {
                     // may have changed since.
                     let limit = match self.database.members.has_known(change.member_id) {
                         true => usize::MAX,
-                        false => self.rules.max_learners,
+                        false => Rules::default().max_learners,
                     };
                     members.change(&change, member, limit);
                 }
@@ -132,7 +133,7 @@ impl Directory {
                 Request::Command(_, Command::Alarm(request))
                     if request.action() != AlarmAction::Get =>
                 {
-                    alarms.insert((request.member_id, request.alarm), request);
+                    alarms.insert((request.member_id, request.alarm()), request);
                 }
                 _ => {}
             }
@@ -140,7 +141,7 @@ impl Directory {
         })?;
         (self.members, self.log_bytes) = (members, bytes);
         self.has_v2_keys |= has_v2_keys;
-        self.changes_members = changes_members;
+        self.known_alarms.extend(alarms.keys());
         // Raise the alarms that were active at the last applied entry. In etcd 3.4, a later entry may already have
         // cleared one in the database, but the entries in between must still be rejected.
         for request in alarms

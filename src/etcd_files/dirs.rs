@@ -6,7 +6,7 @@
 //! DATA/kv/          kv's data directory. It appears with one rename, when everything is synced
 //! DATA/kv/imported  the end of etcd's log at that time, to notice if etcd runs again
 //! DATA/kv.imported  a copy of it, so that the loss of DATA/kv never causes a second import
-//! WAL/kv.wal/       kv's log, if --wal-dir is set. It is never deleted
+//! WAL/kv.wal/       kv's log, if --wal-dir is set. An import never deletes it
 //! WAL/kv.wal.tmp/   that log until DATA/kv exists
 //! ```
 
@@ -201,7 +201,8 @@ impl Dirs {
     }
 }
 
-/// Returns true if `path` would no longer exist without the canonical `dir`. It has to exist, so its links have no cycle.
+/// Returns true if deleting the canonical directory `dir` would break `path`, also through a symbolic link. `path` must
+/// exist, so that its links have no cycle.
 fn leads_through(path: &Path, dir: &Path) -> bool {
     path.ancestors().any(|step| {
         let target = step.read_link().map(|target| step.with_file_name(target));

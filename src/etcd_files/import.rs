@@ -10,6 +10,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::DATABASE;
+use super::ambiguity;
 use super::database;
 use super::database::Contents;
 use super::directory::Directory;
@@ -119,6 +120,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
             "{V2_WARNING}. Copy them from etcd with a v2 client, start kv once without --enable-v2, and write them again"
         )));
     }
+    ambiguity::check(&directory, false)?;
     let unfinished = dirs.unfinished();
     let remove_unfinished = || {
         let mut dirs = unfinished.wal.iter().chain([&unfinished.data]);
@@ -194,12 +196,10 @@ pub fn warnings(directory: &Directory) -> Vec<String> {
         directory.log.last_index
     );
     let alarm = "etcd has an active alarm, which stays active; see `kv ctl alarm list`";
-    let change = "etcd's log has a change of members that is not known to be committed; let etcd finish it first";
     let all = [
         (directory.has_v2_keys, V2_WARNING.into()),
         (directory.log.is_torn, torn),
         (directory.has_alarms, alarm.into()),
-        (directory.changes_members, change.into()),
     ];
     let warnings = all.into_iter().filter(|(applies, _)| *applies);
     warnings.map(|(_, text)| text).collect()

@@ -8,6 +8,7 @@
 //!
 //! A snapshot file is the database followed by its SHA-256.
 
+pub mod ambiguity;
 pub mod bolt;
 pub mod database;
 pub mod directory;

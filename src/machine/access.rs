@@ -32,7 +32,7 @@ impl Machine {
     /// Like [`Machine::check_access`], for a command from etcd's log. The command must have the same result as in etcd.
     /// etcd checks most callers before it proposes. It also rejects writes that were proposed before a change of users
     /// or roles.
-    pub(super) fn check_as_etcd(
+    pub fn check_as_etcd(
         &self,
         who: &Who,
         command: &Command,

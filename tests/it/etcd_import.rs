@@ -34,8 +34,8 @@ use crate::support::number;
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const DB: &str = "member/snap/db";
-const WAL: &str = "member/wal/0000000000000000-0000000000000000.wal";
-const ROOT: &str = "--user=root:secret";
+pub const WAL: &str = "member/wal/0000000000000000-0000000000000000.wal";
+pub const ROOT: &str = "--user=root:secret";
 
 /// Output fields that are not compared, because they differ between two starts or between versions of etcd.
 const VOLATILE: [&str; 5] = [
@@ -47,10 +47,10 @@ const VOLATILE: [&str; 5] = [
 ];
 
 /// A temporary directory with an unpacked archive of files that etcd wrote.
-struct Fixture(TempDir);
+pub struct Fixture(TempDir);
 
 impl Fixture {
-    fn new(name: &str) -> Fixture {
+    pub fn new(name: &str) -> Fixture {
         let fixture = Fixture(TempDir::new("import"));
         let root = env!("CARGO_MANIFEST_DIR");
         fixture.sh(&format!(
@@ -72,7 +72,7 @@ impl Fixture {
         assert!(status.expect("a shell").success(), "{line}");
     }
 
-    fn kv(&self, words: &[&str]) -> Output {
+    pub fn kv(&self, words: &[&str]) -> Output {
         let mut kv = Command::new(binary());
         kv.args(words)
             .current_dir(self.0.path())
@@ -81,7 +81,7 @@ impl Fixture {
     }
 
     /// Prepares a server on a copy of the directory `name`. Its peers are sockets in the working directory.
-    fn server(&self, name: &str) -> Server {
+    pub fn server(&self, name: &str) -> Server {
         let home = format!("server-{}", fastrand::u32(..));
         self.sh(&format!("mkdir {home}; cp -r {name} {home}/data"));
         let wrapper = ["env", "-C", &self.0.path().to_string_lossy()].map(String::from);
@@ -131,7 +131,7 @@ impl Fixture {
     }
 }
 
-fn ctl(server: &Server, words: &[&str]) -> String {
+pub fn ctl(server: &Server, words: &[&str]) -> String {
     let output = Command::new(binary())
         .args(words)
         .arg(format!("--endpoints={}", server.client_url()))
@@ -159,7 +159,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     all
 }
 
-fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+pub fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).expect("a file");
     change(&mut bytes);
     fs::write(path, bytes).expect("a writable file");
@@ -171,7 +171,7 @@ fn position(bytes: &[u8], part: &[u8]) -> usize {
 }
 
 /// Asserts that `server` does not start, that it logs the `reason`, and that its directory stays the same.
-fn assert_refused(server: &mut Server, reason: &str) {
+pub fn assert_refused(server: &mut Server, reason: &str) {
     let before = contents(&server.data_dir());
     server.spawn();
     let status = server.wait_ready_or_end().expect_err(reason);

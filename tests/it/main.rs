@@ -20,6 +20,7 @@ mod doctor;
 mod durability;
 mod error_messages;
 mod etcd_import;
+mod etcd_replay;
 mod examples;
 mod export;
 mod follow;

@@ -13,7 +13,7 @@ import threading
 import time
 from pathlib import Path
 
-from support import KV, SOURCES, Test, post, run, until
+from support import KV, SOURCES, TIMEOUT, Test, post, run, until
 
 KEYS, MEGABYTES, KILLS = (int(os.environ.get(name, default)) for name, default in [("KEYS", 20_000), ("MEGABYTES", 80), ("KILLS", 6)])
 
@@ -242,6 +242,43 @@ class Import(Test):
 
         self.assert_replayed_alike("3.4", write, signal.SIGTERM)
 
+    def assert_refused_until_etcd_has_run(self, cluster, keys):
+        member = cluster.members[0]
+        start(cluster, "kv", member)
+        self.assertEqual(member.process.wait(TIMEOUT), 1)
+        self.assertIn("Start etcd on all members, write any key", member.log.read_text())
+        cluster.start("3.4")
+        cluster.kv("put", "any", "key")
+        expected = cluster.json("get", "", "--prefix")["kvs"]
+        self.assertGreaterEqual(len(expected), keys)
+        cluster.stop()
+        cluster.start("kv")
+        self.assertEqual(cluster.json("get", "", "--prefix")["kvs"], expected)
+
+    def test_transaction_that_only_old_releases_permit_is_not_lost(self):
+        cluster = self.cluster()
+        member, database = cluster.members[0], cluster.members[0].data / "member/snap/db"
+        cluster.start("3.4")
+        lease = f"--lease={cluster.json('lease', 'grant', 600)['ID']:x}"
+        for words in [f"put other x {lease}", "user add u:p", "role add r", "role grant-permission r write own", "user grant-role u r"]:
+            cluster.kv(*words.split())
+        cluster.enable_auth()
+        cluster.stop()
+        before = database.read_bytes()
+        cluster.start("3.4")
+        run(KV, "txn", cluster.endpoints(), "--user=u:p", input=f"\nput own x {lease}\n\n\n")
+        stop(member)
+        database.write_bytes(before)
+        self.assert_refused_until_etcd_has_run(cluster, 3)
+
+    def test_put_that_3_4_rejected_before_the_grant_of_its_lease_stops_the_import(self):
+        cluster = self.cluster()
+        cluster.start("3.4")
+        cluster.kv("put", "rejected", "x", "--lease=7", codes=(1,))
+        post(cluster.members[0].url, "lease/grant", ID=7, TTL=600)
+        cluster.stop()
+        self.assert_refused_until_etcd_has_run(cluster, 1)
+
     def test_requests_that_only_3_4_accepts_are_replayed(self):
         def write(call):
             call("auth/role/grant", name="role", perm={"key": b"z", "range_end": b"a"})
@@ -262,7 +299,8 @@ class Import(Test):
     def test_large_directory_with_interruptions(self):
         cluster = self.cluster()
         member = cluster.members[0]
-        cluster.flags = [f"--quota-backend-bytes={64 << 30}"]
+        # With the defaults, etcd keeps thousands of these large entries on disk and in memory.
+        cluster.flags = [f"--quota-backend-bytes={64 << 30}", "--snapshot-count=100", "--snapshot-catchup-entries=10"]
         cluster.start("3.6")
         size = (MEGABYTES << 20) // KEYS
         step = max(1, min(128, (1 << 20) // (size + 50)))

@@ -524,7 +524,8 @@ impl Follower {
         Ok(true)
     }
 
-    /// Copies the users during a cut-over, if there are any. This prolongs it by the download of a snapshot.
+    /// Copies the users of a source that does not report their changes, if either cluster has any. Writes stay blocked
+    /// while the snapshot is downloaded.
     async fn copy_unversioned_users(&self) -> Result<()> {
         for side in [&self.source, &self.target] {
             let auth = side.client.auth();

@@ -30,7 +30,12 @@ pub fn first_file(owner: Metadata, snapshot: &SnapshotMetadata) -> Vec<u8> {
         (record::STATE, state.encode_to_vec()),
         (record::SNAPSHOT, mark.encode_to_vec()),
     ];
-    let (mut file, mut crc) = (Vec::new(), 0);
+    frames(0, records)
+}
+
+/// Encodes records, each a type and its data. `crc` is the checksum of the record before them.
+pub fn frames(mut crc: u32, records: impl IntoIterator<Item = (i64, Vec<u8>)>) -> Vec<u8> {
+    let mut file = Vec::new();
     for (kind, data) in records {
         crc = crc32c::crc32c_append(crc, &data);
         let record = Record { kind, crc, data }.encode_to_vec();

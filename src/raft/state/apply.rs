@@ -33,14 +33,12 @@ use super::history::History;
 use super::schedule::SnapshotSchedule;
 use super::waiters::Waiters;
 use crate::cluster::Cluster;
-use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
 use crate::machine::Command;
 use crate::machine::Context;
 use crate::machine::Machine;
 use crate::machine::Unfilled;
-use crate::machine::command;
 use crate::metrics;
 use crate::mvcc::Values;
 use crate::raft::fatal::Fatal;
@@ -282,16 +280,7 @@ impl Applier {
             proposals.len(),
             "each proposal has one outcome"
         );
-        for (outcome, proposal) in effect.outcomes.iter().zip(proposals) {
-            if matches!(outcome.reply, Err(Error::Api(ApiError::PermissionDenied)))
-                && command::is_from_etcd(proposal)
-            {
-                warn!(
-                    index = context.index,
-                    "a request in etcd's log lacks a permission, and is rejected. Older releases of etcd check less, and may \
-                     have applied it"
-                );
-            }
+        for outcome in &effect.outcomes {
             if let Err(Error::Fault(fault)) = &outcome.reply {
                 self.state.tables.note_damage(fault);
                 error!(
