@@ -9,6 +9,7 @@
 //! | 9 | [`server`] [`etcdctl`] [`proxy`] [`bench`] [`local`] | the programs |
 //! | 8 | [`etcdutl`] | the program for files; `etcdctl` converts snapshots with it |
 //! | 7 | [`etcd_files`] | reads and writes etcd's data directories and snapshot files |
+//! | | [`doctor`] | the state of a cluster as a client sees it, and rules that find its problems |
 //! | 6 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
 //! | 5 | [`machine`] | one `Command`, one `apply`, queries, one snapshot |
 //! | 4 | [`mvcc`] [`lease`] [`auth`] [`cluster`] [`v2`] | deterministic state, without I/O or clocks |
@@ -29,6 +30,7 @@ pub mod bench;
 pub mod cli;
 pub mod client;
 pub mod cluster;
+pub mod doctor;
 pub mod error;
 pub mod etcd_files;
 pub mod etcdctl;

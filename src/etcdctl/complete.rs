@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use crate::cli::complete::Candidate;
 use crate::cli::complete::Cursor;
+use crate::cli::complete::keys::MAX_CANDIDATES;
+use crate::cli::complete::keys::keys;
 use crate::cli::voice::Voice;
 use crate::client;
 use crate::client::Client;
 use crate::client::Config;
-use crate::client::prefix_end;
 use crate::etcdctl::flags::Globals;
 use crate::proto::etcdserverpb::AuthRoleListRequest;
 use crate::proto::etcdserverpb::AuthUserListRequest;
 use crate::proto::etcdserverpb::Member;
 use crate::proto::etcdserverpb::MemberListRequest;
-use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::StatusRequest;
 use crate::text::go;
 
@@ -23,9 +23,6 @@ const TIMEOUT: Duration = Duration::from_millis(80);
 
 /// The completion timeout if a login is needed. It is longer, because password hashing is deliberately slow.
 const TIMEOUT_WITH_LOGIN: Duration = Duration::from_millis(400);
-
-/// Keys and leases are fetched until there are this many candidates.
-const MAX_CANDIDATES: usize = 100;
 
 /// Returns the candidates for the placeholder `what`, from the cluster that the command line refers to.
 pub fn live(what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
@@ -128,78 +125,4 @@ async fn members(client: &Client) -> client::Result<Vec<Member>> {
         linearizable: false,
     };
     Ok(client.cluster().list(request).await?.members)
-}
-
-/// Finds the keys that start with `prefix`, each truncated after its next slash.
-///
-/// Each page starts after the previous segment, so a segment with a million keys costs one request.
-pub async fn keys(prefix: &str, client: &Client, found: &mut Vec<Candidate>) -> client::Result<()> {
-    let (mut key, range_end) = match prefix.is_empty() {
-        true => (vec![0], vec![0]),
-        false => (prefix.as_bytes().to_vec(), prefix_end(prefix.as_bytes())),
-    };
-    loop {
-        let request = RangeRequest {
-            key,
-            range_end: range_end.clone(),
-            limit: MAX_CANDIDATES as i64,
-            keys_only: true,
-            serializable: true,
-            ..Default::default()
-        };
-        let page = client.kv().range(request).await?;
-        let mut last = Vec::new();
-        for kv in &page.kvs {
-            last = segment(&kv.key, prefix.len()).to_vec();
-            // Skip keys that are not UTF-8: they cannot be typed.
-            let word = String::from_utf8(last.clone()).unwrap_or_default();
-            if !word.is_empty() && found.last().is_none_or(|before| before.word != word) {
-                found.push(Candidate::new(word, ""));
-            }
-        }
-        if !page.more || found.len() >= MAX_CANDIDATES {
-            return Ok(());
-        }
-        key = match last.ends_with(b"/") {
-            true => prefix_end(&last),
-            false => [&last[..], &[0]].concat(),
-        };
-    }
-}
-
-/// Truncates a key after the first slash that follows its first `typed` bytes. A leading slash does not count.
-pub fn segment(key: &[u8], typed: usize) -> &[u8] {
-    up_to(key, typed, |byte| byte == b'/')
-}
-
-/// Like [`segment`], but also stops at a colon. Used to group keys by prefix, where both separators are common.
-pub fn group(key: &[u8], counted: usize) -> &[u8] {
-    up_to(key, counted, |byte| matches!(byte, b'/' | b':'))
-}
-
-fn up_to(key: &[u8], typed: usize, is_end: impl Fn(u8) -> bool) -> &[u8] {
-    let from = typed.max(1).min(key.len());
-    let end = key[from..].iter().position(|byte| is_end(*byte));
-    end.map_or(key, |end| &key[..=from + end])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_are_shown_up_to_the_next_slash() {
-        let cases = [
-            ("/registry/pods/a", 0, "/registry/"),
-            ("/registry/pods/a", 1, "/registry/"),
-            ("/registry/pods/a", 10, "/registry/pods/"),
-            ("/registry/pods/a", 9, "/registry/"),
-            ("/registry/pods/a", 15, "/registry/pods/a"),
-            ("a/b", 0, "a/"),
-            ("a", 1, "a"),
-        ];
-        for (key, typed, wanted) in cases {
-            assert_eq!(segment(key.as_bytes(), typed), wanted.as_bytes(), "{key}");
-        }
-    }
 }

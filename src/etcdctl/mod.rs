@@ -13,7 +13,7 @@ pub(crate) mod context;
 mod defrag;
 mod del;
 mod diagnose;
-pub(crate) mod doctor;
+mod doctor;
 mod done;
 mod downgrade;
 mod du;

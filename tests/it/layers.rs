@@ -21,7 +21,7 @@ const LAYERS: &[&[&str]] = &[
     &["mvcc", "lease", "auth", "cluster", "v2", "cli"],
     &["machine"],
     &["raft"],
-    &["etcd_files"],
+    &["etcd_files", "doctor"],
     &["etcdutl"],
     &["server", "etcdctl", "proxy", "bench", "local"],
     &["adopt"],

@@ -3,6 +3,7 @@
 //! Commands, flags and fixed values come from the clap definitions. For placeholders in a usage line, such as `<key>`
 //! or `<leaseID>`, a callback supplies the candidates. [`shells`] implements the protocol of each shell.
 
+pub mod keys;
 pub mod shells;
 
 use std::collections::BTreeMap;

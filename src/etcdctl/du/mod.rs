@@ -7,6 +7,7 @@ use std::ffi::OsString;
 
 use clap::Args;
 
+use crate::cli::complete::keys::group;
 use crate::cli::failure::Failure;
 use crate::cli::parse;
 use crate::cli::progress;
@@ -19,7 +20,6 @@ use crate::cli::voice;
 use crate::cli::voice::Voice;
 use crate::client;
 use crate::client::Client;
-use crate::etcdctl::complete::group;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::get::key_range;
 use crate::etcdctl::keys::next_page;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::cli::complete::keys::group;
 use crate::client::Watcher;
-use crate::etcdctl::complete::group;
 use crate::text::human_size;
 use crate::text::table::Grid;
 

@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use crate::etcdctl::doctor::Cluster;
-use crate::etcdctl::doctor::Node;
+use crate::doctor::Cluster;
+use crate::doctor::Node;
 use crate::proto::etcdserverpb::StatusResponse;
 use crate::text::human_size;
 use crate::text::table::Grid;

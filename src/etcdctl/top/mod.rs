@@ -28,9 +28,9 @@ use crate::cli::table;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice;
 use crate::client::Config;
+use crate::doctor::Cluster;
+use crate::doctor::logged_in;
 use crate::etcdctl::context::Context;
-use crate::etcdctl::doctor::Cluster;
-use crate::etcdctl::doctor::logged_in;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::text::table::Grid;
 

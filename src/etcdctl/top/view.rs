@@ -8,7 +8,7 @@ use crate::cli::table;
 use crate::cli::terminal;
 use crate::cli::terminal::Colour;
 use crate::cli::terminal::Terminal;
-use crate::etcdctl::doctor::Cluster;
+use crate::doctor::Cluster;
 use crate::text::table::Grid;
 
 const HELP: &str = "\

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use jiff::Timestamp;
 
+use crate::cli::complete::keys::keys;
 use crate::client;
 use crate::client::Client;
 use crate::client::Config;
@@ -16,7 +17,6 @@ use crate::client::Endpoint;
 use crate::client::Metrics;
 use crate::client::prefix_end;
 use crate::error::ApiError;
-use crate::etcdctl::complete;
 use crate::net::Url;
 use crate::net::tls::Summary;
 use crate::proto::etcdserverpb::AlarmMember;
@@ -532,7 +532,7 @@ async fn heaviest(config: &Config) -> client::Result<Option<(String, i64, i64)>>
             .as_ref()
             .map_or("", |(prefix, ..): &(String, i64, i64)| &prefix[..]);
         let mut below = Vec::new();
-        complete::keys(above, &client, &mut below).await?;
+        keys(above, &client, &mut below).await?;
         let prefixes = below.into_iter().map(|candidate| candidate.word);
         let prefixes = prefixes
             .filter(|word| word.ends_with('/'))

@@ -9,8 +9,8 @@ use super::each;
 use super::finding;
 use super::list;
 use super::rounded_duration;
-use crate::etcdctl::doctor::cluster::Cluster;
-use crate::etcdctl::doctor::cluster::age;
+use crate::doctor::cluster::Cluster;
+use crate::doctor::cluster::age;
 use crate::text::format_duration;
 
 const FIX_OTHERS: &str = "Fix the other problems in this list first.";

@@ -8,8 +8,8 @@ use super::Level;
 use super::finding;
 use super::list;
 use super::rounded_duration;
-use crate::etcdctl::doctor::cluster::Cluster;
-use crate::etcdctl::doctor::cluster::age;
+use crate::doctor::cluster::Cluster;
+use crate::doctor::cluster::age;
 use crate::proto::etcdserverpb::Member;
 
 pub fn single_member(cluster: &Cluster) -> Vec<Finding> {

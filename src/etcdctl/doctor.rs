@@ -1,18 +1,6 @@
 //! `doctor`: finds problems of a cluster, with evidence and a fix for each.
-//!
-//! It uses only the client API and `/metrics`, so it works with a real etcd as well. [`cluster`] collects the state of the
-//! cluster, [`rules`] evaluate it.
-
-mod cluster;
-mod rules;
 
 use clap::Args;
-
-pub use cluster::Cluster;
-pub use cluster::Node;
-pub use cluster::has_full_disk;
-pub use cluster::logged_in;
-pub use cluster::own_certificate;
 
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
@@ -25,10 +13,12 @@ use crate::cli::terminal::Colour;
 use crate::cli::terminal::Terminal;
 use crate::cli::voice;
 use crate::client;
+use crate::doctor;
+use crate::doctor::Cluster;
+use crate::doctor::Finding;
+use crate::doctor::Level;
 use crate::etcdctl::context::Context;
 use crate::proto::json::Json;
-use rules::Finding;
-use rules::Level;
 
 /// Finds problems of the cluster, with evidence and a fix for each
 ///
@@ -52,7 +42,7 @@ impl Doctor {
         cluster.compare(&config).await;
         bar.finish_and_clear();
         let report = Report {
-            findings: rules::examine(&cluster),
+            findings: doctor::examine(&cluster),
             cluster,
             terminal: Terminal::output(),
         };

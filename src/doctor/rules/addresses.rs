@@ -8,11 +8,11 @@ use super::each;
 use super::finding;
 use super::list;
 use crate::cli::advice;
+use crate::doctor::cluster::Cluster;
+use crate::doctor::cluster::Node;
+use crate::doctor::cluster::REFUSED;
+use crate::doctor::cluster::without_scheme;
 use crate::error::ApiError;
-use crate::etcdctl::doctor::cluster::Cluster;
-use crate::etcdctl::doctor::cluster::Node;
-use crate::etcdctl::doctor::cluster::REFUSED;
-use crate::etcdctl::doctor::cluster::without_scheme;
 use crate::net::Url;
 use crate::proto::etcdserverpb::Member;
 

@@ -5,8 +5,8 @@ use super::Level;
 use super::each;
 use super::finding;
 use super::rounded_duration;
-use crate::etcdctl::doctor::cluster::Cluster;
-use crate::etcdctl::doctor::cluster::age;
+use crate::doctor::cluster::Cluster;
+use crate::doctor::cluster::age;
 
 /// Minimum number of samples for the 99th percentile. With fewer, one outlier such as the first operation after startup
 /// can dominate it.
