@@ -151,12 +151,17 @@ fn message(name: &str, mut encoded: &[u8], depth: usize) -> Option<Json> {
                 Json::List(items) => items.push(value),
                 _ => return None,
             },
-            Shape::Inline => fields.extend(value.into_fields()),
+            // If a field is repeated, its last value counts. So the list stays short, and searching it stays cheap.
+            Shape::Inline => {
+                for (name, value) in value.into_fields() {
+                    *at(&mut fields, &name, Json::Null) = value;
+                }
+            }
             _ if is_empty(&value) => {}
-            _ => fields.push((field.name.to_string(), value)),
+            _ => *at(&mut fields, field.name, Json::Null) = value,
         }
     }
-    Some(special(name, Json::Object(fields)))
+    Some(special(name, fields))
 }
 
 /// Returns the field `name`, after inserting `empty` if it is missing.
@@ -203,8 +208,7 @@ fn entry_of(kind: &str, mut encoded: &[u8], depth: usize) -> Option<(String, Jso
 }
 
 /// Converts messages that are a single value in JSON, such as quantities and timestamps.
-fn special(name: &str, json: Json) -> Json {
-    let fields = json.clone().into_fields();
+fn special(name: &str, fields: Vec<(String, Json)>) -> Json {
     let field = |name: &str| {
         fields
             .iter()
@@ -232,7 +236,7 @@ fn special(name: &str, json: Json) -> Json {
                 _ => Json::Null,
             }
         }
-        _ => json,
+        _ => Json::Object(fields),
     }
 }
 
