@@ -70,6 +70,8 @@ pub struct Node {
     pub endpoint: String,
     /// True if a member advertises this endpoint. It need not be in `--endpoints`.
     pub advertised: bool,
+    /// True if this endpoint must not get the password or token: see [`may_get_credentials`].
+    pub is_untrusted: bool,
     pub status: Option<StatusResponse>,
     /// The error of the status request, if it failed.
     pub problem: String,
@@ -86,6 +88,15 @@ impl Node {
     pub fn id(&self) -> Option<u64> {
         let status = self.status.as_ref()?;
         Some(status.header.unwrap_or_default().member_id)
+    }
+
+    /// Returns the settings for a connection to this endpoint.
+    pub fn config(&self, config: &Config) -> Config {
+        let mut config = config.only(&self.endpoint);
+        if self.is_untrusted {
+            (config.user, config.password, config.token) = (None, None, None);
+        }
+        config
     }
 
     /// Returns true if the metrics show that the server is kv.
@@ -113,7 +124,7 @@ impl Node {
         Some((self.metrics.get(name)? - self.before.get(name)?) / SAMPLE_INTERVAL.as_secs_f64())
     }
 
-    async fn ask(endpoint: String, advertised: bool, config: &Config) -> Node {
+    async fn ask(self, config: &Config) -> Node {
         // Strip the endpoint from the message, because the report shows it separately.
         let cause = |error: client::Error| match error {
             client::Error::Refused(text) => match text.split_once(": ") {
@@ -123,7 +134,7 @@ impl Node {
             error => error.to_string(),
         };
         let status = async {
-            let client = client_of(&endpoint, config).await.map_err(cause)?;
+            let client = connect(&self.config(config)).await.map_err(cause)?;
             let status = client.maintenance().status(StatusRequest {}).await;
             status.map_err(|error| match error {
                 // The last connection error is more useful than the timeout.
@@ -140,9 +151,7 @@ impl Node {
         Node {
             status,
             problem,
-            advertised,
-            endpoint,
-            ..Node::default()
+            ..self
         }
     }
 
@@ -221,8 +230,14 @@ impl Cluster {
 
     /// Queries all members concurrently. If `measures` is true, also takes two samples of their metrics.
     async fn ask(config: &Config, measures: bool) -> Cluster {
-        let ask = async |endpoint: String, advertised: bool| {
-            let mut node = Node::ask(endpoint, advertised, config).await;
+        let ask = async |endpoint: String, advertised: bool, is_untrusted: bool| {
+            let node = Node {
+                endpoint,
+                advertised,
+                is_untrusted,
+                ..Node::default()
+            };
+            let mut node = node.ask(config).await;
             if measures && node.status.is_some() {
                 let endpoint = config.endpoint(&node.endpoint);
                 node.measure(endpoint).await;
@@ -230,7 +245,7 @@ impl Cluster {
             node
         };
         let given = config.endpoints.iter();
-        let given = given.map(|endpoint| ask(endpoint.clone(), false));
+        let given = given.map(|endpoint| ask(endpoint.clone(), false, false));
         let others = async {
             let members = members(config).await;
             let given: BTreeSet<String> = config
@@ -242,7 +257,13 @@ impl Cluster {
             let urls: BTreeSet<&String> = urls
                 .filter(|url| !given.contains(&without_scheme(url)))
                 .collect();
-            let others = urls.into_iter().map(|url| ask(url.clone(), true));
+            let others = urls.into_iter().map(|url| {
+                ask(
+                    url.clone(),
+                    true,
+                    !may_get_credentials(url, config, &members),
+                )
+            });
             let others = join_all(others).await;
             (members, others)
         };
@@ -302,13 +323,13 @@ impl Cluster {
         let request = HashKvRequest {
             revision: revision.unwrap_or_default(),
         };
-        let hash = async |endpoint: &str| {
-            let client = client_of(endpoint, config).await?;
+        let hash = async |node: &Node| {
+            let client = connect(&node.config(config)).await?;
             let maintenance = client.with_timeout(Some(HASH_TIMEOUT)).maintenance();
             maintenance.hash_kv(request).await
         };
         let asked = self.comparable().map(async |(node, _)| {
-            let hash = hash(&node.endpoint).await;
+            let hash = hash(node).await;
             let hash = hash.map_err(|error| error.to_string());
             (node.id().unwrap_or_default(), hash)
         });
@@ -427,6 +448,26 @@ impl Cluster {
         node.id()
             .map_or_else(|| node.endpoint.clone(), |id| self.name(id))
     }
+}
+
+/// Returns false if sending a password or token to an advertised URL could reveal it. That is so if the URL lacks the
+/// TLS of the given endpoints. It is also so for a loopback address of another machine: here, any local user can listen on
+/// it. The cluster counts as local if a given loopback endpoint has the port of an advertised one.
+fn may_get_credentials(url: &str, config: &Config, members: &[Member]) -> bool {
+    let local_port = |text: &str| {
+        let url = Url::parse(&format!("http://{}", without_scheme(text))).ok()?;
+        let is_unspecified = matches!(url.host().trim_matches(['[', ']']), "0.0.0.0" | "::");
+        (url.is_local() || is_unspecified).then(|| url.port().to_string())
+    };
+    let advertised = members.iter().flat_map(|member| &member.client_ur_ls);
+    let advertised = Vec::from_iter(advertised.filter_map(|url| local_port(url)));
+    let is_local = config.endpoints.iter().any(|given| {
+        given.starts_with("unix")
+            || local_port(given).is_some_and(|port| advertised.contains(&port))
+    });
+    let given = config.endpoints.first().map_or("", String::as_str);
+    let uses_tls = given.starts_with("https://") || config.tls && !given.contains("://");
+    !(uses_tls && url.starts_with("http://")) && (is_local || local_port(url).is_none())
 }
 
 /// Strips the scheme and trailing slashes from an endpoint.
