@@ -1,4 +1,4 @@
-//! Compiles the `.proto` files without protoc, and keeps their descriptors for JSON.
+//! Compiles the `.proto` files without protoc, and keeps their descriptors for JSON. Also lists the console's files.
 
 use std::env;
 use std::error::Error;
@@ -13,7 +13,29 @@ const FILES: &[&str] = &[
     "peer.proto",
 ];
 
+const PAGE: &str = "src/console/page";
+
+/// Writes a Rust expression with the name and the content of each file of the console's page.
+fn embed_page() -> Result<(), Box<dyn Error>> {
+    println!("cargo:rerun-if-changed={PAGE}");
+    let mut rows = Vec::new();
+    for entry in fs::read_dir(PAGE)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        if [".html", ".css", ".js", ".svg"]
+            .iter()
+            .any(|it| name.ends_with(it))
+        {
+            let path = format!(r#"concat!(env!("CARGO_MANIFEST_DIR"), "/{PAGE}/{name}")"#);
+            rows.push(format!("({name:?}, include_bytes!({path})),"));
+        }
+    }
+    rows.sort();
+    let out = PathBuf::from(env::var("OUT_DIR")?).join("page.rs");
+    Ok(fs::write(out, format!("&[{}]", rows.concat()))?)
+}
+
 fn main() -> Result<(), Box<dyn Error>> {
+    embed_page()?;
     println!("cargo:rerun-if-changed=proto");
     let mut compiler = protox::Compiler::new(["proto"])?;
     compiler.include_imports(true).open_files(FILES)?;

@@ -36,6 +36,7 @@ Everyday commands (all: kv ctl --help):
   status, health       Show the state of each member
   doctor               Find problems, and suggest a fix for each
   top, du              Show the load, and what uses the space
+  console              Browse keys, history and members in a web page
   backup, restore      Save all data to a file, and create a member from it
 
 Programs:

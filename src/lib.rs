@@ -8,6 +8,7 @@
 //! | 10 | [`adopt`] | migration from etcd and back, with parts of the other programs |
 //! | 9 | [`server`] [`etcdctl`] [`proxy`] [`bench`] [`local`] | the programs |
 //! | 8 | [`etcdutl`] | the program for files; `etcdctl` converts snapshots with it |
+//! | | [`console`] | the web console, for `etcdctl` and `server` |
 //! | 7 | [`etcd_files`] | reads and writes etcd's data directories and snapshot files |
 //! | | [`doctor`] | the state of a cluster as a client sees it, and rules that find its problems |
 //! | 6 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
@@ -30,6 +31,7 @@ pub mod bench;
 pub mod cli;
 pub mod client;
 pub mod cluster;
+pub mod console;
 pub mod doctor;
 pub mod error;
 pub mod etcd_files;

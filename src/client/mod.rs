@@ -62,6 +62,7 @@ pub use watch::Watcher;
 use crate::net::Address;
 use crate::net::Dialer;
 use crate::net::Scheme;
+use crate::net::memory::Account;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::MemberListRequest;
 use channel::CallOptions;
@@ -102,6 +103,8 @@ pub struct Config {
     pub token: Option<String>,
     /// Probe the servers periodically, so that writes go to the leader and reads go to the nearest server.
     pub ranks_endpoints: bool,
+    /// Log a warning for each failed attempt of a call.
+    pub logs_failures: bool,
 }
 
 impl Config {
@@ -130,6 +133,7 @@ impl Config {
             password: None,
             token: None,
             ranks_endpoints: false,
+            logs_failures: true,
         }
     }
 
@@ -162,6 +166,7 @@ pub struct Client {
     require_leader: bool,
     token: Option<MetadataValue<Ascii>>,
     namespace: Namespace,
+    memory: Option<Arc<Account>>,
 }
 
 impl Client {
@@ -180,6 +185,7 @@ impl Client {
             require_leader: false,
             token: None,
             namespace: Namespace::default(),
+            memory: None,
         })
     }
 
@@ -254,6 +260,14 @@ impl Client {
     pub fn with_namespace(&self, prefix: impl Into<Vec<u8>>) -> Client {
         Client {
             namespace: self.namespace.inside(&prefix.into()),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a clone whose watches charge their largest response to `account`, and fail if the budget does not allow it.
+    pub fn with_memory(&self, account: Arc<Account>) -> Client {
+        Client {
+            memory: Some(account),
             ..self.clone()
         }
     }

@@ -377,6 +377,13 @@ impl Cluster {
         })
     }
 
+    /// Returns true if a member does not know the auth token. A member forgets simple tokens when it restarts, and when
+    /// they are not used on that member for `--auth-token-ttl`.
+    pub fn rejects_token(&self) -> bool {
+        let text = ApiError::InvalidAuthToken.wire().1;
+        self.nodes.iter().any(|node| node.problem.contains(text))
+    }
+
     pub fn answers(&self, member: &Member) -> bool {
         self.alive().any(|(node, _)| node.id() == Some(member.id))
     }

@@ -134,7 +134,7 @@ impl Context {
     }
 
     /// Returns the client configuration. With `--discovery-srv`, the endpoints come from DNS.
-    async fn client_config(&mut self) -> Result<Config, Failure> {
+    pub async fn client_config(&mut self) -> Result<Config, Failure> {
         let settings = self.settings()?.clone();
         let (globals, mut config) = (settings.globals, settings.config);
         if !globals.discovery_srv.is_empty() {

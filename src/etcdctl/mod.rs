@@ -9,6 +9,7 @@ mod backup_source;
 mod check;
 mod compaction;
 pub mod complete;
+mod console;
 pub(crate) mod context;
 mod defrag;
 mod del;
@@ -130,6 +131,7 @@ commands! {
     Du in du: Own,
     Keys in keys: Own,
     Top in top: Own,
+    Console in console: Own,
     Completion in version: Utility,
     Options in version: Utility,
     Help in version: Utility,

@@ -117,13 +117,14 @@ impl Settings {
     }
 }
 
-/// Serves HTTP/2 on an already established stream, until it closes.
+/// Serves an already established stream until it closes: with HTTP/2 if the settings allow it, or else with HTTP/1.
 pub async fn serve_stream<S: Service>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     service: Arc<S>,
     settings: Settings,
     stop: CancellationToken,
 ) {
+    let http2 = settings.http2;
     let connection = Connection {
         service,
         settings,
@@ -132,7 +133,7 @@ pub async fn serve_stream<S: Service>(
         is_plain: true,
         stop,
     };
-    if let Err(error) = connection.speak(stream, true).await {
+    if let Err(error) = connection.speak(stream, http2).await {
         debug!(error = %error, "client connection failed");
     }
 }

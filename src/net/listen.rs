@@ -108,6 +108,14 @@ impl Bound {
         Ok(all)
     }
 
+    /// Returns the TCP port. The kernel chooses it if the URL has port 0.
+    pub fn port(&self) -> Option<u16> {
+        match &self.socket {
+            Listener::Tcp(socket) => Some(socket.local_addr().ok()?.port()),
+            Listener::Unix(..) => None,
+        }
+    }
+
     /// Duplicates the socket, for a temporary acceptor.
     pub fn try_clone(&self) -> io::Result<Bound> {
         let socket = match &self.socket {

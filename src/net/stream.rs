@@ -15,6 +15,7 @@ use tokio::io::AsyncBufReadExt;
 use tokio::io::AsyncRead;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWrite;
+use tokio::io::DuplexStream;
 use tokio::io::ReadBuf;
 use tokio::net::TcpSocket;
 use tokio::net::TcpStream;
@@ -36,6 +37,8 @@ pub enum Stream {
     Tcp(TcpStream),
     Unix(PeekableUnix),
     Tls(Box<TlsStream<Stream>>),
+    /// The client side of a connection inside this process.
+    Local(DuplexStream),
 }
 
 impl Stream {
@@ -70,6 +73,7 @@ impl Stream {
         match self {
             Stream::Tcp(stream) => stream.peek(first).await,
             Stream::Unix(stream) => stream.peek(first).await,
+            Stream::Local(_) => Err(io::ErrorKind::Unsupported.into()),
             Stream::Tls(stream) => {
                 let bytes = stream.fill_buf().await?;
                 let seen = bytes.len().min(FIRST_BYTES);
@@ -97,7 +101,7 @@ impl Stream {
     pub fn ends(&self) -> Option<(SocketAddr, SocketAddr)> {
         match self {
             Stream::Tcp(stream) => Some((stream.peer_addr().ok()?, stream.local_addr().ok()?)),
-            Stream::Unix(_) => None,
+            Stream::Unix(_) | Stream::Local(_) => None,
             Stream::Tls(stream) => stream.get_ref().0.ends(),
         }
     }
@@ -127,6 +131,7 @@ macro_rules! each {
             Stream::Tcp($io) => $work,
             Stream::Unix($io) => $work,
             Stream::Tls($io) => $work,
+            Stream::Local($io) => $work,
         }
     };
 }
@@ -140,6 +145,7 @@ impl AsyncRead for Stream {
         match self.get_mut() {
             Stream::Tcp(io) => Pin::new(io).poll_read(cx, buffer),
             Stream::Unix(io) => Pin::new(io).poll_read(cx, buffer),
+            Stream::Local(io) => Pin::new(io).poll_read(cx, buffer),
             Stream::Tls(io) => Pin::new(io).poll_read(cx, buffer).map_err(tls::reworded),
         }
     }
@@ -175,6 +181,7 @@ impl AsyncWrite for Stream {
             Stream::Tcp(io) => io.is_write_vectored(),
             Stream::Unix(io) => io.stream.is_write_vectored(),
             Stream::Tls(io) => io.is_write_vectored(),
+            Stream::Local(io) => io.is_write_vectored(),
         }
     }
 }

@@ -22,7 +22,7 @@ const LAYERS: &[&[&str]] = &[
     &["machine"],
     &["raft"],
     &["etcd_files", "doctor"],
-    &["etcdutl"],
+    &["etcdutl", "console"],
     &["server", "etcdctl", "proxy", "bench", "local"],
     &["adopt"],
     &["main"],

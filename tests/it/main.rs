@@ -12,6 +12,7 @@ mod client;
 mod cluster;
 mod commands;
 mod completion;
+mod console;
 mod ctl;
 mod deploy;
 mod discovery;

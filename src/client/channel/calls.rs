@@ -337,6 +337,9 @@ impl Channel {
 
     /// Logs a failed attempt with the same fields as etcd's client.
     fn report(&self, method: &'static str, peer: Option<&str>, attempt: usize, error: &Error) {
+        if !self.config.logs_failures {
+            return;
+        }
         let (_, address) = Address::read(&self.config.endpoints[0]);
         let target = format!("etcd-endpoints://{:p}/{}", self, address.authority());
         let (peer, error) = (peer.unwrap_or("<nil>"), error.status_text());

@@ -26,6 +26,8 @@ use crate::client::Result;
 use crate::client::channel::Method;
 use crate::error::ApiError;
 use crate::error::Unlisted;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::WatchCancelRequest;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchProgressRequest;
@@ -108,11 +110,17 @@ pub struct Session {
     /// Number of progress notifications that the application still waits for, because a response was lost or predated
     /// the newest watchers.
     progress_due: usize,
+    /// See [`Client::with_memory`].
+    memory: Option<Charge>,
+    /// The memory of the fragments that wait for the rest of their response.
+    fragment_bytes: usize,
 }
 
 impl Session {
     pub fn new(client: Client) -> Session {
         Session {
+            memory: client.memory.as_ref().map(|it| it.charge(Kind::Responses)),
+            fragment_bytes: 0,
             client,
             watchers: BTreeMap::new(),
             ids: BTreeMap::new(),
@@ -159,7 +167,10 @@ impl Session {
                 _ = periodic.tick(), if !self.ids.is_empty() => self.request_internal_progress(),
                 _ = again.tick(), if self.progress_due > 0 && !self.ids.is_empty() => self.request_internal_progress(),
                 answer = answer => match answer {
-                    Ok(response) => self.deliver(response).await,
+                    Ok(response) => match self.charge(&response) {
+                        Ok(()) => self.deliver(response).await,
+                        Err(error) => return self.fail(error).await,
+                    },
                     Err(error) if is_final(&error) => return self.fail(error).await,
                     Err(_) => {
                         answers = None;
@@ -277,6 +288,16 @@ impl Session {
 
     fn cancel(&self, watch_id: i64) {
         self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+    }
+
+    fn charge(&mut self, response: &WatchResponse) -> Result<()> {
+        let Some(memory) = &mut self.memory else {
+            return Ok(());
+        };
+        // Twice the size, because merging fragments grows a vector by doubling.
+        let bytes = self.fragment_bytes + 2 * super::inbox::size(response);
+        self.fragment_bytes = if response.fragment { bytes } else { 0 };
+        Ok(memory.reserve(bytes, bytes)?)
     }
 
     async fn deliver(&mut self, response: WatchResponse) {

@@ -116,5 +116,5 @@ export function looksLikeYaml(text) {
 export function readable(value) {
   if (value == null) return "";
   if (value.text == null) return hexDump(bytesOf(value));
-  return value.format === "json" ? indentJson(value.text) : value.text;
+  return ["json", "kubernetes"].includes(value.format) ? indentJson(value.text) : value.text;
 }

@@ -138,6 +138,8 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
             typed.text("tls-max-version").to_string(),
         ),
         cipher_suites: typed.list("cipher-suites").to_vec(),
+        console: typed.bool("console") || typed.bool("console-write"),
+        console_write: typed.bool("console-write"),
         enable_gateway: typed.bool("enable-grpc-gateway"),
         leader_in_headers: typed.bool("leader-in-headers"),
         enable_v2: typed.bool("enable-v2"),

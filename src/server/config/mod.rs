@@ -124,6 +124,8 @@ pub struct Config {
     pub cipher_suites: Vec<String>,
     /// Serve JSON under `/v3/`.
     pub enable_gateway: bool,
+    pub console: bool,
+    pub console_write: bool,
     /// Add the leader's ID to response headers, as etcd 3.8 does.
     pub leader_in_headers: bool,
     pub enable_v2: bool,

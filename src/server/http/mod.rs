@@ -2,6 +2,7 @@
 //! peer addresses. Responses match those of Go's `net/http` byte for byte.
 
 mod checks;
+mod console;
 mod gateway;
 mod keys;
 mod monitoring;
@@ -32,6 +33,7 @@ use self::v2::registry;
 use super::body::Body;
 use super::grpc::Grpc;
 use super::member::Member;
+use crate::console::Console;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::Service;
@@ -49,6 +51,7 @@ pub struct Http {
     member: Arc<Member>,
     surface: Surface,
     gateway: Option<Arc<Gateway>>,
+    console: Option<Console>,
 }
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -72,17 +75,20 @@ impl Http {
             member,
             surface,
             gateway: None,
+            console: None,
         }
     }
 
     /// Creates the service for client addresses. Its JSON gateway passes calls to `grpc`.
     pub fn for_clients(member: Arc<Member>, grpc: Arc<Grpc>) -> Http {
+        let console = console::start(&member, &grpc);
         let gateway = Arc::new(Gateway::new(member.clone(), grpc));
         let gateway = Some(gateway).filter(|_| member.config.enable_gateway);
         Http {
             member,
             surface: Surface::Client,
             gateway,
+            console,
         }
     }
 
@@ -105,6 +111,14 @@ impl Http {
             true => self.name_refusal(request.uri().path(), &remote),
             false => self.host_refusal(&request),
         };
+        // The console's responses get no CORS headers, whatever `--cors` allows.
+        if let (Some(console), None) = (&self.console, &refusal)
+            && Console::has(request.uri().path())
+        {
+            return Box::pin(console.answer(request, remote))
+                .await
+                .map(Body::text);
+        }
         let mut response = match refusal {
             Some(refusal) => return refusal,
             None if request.method() == Method::OPTIONS => Response::new(Body::empty()),

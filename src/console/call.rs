@@ -1,0 +1,199 @@
+//! One call of the API: its parameters, and the table of all calls.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::Charts;
+use super::Code;
+use super::Error;
+use super::Result;
+use super::access;
+use super::history;
+use super::keys;
+use super::members;
+use super::values::Key;
+use crate::client::Client;
+use crate::client::Config;
+use crate::client::history::Keys;
+use crate::net::Remote;
+
+/// Timeout for a whole call. Each request to the cluster also has the client's own timeout.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Timeout for applying an undo, which needs 8,000 transactions for a million keys.
+const UNDO_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How often a running call checks that a server is still connected.
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The parameters of all calls. A call ignores those that it does not use.
+#[derive(Deserialize)]
+pub struct Params {
+    pub key: Option<Key>,
+    pub prefix: Option<Key>,
+    pub separator: Option<Key>,
+    pub query: Option<Key>,
+    pub cursor: Option<Key>,
+    pub limit: Option<usize>,
+    pub values: Option<bool>,
+    pub text: Option<String>,
+    pub base64: Option<String>,
+    pub revision: Option<i64>,
+    pub mod_revision: Option<i64>,
+    pub after: Option<i64>,
+    pub deletes: Option<bool>,
+    /// For an undo: a revision or a time.
+    pub to: Option<Point>,
+    /// For an undo: the single revision to undo.
+    pub revert: Option<i64>,
+    pub without_lease: Option<bool>,
+    pub user: Option<String>,
+    pub password: Option<String>,
+    /// A member or a lease, in hexadecimal: JavaScript's numbers have only 53 bits.
+    pub id: Option<String>,
+    pub compare: Option<bool>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+pub enum Point {
+    Revision(i64),
+    Text(String),
+}
+
+impl Params {
+    pub fn parse(body: &[u8]) -> Result<Params> {
+        let invalid = |error| Error::new(Code::Invalid, format!("invalid request: {error}"));
+        serde_json::from_slice(body).map_err(invalid)
+    }
+
+    pub fn key(&self) -> Result<&[u8]> {
+        required(self.key.as_deref(), "key")
+    }
+
+    pub fn prefix(&self) -> &[u8] {
+        self.prefix.as_deref().unwrap_or_default()
+    }
+
+    /// The keys to change. There is no default, because it would be all keys.
+    pub fn keys(&self) -> Result<Keys> {
+        match (&self.key, &self.prefix) {
+            (Some(key), None) => Ok(Keys::one(key)),
+            (None, Some(prefix)) => Ok(Keys::prefix(prefix)),
+            _ => Err(Error::new(
+                Code::Invalid,
+                "this call needs either a key or a prefix",
+            )),
+        }
+    }
+
+    pub fn id(&self) -> Result<u64> {
+        let id = self
+            .id
+            .as_ref()
+            .and_then(|id| u64::from_str_radix(id, 16).ok());
+        required(id, "id")
+    }
+
+    /// The cursor of a call that pages by revision or lease.
+    pub fn cursor_number(&self) -> Result<Option<i64>> {
+        let parse = |cursor| required(String::from_utf8_lossy(cursor).parse().ok(), "cursor");
+        self.cursor.as_deref().map(parse).transpose()
+    }
+}
+
+pub fn required<T>(value: Option<T>, name: &str) -> Result<T> {
+    value.ok_or_else(|| {
+        Error::new(
+            Code::Invalid,
+            format!("the field {name} is missing or invalid"),
+        )
+    })
+}
+
+pub struct Call {
+    pub params: Params,
+    /// Both have the credentials of the user.
+    pub client: Client,
+    pub config: Config,
+    pub remote: Arc<Remote>,
+    pub is_member: bool,
+    pub is_writable: bool,
+    pub charts: Arc<Charts>,
+}
+
+/// Returns true for the calls that a read-only console rejects.
+pub fn is_write(name: &str) -> bool {
+    matches!(
+        name,
+        "put" | "delete" | "undo/apply" | "move-leader" | "compact" | "disarm"
+    )
+}
+
+impl Call {
+    pub async fn run(&self, name: &str) -> Result<Value> {
+        let timeout = if name == "undo/apply" {
+            UNDO_TIMEOUT
+        } else {
+            CALL_TIMEOUT
+        };
+        // These calls report members that do not answer, instead of failing.
+        let needs_server = !matches!(name, "members" | "doctor" | "charts");
+        tokio::select! {
+            answer = self.dispatch(name) => answer,
+            error = self.disconnected(), if needs_server => Err(error),
+            () = tokio::time::sleep(timeout) => Err(crate::client::Error::DeadlineExceeded.into()),
+        }
+    }
+
+    async fn dispatch(&self, name: &str) -> Result<Value> {
+        match name {
+            "session" => access::session(self).await,
+            "login" => access::login(self).await,
+            "access" => access::users_and_roles(self).await,
+            "tree" => keys::tree(self).await,
+            "search" => keys::search(self).await,
+            "usage" => keys::usage(self).await,
+            "get" => keys::get(self).await,
+            "leases" => keys::leases(self).await,
+            "lease" => keys::lease(self).await,
+            "history" => history::versions(self).await,
+            "log" => history::log(self).await,
+            "changes" => history::changes(self).await,
+            "undo/plan" => history::plan_undo(self).await,
+            "members" => members::list(self).await,
+            "doctor" => members::doctor(self).await,
+            "charts" => members::charts(self).await,
+            // A write that `is_write` does not list cannot be called at all.
+            _ if !is_write(name) => Err(unknown(name)),
+            "put" => keys::put(self).await,
+            "delete" => keys::delete(self).await,
+            "undo/apply" => history::apply_undo(self).await,
+            "move-leader" => members::move_leader(self).await,
+            "compact" => members::compact(self).await,
+            "disarm" => members::disarm(self).await,
+            _ => Err(unknown(name)),
+        }
+    }
+
+    /// Returns when no server is connected. The client would wait for one until its timeout, and a watch forever.
+    async fn disconnected(&self) -> Error {
+        loop {
+            tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
+            if let Some(problem) = self.client.problem() {
+                let endpoints = self.config.endpoints.join(", ");
+                return Error::new(
+                    Code::Unavailable,
+                    format!("no connection to {endpoints}: {problem}"),
+                );
+            }
+        }
+    }
+}
+
+fn unknown(name: &str) -> Error {
+    Error::new(Code::NotFound, format!("the console has no call {name:?}"))
+}

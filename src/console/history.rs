@@ -1,0 +1,273 @@
+//! The calls that show past and live changes, and undo them. [`crate::client::history`] does the work.
+
+use std::time::Duration;
+
+use jiff::ZonedDateTime;
+use serde_json::Value;
+use serde_json::json;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::Code;
+use super::Error;
+use super::Result;
+use super::WORK_TIME;
+use super::call::Call;
+use super::call::Point;
+use super::call::required;
+use super::values;
+use super::values::abbreviate;
+use super::values::escape;
+use crate::client::history;
+use crate::client::history::Action;
+use crate::client::history::Effect;
+use crate::client::history::Feed;
+use crate::client::history::Filter;
+use crate::client::history::Keys;
+use crate::client::history::Plan;
+use crate::client::history::Revision;
+use crate::client::history::Step;
+use crate::client::history::Target;
+use crate::client::history::Undo;
+use crate::net::memory::BUDGET;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
+use crate::proto::etcdserverpb::RangeRequest;
+
+/// Versions or revisions per page.
+const PAGE_ITEMS: usize = 50;
+
+/// Changes that are listed for each revision. Further changes are only counted.
+const CHANGES_PER_REVISION: usize = 20;
+
+/// The revisions that `log` reads between two checks of its time.
+const LOG_WINDOW_REVISIONS: i64 = 9000;
+
+/// How long `changes` waits. It is shorter than the idle timeout of common HTTP proxies.
+const POLL_TIME: Duration = Duration::from_secs(20);
+
+/// If more revisions arrive at once, `changes` returns only the newest ones.
+const MAX_LIVE_REVISIONS: usize = 200;
+
+/// Steps that are listed for a plan. Further steps are only counted.
+const LISTED_STEPS: usize = 200;
+
+/// Memory for the plan of an undo: enough for a million small keys.
+const MAX_PLAN_BYTES: usize = 512 << 20;
+
+pub async fn versions(call: &Call) -> Result<Value> {
+    let until = call.params.cursor_number()?.unwrap_or(0);
+    // A page has up to 16 MiB of values, and one more value.
+    let _memory = call.remote.memory.try_charge(Kind::Responses, 18 << 20)?;
+    let page = history::versions(&call.client, call.params.key()?, until, PAGE_ITEMS).await?;
+    let versions = page.versions.iter().map(|version| {
+        let kv = version.kv.as_ref();
+        json!({
+            "revision": version.revision,
+            "type": Action::of(kv).name(),
+            "size": kv.map(|kv| kv.value.len()),
+            "preview": kv.and_then(|kv| values::preview(&kv.value)),
+            "origin": values::origin(version.origin.as_ref()),
+        })
+    });
+    let last = page.versions.last().filter(|_| page.more);
+    Ok(json!({
+        "versions": Vec::from_iter(versions),
+        "cursor": last.map(|last| (last.revision - 1).to_string()),
+        "compacted": page.bounds.oldest > 1,
+    }))
+}
+
+fn filter(call: &Call) -> Filter {
+    Filter {
+        keys: Keys::prefix(call.params.prefix()),
+        author: call.params.user.clone().filter(|user| !user.is_empty()),
+        action: (call.params.deletes == Some(true)).then_some(Action::Delete),
+        max_changes: CHANGES_PER_REVISION,
+    }
+}
+
+fn commit(revision: &Revision) -> Value {
+    let prefix = &revision.common_prefix;
+    let changes = revision.changes.iter().map(|change| {
+        let size = (change.action != Action::Delete).then_some(change.size);
+        json!({ "key": abbreviate(&change.key), "type": change.action.name(), "size": size })
+    });
+    json!({
+        "revision": revision.revision,
+        "origin": values::origin(revision.origin.as_ref()),
+        "count": revision.count,
+        "deleted": revision.deleted,
+        "prefix": escape(&prefix[..prefix.len().min(values::LISTED_KEY_BYTES)]),
+        "changes": Vec::from_iter(changes),
+    })
+}
+
+pub async fn log(call: &Call) -> Result<Value> {
+    let (filter, deadline) = (filter(call), Instant::now() + WORK_TIME);
+    let bounds = history::bounds(&call.client, &filter.keys).await?;
+    let mut until = call
+        .params
+        .cursor_number()?
+        .unwrap_or(i64::MAX)
+        .min(bounds.newest);
+    let mut found: Vec<Revision> = Vec::new();
+    while until > bounds.oldest {
+        let after = bounds.oldest.max(until - LOG_WINDOW_REVISIONS);
+        found.extend(
+            history::log(
+                &call.client,
+                &filter,
+                after,
+                until,
+                PAGE_ITEMS - found.len(),
+            )
+            .await?,
+        );
+        until = found
+            .get(PAGE_ITEMS - 1)
+            .map_or(after, |last| last.revision - 1);
+        if found.len() >= PAGE_ITEMS || Instant::now() > deadline {
+            break;
+        }
+    }
+    Ok(json!({
+        "revision": bounds.newest,
+        "commits": Vec::from_iter(found.iter().map(commit)),
+        "cursor": (until > bounds.oldest).then(|| until.to_string()),
+        "compacted": bounds.oldest > 1,
+    }))
+}
+
+/// Returns the changes after a revision. If there are none yet, waits for the next ones.
+pub async fn changes(call: &Call) -> Result<Value> {
+    let after = required(call.params.after.filter(|after| *after > 0), "after")?;
+    let (client, filter) = (&call.client, filter(call));
+    let probe = RangeRequest {
+        count_only: true,
+        ..Keys::one(&filter.keys.key).at(0)
+    };
+    let header = client.kv().range(probe).await?.header;
+    // The page continues from here even without changes. Otherwise each call would read the same revisions again.
+    let mut reached = header.unwrap_or_default().revision;
+    let start = after.max(reached - LOG_WINDOW_REVISIONS);
+    let (mut found, mut has_gap) =
+        match history::log(client, &filter, start, reached, MAX_LIVE_REVISIONS).await {
+            Err(history::Error::Compacted { .. }) => (Vec::new(), true),
+            found => (found?, start > after),
+        };
+    found.reverse();
+    if found.is_empty() && !has_gap {
+        let next = tokio::time::timeout(POLL_TIME, next_changes(call, &filter, reached)).await;
+        found = next.unwrap_or(Ok(Vec::new()))?;
+        reached = found.last().map_or(reached, |last| last.revision);
+    }
+    has_gap |= found.len() >= MAX_LIVE_REVISIONS;
+    let newest = &found[found.len().saturating_sub(MAX_LIVE_REVISIONS)..];
+    Ok(
+        json!({ "commits": Vec::from_iter(newest.iter().map(commit)), "skipped": has_gap, "after": reached }),
+    )
+}
+
+async fn next_changes(call: &Call, filter: &Filter, after: i64) -> Result<Vec<Revision>> {
+    // Without a leader, the watch ends with an error instead of staying silent.
+    let mut feed = Feed::open(&call.client.with_required_leader(), filter, after, None).await?;
+    loop {
+        match feed.next().await? {
+            Some(revisions) if revisions.is_empty() => {}
+            revisions => return Ok(revisions.unwrap_or_default()),
+        }
+    }
+}
+
+async fn target(call: &Call) -> Result<Target> {
+    let (client, params) = (&call.client, &call.params);
+    Ok(match (params.revert, &params.to) {
+        (Some(revision), _) => Target::Revert(revision),
+        (None, Some(Point::Revision(revision))) => Target::To(*revision),
+        (None, Some(Point::Text(text))) => {
+            let point = history::Point::parse(text, &ZonedDateTime::now());
+            let point = point.map_err(|reason| Error::new(Code::Invalid, reason))?;
+            Target::To(history::revision_at(client, point).await?)
+        }
+        (None, None) => {
+            let last = history::versions(client, params.key()?, 0, 1)
+                .await?
+                .versions
+                .pop();
+            let last = last.ok_or_else(|| Error::new(Code::NotFound, "this key has no history"))?;
+            Target::To(last.revision - 1)
+        }
+    })
+}
+
+/// Plans an undo for the data at revision `at`. The charge covers the memory of the plan.
+async fn plan(call: &Call, at: i64) -> Result<(Plan, Charge)> {
+    // One plan at a time, because each reserves its maximum size until it is complete.
+    static PLANNING: Semaphore = Semaphore::const_new(1);
+    let (keys, target) = (call.params.keys()?, target(call).await?);
+    let _permit = PLANNING.acquire().await;
+    let undo = Undo {
+        keys,
+        target,
+        without_lease: call.params.without_lease == Some(true),
+        max_bytes: MAX_PLAN_BYTES.min(BUDGET.available(Kind::Responses) / 4),
+    };
+    let mut memory = call
+        .remote
+        .memory
+        .try_charge(Kind::Responses, undo.max_bytes)?;
+    let plan = history::plan(&call.client, &undo, at).await?;
+    let steps = plan.steps.iter().chain(&plan.skipped);
+    memory.set(
+        steps
+            .map(|it| size_of::<Step>() + it.key.len() + it.value.len())
+            .sum(),
+    );
+    Ok((plan, memory))
+}
+
+pub async fn plan_undo(call: &Call) -> Result<Value> {
+    let (plan, _memory) = plan(call, 0).await?;
+    let count = |steps: &[Step], effect| steps.iter().filter(|step| step.effect == effect).count();
+    let list = |steps: &[Step]| {
+        let steps = steps.iter().take(LISTED_STEPS).map(|step| {
+            let (key, verb, reason) = (abbreviate(&step.key), step.verb(), step.reason());
+            json!({ "text": format!("{verb} {key} ({reason})"), "key": key, "action": verb, "reason": reason })
+        });
+        Vec::from_iter(steps)
+    };
+    Ok(json!({
+        "to": plan.to,
+        "revision": plan.at,
+        "count": plan.steps.len(),
+        "creates": count(&plan.steps, Effect::Create),
+        "updates": count(&plan.steps, Effect::Update),
+        "deletes": count(&plan.steps, Effect::Delete),
+        "transactions": plan.transactions(),
+        "steps": list(&plan.steps),
+        "skipped_count": plan.skipped.len(),
+        "lease_ended": count(&plan.skipped, Effect::SkipLeaseEnded),
+        "skipped": list(&plan.skipped),
+    }))
+}
+
+/// Computes the previewed plan again, and applies it. It fails if the keys have changed since the preview.
+pub async fn apply_undo(call: &Call) -> Result<Value> {
+    let params = &call.params;
+    let at = required(params.revision.filter(|at| *at > 0), "revision")?;
+    // An age such as "10 minutes ago" would now mean another revision than in the preview.
+    let is_fixed = params.revert.is_some() || matches!(params.to, Some(Point::Revision(_)));
+    required(is_fixed.then_some(()), "to")?;
+    let (plan, _memory) = plan(call, at).await?;
+    let mut applied = 0;
+    let revision = plan.apply(&call.client, |done, _| applied = done).await;
+    let revision = revision.map_err(|error| {
+        let (Error { code, message }, all) = (error.into(), plan.steps.len());
+        Error::new(
+            code,
+            format!("{message}; {applied} of {all} keys were written"),
+        )
+    })?;
+    Ok(json!({ "revision": revision, "applied": applied }))
+}

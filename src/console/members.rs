@@ -1,0 +1,249 @@
+//! The calls about the cluster: its members, the findings of [`crate::doctor`], and maintenance.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use serde_json::json;
+
+use super::Code;
+use super::Error;
+use super::Result;
+use super::access::check_login;
+use super::call::Call;
+use super::call::required;
+use super::values;
+use crate::cli::advice;
+use crate::client::Client;
+use crate::client::Config;
+use crate::doctor;
+use crate::doctor::Cluster;
+use crate::doctor::Finding;
+use crate::doctor::Level;
+use crate::doctor::Node;
+use crate::error::ApiError;
+use crate::proto::etcdserverpb::AlarmRequest;
+use crate::proto::etcdserverpb::CompactionRequest;
+use crate::proto::etcdserverpb::Member;
+use crate::proto::etcdserverpb::MoveLeaderRequest;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::kvpb::RevisionAtRequest;
+
+/// A leader gives up a transfer after an election timeout, which can be several seconds.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Returns the configuration for connections to single members. It has the client's token, so they need no login.
+async fn config(call: &Call) -> Result<Config> {
+    match check_login(call).await {
+        Err(error) if error.code == Code::Login => Err(error),
+        _ => Ok(Config {
+            token: call.client.login_token().or(call.config.token.clone()),
+            ..call.config.clone()
+        }),
+    }
+}
+
+/// Queries all members with `ask`. A new login is needed if one of them has forgotten the token.
+async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cluster, Config)> {
+    let first = config(call).await?;
+    let cluster = ask(&first).await;
+    // A JWT has two dots. If a member rejects it, the members have different keys, and a new login does not help.
+    if !cluster.rejects_token()
+        || first
+            .token
+            .as_ref()
+            .is_some_and(|it| it.matches('.').count() == 2)
+    {
+        return Ok((cluster, first));
+    }
+    if call.is_member {
+        return Err(ApiError::InvalidAuthToken.into());
+    }
+    // Without a quorum the login fails, and the member is reported with its error.
+    let _ = call.client.login().await;
+    let second = config(call).await?;
+    Ok((ask(&second).await, second))
+}
+
+/// Returns true if the node may be healthy, but the console cannot query it with the credentials of the user. A member has neither the user's
+/// certificate nor the user's trusted authorities, and it must not use its own certificate.
+fn is_hidden(call: &Call, node: &Node) -> bool {
+    let needs_user = node.problem.contains(ApiError::UserEmpty.wire().1);
+    needs_user && node.is_untrusted
+        || call.is_member && (needs_user || advice::on_tls(&node.problem).is_some())
+}
+
+fn report(call: &Call, cluster: &Cluster) -> Value {
+    let (mut findings, mut summary) = (doctor::examine(cluster), cluster.summary());
+    if let Some(hidden) = cluster.nodes.iter().find(|node| is_hidden(call, node)) {
+        summary = format!(
+            "Some members cannot be queried from here. Revision {}.",
+            cluster.revision()
+        );
+        findings.retain(|(name, _)| {
+            !matches!(
+                *name,
+                "tls" | "unknown-caller" | "no-quorum" | "no-redundancy"
+            )
+        });
+        let note = Finding {
+            level: Level::Note,
+            problem: "The console cannot query all members with your credentials".into(),
+            evidence: format!("{}: {}", hidden.endpoint, hidden.problem),
+            fix: "To see all members, name each of them:  kv console --endpoints=… --cacert=… --cert=… --key=…".into(),
+        };
+        findings.push(("hidden-members", note));
+    }
+    let findings = findings.iter().map(|(name, finding)| {
+        json!({
+            "condition": name,
+            "level": finding.level.name(),
+            "problem": finding.problem,
+            "evidence": finding.evidence,
+            "fix": finding.fix,
+        })
+    });
+    json!({ "summary": summary, "findings": Vec::from_iter(findings) })
+}
+
+pub async fn list(call: &Call) -> Result<Value> {
+    let (cluster, _) = query(call, Cluster::sample).await?;
+    let silent = || cluster.nodes.iter().filter(|node| node.status.is_none());
+    let node_of = |member: &Member| {
+        let answering = cluster
+            .nodes
+            .iter()
+            .find(|node| node.id() == Some(member.id));
+        answering.or_else(|| silent().find(|node| cluster.owner(node) == Some(member)))
+    };
+    let members = cluster.members.iter();
+    let mut members =
+        Vec::from_iter(members.map(|it| describe(call, &cluster, Some(it), node_of(it))));
+    if members.is_empty() {
+        members.extend(
+            cluster
+                .nodes
+                .iter()
+                .map(|node| describe(call, &cluster, None, Some(node))),
+        );
+    }
+    members.sort_by_key(|member| member["name"].to_string());
+    let alarms = cluster.alarms.iter().map(|alarm| {
+        let (id, kind) = (alarm.member_id, alarm.alarm().as_str_name());
+        json!({ "member": values::id(id), "name": cluster.name(id), "type": kind })
+    });
+    let mut report = report(call, &cluster);
+    report["revision"] = cluster.revision().into();
+    report["leader"] = cluster.leader().and_then(values::id).into();
+    report["alarms"] = alarms.collect();
+    report["members"] = members.into();
+    Ok(report)
+}
+
+/// A member that was never started has no node. A node has no member if no server has returned the member list.
+fn describe(call: &Call, cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> Value {
+    let status = node.and_then(|node| node.status.as_ref());
+    let id = member.map(|member| member.id).or(node.and_then(Node::id));
+    let role = match status {
+        None if node.is_some_and(|node| is_hidden(call, node)) => "unknown",
+        None => "unreachable",
+        Some(status) if status.leader == 0 => "no leader",
+        Some(status) if Some(status.leader) == id => "leader",
+        Some(status) if status.is_learner => "learner",
+        Some(_) => "follower",
+    };
+    let newest = cluster
+        .alive()
+        .map(|(_, status)| status.raft_index)
+        .max()
+        .unwrap_or(0);
+    let metric = |name| node?.metrics.get(name);
+    let fsync = node.and_then(|it| {
+        it.metrics
+            .quantile("etcd_disk_wal_fsync_duration_seconds", 0.99, &it.before)
+    });
+    let problem = node.map_or("it has not started yet", |node| &node.problem);
+    json!({
+        "id": id.and_then(values::id),
+        "name": id.map(|id| cluster.name(id)).or(node.map(|node| node.endpoint.clone())),
+        "role": role,
+        "problem": status.is_none().then_some(problem),
+        "endpoint": node.map(|node| &node.endpoint),
+        "peer_urls": member.map_or(&[][..], |member| &member.peer_ur_ls),
+        "client_urls": member.map_or(&[][..], |member| &member.client_ur_ls),
+        "server": node.filter(|it| it.metrics.has_prefix("")).map(|it| if it.is_kv() { "kv" } else { "etcd" }),
+        "version": status.map(|it| &it.version),
+        "term": status.map(|it| it.raft_term),
+        "lag": status.map(|it| newest.saturating_sub(it.raft_applied_index)),
+        "db_size": status.map(|it| it.db_size),
+        "db_size_in_use": status.map(|it| it.db_size_in_use),
+        "quota": status.map(|it| it.db_size_quota).filter(|quota| *quota > 0),
+        "errors": status.map_or(&[][..], |it| &it.errors),
+        "disk_free": node.and_then(|it| it.metrics.by_label("kv_disk_free_bytes", "").into_iter().map(|it| it.1).reduce(f64::min)),
+        "memory": metric("process_resident_memory_bytes"),
+        "watchers": metric("etcd_debugging_mvcc_watcher_total"),
+        "cpu": node.and_then(|node| node.rate("process_cpu_seconds_total")),
+        "fsync_p99_ms": fsync.map(|seconds| seconds * 1000.0),
+        "certificate_days": node.and_then(Node::certificate_days).map(|(_, days)| days),
+    })
+}
+
+pub async fn doctor(call: &Call) -> Result<Value> {
+    let (mut cluster, config) = query(call, Cluster::inspect).await?;
+    if call.params.compare == Some(true) {
+        cluster.compare(&config).await;
+    }
+    Ok(report(call, &cluster))
+}
+
+pub async fn charts(call: &Call) -> Result<Value> {
+    if call.is_member {
+        check_login(call).await?;
+    }
+    Ok(call.charts.to_json())
+}
+
+pub async fn move_leader(call: &Call) -> Result<Value> {
+    let target_id = call.params.id()?;
+    // Only the leader accepts the request.
+    let (cluster, config) = query(call, Cluster::fetch_status).await?;
+    let Some((leader, _)) = cluster
+        .alive()
+        .find(|(node, _)| node.id() == cluster.leader())
+    else {
+        let message =
+            "the cluster has no leader, or the console cannot connect to it; try kv move-leader";
+        return Err(Error::new(Code::Unavailable, message));
+    };
+    let client = Client::connect(leader.config(&config)).await?;
+    let maintenance = client.with_timeout(Some(MOVE_TIMEOUT)).maintenance();
+    maintenance
+        .move_leader(MoveLeaderRequest { target_id })
+        .await?;
+    Ok(json!({}))
+}
+
+pub async fn compact(call: &Call) -> Result<Value> {
+    let revision = required(call.params.revision.filter(|it| *it > 0), "revision")?;
+    let request = CompactionRequest {
+        revision,
+        physical: false,
+    };
+    call.client.kv().compact(request).await?;
+    // With `--keep-history`, kv may have compacted less.
+    let history = call.client.revision_at(RevisionAtRequest::default()).await;
+    Ok(json!({ "oldest_revision": history.map_or(revision, |it| it.oldest_revision) }))
+}
+
+pub async fn disarm(call: &Call) -> Result<Value> {
+    let maintenance = call.client.maintenance();
+    let alarms = maintenance.alarm(AlarmRequest::default()).await?.alarms;
+    for alarm in &alarms {
+        let request = AlarmRequest {
+            action: AlarmAction::Deactivate.into(),
+            member_id: alarm.member_id,
+            alarm: alarm.alarm,
+        };
+        maintenance.alarm(request).await?;
+    }
+    Ok(json!({ "cleared": alarms.len() }))
+}

@@ -1,0 +1,202 @@
+//! `--console`: serves the web console on the client addresses.
+//!
+//! The console is an ordinary client of this member. Each call connects inside the process, and that connection has the
+//! address, the certificate and the memory account of the browser's connection. Connections to other members have the
+//! user's token and no certificate. So a call never has the permissions of the member.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Buf;
+use http::Request;
+use http::Response;
+use http::Version;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tonic::Status;
+
+use crate::client;
+use crate::console;
+use crate::console::Access;
+use crate::console::Backend;
+use crate::console::Charts;
+use crate::console::Console;
+use crate::net;
+use crate::net::Dialer;
+use crate::net::Remote;
+use crate::net::RequestBody;
+use crate::net::Url;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
+use crate::net::tls;
+use crate::rpc::head;
+use crate::runtime::task;
+use crate::server::body::Body;
+use crate::server::body::Unary;
+use crate::server::grpc::Grpc;
+use crate::server::member::Member;
+use crate::server::router::settings;
+
+/// Timeout for each request of the console. It is the default of `--command-timeout`.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The buffer of a connection inside the process, in each direction.
+const PIPE_BYTES: usize = 64 << 10;
+
+/// The console has up to this many copies of a response: received, decoded, converted, and a second page for an undo.
+const RESPONSE_COPIES: usize = 4;
+
+#[derive(Clone)]
+struct Host {
+    member: Arc<Member>,
+    grpc: Arc<Grpc>,
+    /// Connects to the client URLs of other members.
+    dialer: Dialer,
+}
+
+/// Returns `None` if the console is off. Otherwise also starts the task that samples the charts.
+pub fn start(member: &Arc<Member>, grpc: &Arc<Grpc>) -> Option<Console> {
+    let config = Some(&member.config).filter(|config| config.console)?;
+    let host = Host {
+        member: member.clone(),
+        grpc: grpc.clone(),
+        dialer: Dialer::new(tls::Options {
+            trusted_ca: config.client_tls.trusted_ca.clone(),
+            ..tls::Options::default()
+        }),
+    };
+    let console = Console::new(host.clone(), config.console_write);
+    let record = host.record(console.charts.clone());
+    console.spawn(member.stop.clone().run_until_cancelled_owned(record));
+    Some(console)
+}
+
+impl Host {
+    /// Returns the configuration of a client whose calls appear to come from `remote`.
+    fn client_config(
+        &self,
+        remote: &Arc<Remote>,
+        token: Option<&str>,
+        thread: Handle,
+    ) -> client::Config {
+        let config = &self.member.config;
+        let own = config
+            .advertise_client
+            .first()
+            .map_or("localhost:2379".into(), Url::to_string);
+        let service = Arc::new(Loopback {
+            host: self.clone(),
+            remote: remote.clone(),
+            memory: Mutex::new(remote.memory.charge(Kind::Responses)),
+        });
+        let connect = move |http2: bool| {
+            let (near, far) = tokio::io::duplex(PIPE_BYTES);
+            let member = &service.host.member;
+            let settings = settings(&member.config, !http2, http2);
+            // The task ends when the client closes the connection.
+            thread.spawn(task::boxed(net::serve_stream(
+                far,
+                service.clone(),
+                settings,
+                member.stop.clone(),
+            )));
+            near
+        };
+        client::Config {
+            dialer: self.dialer.clone().with_local(&own, connect),
+            token: token.map(String::from),
+            request_timeout: Some(REQUEST_TIMEOUT),
+            max_send_bytes: Some(config.max_receive_bytes()),
+            logs_failures: false,
+            ..client::Config::new([own])
+        }
+    }
+
+    /// Samples the metrics of this member, and of the members without TLS. A member with TLS may reject and log each
+    /// connection.
+    fn record(self, charts: Arc<Charts>) -> impl Future<Output = ()> + Send + use<> {
+        let config = self.client_config(&Remote::new("console".into()), None, Handle::current());
+        async move {
+            loop {
+                let members = self
+                    .member
+                    .node
+                    .query_local(|machine| machine.member_list());
+                let endpoints = members.into_iter().filter_map(|member| {
+                    let url = match member.id == self.member.identity().member_id {
+                        true => config.endpoints.first(),
+                        false => member
+                            .client_ur_ls
+                            .iter()
+                            .find(|url| url.starts_with("http://")),
+                    }?;
+                    Some((member.name, config.only(url).endpoint(url)))
+                });
+                let endpoints = endpoints.collect();
+                charts.sample(endpoints).await;
+                tokio::time::sleep(console::SAMPLE_INTERVAL).await;
+            }
+        }
+    }
+}
+
+impl Backend for Host {
+    fn is_member(&self) -> bool {
+        true
+    }
+
+    /// Unlike for the rest of the API, the default `--host-whitelist=*` does not allow every name.
+    fn allows_host(&self, host: &str, remote: &Remote) -> bool {
+        let config = &self.member.config;
+        remote.is_secure
+            || host == "localhost"
+            || host.parse::<IpAddr>().is_ok()
+            || config
+                .advertise_client
+                .iter()
+                .any(|url| url.host().eq_ignore_ascii_case(host))
+            || config
+                .host_whitelist
+                .iter()
+                .any(|name| name == host && name != "*")
+    }
+
+    fn admit(&self, token: Option<&str>, remote: &Arc<Remote>) -> console::Result<Access> {
+        let config = self.client_config(remote, token, Handle::current());
+        Ok(Access {
+            config,
+            client: None,
+        })
+    }
+}
+
+/// Serves the connections of one call of the console: gRPC, and `/metrics`.
+struct Loopback {
+    host: Host,
+    remote: Arc<Remote>,
+    /// Covers the console's copies of the largest response so far.
+    memory: Mutex<Charge>,
+}
+
+impl net::Service for Loopback {
+    type Body = Body;
+
+    async fn call(&self, request: Request<RequestBody>, _: Arc<Remote>) -> Response<Body> {
+        if request.version() != Version::HTTP_2 {
+            return super::pages(Some(&self.host.member), &request, request.uri().path()).await;
+        }
+        let response = self.host.grpc.call(request, self.remote.clone()).await;
+        if let Body::Unary(Unary::Message(message)) = response.body()
+            && message.remaining() >= SMALL_BYTES
+            && let bytes = RESPONSE_COPIES * message.remaining()
+            && let Err(error) = self.memory.lock().reserve(bytes, bytes)
+        {
+            // With this code, a scan continues with smaller pages.
+            let status = Status::resource_exhausted(error.to_string());
+            return head::refuse(&status).map(|()| Body::empty());
+        }
+        response
+    }
+}
