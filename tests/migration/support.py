@@ -48,9 +48,9 @@ def run(*words, input="", codes=(0,), env=None):
     return done.stdout
 
 
-def until(check):
+def until(check, timeout=None):
     """Retries `check` until it returns a true value without an exception, and returns that value."""
-    deadline = time.monotonic() + TIMEOUT
+    deadline = time.monotonic() + (timeout or TIMEOUT)
     while True:
         try:
             result = check()

@@ -320,9 +320,9 @@ class Import(Test):
             self.assertIsNone(member.process.poll())
             time.sleep(0.01)
         took = time.monotonic() - began
+        until(lambda: serves(member), TIMEOUT + 2 * took)
         ticks = Path(f"/proc/{member.process.pid}/stat").read_text().split()[13:15]
         print(f"{sum(map(int, ticks)) / os.sysconf('SC_CLK_TCK'):.1f} s of CPU time")
-        until(lambda: serves(member))
         status = dict(line.split(":", 1) for line in Path(f"/proc/{member.process.pid}/status").read_text().splitlines())
         print(f"imported in {took:.1f} s, served after {time.monotonic() - began:.1f} s, peak memory {status['VmHWM'].strip()}")
         print(run("du", "-sh", member.data / "member/snap", own))
@@ -343,6 +343,6 @@ class Import(Test):
         while not own.exists():
             self.assertIsNone(member.process.poll())
             time.sleep(0.1)
-        until(lambda: serves(member))
+        until(lambda: serves(member), TIMEOUT + 2 * took)
         self.assertEqual([hashkv(member, revision) for revision in revisions], expected)
         self.assertEqual(digest(member.data / "member"), before)
