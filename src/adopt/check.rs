@@ -33,9 +33,10 @@ use crate::text::human_size;
 /// Attempts to read the files of a running etcd before an error is reported. etcd may change them during a read.
 const ATTEMPTS: usize = 5;
 
-/// The assumed speed of an import together with the first start of kv. It applies to two cores with an SSD.
-const BYTES_PER_SECOND: u64 = 50 << 20;
-const RECORDS_PER_SECOND: u64 = 200_000;
+/// The speed of an import together with the first start of kv, if one core is the limit. The import of 6.8 GB of values
+/// took 70 s of CPU time, and the start half as long again. 300,000 small records took 1.85 s for both.
+const BYTES_PER_SECOND: u64 = 64 << 20;
+const RECORDS_PER_SECOND: u64 = 160_000;
 
 /// The assumed size of a database record in bytes, used if the records cannot be counted.
 const TYPICAL_RECORD_BYTES: u64 = 500;
