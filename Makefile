@@ -232,6 +232,17 @@ clients-proxy: export KV_PROGRAM = $(CURDIR)/$(RELEASE)
 clients-proxy: build
 	python3 tests/clients/run.py tests/clients/behind_proxy.sh target/clients
 
+# Tests the web console in Chromium, which must be in PATH. KV can name a binary that is already built. If REAL_ETCD is
+# given, the tests also run against etcd 3.4 to 3.7: see `make migration`. ONLY='phone|keyboard' selects tests by name,
+# and SCREENSHOTS names a directory for pictures of the screens.
+.PHONY: console
+console: ETCD_DIR = $(if $(filter file,$(origin REAL_ETCD)),,$(abspath $(REAL_ETCD)))
+console: $(if $(KV),,build)
+	$(if $(ETCD_DIR),tests/migration/build.sh $(ETCD_DIR))
+	cd tests/console && npm ci --ignore-scripts --no-audit --no-fund
+	KV_BIN=$(abspath $(or $(KV),$(RELEASE))) KV_REAL_ETCD=$(ETCD_DIR) \
+		node --test-reporter=spec $(if $(ONLY),--test-name-pattern='$(ONLY)') tests/console/main.js
+
 # Renders the Helm chart, validates it against the Kubernetes schemas, and updates the rendered files in docs/deploy/.
 chart:
 	python3 -m venv target/chart

@@ -1,0 +1,48 @@
+// The browser tests of the console: `make console`. All tests are in one process, so that they share one browser.
+//
+// KV_BIN names the program. KV_REAL_ETCD can name a directory with 3.4/etcd to 3.7/etcd, which are then tested too.
+
+import assert from "node:assert/strict";
+import { after, describe } from "node:test";
+import { accessTests, tokenTests } from "./access.js";
+import { closeBrowser } from "./browser.js";
+import { Cluster, KV } from "./cluster.js";
+import { hostileTests } from "./hostile.js";
+import { keyTests } from "./keys.js";
+import { memberTests } from "./members.js";
+import { operatorTests } from "./operator.js";
+import "./units.js";
+
+assert(KV, "KV_BIN is not set; run `make console`");
+
+/** Declares `suites` for one way to run the console. Its cluster starts with the first test that is selected. */
+function target(properties, launch, suites) {
+  describe(properties.name, () => {
+    let started;
+    for (const suite of suites) suite({ ...properties, start: () => (started ??= launch()) });
+    after(async () => (await started)?.cluster.stop());
+  });
+}
+
+async function withLocalConsole(command) {
+  const cluster = await Cluster.start(command, 3);
+  return { cluster, url: (await cluster.console("--write")).url };
+}
+
+async function withMemberConsole() {
+  const cluster = await Cluster.start([KV, "server", "--console", "--console-write"], 3);
+  await cluster.enableAuthentication();
+  return { cluster, url: `${cluster.members[0].url}/console/`, user: "root" };
+}
+
+const EVERYWHERE = [keyTests, hostileTests, memberTests];
+
+target({ name: "kv", origins: true }, () => withLocalConsole([KV, "server"]), [tokenTests, ...EVERYWHERE]);
+target({ name: "member", origins: true, authenticates: true }, withMemberConsole, [operatorTests, accessTests, ...EVERYWHERE]);
+
+for (const version of process.env.KV_REAL_ETCD ? ["3.4", "3.5", "3.6", "3.7"] : []) {
+  const launch = () => withLocalConsole([`${process.env.KV_REAL_ETCD}/${version}/etcd`]);
+  target({ name: `etcd ${version}`, origins: false }, launch, EVERYWHERE);
+}
+
+after(closeBrowser);

@@ -1,0 +1,93 @@
+// The members, their maintenance, and their failure while the page is open.
+
+import assert from "node:assert/strict";
+import { pageTest } from "./browser.js";
+import { eventually, kill } from "./cluster.js";
+
+/** A member that has restarted may not know the token of the page, which then asks for a login. */
+function seesAfterRestart(tab, text) {
+  return eventually(async () => {
+    if (await tab.field("Password").isVisible()) {
+      await tab.logIn("root");
+      await tab.field("Password").waitFor({ state: "detached" });
+    }
+    const shown = await tab.scope.innerText();
+    assert(shown.includes(text), `expected ${text} in: ${shown}`);
+  });
+}
+
+export function memberTests(target) {
+  const test = (name, steps) => pageTest(target, name, steps);
+
+  test("the matrices show roles and permissions", async (tab, cluster) => {
+    await cluster.addUser("<b>erin", "auditors", { "/audit/": "READ", "/audit/notes/": "WRITE" });
+    await tab.open("users");
+    await tab.sees(target.authenticates ? "Authentication is on" : "Authentication is off");
+    const column = (await tab.page.getByRole("columnheader").allInnerTexts()).indexOf("auditors") - 1;
+    await tab.row("<b>erin").getByRole("cell").nth(column).getByRole("img", { name: "yes" }).waitFor();
+    assert.equal(await tab.row("<b>erin").getByRole("img", { name: "yes" }).count(), 1);
+    assert.equal(await tab.row("/audit/ prefix").getByRole("cell").nth(column).innerText(), "Read");
+    assert.equal(await tab.row("/audit/notes/ prefix").getByRole("cell").nth(column).innerText(), "Read, write");
+  });
+
+  test("the operator moves the leader, clears an alarm and compacts", async (tab, cluster) => {
+    const { id, followers: [next] } = await cluster.roles();
+    await tab.open("members");
+    await tab.button(`Make leader: ${next.name}`).click();
+    await tab.button("Move the leader").click();
+    await tab.sees(`${next.name} is the leader`);
+    assert.equal((await cluster.roles()).leader, next);
+
+    const old = await cluster.put("/compact/a", "1");
+    const newest = await cluster.put("/compact/a", "2");
+    await cluster.call("maintenance/alarm", { action: "ACTIVATE", memberID: id, alarm: "NOSPACE" });
+    await tab.sees(/NOSPACE of infra\d How to fix it/);
+    if (target.name === "kv") await tab.inspect("alarm");
+    await tab.button("Compact…").click();
+    await tab.enter("Oldest revision to keep", String(newest));
+    await tab.sees("Compacted the history");
+    await assert.rejects(cluster.call("kv/range", { key: btoa("/compact/a"), revision: old }), /compacted/);
+    await tab.button("Clear alarms…").click();
+    await tab.button("Clear alarms").click();
+    await tab.sees("Cleared 1 alarm");
+    await cluster.put("/compact/b", "writable again");
+
+    await tab.button("Check and compare data").click();
+    await tab.sees(/Checked: 3 of 3 members answer/);
+    await tab.sees(/Requests per second.* infra\d [\d.,]+ .*(Latency|Disk sync) 99th/);
+    await tab.open("keys", { prefix: "/compact/", key: "/compact/a", tab: "history" });
+    await tab.sees("The previous value is compacted");
+  });
+
+  test("the page reports a member that dies, keeps working, and recovers", async (tab, cluster) => {
+    // On a member, the first one serves the page. `kv console` loses the first of its endpoints.
+    const victim = cluster.members[target.authenticates ? 1 : 0];
+    await tab.open("changes", { prefix: "/failure/" });
+    await tab.sees("No changes");
+    await kill(victim.process);
+    await eventually(() => cluster.put("/failure/after", "written"));
+    await tab.sees("Created /failure/after");
+    await tab.link("Members").click();
+    await tab.sees("Unreachable", tab.row(victim.name));
+    await tab.sees("1 member down");
+    if (target.name === "kv") await tab.inspect("member-down");
+    victim.start();
+    await seesAfterRestart(tab, "3 of 3 members answer");
+    await cluster.ready();
+  });
+
+  test("without a quorum, the page explains why and recovers", async (tab, cluster) => {
+    const victims = cluster.members.slice(1);
+    await cluster.put("/quorum/a", "still here");
+    await tab.open("members");
+    await tab.sees("3 of 3 members answer");
+    await Promise.all(victims.map((victim) => kill(victim.process)));
+    await tab.sees("1 of 3 members answer");
+    await tab.open("keys", { prefix: "/quorum/", key: "/quorum/a" });
+    await tab.sees("The cluster is not available");
+    await tab.screenshot("no-quorum");
+    for (const victim of victims) victim.start();
+    await cluster.ready();
+    await seesAfterRestart(tab, "still here");
+  });
+}
