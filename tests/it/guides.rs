@@ -260,6 +260,11 @@ fn users_guide_works() {
 }
 
 #[test]
+fn console_guide_works() {
+    run_guide("console.md");
+}
+
+#[test]
 fn containers_guide_works() {
     run_guide("containers.md");
 }
