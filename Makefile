@@ -117,7 +117,7 @@ golden golden-proxy: JOBS = 8
 golden: build links
 	python3 tests/compat/golden/replay.py -j $(JOBS) \
 		--etcd "$(CURDIR)/target/links/etcd" --etcdctl "$(CURDIR)/target/links/etcdctl" --etcdutl "$(CURDIR)/target/links/etcdutl" \
-		$(SCENARIOS:%=--only '%') $$(awk '$$1 == "golden" { print "--skip " $$2 }' tests/left-out.txt)
+		$(SCENARIOS:%=--only '%') $(EXCEPT:%=--skip '%') $$(awk '$$1 == "golden" { print "--skip " $$2 }' tests/left-out.txt)
 
 # This test has a race: it fails if it ends before its own writers get their responses. That happened in 7 of 300 runs
 # with kv. With etcd it happened in 0 of 100 runs, and in 2 of 40 on a busy machine. So it runs alone, with 3 attempts.
@@ -212,12 +212,14 @@ upgrade: $(if $(KV),,build)
 
 # Runs the short tests and the golden transcripts for 64-bit ARM on another machine. The kernel must start ARM programs
 # with QEMU; on Debian, install qemu-user-static. ONLY="wal:: mvcc::" selects tests, and SCENARIOS='kv/*' transcripts.
+# Emulated programs start slowly, so the transcripts pause longer, and need an idle machine. watch/exec_failure cannot
+# pass: under QEMU, posix_spawn does not report a missing program.
 ARM = target/compile/aarch64-unknown-linux-gnu/release/kv
 emulate:
 	.ci/release/compile aarch64
 	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc KV_BIN=$(CURDIR)/$(ARM) \
 		$(CARGO) test --target aarch64-unknown-linux-gnu --no-fail-fast -- --test-threads=2 $(ONLY)
-	$(MAKE) --assume-old=build golden RELEASE=$(ARM) JOBS=2
+	GOLDEN_SETTLE=6 $(MAKE) --assume-old=build golden RELEASE=$(ARM) JOBS=2 EXCEPT=watch/exec_failure
 
 # Records docs/local.svg, the animation in the README. In its own network namespace, the default ports are free.
 recording: $(if $(KV),,build)
