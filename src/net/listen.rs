@@ -41,6 +41,8 @@ use super::http::Connection;
 use super::http::PREFACE;
 use super::http::Service;
 use super::http::Settings;
+use super::memory::Admission;
+use super::memory::CONNECTIONS;
 use super::remote::Remote;
 use super::stream::FIRST_BYTES;
 use super::stream::Stream;
@@ -256,7 +258,11 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
 /// Serves a connection on the calling thread until it ends.
 pub(super) async fn run<S: Service>(connection: Connection<S>, socket: Accepted) {
     let served = match socket.register() {
-        Ok(stream) => connection.run(stream).await,
+        Ok(stream) => tokio::select! {
+            biased;
+            () = CONNECTIONS.evicted() => Ok(()),
+            served = connection.run(stream) => served,
+        },
         Err(error) => Err(error.into()),
     };
     if let Err(error) = served {
@@ -267,7 +273,7 @@ pub(super) async fn run<S: Service>(connection: Connection<S>, socket: Accepted)
 async fn accept(
     listener: Listener,
     stop: &CancellationToken,
-    start: impl Fn(Accepted, Arc<Remote>, OwnedSemaphorePermit),
+    start: impl Fn(Accepted, Arc<Remote>, (OwnedSemaphorePermit, Admission<'static>)),
 ) -> io::Result<()> {
     // Reserve some of the shared permits for this listener, so that a flood on another listener cannot block it.
     let count = connection_limit() / OWN_SHARE;
@@ -294,7 +300,10 @@ async fn accept(
             }
             Err(error) => return Err(error),
         };
-        start(stream, remote, permit);
+        let Some(admission) = stop.run_until_cancelled(CONNECTIONS.admit()).await else {
+            return Ok(());
+        };
+        start(stream, remote, (permit, admission));
     }
 }
 

@@ -72,7 +72,8 @@ impl Limited {
         let connect = |_| {
             let stream = TcpStream::connect(("127.0.0.1", self.server.client_port()));
             let mut stream = stream.expect("a connection");
-            stream.write_all(bytes).expect("an open connection");
+            // The member may already have closed the connection, because its memory is short.
+            let _ = stream.write_all(bytes);
             stream
         };
         (0..self.connections).map(connect).collect()
@@ -241,6 +242,36 @@ async fn unread_history_stays_below_the_limit() {
         stream.write_all(&call).expect("an open connection");
     }
     member.check(flood).await;
+}
+
+/// Each connection stays within the bytes that are always granted, so only their number exhausts the memory.
+#[tokio::test]
+async fn thousands_of_connections_stay_below_the_limit() {
+    kv::net::raise_file_limit();
+    let mut member = Limited::start("memory-connections", &[]).await;
+    let mut kv = KvClient::new(member.server.channel());
+    kv.put(put("other", 10)).await.expect("served");
+    let request = message::encode(&put("k", 50_000), Encoding::Identity).expect("a frame");
+    let mut bytes = [preface(65_535), headers(1, "/etcdserverpb.KV/Put")].concat();
+    for part in request.chunks_exact(16_000) {
+        bytes.extend(frame(0, 0, 1, part));
+    }
+    // Without a limit, each connection would take about 128 KiB.
+    member.connections = member.limit / (100 << 10);
+    let flood = member.flood(&bytes);
+    eventually("connections are closed", async || {
+        assert!(peak(&member.server) < member.limit, "{}", member.report());
+        member
+            .server
+            .log()
+            .contains("closing the newest connections")
+    })
+    .await;
+    kv.put(put("other", 10)).await.expect("an older connection");
+    drop(flood);
+    let mut kv = KvClient::new(member.server.channel());
+    kv.put(put("other", 10)).await.expect("a new connection");
+    assert!(peak(&member.server) < member.limit, "{}", member.report());
 }
 
 /// With a window of zero, no renewal is answered, so the member stops reading the streams.

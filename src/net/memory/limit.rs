@@ -9,14 +9,17 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use mimalloc as _;
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::BUDGET;
+use super::CONNECTIONS;
 use super::TABLE;
 use crate::metrics;
 use crate::runtime::blocking::blocking;
 
 const INTERVAL: Duration = Duration::from_millis(100);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 #[expect(unsafe_code, reason = "the crate mimalloc has no wrapper for it")]
 unsafe extern "C" {
@@ -81,7 +84,7 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
     let used = |pool: &super::Pool| pool.used.load(SeqCst);
     let gauges = TABLE.map(|(name, ..)| metrics::BUDGETS.with_label_values(&[name]));
     metrics::MEMORY_LIMIT.set(i64::try_from(limit).unwrap_or(i64::MAX));
-    let (mut data, mut cache_percent) = (0_usize, 100);
+    let (mut data, mut cache_percent, mut last_warning) = (0_usize, 100, None);
     loop {
         let mut size = resident();
         let mut is_short = size > limit / 5 * 4;
@@ -110,6 +113,15 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
         BUDGET.is_mostly_data.store(data > limit / 5 * 3, SeqCst);
         for pool in &BUDGET.pools {
             pool.released.notify_waiters();
+        }
+        let closed = CONNECTIONS.enforce(size, limit);
+        if closed > 0 && last_warning.is_none_or(|at: Instant| at.elapsed() > WARNING_INTERVAL) {
+            last_warning = Some(Instant::now());
+            warn!(
+                "resident-bytes" = size,
+                "memory-limit" = limit,
+                "memory limit nearly reached: closing the newest connections; use fewer connections, or raise --memory-limit"
+            );
         }
         let is_full = size > limit / 20 * 19;
         let was_full = BUDGET.is_full.swap(is_full, SeqCst);

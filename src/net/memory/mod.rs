@@ -16,6 +16,8 @@
 //! ([`Charge::headroom`] has the exceptions). Its first [`FREE_BYTES`] of each kind are always granted, without
 //! updating a shared counter.
 //!
+//! The buffers of connections are not charged. `connections.rs` limits them by the measured size of the process.
+//!
 //! These rules prevent a deadlock:
 //!
 //! 1. Consensus, apply and the watch hub never wait for memory.
@@ -23,6 +25,7 @@
 //! 3. Every wait for a share has a timeout.
 //! 4. If a share runs short, connections that do not read are closed ([`Account::stalled`]).
 
+mod connections;
 mod limit;
 
 use std::sync::Arc;
@@ -36,6 +39,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+pub use self::connections::Admission;
+pub use self::connections::CONNECTIONS;
 pub use self::limit::enforce;
 pub use self::limit::set_limit;
 use crate::error::ApiError;

@@ -41,6 +41,7 @@ use super::super::origins::origin_allowed;
 use super::Gateway;
 use crate::net::Remote;
 use crate::net::RequestBody;
+use crate::net::memory::CONNECTIONS;
 use crate::net::memory::Kind;
 use crate::runtime::task::boxed;
 use crate::server::body::Body;
@@ -117,6 +118,7 @@ pub fn accept(
         tokio::select! {
             () = serve => {}
             () = remote.memory.stalled() => {}
+            () = CONNECTIONS.evicted() => {}
             () = stop.cancelled() => {}
         }
         drop(place);

@@ -1,0 +1,144 @@
+//! Limits the connections by the measured size of the process, because their buffers are not charged to the budget.
+//!
+//! A fixed limit would have to assume that all buffers are full, and would reject many harmless clients. Instead, new
+//! connections are accepted more slowly as memory runs out, and the newest ones are closed if that is not enough.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::sync::oneshot;
+
+/// The memory that a connection can take without a charge: its buffers, and the free bytes of its account.
+const BUSY_BYTES: usize = 400 << 10;
+
+/// This many connections are accepted between two measurements even at the limit, so that operators and probes can connect.
+const MIN_ADMISSIONS: usize = 16;
+
+pub static CONNECTIONS: Connections = Connections::new();
+
+pub struct Connections {
+    /// One permit for each connection that may be accepted before the next measurement.
+    admissions: Semaphore,
+    /// The accepted connections, including those that still wait for their thread.
+    admitted: AtomicUsize,
+    next_number: AtomicU64,
+    /// The open connections by their number. Dropping a sender closes its connection.
+    open: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
+}
+
+impl Connections {
+    const fn new() -> Connections {
+        Connections {
+            admissions: Semaphore::const_new(Semaphore::MAX_PERMITS),
+            admitted: AtomicUsize::new(0),
+            next_number: AtomicU64::new(0),
+            open: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    /// Waits until there is memory for another connection. Keep the result until the connection has ended.
+    pub async fn admit(&self) -> Admission<'_> {
+        if let Ok(permit) = self.admissions.acquire().await {
+            permit.forget();
+        }
+        self.admitted.fetch_add(1, Ordering::Relaxed);
+        Admission(self)
+    }
+
+    /// Counts a connection as open while this future runs. Returns if the connection has to be closed.
+    pub async fn evicted(&self) {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        let (sender, dropped) = oneshot::channel();
+        self.open.lock().insert(number, sender);
+        let _entry = Entry(self, number);
+        let _ = dropped.await;
+    }
+
+    /// Adapts to a process of `size` bytes. Returns the number of connections that this closes.
+    pub(super) fn enforce(&self, size: usize, limit: usize) -> usize {
+        // Writes are rejected at 95 % of the limit, so connections have to give way earlier.
+        let max_size = limit / 10 * 9;
+        let mut open = self.open.lock();
+        // A connection that waits for its thread has not allocated its buffers yet.
+        let waiting = (self.admitted.load(Ordering::Relaxed)).saturating_sub(open.len());
+        let fitting = (max_size.saturating_sub(size) / BUSY_BYTES).max(MIN_ADMISSIONS);
+        self.admissions.forget_permits(usize::MAX);
+        self.admissions
+            .add_permits(fitting.saturating_sub(waiting).max(1));
+
+        // The oldest connections stay, as many as fit into the fifth of the limit that the budget leaves for buffers.
+        let kept = limit / 5 / BUSY_BYTES;
+        let excess = open.len().saturating_sub(kept);
+        let closed = if size > max_size {
+            excess.div_ceil(8)
+        } else {
+            0
+        };
+        for _ in 0..closed {
+            open.pop_last();
+        }
+        closed
+    }
+}
+
+pub struct Admission<'a>(&'a Connections);
+
+impl Drop for Admission<'_> {
+    fn drop(&mut self) {
+        self.0.admitted.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Removes a connection from [`Connections::open`] when it is dropped.
+struct Entry<'a>(&'a Connections, u64);
+
+impl Drop for Entry<'_> {
+    fn drop(&mut self) {
+        self.0.open.lock().remove(&self.1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    const LIMIT: usize = 50 * BUSY_BYTES;
+
+    #[test]
+    fn newest_connections_are_closed_only_near_the_limit_and_the_oldest_never() {
+        let connections = Connections::new();
+        let mut open: Vec<_> = (0..30).map(|_| Box::pin(connections.evicted())).collect();
+        assert!(open.iter_mut().all(|it| it.now_or_never().is_none()));
+        assert_eq!(connections.enforce(LIMIT / 10 * 9, LIMIT), 0);
+        while connections.enforce(LIMIT, LIMIT) > 0 {}
+        let closed: Vec<_> = open
+            .iter_mut()
+            .map(|it| it.now_or_never().is_some())
+            .collect();
+        assert_eq!(closed, [vec![false; 10], vec![true; 20]].concat());
+        drop(open);
+        assert!(connections.open.lock().is_empty());
+    }
+
+    #[test]
+    fn fewer_connections_are_admitted_as_memory_runs_out() {
+        let connections = Connections::new();
+        for (size, expected) in [(0, 45), (LIMIT / 2, 20), (2 * LIMIT, MIN_ADMISSIONS)] {
+            connections.enforce(size, LIMIT);
+            let admitted = std::iter::from_fn(|| connections.admit().now_or_never());
+            assert_eq!(admitted.count(), expected);
+        }
+        let admit_all = || {
+            connections.enforce(0, LIMIT);
+            std::iter::from_fn(|| connections.admit().now_or_never()).collect::<Vec<_>>()
+        };
+        let waiting = admit_all();
+        assert_eq!((waiting.len(), admit_all().len()), (45, 1));
+    }
+}
