@@ -225,7 +225,10 @@ impl Node {
         let own = self.0.identity.member_id;
         let voters: Vec<u64> = self.0.raft.voter_ids().collect();
         let is_here = |id: &&u64| **id == own || self.0.peers.is_connected(**id);
+        // `live` relies on openraft, which can count an old response for a new request: see `followed.rs`.
+        let (followed, term) = (&self.0.links.followed, self.0.role.term());
         self.0.leaders.live() == own
+            && followed.is_recent_majority(own, &voters, term, self.0.timing.election)
             && !self.is_handing_over()
             && voters.contains(&own)
             && voters.iter().filter(is_here).count() > voters.len() / 2

@@ -7,12 +7,21 @@
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
-/// The term and the number of the last request that a member has accepted.
-type Accepted = (u64, u64);
+/// Identifies a request of this leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Sent {
+    number: u64,
+    at: Instant,
+}
+
+/// The last request that a member has accepted, with its term.
+type Accepted = (u64, Sent);
 
 #[derive(Debug, Default)]
 pub struct Followed {
@@ -29,10 +38,13 @@ struct Requests {
 
 impl Followed {
     /// Numbers a request that is about to be sent.
-    pub fn next(&self) -> u64 {
+    pub fn next(&self) -> Sent {
         let mut requests = self.requests.lock();
         requests.sent += 1;
-        requests.sent
+        Sent {
+            number: requests.sent,
+            at: Instant::now(),
+        }
     }
 
     /// Returns the number of the last request so far. Requests with higher numbers are sent after this call.
@@ -41,10 +53,10 @@ impl Followed {
     }
 
     /// Records that member `id` has accepted a request of this leader.
-    pub fn accepted(&self, id: u64, term: u64, number: u64) {
+    pub fn accepted(&self, id: u64, term: u64, sent: Sent) {
         let mut requests = self.requests.lock();
-        let last = requests.accepted.entry(id).or_default();
-        *last = (*last).max((term, number));
+        let last = requests.accepted.entry(id).or_insert((term, sent));
+        *last = (*last).max((term, sent));
         drop(requests);
         self.changed.notify_waiters();
     }
@@ -60,11 +72,21 @@ impl Followed {
         }
     }
 
+    /// Returns true if a majority of `voters` has accepted a request of `term` that was sent less than `limit` ago.
+    pub fn is_recent_majority(&self, own: u64, voters: &[u64], term: u64, limit: Duration) -> bool {
+        let requests = self.requests.lock();
+        let follows = |id: &&u64| {
+            let last = requests.accepted.get(id);
+            **id == own || last.is_some_and(|last| last.0 == term && last.1.at.elapsed() < limit)
+        };
+        voters.iter().filter(follows).count() * 2 > voters.len()
+    }
+
     fn is_majority(&self, own: u64, voters: &[BTreeSet<u64>], term: u64, since: u64) -> bool {
         let requests = self.requests.lock();
         let follows = |id: &&u64| {
             let last = requests.accepted.get(id);
-            **id == own || last.is_some_and(|last| last.0 == term && last.1 > since)
+            **id == own || last.is_some_and(|last| last.0 == term && last.1.number > since)
         };
         voters
             .iter()
@@ -103,5 +125,18 @@ mod tests {
             followed.is_majority(1, &voters, 7, since),
             "a late response changes nothing"
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn response_that_is_read_after_a_pause_is_not_recent() {
+        let (followed, limit) = (Followed::default(), Duration::from_secs(1));
+        let is_recent = |term| followed.is_recent_majority(1, &[1, 2, 3], term, limit);
+        let before_pause = followed.next();
+        tokio::time::advance(limit).await;
+        let after_pause = followed.next();
+        followed.accepted(2, 7, before_pause);
+        assert!(!is_recent(7));
+        followed.accepted(2, 7, after_pause);
+        assert!(is_recent(7) && !is_recent(8));
     }
 }

@@ -252,7 +252,7 @@ impl InFlight {
         let append = message::append(request);
         let last = request.entries.last().map(|entry| entry.log_id);
         let bytes = bytes(&append);
-        let (followed, number) = (link.followed.clone(), link.followed.next());
+        let (followed, sent) = (link.followed.clone(), link.followed.next());
         let (to, term) = (link.to, request.vote.leader_id().term());
         let answer = read_answer(to, link.ask(Ask::Append(append)));
         InFlight {
@@ -264,7 +264,7 @@ impl InFlight {
                 match &answer {
                     Err(_) | Ok(AppendEntriesResponse::HigherVote(_)) => {}
                     // A log conflict also shows that the member accepts this leader.
-                    Ok(_) => followed.accepted(to, term, number),
+                    Ok(_) => followed.accepted(to, term, sent),
                 }
                 answer
             }),
