@@ -113,6 +113,10 @@ impl Node {
                 Err(Failure::Refused(_)) if unknown && self.is_done(change) => return Ok(()),
                 Err(Failure::Refused(error)) => return Err(error),
                 Err(Failure::Later) => {}
+                // A repeated update could overwrite a later one.
+                Err(Failure::Unknown) if matches!(change.change, Some(Change::Update(_))) => {
+                    return Err(ApiError::LeaderChanged.into());
+                }
                 Err(Failure::Unknown) => unknown = true,
             }
             tokio::select! {
@@ -200,7 +204,15 @@ impl Node {
             if !self.is_leader() {
                 return Err(Failure::Later);
             }
+            // The change is validated against the applied members, and built on the newest ones. These differ if the
+            // call for the previous change was cancelled.
+            let newest = self.effective().0.map_or(0, |id| id.index());
+            let is_applied = self.0.state.index() >= newest;
             self.check_change(change).map_err(Failure::Refused)?;
+            if !is_applied {
+                tokio::time::sleep(CHANGE_RETRY_PAUSE).await;
+                continue;
+            }
             match self.append_change(change).await {
                 // Retry later: another membership change is not committed yet, or this leader has not committed any
                 // entry of its term.
