@@ -75,6 +75,8 @@ struct Lease {
     ttl: i64,
     /// Seconds left at the last checkpoint; 0 without one.
     remaining: i64,
+    /// Distinguishes this lease from an earlier one with the same ID.
+    generation: u32,
     /// Number of attached keys.
     keys: usize,
     deadline: Option<Uptime>,
@@ -98,6 +100,7 @@ impl Lease {
             id: id.0,
             ttl: self.ttl,
             remaining_ttl: self.remaining,
+            generation: self.generation,
         }
     }
 
@@ -152,12 +155,13 @@ impl Lessor {
         if key != id.table_key() {
             return Err(damaged(format!("lease {:x} under another key", record.id)));
         }
-        self.insert(id, record.ttl, record.remaining_ttl);
+        self.insert(id, record.ttl, record.remaining_ttl, record.generation);
         Ok(())
     }
 
-    fn insert(&mut self, id: LeaseId, ttl: i64, remaining: i64) {
+    fn insert(&mut self, id: LeaseId, ttl: i64, remaining: i64, generation: u32) {
         let lease = Lease {
+            generation,
             ttl,
             remaining,
             keys: 0,
@@ -190,13 +194,14 @@ impl Lessor {
         batch: &mut Batch,
         id: LeaseId,
         ttl: i64,
+        generation: u32,
         now: Uptime,
     ) -> Result<i64, ApiError> {
         self.check_grant(id, ttl)?;
         let ttl = ttl.max(1);
         metrics::LEASES_GRANTED.inc();
         metrics::LEASE_TTL.observe(ttl as f64);
-        self.insert(id, ttl, 0);
+        self.insert(id, ttl, 0, generation);
         self.persist(batch, id);
         if self.primary {
             self.refresh(id, now, Duration::ZERO);
@@ -212,7 +217,7 @@ impl Lessor {
                 (lease.ttl, lease.remaining) = (ttl, 0);
                 self.persist(batch, id);
             }
-            None => drop(self.grant(batch, id, ttl, now)),
+            None => drop(self.grant(batch, id, ttl, 0, now)),
         }
     }
 
@@ -314,6 +319,10 @@ impl Lessor {
     /// The lease to which `key` is attached.
     pub fn holder(&self, key: &[u8]) -> Option<LeaseId> {
         self.holders.get(key).copied()
+    }
+
+    pub fn generation(&self, id: LeaseId) -> Option<u32> {
+        self.leases.get(id).map(|lease| lease.generation)
     }
 
     /// The TTL the lease was granted.

@@ -79,6 +79,7 @@ impl Who {
             member: *self == Who::Member,
             from_etcd: false,
             from_etcd_3_4: false,
+            generation: 0,
         }
     }
 }

@@ -194,6 +194,7 @@ impl Directory {
                     self.complete(&mut command)?;
                     let header = RequestHeader {
                         id: 0,
+                        generation: 0,
                         member: false,
                         from_etcd: true,
                         from_etcd_3_4: self.database.cluster_version.starts_with("3.4."),

@@ -226,6 +226,7 @@ impl Export<'_> {
         // every renewal to it.
         let leases = leases.map(|it| LeaseRecord {
             remaining_ttl: 0,
+            generation: 0,
             ..it
         });
         let leases = leases.map(|it| pair(&it.id.to_be_bytes(), it.encode_to_vec()));

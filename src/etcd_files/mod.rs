@@ -41,7 +41,7 @@ pub mod bucket {
     pub const CLUSTER: &[u8] = b"cluster";
     /// The history of all keys. Maps a [`super::RevisionKey`] to an `mvccpb::KeyValue`.
     pub const KEY: &[u8] = b"key";
-    /// Maps a big-endian lease ID to a `kvpb::LeaseRecord`, which has the same fields as etcd's message.
+    /// Maps a big-endian lease ID to a `kvpb::LeaseRecord`, which extends etcd's message.
     pub const LEASE: &[u8] = b"lease";
     /// Maps a member ID, in hexadecimal without leading zeros, to a [`super::messages::Member`] as JSON.
     pub const MEMBERS: &[u8] = b"members";

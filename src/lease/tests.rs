@@ -28,7 +28,7 @@ fn drafted<T>(change: impl FnOnce(&mut Batch) -> T) -> (T, Vec<Write>) {
 fn granted(leases: &[(i64, i64)]) -> Lessor {
     let mut lessor = Lessor::default();
     for (id, ttl) in leases {
-        drafted(|batch| lessor.grant(batch, LeaseId(*id), *ttl, at(0)))
+        drafted(|batch| lessor.grant(batch, LeaseId(*id), *ttl, 0, at(0)))
             .0
             .expect("granted");
     }
@@ -85,7 +85,7 @@ fn grants_are_checked_in_etcds_order() {
     ];
     let mut lessor = granted(&[(7, 10)]);
     for (id, ttl, answer) in cases {
-        let (reply, writes) = drafted(|batch| lessor.grant(batch, LeaseId(id), ttl, at(0)));
+        let (reply, writes) = drafted(|batch| lessor.grant(batch, LeaseId(id), ttl, 0, at(0)));
         assert_eq!(reply, answer, "id {id} ttl {ttl}");
         assert_eq!(writes.len(), usize::from(answer.is_ok()), "id {id}");
     }
@@ -286,7 +286,7 @@ fn leases_are_restored_from_their_table() {
     let mut batch = Batch::default();
     for id in [3, -3, 9000] {
         lessor
-            .grant(&mut batch, LeaseId(id), 60, at(0))
+            .grant(&mut batch, LeaseId(id), 60, 0, at(0))
             .expect("granted");
     }
     lessor.checkpoint(&mut batch, LeaseId(3), 40);
@@ -308,7 +308,7 @@ fn cloned_leases_do_not_change_with_the_lessor() {
     let batch = &mut Batch::default();
     lessor.revoke(batch, LeaseId(1)).expect("it exists");
     lessor.checkpoint(batch, LeaseId(2), 5);
-    let granted = lessor.grant(batch, LeaseId(-1), 10, at(0));
+    let granted = lessor.grant(batch, LeaseId(-1), 10, 0, at(0));
     granted.expect("it is new");
     assert_eq!(clone.records(), before);
     let after = lessor.leases().records();
@@ -329,7 +329,7 @@ fn random_operations_keep_the_lessor_consistent() {
         now += random.u64(..2);
         match random.u32(..10) {
             0 => drop(drafted(|batch| {
-                lessor.grant(batch, id, random.i64(1..900), at(now))
+                lessor.grant(batch, id, random.i64(1..900), 0, at(now))
             })),
             1 => {
                 if drafted(|batch| lessor.revoke(batch, id)).0.is_ok() {

@@ -205,6 +205,10 @@ pub fn min_lease_ttl(election_ms: u64, heartbeat_ms: u64) -> i64 {
     shortest_ms.div_ceil(1000) as i64
 }
 
+pub fn header(proposal: &Proposal) -> Option<&RequestHeader> {
+    proposal.request.as_ref()?.header.as_ref()
+}
+
 /// The kind of request that is stored with the keys that `command` changes.
 pub fn kind(command: &Command) -> Kind {
     match command {

@@ -47,6 +47,7 @@ use crate::proto::etcdserverpb::LeaseGrantResponse;
 use crate::proto::etcdserverpb::LeaseRevokeResponse;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::kvpb::ClusterMemberAttrSetRequest;
+use crate::proto::kvpb::LeaseExpireRequest;
 use crate::proto::kvpb::LogId;
 use crate::proto::kvpb::Membership;
 use crate::proto::kvpb::MembershipRecord;
@@ -350,9 +351,8 @@ impl Machine {
                 context.index
             )));
         };
-        let header = proposal.request.as_ref().and_then(|it| it.header.as_ref());
+        let header = command::header(proposal);
         let who = header.map_or(Who::Anonymous, Who::of);
-        let origin = proposal.origin.as_ref().unwrap_or(&NO_ORIGIN);
         let (before, known) = (batch.writes.len(), self.store.events_so_far().len());
         let revision_before = self.store.revision();
         let is_3_4 = header.is_some_and(|header| header.from_etcd_3_4);
@@ -365,7 +365,7 @@ impl Machine {
             Command::AuthRoleGrantPermission(request) if is_3_4 => {
                 Ok(Reply::Auth(self.auth.role_grant_any_range(batch, request)?))
             }
-            _ => self.dispatch(batch, context, &who, command, origin, values?),
+            _ => self.dispatch(batch, context, &who, command, proposal, values?),
         });
         assert!(
             reply.is_ok() || batch.writes.len() == before,
@@ -416,9 +416,10 @@ impl Machine {
         context: Context,
         who: &Who,
         command: &Command,
-        origin: &Origin,
+        proposal: &Proposal,
         values: Option<&Values>,
     ) -> Result<Reply, Error> {
+        let origin = proposal.origin.as_ref().unwrap_or(&NO_ORIGIN);
         let now = context.now;
         Ok(match command {
             Command::Put(request) => {
@@ -439,7 +440,8 @@ impl Machine {
                 })
             }
             Command::LeaseGrant(request) => {
-                Reply::LeaseGrant(self.lease_grant(batch, now, request)?)
+                let generation = command::header(proposal).map_or(0, |it| it.generation);
+                Reply::LeaseGrant(self.lease_grant(batch, now, request, generation)?)
             }
             Command::LeaseRevoke(request) => {
                 self.revoke(batch, LeaseId(request.id), origin)?;
@@ -448,7 +450,7 @@ impl Machine {
                 })
             }
             Command::LeaseExpire(request) => {
-                Reply::LeaseExpire(self.expire(batch, &request.leases, origin)?)
+                Reply::LeaseExpire(self.expire(batch, request, origin)?)
             }
             Command::LeaseCheckpoint(request) => {
                 for checkpoint in &request.checkpoints {
@@ -536,9 +538,10 @@ impl Machine {
         batch: &mut Batch,
         now: Uptime,
         request: &LeaseGrantRequest,
+        generation: u32,
     ) -> Result<LeaseGrantResponse, ApiError> {
         let id = LeaseId(request.id);
-        let ttl = self.lessor.grant(batch, id, request.ttl, now)?;
+        let ttl = self.lessor.grant(batch, id, request.ttl, generation, now)?;
         Ok(LeaseGrantResponse {
             header: self.header(),
             id: request.id,
@@ -561,12 +564,14 @@ impl Machine {
     fn expire(
         &mut self,
         batch: &mut Batch,
-        ids: &[i64],
+        request: &LeaseExpireRequest,
         origin: &Origin,
     ) -> Result<usize, ApiError> {
         let mut revoked = 0;
-        for id in ids.iter().copied().map(LeaseId) {
-            if self.lessor.exists(id) {
+        for (at, id) in request.leases.iter().copied().map(LeaseId).enumerate() {
+            // The lease may have been revoked and granted again since the leader found it expired.
+            let is_same = |now| request.generations.get(at).is_none_or(|then| *then == now);
+            if self.lessor.generation(id).is_some_and(is_same) {
                 self.revoke(batch, id, origin)?;
                 revoked += 1;
             }

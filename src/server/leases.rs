@@ -11,7 +11,6 @@ use tracing::warn;
 
 use super::member::Member;
 use crate::error::Error;
-use crate::lease::LeaseId;
 use crate::lease::Lessor;
 use crate::machine::Command;
 use crate::metrics;
@@ -66,12 +65,19 @@ fn term(member: &Member) -> Option<u64> {
     leads.then_some(leadership.term)
 }
 
-/// Returns the leases to revoke now. Empty during a CORRUPT alarm, because all members would reject the command.
-fn expired(node: &Node, now: Uptime) -> Vec<LeaseId> {
+/// Returns the leases to revoke now. There are none during a CORRUPT alarm, because all members would reject the
+/// command.
+fn expired(node: &Node, now: Uptime) -> LeaseExpireRequest {
     let machine = node.machine();
-    match machine.cluster.has_alarm(AlarmType::Corrupt) {
-        true => Vec::new(),
-        false => machine.lessor.expired(now, LEASES_PER_ENTRY),
+    if machine.cluster.has_alarm(AlarmType::Corrupt) {
+        return LeaseExpireRequest::default();
+    }
+    let ids = machine.lessor.expired(now, LEASES_PER_ENTRY).into_iter();
+    let found = ids.filter_map(|id| Some((id.0, machine.lessor.generation(id)?)));
+    let (leases, generations) = found.unzip();
+    LeaseExpireRequest {
+        leases,
+        generations,
     }
 }
 
@@ -83,21 +89,19 @@ async fn propose(node: &Node, term: u64, command: Command) -> Result<(), Error> 
 /// Revokes as many expired leases as fit into one entry. Returns true if more have expired.
 async fn revoke(member: &Member, term: u64) -> bool {
     let now = member.node.scan_leases();
-    let ended = expired(&member.node, now);
-    if ended.is_empty() {
+    let request = expired(&member.node, now);
+    let count = request.leases.len();
+    if count == 0 {
         return false;
     }
-    let request = LeaseExpireRequest {
-        leases: ended.iter().map(|id| id.0).collect(),
-    };
     match propose(&member.node, term, Command::LeaseExpire(request)).await {
         Ok(()) => {
-            metrics::LEASES_EXPIRED.inc_by(ended.len() as u64);
-            !expired(&member.node, now).is_empty()
+            metrics::LEASES_EXPIRED.inc_by(count as u64);
+            !expired(&member.node, now).leases.is_empty()
         }
         Err(error) => {
             warn!(
-                leases = ended.len(),
+                leases = count,
                 error = %error,
                 "cannot revoke expired leases; retrying"
             );
@@ -142,6 +146,7 @@ mod tests {
     use super::super::alone::with_member;
     use super::*;
     use crate::auth::Caller;
+    use crate::lease::LeaseId;
     use crate::proto::etcdserverpb::AlarmRequest;
     use crate::proto::etcdserverpb::LeaseCheckpoint;
     use crate::proto::etcdserverpb::LeaseGrantRequest;
@@ -163,8 +168,8 @@ mod tests {
             }))
             .await;
             clock.advance(Duration::from_secs(60));
-            let due = || expired(node, node.clock().uptime());
-            assert_eq!(due(), [LeaseId(7)]);
+            let due = || expired(node, node.clock().uptime()).leases;
+            assert_eq!(due(), [7]);
             for (action, left) in [(AlarmAction::Activate, 0), (AlarmAction::Deactivate, 1)] {
                 propose(Command::Alarm(AlarmRequest {
                     action: action as i32,

@@ -227,6 +227,7 @@ fn lease_checkpoints_are_left_out() {
             id,
             ttl,
             remaining_ttl,
+            generation: 0,
         }
         .encode_to_vec();
         written.windows(record.len()).any(|it| it == record)

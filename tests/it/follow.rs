@@ -530,7 +530,7 @@ async fn copy_rejects_writes_and_keeps_leases_until_the_cut_over() {
     let granted = vec![kv::proto::kvpb::LeaseRecord {
         id: 2,
         ttl: 4,
-        remaining_ttl: 0,
+        ..Default::default()
     }];
     let leases = kv::proto::kvpb::FollowLeases {
         granted,

@@ -541,6 +541,7 @@ fn parse_command(line: &str) -> Option<Command> {
         }),
         "expire" => Command::LeaseExpire(LeaseExpireRequest {
             leases: words.plain.iter().map(|word| number(word)).collect(),
+            ..Default::default()
         }),
         "checkpoint" => Command::LeaseCheckpoint(LeaseCheckpointRequest {
             checkpoints: vec![LeaseCheckpoint {
@@ -833,6 +834,7 @@ fn random_command(random: &mut fastrand::Rng, revision: i64) -> Command {
         }),
         3 => Command::LeaseExpire(LeaseExpireRequest {
             leases: (0..3).map(|_| random.i64(1..12)).collect(),
+            ..Default::default()
         }),
         4 => Command::LeaseCheckpoint(LeaseCheckpointRequest {
             checkpoints: vec![LeaseCheckpoint {
@@ -1294,4 +1296,28 @@ fn a_damaged_snapshot_is_refused() {
     }
     let longer = [&bytes[..], &[0; 7]].concat();
     assert!(refused(&longer));
+}
+
+#[test]
+fn expiry_spares_a_lease_that_was_granted_again_with_the_same_id() {
+    let grant = |generation| {
+        let mut grant = proposal(Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 60 }));
+        let header = grant.request.as_mut().and_then(|it| it.header.as_mut());
+        header.expect("a header").generation = generation;
+        grant
+    };
+    let expire = |generation| {
+        proposal(Command::LeaseExpire(LeaseExpireRequest {
+            leases: vec![7],
+            generations: vec![generation],
+        }))
+    };
+    let revoke = proposal(Command::LeaseRevoke(LeaseRevokeRequest { id: 7 }));
+    let mut member = Member::new(Options::default());
+    member.apply(&[grant(1), revoke, grant(2)]);
+    let mut member = member.restart().reload_from_snapshot();
+    member.apply(&[expire(1)]);
+    assert_eq!(member.machine.lessor.len(), 1);
+    member.apply(&[expire(2)]);
+    assert_eq!(member.machine.lessor.len(), 0);
 }

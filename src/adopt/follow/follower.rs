@@ -470,7 +470,7 @@ impl Follower {
             let record = |ttl| LeaseRecord {
                 id,
                 ttl,
-                remaining_ttl: 0,
+                ..LeaseRecord::default()
             };
             Ok::<_, Stop>(source.ttl(id).await?.map(record))
         });

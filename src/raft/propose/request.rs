@@ -36,7 +36,10 @@ impl Requests {
     pub fn proposal(&self, mut command: Command, caller: Caller) -> Proposal {
         command::fill_defaults(&mut command, self.min_lease_ttl);
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let header = caller.who.header(id);
+        let mut header = caller.who.header(id);
+        if matches!(command, Command::LeaseGrant(_)) {
+            header.generation = id as u32;
+        }
         let origin = Origin {
             user: (caller.on_behalf_of).unwrap_or_else(|| header.username.clone()),
             certificate: caller.certificate,

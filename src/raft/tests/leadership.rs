@@ -563,7 +563,10 @@ async fn lease_with_a_logged_expiry_is_not_restarted_when_the_quorum_returns() {
     net.1.lock().entry(id(other)).or_default().cancel();
     let ending = leader.clone();
     let ending = tokio::spawn(async move {
-        let expire = Command::LeaseExpire(LeaseExpireRequest { leases: vec![7] });
+        let expire = Command::LeaseExpire(LeaseExpireRequest {
+            leases: vec![7],
+            ..Default::default()
+        });
         ending.propose_in(ending.term(), expire).await
     });
     until("it is in the log", || leader.log_bounds().0 > last).await;
