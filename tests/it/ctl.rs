@@ -93,7 +93,7 @@ fn first_variable_id(text: &str) -> Option<u64> {
 }
 
 #[test]
-fn golden_texts() {
+fn transcripts_match_the_golden_texts() {
     transcript::replay("tests/golden/ctl", || {
         let mut fixture = Fixture::new();
         move |line: &str| fixture.run(line)

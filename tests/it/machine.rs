@@ -269,7 +269,7 @@ fn proposal_of(who: &Who, command: Command) -> Proposal {
 // Tests with golden files.
 
 #[test]
-fn golden_texts() {
+fn transcripts_match_the_golden_texts() {
     transcript::replay("tests/golden/machine", || {
         let options = Options {
             cache_bytes: 1 << 20,

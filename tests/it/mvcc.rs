@@ -46,7 +46,7 @@ use crate::transcript_command::Line;
 use crate::transcript_command::unescape;
 
 #[test]
-fn golden_texts() {
+fn transcripts_match_the_golden_texts() {
     transcript::replay("tests/golden/mvcc", || {
         let mut fixture = Fixture::new();
         move |command| fixture.run(&mut Line::parse(command))

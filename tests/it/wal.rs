@@ -17,7 +17,7 @@ use kv::storage::wal::Wal;
 use crate::transcript;
 
 #[test]
-fn golden_texts() {
+fn transcripts_match_the_golden_texts() {
     transcript::replay("tests/golden/wal", || {
         let mut fixture = Fixture {
             disk: SimDisk::new(1),
