@@ -20,6 +20,7 @@ use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::mvccpb::Event;
 
 /// Maximum time between two watch responses. etcd reads gigabytes of history before the first one.
@@ -27,6 +28,14 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval of progress requests. A server ignores them until the watcher has caught up.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wanted {
+    Changes,
+    ChangesWithPrevious,
+    /// The server then omits the puts, unless they are needed to find the end.
+    Deletions,
+}
 
 pub struct Events {
     watch: Watch,
@@ -44,7 +53,7 @@ impl Events {
         client: &Client,
         keys: &Keys,
         (after, until): (i64, Option<i64>),
-        prev_kv: bool,
+        wanted: Wanted,
     ) -> Result<Events> {
         let trusts_progress = match client.maintenance().status(StatusRequest {}).await {
             Ok(status) => has_ordered_progress(&status.version),
@@ -52,16 +61,17 @@ impl Events {
             Err(error) if error.is(ApiError::PermissionDenied) => true,
             Err(error) => return Err(error.into()),
         };
-        let watched = match trusts_progress || until.is_none() {
-            true => keys.clone(),
-            false => Keys::prefix(b""),
+        let (watched, omits_puts) = match trusts_progress || until.is_none() {
+            true => (keys.clone(), wanted == Wanted::Deletions),
+            false => (Keys::prefix(b""), false),
         };
         let watch = client.watch();
         let watcher = watch.start(WatchCreateRequest {
             key: watched.key,
             range_end: watched.end,
             start_revision: after.saturating_add(1),
-            prev_kv,
+            prev_kv: wanted == Wanted::ChangesWithPrevious,
+            filters: Vec::from_iter(omits_puts.then_some(FilterType::Noput as i32)),
             fragment: true,
             ..Default::default()
         })?;

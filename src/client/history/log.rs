@@ -7,6 +7,7 @@ use super::Events;
 use super::Keys;
 use super::Origin;
 use super::Result;
+use super::Wanted;
 use super::bounds;
 use super::origins;
 use super::read;
@@ -93,6 +94,13 @@ impl Filter {
         }
     }
 
+    fn wanted(&self) -> Wanted {
+        match self.action {
+            Some(Action::Delete) => Wanted::Deletions,
+            _ => Wanted::Changes,
+        }
+    }
+
     fn group(&self, events: Vec<Event>) -> Vec<Revision> {
         let mut revisions: Vec<Revision> = Vec::new();
         for event in events {
@@ -156,7 +164,7 @@ impl Feed {
         Ok(Feed {
             client: client.clone(),
             filter: filter.clone(),
-            events: Events::open(client, &filter.keys, (after, until), false).await?,
+            events: Events::open(client, &filter.keys, (after, until), filter.wanted()).await?,
         })
     }
 
@@ -182,7 +190,8 @@ pub async fn log(
     let (mut found, mut size) = (Vec::new(), FIRST_WINDOW_REVISIONS);
     while found.len() < limit && until > after {
         let start = after.max(until.saturating_sub(size));
-        let mut events = Events::open(client, &filter.keys, (start, Some(until)), false).await?;
+        let mut events =
+            Events::open(client, &filter.keys, (start, Some(until)), filter.wanted()).await?;
         let mut window = VecDeque::new();
         while let Some(events) = events.next().await? {
             let mut revisions = filter.group(events);

@@ -10,6 +10,7 @@ mod read;
 mod undo;
 
 pub use events::Events;
+pub use events::Wanted;
 pub use log::Action;
 pub use log::Change;
 pub use log::Feed;
@@ -51,7 +52,7 @@ pub enum Error {
     #[error("this server is etcd, which does not record times or authors")]
     NoTimes,
     #[error(
-        "no revision is known for that time: it is before the first change, or the changes are compacted or imported"
+        "no revision is known for that time: its changes are compacted, or were imported from etcd"
     )]
     TooEarly,
     /// A guard of [`Plan::apply`] failed. That transaction wrote nothing.

@@ -12,6 +12,7 @@ use super::Error;
 use super::Events;
 use super::Keys;
 use super::Result;
+use super::Wanted;
 use super::bounds;
 use super::read::Pages;
 use crate::client::Client;
@@ -33,6 +34,10 @@ const BATCH_STEPS: usize = 127;
 
 /// Bytes per transaction. The default of `--max-request-bytes` is 1.5 MiB.
 const BATCH_BYTES: usize = 1_500_000;
+
+/// A part of a range with more keys is not guarded as a whole. etcd loads all their values while it blocks other writes,
+/// and kv rejects a comparison of 100,000 keys.
+const MAX_GUARDED_KEYS: usize = 10_000;
 
 /// If a revision changed at most this many keys, each one is read separately, because they may be far apart.
 const MAX_SINGLE_READS: usize = 128;
@@ -101,6 +106,8 @@ pub struct Step {
     /// The key's revision when the plan was created, or 0 if the key did not exist.
     pub mod_revision: i64,
     has_same_value: bool,
+    /// The number of existing keys before this one in the range.
+    position: usize,
 }
 
 impl Step {
@@ -161,6 +168,8 @@ pub struct Plan {
     pub skipped: Vec<Step>,
     /// A range in which no key may be created or updated after revision `at`.
     guarded: Option<Keys>,
+    /// The number of existing keys in the range.
+    existing: usize,
 }
 
 /// Finds the writes that undo changes, if the store is still at revision `at`. 0 stands for the newest revision.
@@ -184,6 +193,7 @@ pub async fn plan(client: &Client, undo: &Undo, at: i64) -> Result<Plan> {
             steps: Vec::new(),
             skipped: Vec::new(),
             guarded: (!is_revert && !undo.keys.end.is_empty()).then(|| undo.keys.clone()),
+            existing: 0,
         },
         reverted: None,
         leases: HashMap::new(),
@@ -215,7 +225,13 @@ impl Planner<'_> {
     /// a deleted key was created and deleted again.
     async fn find_reverted(&mut self) -> Result<Vec<Keys>> {
         let (to, at) = (self.plan.to, self.plan.at);
-        let mut events = Events::open(self.client, &self.undo.keys, (to, Some(at)), false).await?;
+        let mut events = Events::open(
+            self.client,
+            &self.undo.keys,
+            (to, Some(at)),
+            Wanted::Changes,
+        )
+        .await?;
         let mut keys = BTreeMap::new();
         while let Some(events) = events.next().await? {
             for kv in events.into_iter().filter_map(|event| event.kv) {
@@ -251,10 +267,12 @@ impl Planner<'_> {
             if then.is_some() {
                 old = olds.next().await?;
             }
-            if now.is_some() {
+            let exists = now.is_some();
+            self.add(&key, then, now).await?;
+            if exists {
+                self.plan.existing += 1;
                 new = news.next().await?;
             }
-            self.add(&key, then, now).await?;
         }
         Ok(())
     }
@@ -294,6 +312,7 @@ impl Planner<'_> {
             drops_lease,
             mod_revision: now.map_or(0, |kv| kv.mod_revision),
             has_same_value,
+            position: self.plan.existing,
         };
         self.charge(step.bytes())?;
         match effect.is_skip() {
@@ -381,13 +400,16 @@ impl Plan {
         let mut compare = Vec::from_iter(steps.iter().map(unchanged));
         // Each batch guards the range up to the next batch. This part contains no write of an earlier batch.
         if let Some(mut part) = self.guarded.clone() {
+            let mut positions = 0..self.existing;
             if start > 0 {
-                part.key = steps[0].key.clone();
+                (part.key, positions.start) = (steps[0].key.clone(), steps[0].position);
             }
             if let Some(next) = self.steps.get(end) {
-                part.end = next.key.clone();
+                (part.end, positions.end) = (next.key.clone(), next.position);
             }
-            compare.push(guard(part, CompareResult::Less, self.at + 1));
+            if positions.len() <= MAX_GUARDED_KEYS {
+                compare.push(guard(part, CompareResult::Less, self.at + 1));
+            }
         }
         TxnRequest {
             compare,
