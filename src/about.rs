@@ -32,6 +32,8 @@ Everyday commands (all: kv ctl --help):
   put, get, del, keys  Write, read, delete and list keys
   watch                Print changes as they happen
   lock, elect          Run a command under a lock, or elect a leader
+  history, log, blame  Show who changed what, and when
+  undo                 Undo the changes of a key, or of a prefix
   shell                Type commands, with history and completion
   status, health       Show the state of each member
   doctor               Find problems, and suggest a fix for each

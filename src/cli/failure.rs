@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::cli::diagnostics::Diagnostics;
 use crate::client;
+use crate::client::history;
 
 /// The exit codes of etcdctl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +101,18 @@ impl Failure {
 impl From<client::Error> for Failure {
     fn from(error: client::Error) -> Failure {
         Failure::error(error)
+    }
+}
+
+impl From<history::Error> for Failure {
+    fn from(error: history::Error) -> Failure {
+        let advice = match error {
+            history::Error::NoTimes | history::Error::TooEarly => {
+                "\n  Use a revision instead. To list the latest revisions:  kv log\n"
+            }
+            _ => "",
+        };
+        Failure::error(error).with_advice(advice.into())
     }
 }
 

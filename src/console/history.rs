@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use jiff::ZonedDateTime;
 use serde_json::Value;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -186,7 +185,7 @@ async fn target(call: &Call) -> Result<Target> {
         (Some(revision), _) => Target::Revert(revision),
         (None, Some(Point::Revision(revision))) => Target::To(*revision),
         (None, Some(Point::Text(text))) => {
-            let point = history::Point::parse(text, &ZonedDateTime::now());
+            let point = history::Point::parse(text, &history::now());
             let point = point.map_err(|reason| Error::new(Code::Invalid, reason))?;
             Target::To(history::revision_at(client, point).await?)
         }

@@ -10,11 +10,13 @@ use indicatif::ProgressBar;
 use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::progress;
+use crate::cli::voice::Voice;
 use crate::client::Client;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::long_call;
 use crate::proto::etcdserverpb::CompactionRequest;
 use crate::proto::etcdserverpb::StatusResponse;
+use crate::proto::kvpb::RevisionAtRequest;
 use crate::text::go;
 
 /// How often the progress is updated at a terminal. Each update costs one status request.
@@ -52,7 +54,16 @@ impl Compaction {
         bar.finish_and_clear();
         result?;
         context.line(format_args!("compacted revision {revision}"))?;
-        if is_shown && !self.physical {
+        if context.voice == Voice::Own
+            && let Ok(left) = client.revision_at(RevisionAtRequest::default()).await
+            && left.keep_history_ms > 0
+            && left.oldest_revision < revision
+        {
+            cli::remark(format_args!(
+                "--keep-history has postponed the compaction: the history still begins at revision {}.",
+                left.oldest_revision
+            ));
+        } else if is_shown && !self.physical {
             cli::remark(
                 "The old versions are deleted in the background; --physical waits for that.",
             );

@@ -1,8 +1,10 @@
 //! The context of a command: settings, client, input and output.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::io;
 use std::io::BufRead;
+use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use tracing::Level;
@@ -24,9 +26,23 @@ use crate::client::Config;
 use crate::etcdctl::flags::GivenFlags;
 use crate::etcdctl::flags::Globals;
 use crate::etcdctl::input;
+use crate::text::quote_bytes_for_shell;
 
 /// How long refused connections are retried, because a server that was just started may not be listening yet.
 const SERVER_START_TIMEOUT: Duration = Duration::from_secs(1);
+
+const CONNECTION_FLAGS: &[&str] = &[
+    "endpoints",
+    "discovery-srv",
+    "discovery-srv-name",
+    "insecure-discovery",
+    "insecure-transport",
+    "insecure-skip-tls-verify",
+    "cacert",
+    "cert",
+    "key",
+    "user",
+];
 
 /// The context of one run of one command.
 pub struct Context {
@@ -182,13 +198,34 @@ impl Context {
 
     /// Returns true if the flag was given on the command line or through its variable.
     pub fn is_set(&self, flag: &str) -> bool {
-        let variable = format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"));
-        self.is_typed(flag) || !self.variable(&variable).is_empty()
+        self.is_typed(flag) || !self.variable(&variable_name(flag)).is_empty()
     }
 
     /// Returns true if the flag was given on the command line.
     pub fn is_typed(&self, flag: &str) -> bool {
         self.typed.contains_key(flag)
+    }
+
+    /// Returns the flags that select the cluster and the user, each after a space. Omits secrets.
+    pub fn connection_flags(&self) -> String {
+        let mut text = String::new();
+        for name in CONNECTION_FLAGS {
+            // The variable may be set for this command only. Without it, another cluster would be changed.
+            let variable = self.variable(&variable_name(name));
+            let value = match self.typed.get(*name) {
+                Some(values) => values.join(OsStr::new(",")).into_vec(),
+                None if matches!(*name, "endpoints" | "discovery-srv" | "discovery-srv-name")
+                    && !variable.is_empty() =>
+                {
+                    variable.into()
+                }
+                None => continue,
+            };
+            let mut parts = value.split(|byte| *name == "user" && *byte == b':');
+            let value = quote_bytes_for_shell(parts.next().unwrap_or_default());
+            text += &format!(" --{name}={value}");
+        }
+        text
     }
 
     pub fn format(&mut self) -> Result<Format, Failure> {
@@ -237,6 +274,10 @@ impl Context {
     pub fn input(&mut self) -> impl BufRead + use<> {
         io::BufReader::new(io::stdin())
     }
+}
+
+fn variable_name(flag: &str) -> String {
+    format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
 }
 
 async fn connect(config: Config) -> Result<Client, Failure> {

@@ -16,9 +16,12 @@ use crate::cli::progress;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
 use crate::cli::voice::OWN;
+use crate::client::history::Keys;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::get::check_range_flags;
 use crate::etcdctl::get::key_range;
+use crate::etcdctl::history::print_undo_hint;
+use crate::etcdctl::input;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::DeleteRangeResponse;
 use crate::proto::etcdserverpb::RangeRequest;
@@ -76,12 +79,16 @@ impl Del {
         }
         if asks && !request.range_end.is_empty() {
             let preview = Preview::find(&request, context).await?;
-            if preview.count > 1 && !confirm(&preview)? {
+            if preview.count > 1 && !input::confirm(&format!("{preview}\nDelete them?"))? {
                 return Err(Failure::error("cancelled: no keys were deleted"));
             }
         }
+        let (key, end) = (request.key.clone(), request.range_end.clone());
         let response = context.client().await?.kv().delete(request).await?;
-        context.print(&response)
+        let printed = context.print(&response);
+        let revision = response.header.unwrap_or_default().revision;
+        print_undo_hint(context, &Keys { key, end }, response.deleted, revision);
+        printed
     }
 
     /// Builds the request. For a range without `--range`, first prints a warning and waits.
@@ -149,14 +156,6 @@ impl fmt::Display for Preview {
             _ => write!(f, "\n  and {others} more"),
         }
     }
-}
-
-fn confirm(preview: &Preview) -> Result<bool, Failure> {
-    cli::eprint(&format!("{preview}\nDelete them? [y/N] "));
-    let mut answer = String::new();
-    let read = io::stdin().read_line(&mut answer);
-    read.map_err(Failure::input)?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
 impl Render for DeleteRangeResponse {

@@ -10,8 +10,11 @@ use crate::cli::parse;
 use crate::cli::render::Format;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
+use crate::cli::voice::OWN;
+use crate::client::history::revision_at;
 use crate::client::prefix_end;
 use crate::etcdctl::context::Context;
+use crate::etcdctl::history::point;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::range_request::SortOrder;
@@ -85,13 +88,27 @@ pub struct Get {
     /// Use the RangeStream RPC
     #[arg(long)]
     stream: bool,
+
+    /// Read at this time, such as '10 minutes ago' or 14:05
+    #[arg(long, value_name = "string", help_heading = OWN)]
+    at: Option<String>,
 }
 
 impl Get {
-    pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
+    pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
         let (stream, count, values) = (self.stream, self.count_only, self.print_value_only);
-        let request = self.into_request()?;
-        let kv = context.client().await?.kv();
+        let at = point("at", self.at.take().as_deref())?;
+        if at.is_some() && self.rev != 0 {
+            return Err(Failure::args(
+                "--at and --rev exclude each other: choose one",
+            ));
+        }
+        let mut request = self.into_request()?;
+        let client = context.client().await?;
+        if let Some(at) = at {
+            request.revision = revision_at(&client, at).await?;
+        }
+        let kv = client.kv();
         let response = if stream {
             kv.range_stream(request).await?
         } else {

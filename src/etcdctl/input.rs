@@ -1,10 +1,21 @@
 //! Reads user input: lines, words and passwords.
 
+use std::io;
 use std::io::BufRead;
 
+use crate::cli;
 use crate::cli::failure::Failure;
 pub use crate::cli::password::ask as ask_password;
 use crate::text::go;
+
+/// Asks on standard error, and returns true if the user answers yes.
+pub fn confirm(question: &str) -> Result<bool, Failure> {
+    cli::eprint(&format!("{question} [y/N] "));
+    let mut answer = String::new();
+    let read = io::stdin().read_line(&mut answer);
+    read.map_err(Failure::input)?;
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+}
 
 /// Splits a line at ASCII whitespace. `"…"` is unquoted as in Go, and `'…'` is taken literally.
 pub fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {

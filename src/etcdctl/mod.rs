@@ -22,6 +22,7 @@ mod elect;
 mod endpoint;
 pub(crate) mod flags;
 mod get;
+mod history;
 mod input;
 mod keys;
 mod lease;
@@ -130,6 +131,10 @@ commands! {
     Doctor in doctor: Own,
     Du in du: Own,
     Keys in keys: Own,
+    History in history: Own,
+    Blame in history: Own,
+    Log in history: Own,
+    Undo in history: Own,
     Top in top: Own,
     Console in console: Own,
     Completion in version: Utility,

@@ -20,12 +20,15 @@ use crate::cli::render::Page;
 use crate::cli::render::Render;
 use crate::cli::voice::Voice;
 use crate::cli::write;
+use crate::client::history::Keys;
 use crate::error::ApiError;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::del::Del;
 use crate::etcdctl::get::Get;
+use crate::etcdctl::history::print_undo_hint;
 use crate::etcdctl::input;
 use crate::etcdctl::put::Put;
+use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::RequestOp;
 use crate::proto::etcdserverpb::ResponseOp;
@@ -97,14 +100,47 @@ impl Txn {
             request.failure.push(operation(&line, context.voice).await?);
         }
         let most = request.success.len().max(request.failure.len());
+        let written = written_keys(&request);
         let response = client.kv().txn(request).await;
         let response = response.map_err(|error| match error.is(ApiError::TooManyOps) {
             true => Failure::from(error)
                 .with_diagnostics(Diagnostics::new(format!("This transaction has {most}"))),
             false => error.into(),
         })?;
-        context.print(&response)
+        let printed = context.print(&response);
+        let deleted = response.responses.iter().map(|it| match &it.response {
+            Some(Response::ResponseDeleteRange(deletion)) => deletion.deleted,
+            _ => 0,
+        });
+        let revision = response.header.unwrap_or_default().revision;
+        print_undo_hint(context, &written, deleted.sum(), revision);
+        printed
     }
+}
+
+/// Returns a small range that contains all writes. The user may not be permitted to read all keys.
+fn written_keys(request: &TxnRequest) -> Keys {
+    let operations = request.success.iter().chain(&request.failure);
+    let ranges = Vec::from_iter(operations.filter_map(|it| match it.request.as_ref()? {
+        Request::RequestPut(put) => Some(KeyRange::new(&put.key, &[])),
+        Request::RequestDeleteRange(del) => Some(KeyRange::new(&del.key, &del.range_end)),
+        _ => None,
+    }));
+    let ends: Option<Vec<&Vec<u8>>> = ranges.iter().map(|range| range.end.as_ref()).collect();
+    let key = ranges
+        .iter()
+        .map(|range| &range.start)
+        .min()
+        .cloned()
+        .unwrap_or_default();
+    let end = match ends.and_then(|ends| ends.into_iter().max()) {
+        // An argument cannot contain a zero byte.
+        Some(end) => end
+            .strip_suffix(&[0])
+            .map_or_else(|| end.clone(), |last| [last, b"!"].concat()),
+        None => vec![0],
+    };
+    Keys { key, end }
 }
 
 /// Returns the next line of a block, trimmed, or `None` at the empty line that ends the block.

@@ -53,7 +53,7 @@ fn quote_char(c: char, out: &mut String) {
 }
 
 /// Like Go's `unicode.IsPrint`: letters, marks, numbers, punctuation, symbols and the ASCII space.
-fn is_printable(c: char) -> bool {
+pub fn is_printable(c: char) -> bool {
     // `escape_debug` escapes the non-printable characters. The leading `a` stops it from escaping combining marks.
     let text = ['a', c].iter().collect::<String>();
     text.escape_debug().count() == 2 || matches!(c, '\'')

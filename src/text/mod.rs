@@ -139,6 +139,18 @@ pub fn quote_for_shell(word: &str) -> String {
     }
 }
 
+/// Like [`quote_for_shell`], but keeps all bytes. If one is not printable ASCII, it uses the `$'…'` of bash and zsh.
+pub fn quote_bytes_for_shell(word: &[u8]) -> String {
+    match word.iter().all(|byte| matches!(byte, b' '..=b'~')) {
+        true => quote_for_shell(&String::from_utf8_lossy(word)),
+        false => {
+            // A shell without this syntax would end the word at an escaped quote.
+            let escaped = word.escape_ascii().to_string().replace('\'', "x27");
+            format!("$'{escaped}'")
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

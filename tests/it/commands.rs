@@ -12,18 +12,22 @@ use crate::usability::run;
 use crate::usability::text;
 
 /// Servers, and a directory with links for etcd's names.
-struct Fixture {
+pub struct Fixture {
     servers: Vec<Server>,
     dir: TempDir,
 }
 
 impl Fixture {
-    fn new(members: usize) -> Fixture {
+    pub fn new(members: usize) -> Fixture {
+        Fixture::with_flags(members, &[])
+    }
+
+    pub fn with_flags(members: usize, flags: &[&str]) -> Fixture {
         let dir = TempDir::new("commands");
         for name in ["etcdctl", "etcd"] {
             symlink(binary(), dir.path().join(name)).expect("a link");
         }
-        let servers = Server::start_cluster(dir.path(), members, &[]);
+        let servers = Server::start_cluster(dir.path(), members, flags);
         Fixture { servers, dir }
     }
 
@@ -38,7 +42,7 @@ impl Fixture {
     }
 
     /// Runs the lines in order. Each must exit with its code, and print its text.
-    fn check(&self, steps: &[(&str, i32, &str)]) {
+    pub fn check(&self, steps: &[(&str, i32, &str)]) {
         for (line, code, wanted) in steps {
             let shown = self.sh(line);
             assert!(

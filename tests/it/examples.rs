@@ -19,6 +19,7 @@ const UNTIL_STOPPED: &[(&str, &str)] = &[
     ("kv server", "kv put a b"),
     ("kv discovery serve", "grep -q 'ready to serve' out"),
     ("kv watch", "kv put config/color red && grep -q PUT out"),
+    ("kv log --follow", "grep -q REVISION out"),
     ("kv elect", "grep -q host-1 out"),
     ("kv make-mirror", "kv get config/color --endpoints=localhost:4000 | grep red"),
     ("kv adopt follow --from", "grep -q Equal out"),

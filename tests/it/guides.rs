@@ -255,6 +255,11 @@ fn clients_guide_shows_the_tested_programs() {
 }
 
 #[test]
+fn undo_guide_works() {
+    run_guide("undo.md");
+}
+
+#[test]
 fn users_guide_works() {
     run_guide("users.md");
 }

@@ -33,6 +33,7 @@ mod gateway;
 mod generated_files;
 mod growth;
 mod guides;
+mod history;
 mod install;
 mod isolation;
 mod kubernetes;

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use super::Error;
 use super::Keys;
 use super::Result;
+use super::has_origins;
 use crate::client::Client;
 use crate::client::Watch;
 use crate::client::Watcher;
@@ -33,7 +34,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 pub enum Wanted {
     Changes,
     ChangesWithPrevious,
-    /// The server then omits the puts, unless they are needed to find the end.
+    /// kv then omits the puts. etcd does not, because it would be silent for as long as it skips them.
     Deletions,
 }
 
@@ -61,10 +62,11 @@ impl Events {
             Err(error) if error.is(ApiError::PermissionDenied) => true,
             Err(error) => return Err(error.into()),
         };
-        let (watched, omits_puts) = match trusts_progress || until.is_none() {
-            true => (keys.clone(), wanted == Wanted::Deletions),
-            false => (Keys::prefix(b""), false),
+        let watched = match trusts_progress || until.is_none() {
+            true => keys.clone(),
+            false => Keys::prefix(b""),
         };
+        let omits_puts = wanted == Wanted::Deletions && has_origins(client).await?;
         let watch = client.watch();
         let watcher = watch.start(WatchCreateRequest {
             key: watched.key,

@@ -23,6 +23,7 @@ pub use log::versions;
 pub use origin::Point;
 pub use origin::author;
 pub use origin::has_origins;
+pub use origin::now;
 pub use origin::origins;
 pub use origin::revision_at;
 pub use read::Bounds;

@@ -1,9 +1,12 @@
 //! Authors and times of changes. Only kv records them.
 
+use std::path::Path;
+
 use jiff::Span;
 use jiff::Timestamp;
 use jiff::ZonedDateTime;
 use jiff::civil;
+use jiff::tz::TimeZone;
 use tonic::Code;
 
 use super::Error;
@@ -37,18 +40,30 @@ impl Point {
             let point = (revision > 0).then_some(Point::Revision(revision));
             return point.ok_or_else(|| "the first revision is 1".into());
         }
-        let local = |time: civil::DateTime| time.to_zoned_datetime(now.time_zone().clone());
+        // A local time that occurs twice, at the end of summer time, needs an offset.
+        let local = |time| {
+            now.time_zone()
+                .to_ambiguous_timestamp(time)
+                .unambiguous()
+                .ok()
+        };
+        let has_only = |marks: &str| {
+            text.chars()
+                .all(|it| it.is_ascii_digit() || marks.contains(it))
+        };
+        // The parsers of local times would ignore an offset or a zone, and the parser of ages would accept `14:05:30`.
         let time = if let Ok(time) = text.parse::<Timestamp>() {
             Some(time)
-        } else if let Ok(time) = text.parse::<civil::DateTime>() {
-            local(time).ok().map(|time| time.timestamp())
-        } else if let Ok(age) = text.parse::<Span>() {
-            now.checked_sub(age.abs()).ok().map(|time| time.timestamp())
+        } else if has_only(":.") {
+            text.parse()
+                .ok()
+                .and_then(|time| local(now.date().to_datetime(time)))
+        } else if has_only(":.- T") {
+            text.parse::<civil::DateTime>().ok().and_then(local)
         } else {
-            let today = text
-                .parse()
-                .and_then(|it| local(now.date().to_datetime(it)));
-            today.ok().map(|time| time.timestamp())
+            let age = text.parse::<Span>().ok().filter(|_| !text.contains(':'));
+            age.and_then(|age| now.checked_sub(age.abs()).ok())
+                .map(|time| time.timestamp())
         };
         match time {
             Some(time) if time > now.timestamp() => Err("this time is in the future".into()),
@@ -58,6 +73,15 @@ impl Point {
             ),
         }
     }
+}
+
+/// Returns the local time. jiff is built without a time zone database, so it would ignore a name in `TZ`.
+pub fn now() -> ZonedDateTime {
+    let named = std::env::var("TZ").ok().and_then(|name| {
+        let file = Path::new("/usr/share/zoneinfo").join(name.trim_start_matches(':'));
+        TimeZone::tzif(&name, &std::fs::read(file).ok()?).ok()
+    });
+    Timestamp::now().to_zoned_datetime(named.unwrap_or_else(TimeZone::system))
 }
 
 /// Returns the revision that was the newest at `point`.
@@ -136,6 +160,7 @@ mod tests {
             ("1h30m", "2026-03-02T10:30:00Z"),
             ("2 days ago", "2026-02-28T12:00:00Z"),
             ("13:05", "2026-03-02T11:05:00Z"),
+            ("13:05:30", "2026-03-02T11:05:30Z"),
             ("2026-03-01", "2026-02-28T22:00:00Z"),
             ("2026-03-01 14:05:30", "2026-03-01T12:05:30Z"),
             ("2026-03-01T14:05:30.25Z", "2026-03-01T14:05:30.25Z"),
@@ -149,6 +174,9 @@ mod tests {
             "-3",
             "14:05",
             "soon",
+            "23:59:59",
+            "03:18:18-05:00",
+            "2026-03-01 03:18[America/New_York]",
             "19000 years ago",
             "2027-01-01",
         ] {

@@ -46,7 +46,9 @@ const MAX_SINGLE_READS: usize = 128;
 pub enum Target {
     /// Undo all changes after this revision.
     To(i64),
-    /// Undo only the changes of this revision, and skip the keys that have changed again.
+    /// Undo the changes after the first revision up to the second, and skip the keys that have changed again.
+    Between(i64, i64),
+    /// Like `Between`, for the changes of one revision.
     Revert(i64),
 }
 
@@ -166,6 +168,8 @@ pub struct Plan {
     /// The writes, in the order of their keys.
     pub steps: Vec<Step>,
     pub skipped: Vec<Step>,
+    /// True if the revisions to undo changed none of the keys. Always false for [`Target::To`].
+    pub is_unrelated: bool,
     /// A range in which no key may be created or updated after revision `at`.
     guarded: Option<Keys>,
     /// The number of existing keys in the range.
@@ -179,10 +183,12 @@ pub async fn plan(client: &Client, undo: &Undo, at: i64) -> Result<Plan> {
         bounds.check(at)?;
         bounds.newest = at;
     }
-    let (Target::To(named) | Target::Revert(named)) = undo.target;
-    bounds.check(named)?;
-    let is_revert = matches!(undo.target, Target::Revert(_));
-    let to = named - i64::from(is_revert);
+    let (to, until) = match undo.target {
+        Target::To(to) => (to, None),
+        Target::Between(to, until) => (to, Some(until)),
+        Target::Revert(revision) => (revision.saturating_sub(1), Some(revision)),
+    };
+    until.map_or(Ok(()), |until| bounds.check(until))?;
     bounds.check(to)?;
     let mut planner = Planner {
         client,
@@ -192,17 +198,20 @@ pub async fn plan(client: &Client, undo: &Undo, at: i64) -> Result<Plan> {
             at: bounds.newest,
             steps: Vec::new(),
             skipped: Vec::new(),
-            guarded: (!is_revert && !undo.keys.end.is_empty()).then(|| undo.keys.clone()),
+            guarded: (until.is_none() && !undo.keys.end.is_empty()).then(|| undo.keys.clone()),
             existing: 0,
+            is_unrelated: false,
         },
+        until: until.unwrap_or(i64::MAX),
         reverted: None,
         leases: HashMap::new(),
         bytes: 0,
     };
-    let ranges = match is_revert {
-        true => planner.find_reverted().await?,
-        false => vec![undo.keys.clone()],
+    let ranges = match until {
+        Some(_) => planner.find_reverted().await?,
+        None => vec![undo.keys.clone()],
     };
+    planner.plan.is_unrelated = ranges.is_empty();
     for keys in ranges {
         planner.compare(&keys).await?;
     }
@@ -213,7 +222,9 @@ struct Planner<'a> {
     client: &'a Client,
     undo: &'a Undo,
     plan: Plan,
-    /// For [`Target::Revert`]: the keys of that revision, and whether each one has changed again.
+    /// The last revision to undo.
+    until: i64,
+    /// The keys that changed up to `until`, and whether each one has changed again. `None` for [`Target::To`].
     reverted: Option<BTreeMap<Vec<u8>, bool>>,
     /// Whether each lease still exists.
     leases: HashMap<i64, bool>,
@@ -232,14 +243,15 @@ impl Planner<'_> {
             Wanted::Changes,
         )
         .await?;
-        let mut keys = BTreeMap::new();
+        let mut keys = BTreeMap::<Vec<u8>, bool>::new();
         while let Some(events) = events.next().await? {
             for kv in events.into_iter().filter_map(|event| event.kv) {
-                if kv.mod_revision == to + 1 {
+                let is_later = kv.mod_revision > self.until;
+                if let Some(has_changed) = keys.get_mut(&kv.key[..]) {
+                    *has_changed = is_later;
+                } else if !is_later {
                     self.charge(kv.key.len() + size_of::<Keys>())?;
                     keys.insert(kv.key.to_vec(), false);
-                } else if let Some(has_changed) = keys.get_mut(&kv.key[..]) {
-                    *has_changed = true;
                 }
             }
         }
@@ -285,7 +297,11 @@ impl Planner<'_> {
     ) -> Result<()> {
         let has_changed = match self.reverted.as_ref().map(|keys| keys.get(key)) {
             Some(None) => return Ok(()),
-            found => found == Some(Some(&true)),
+            // The key's own revision still counts if an old etcd has lost an event.
+            found => {
+                found == Some(Some(&true))
+                    || now.as_ref().is_some_and(|kv| kv.mod_revision > self.until)
+            }
         };
         let lease = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.lease);
         let has_same_value = then.as_ref().map(|it| &it.value) == now.as_ref().map(|it| &it.value);

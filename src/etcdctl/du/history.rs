@@ -4,80 +4,70 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
+
 use crate::cli::progress;
 use crate::cli::voice::Voice;
-use crate::client;
 use crate::client::Client;
-use crate::error::ApiError;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::client::history;
+use crate::client::history::Events;
+use crate::client::history::Keys;
+use crate::client::history::Wanted;
+use crate::proto::kvpb::RevisionAtRequest;
 use crate::proto::mvccpb::Event;
+use crate::proto::mvccpb::KeyValue;
 use crate::proto::mvccpb::event::EventType;
 
-/// Maximum time between two watch responses. etcd reads gigabytes of history before the first one.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Returns the oldest revision that can be read. No RPC reports it cheaply, so this bisects with reads of `key`.
-pub async fn oldest_revision(client: &Client, key: &[u8], newest: i64) -> client::Result<i64> {
-    let (mut low, mut high) = (1, newest);
-    while low < high {
-        let revision = low + (high - low) / 2;
-        let request = RangeRequest {
-            key: key.to_vec(),
-            revision,
-            count_only: true,
-            ..Default::default()
-        };
-        match client.kv().range(request).await {
-            Ok(_) => high = revision,
-            Err(error) if error.is(ApiError::Compacted) => low = revision + 1,
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(low)
+/// What kv reports about the age of its history. All fields are 0 for etcd.
+#[derive(Clone, Copy, Default)]
+pub struct Retention {
+    /// The member's `--keep-history`.
+    pub period: Duration,
+    /// A compaction keeps the versions that were replaced after this revision.
+    pub kept_after: i64,
+    /// The age of the oldest change.
+    pub age: Duration,
 }
 
-/// Calls `found` with the key and the size of each version that was replaced after revision `oldest`, up to `newest`.
-///
-/// It watches all keys, because each revision then has an event, which shows where the history ends.
+pub async fn retention(client: &Client) -> Option<Retention> {
+    let now = Timestamp::now().as_millisecond();
+    let at = |wall_time_ms| client.revision_at(RevisionAtRequest { wall_time_ms });
+    let period_ms = at(now).await.ok()?.keep_history_ms;
+    let found = at(now.saturating_sub(period_ms)).await.ok()?;
+    let age_ms = if found.oldest_time_ms == 0 {
+        0
+    } else {
+        now.saturating_sub(found.oldest_time_ms)
+    };
+    let duration = |millis: i64| Duration::from_millis(millis.max(0) as u64);
+    Some(Retention {
+        period: duration(period_ms),
+        kept_after: found.revision,
+        age: duration(age_ms),
+    })
+}
+
+/// Calls `found` with each change after revision `oldest` up to `newest`, and the size of the version that it replaced.
 pub async fn old_versions(
     client: &Client,
     (oldest, newest): (i64, i64),
-    mut found: impl FnMut(&[u8], u64),
-) -> Result<(), String> {
-    if oldest >= newest {
-        return Ok(());
-    }
-    let request = WatchCreateRequest {
-        key: vec![0],
-        range_end: vec![0],
-        start_revision: oldest + 1,
-        prev_kv: true,
-        fragment: true,
-        ..Default::default()
-    };
-    let mut watcher = client.watch().start(request).map_err(|it| it.to_string())?;
+    mut found: impl FnMut(&KeyValue, u64),
+) -> history::Result<()> {
+    let mut events = Events::open(
+        client,
+        &Keys::prefix(b""),
+        (oldest, Some(newest)),
+        Wanted::ChangesWithPrevious,
+    )
+    .await?;
     let bar = progress::count(Voice::Own, "history", (newest - oldest) as u64, "revisions");
-    let mut reached = oldest;
-    while reached < newest {
-        let response = match tokio::time::timeout(RESPONSE_TIMEOUT, watcher.next()).await {
-            Ok(Some(response)) => response.map_err(|error| error.to_string())?,
-            Ok(None) | Err(_) => return Err("the server stopped sending the history".into()),
-        };
-        if response.compact_revision != 0 {
-            return Err("a compaction ran at the same time".into());
-        }
-        if response.canceled {
-            return Err(response.cancel_reason);
-        }
-        for event in &response.events {
-            let Some(kv) = &event.kv else { continue };
-            reached = kv.mod_revision;
-            if let Some(bytes) = replaced_bytes(event).filter(|_| reached <= newest) {
-                found(&kv.key, bytes);
+    while let Some(batch) = events.next().await? {
+        for event in &batch {
+            if let (Some(kv), Some(bytes)) = (&event.kv, replaced_bytes(event)) {
+                found(kv, bytes);
             }
         }
-        bar.set_position((reached - oldest).max(0) as u64);
+        bar.set_position((events.reached() - oldest) as u64);
     }
     Ok(())
 }

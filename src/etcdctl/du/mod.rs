@@ -4,9 +4,12 @@ mod history;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::Args;
+use jiff::SignedDuration;
 
+use self::history::Retention;
 use crate::cli::complete::keys::group;
 use crate::cli::failure::Failure;
 use crate::cli::parse;
@@ -20,6 +23,8 @@ use crate::cli::voice;
 use crate::cli::voice::Voice;
 use crate::client;
 use crate::client::Client;
+use crate::client::history::Keys;
+use crate::client::history::bounds;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::get::key_range;
 use crate::etcdctl::keys::next_page;
@@ -44,6 +49,9 @@ const OTHERS: &str = "(others)";
 /// all later ones into memory.
 const SHORT_HISTORY_REVISIONS: i64 = 20_000;
 const SHORT_HISTORY_BYTES: i64 = 200_000_000;
+
+/// A shorter history says too little about the writes of a day. Kubernetes keeps at least this much.
+const MIN_AGE_FOR_RATE: Duration = Duration::from_secs(5 * 60);
 
 /// Show which prefixes use the space, and what a compaction would free
 ///
@@ -79,14 +87,18 @@ impl Du {
         let client = client.with_timeout(Some(context.command_timeout()?));
         // Ignore an error, because etcd returns the status only to root.
         let status = client.maintenance().status(StatusRequest {}).await.ok();
-        let oldest = history::oldest_revision(&client, &first, revision).await?;
+        let oldest = bounds(&client, &Keys::one(&first))
+            .await?
+            .oldest
+            .min(revision);
+        let retention = history::retention(&client).await.unwrap_or_default();
         let in_use = status.as_ref().map_or(0, |status| status.db_size_in_use);
         let is_short =
             revision - oldest <= SHORT_HISTORY_REVISIONS && in_use <= SHORT_HISTORY_BYTES;
         let old_bytes = match self.history || is_short || oldest == revision {
             true => {
                 usage
-                    .add_history(&client, &prefix, (oldest, revision))
+                    .add_history(&client, &prefix, (oldest, revision), retention)
                     .await
             }
             false => Err(format!(
@@ -102,6 +114,7 @@ impl Du {
             revision,
             old_bytes,
             status,
+            retention,
         };
         context.print(&report)?;
         if matches!(context.format()?, Format::Simple | Format::Table) {
@@ -171,19 +184,24 @@ impl Usage {
         client: &Client,
         prefix: &[u8],
         revisions: (i64, i64),
-    ) -> Result<u64, String> {
-        let (mut usage, mut all_bytes) = (self.clone(), 0);
-        let add = |key: &[u8], bytes| {
-            all_bytes += bytes;
-            if key.starts_with(prefix) {
-                let sum = usage.sum_of(key, prefix.len());
+        retention: Retention,
+    ) -> Result<OldBytes, String> {
+        let (mut usage, mut old) = (self.clone(), OldBytes::default());
+        let add = |change: &KeyValue, bytes| {
+            old.all += bytes;
+            if !retention.period.is_zero() && change.mod_revision > retention.kept_after {
+                old.kept += bytes;
+            }
+            if change.key.starts_with(prefix) {
+                let sum = usage.sum_of(&change.key, prefix.len());
                 sum.old_bytes += bytes;
                 sum.old_versions += 1;
             }
         };
-        history::old_versions(client, revisions, add).await?;
+        let read = history::old_versions(client, revisions, add).await;
+        read.map_err(|error| error.to_string())?;
         *self = usage;
-        Ok(all_bytes)
+        Ok(old)
     }
 
     fn sum_of(&mut self, key: &[u8], typed: usize) -> &mut Sum {
@@ -209,12 +227,21 @@ impl Usage {
     }
 }
 
+/// The size of the old versions in the whole database.
+#[derive(Clone, Copy, Default)]
+struct OldBytes {
+    all: u64,
+    /// The part that `--keep-history` protects from compactions.
+    kept: u64,
+}
+
 struct Report {
     rows: Vec<(String, Sum)>,
     total: Sum,
     revision: i64,
-    /// The size of the old versions in the whole database, or why they were not read.
-    old_bytes: Result<u64, String>,
+    /// The error says why the old versions were not read.
+    old_bytes: Result<OldBytes, String>,
+    retention: Retention,
     status: Option<StatusResponse>,
 }
 
@@ -228,8 +255,14 @@ impl Report {
             text += &format!("The database has {all} on disk, of which {used} are in use.\n");
         }
         let freed = match &self.old_bytes {
-            Ok(0) => return text + "There are no old versions.\n",
-            Ok(bytes) => format!("about {}", human_size(*bytes)),
+            Ok(OldBytes { all: 0, .. }) => return text + "There are no old versions.\n",
+            Ok(old) => {
+                text += &cost_of_history(*old, self.retention);
+                if old.kept == old.all {
+                    return text + "A compaction would free nothing.\n";
+                }
+                format!("about {}", human_size(old.all - old.kept))
+            }
             Err(reason) => {
                 text += &format!("Old versions are not listed: {reason}\n");
                 let Some(status) = &self.status else {
@@ -239,12 +272,35 @@ impl Report {
                 format!("at most {}", size(rest))
             }
         };
+        let which = match self.retention.period.is_zero() {
+            true => "all old versions",
+            false => "the versions from before --keep-history",
+        };
         format!(
-            "{text}Deleting all old versions would free {freed}:  kv compaction {}\n\
+            "{text}Deleting {which} would free {freed}:  kv compaction {}\n\
              Then return the free space to the file system:  kv defrag --cluster\n",
             self.revision
         )
     }
+}
+
+/// Returns a line about the space that `--keep-history` uses, or would use.
+fn cost_of_history(old: OldBytes, Retention { period, age, .. }: Retention) -> String {
+    let mut text = String::new();
+    if !period.is_zero() {
+        let (period, kept) = (
+            SignedDuration::try_from(period).unwrap_or_default(),
+            human_size(old.kept),
+        );
+        text += &format!(
+            "--keep-history keeps the old versions of the last {period:#}: about {kept}.\n"
+        );
+    }
+    if age >= MIN_AGE_FOR_RATE {
+        let daily = human_size((old.all as f64 * 86_400.0 / age.as_secs_f64()) as u64);
+        text += &format!("At the current rate, each day of --keep-history needs about {daily}.\n");
+    }
+    text
 }
 
 impl Render for Report {
@@ -305,6 +361,25 @@ impl Render for Report {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_daily_cost_of_history_follows_from_its_age() {
+        let old = OldBytes {
+            all: 1_000_000,
+            kept: 0,
+        };
+        let cost = |seconds| {
+            cost_of_history(
+                old,
+                Retention {
+                    age: Duration::from_secs(seconds),
+                    ..Retention::default()
+                },
+            )
+        };
+        assert!(cost(3600).ends_with("needs about 24 MB.\n"));
+        assert_eq!(cost(10), "");
+    }
 
     #[test]
     fn the_largest_prefix_comes_first_and_none_is_lost() {
