@@ -230,6 +230,8 @@ fn range_delete_supports_dry_run_and_yes() {
     let server = Server::start(dir.path(), &[]);
     let at = at(&server);
     let fill = "for n in 1 2 3; do kv put a/$n x; done >/dev/null; ";
+    let url = server.client_url();
+    let deleted = format!("3\nTo undo this:  kv undo --endpoints={url} --revision=5 --prefix a/\n");
     let steps = [
         (
             format!("{fill} kv del --prefix a/ --dry-run"),
@@ -241,7 +243,7 @@ fn range_delete_supports_dry_run_and_yes() {
             false,
             "3\n",
         ),
-        ("kv del --prefix a/ --yes".into(), true, "3\n"),
+        ("kv del --prefix a/ --yes".into(), true, deleted.as_str()),
     ];
     for (line, terminal, wanted) in steps {
         assert_eq!(
