@@ -68,16 +68,6 @@ impl Auth {
         if given.key.is_empty() || KeyRange::new(&given.key, &given.range_end).is_empty() {
             return Err(ApiError::InvalidAuthMgmt);
         }
-        self.role_grant_any_range(batch, request)
-    }
-
-    /// Like [`Auth::role_grant_permission`], but accepts an empty key and an empty range, as etcd 3.4 does.
-    pub fn role_grant_any_range(
-        &mut self,
-        batch: &mut Batch,
-        request: &AuthRoleGrantPermissionRequest,
-    ) -> Result<(), ApiError> {
-        let given = request.perm.as_ref().ok_or(ApiError::PermissionNotGiven)?;
         self.change_role(batch, &request.name, |permissions| {
             let same =
                 |it: &&mut Permission| it.key == given.key && it.range_end == given.range_end;

@@ -30,7 +30,8 @@ use crate::proto::kvpb::Proposal;
 use crate::storage::Result;
 
 const RELEASES_DIFFER: &str = "some releases of etcd accept this request, and others reject it";
-const ALARMS_INTERFERE: &str = "before 3.6, etcd may accept a write during this alarm";
+const ALARMS_INTERFERE: &str =
+    "before 3.6, etcd may accept a write during this alarm, so disarm it first";
 const DATABASE_IS_AHEAD: &str = "etcd 3.4 may already have stored this change of a lease or an alarm, on which an earlier entry depends";
 
 /// etcd uses new members when it applies the change, and kv as soon as it is in the log. That is safe only if the
@@ -104,7 +105,7 @@ impl Trial<'_> {
         if !command::changes_data(command) {
             self.was_corrupt |=
                 matches!(command, Command::Alarm(it) if it.alarm() == AlarmType::Corrupt);
-            // Early releases of 3.5 accept a permission for an empty range.
+            // Early releases of 3.4 and 3.5 accept a permission for an empty range.
             let is_invalid = matches!(
                 (command, self.apply(proposal)?),
                 (

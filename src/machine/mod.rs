@@ -361,12 +361,8 @@ impl Machine {
             true => self.check_as_etcd(&who, command, is_3_4),
         };
         let allowed = allowed.map_err(Error::from);
-        let reply = allowed.and_then(|()| match command {
-            Command::AuthRoleGrantPermission(request) if is_3_4 => {
-                Ok(Reply::Auth(self.auth.role_grant_any_range(batch, request)?))
-            }
-            _ => self.dispatch(batch, context, &who, command, proposal, values?),
-        });
+        let reply =
+            allowed.and_then(|()| self.dispatch(batch, context, &who, command, proposal, values?));
         assert!(
             reply.is_ok() || batch.writes.len() == before,
             "a refused command left changes"

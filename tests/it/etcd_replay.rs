@@ -175,9 +175,11 @@ fn request_that_only_some_releases_accept_is_refused() {
             "root",
             Command::LeaseRevoke(LeaseRevokeRequest { id: 11 }),
         )],
-        &[By("root", empty_range)],
+        &[By("root", empty_range.clone())],
     ];
     assert_all_refused("3.5", "some releases of etcd accept", &cases);
+    let cases: [&[Step]; 1] = [&[By("root", empty_range)]];
+    assert_all_refused("3.4", "some releases of etcd accept", &cases);
 }
 
 #[test]
