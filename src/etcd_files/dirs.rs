@@ -204,6 +204,8 @@ impl Dirs {
 /// Returns true if deleting the canonical directory `dir` would break `path`, also through a symbolic link. `path` must
 /// exist, so that its links have no cycle.
 fn leads_through(path: &Path, dir: &Path) -> bool {
+    // With a trailing slash, a link would not be read as one.
+    let path: PathBuf = path.components().collect();
     path.ancestors().any(|step| {
         let target = step.read_link().map(|target| step.with_file_name(target));
         step.canonicalize().is_ok_and(|step| step.starts_with(dir))
@@ -224,13 +226,16 @@ fn head(path: &Path) -> Vec<u8> {
 
 /// The error for an imported member whose files are gone. etcd's files lack its later writes and votes.
 pub fn lost_data(dirs: &Dirs) -> Fault {
-    Fault::Misconfigured(format!(
-        "kv has imported {} before, but its data in {} is missing. Put it back, or restore a snapshot there. To give \
-         up all writes since the import, on all members: {}",
+    let mut text = format!(
+        "kv has imported {} before, but its data in {} is missing. Put it back, or restore a snapshot there",
         dirs.data.display(),
         dirs.own().data.display(),
-        dirs.undo()
-    ))
+    );
+    if dirs.has_etcd_files() {
+        text += ". To give up all writes since the import, on all members: ";
+        text += &dirs.undo();
+    }
+    Fault::Misconfigured(text)
 }
 
 /// Fails unless the directories for kv's files are unused, and on the same disk as etcd's.
