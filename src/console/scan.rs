@@ -19,7 +19,7 @@ use crate::proto::etcdserverpb::RangeResponse;
 const PAGE_BYTES: usize = 2 << 20;
 
 /// Keys in the first page with values. The number grows by [`PAGE_GROWTH`] while the values are small.
-const FIRST_PAGE_KEYS: usize = 16;
+const FIRST_PAGE_KEYS: usize = 2;
 const PAGE_GROWTH: usize = 8;
 pub const MAX_PAGE_KEYS: usize = 8192;
 
