@@ -211,7 +211,7 @@ table! {
     STORE_WATCH_REQUESTS: IntCounter = counter("etcd_debugging_store_watch_requests_total", "Requests to wait for changes of v2 keys");
     STORE_WATCHERS: IntGauge = gauge("etcd_debugging_store_watchers", "Clients that wait for changes of v2 keys");
 
-    // Leases, alarms, users.
+    // Metrics of leases, alarms and users.
     LEASES_GRANTED: IntCounter = counter("etcd_debugging_lease_granted_total", "Leases granted");
     LEASES_REVOKED: IntCounter = counter("etcd_debugging_lease_revoked_total", "Leases revoked");
     LEASES_RENEWED: IntCounter = counter("etcd_debugging_lease_renewed_total", "Leases renewed by this member");

@@ -266,8 +266,8 @@ impl Store {
         &self.events
     }
 
-    /// Takes the events of the current log entry. Call it after each entry, and not earlier: a command needs the events
-    /// of the earlier commands of its entry, and shares their budget for copied values.
+    /// Ends a log entry, and returns its events. Do not call it between the commands of an entry: they read the values
+    /// that earlier commands have written from these events, and share one limit on the bytes copied for responses.
     pub fn end_entry(&mut self) -> Vec<Arc<Event>> {
         self.copied = 0;
         std::mem::take(&mut self.events)

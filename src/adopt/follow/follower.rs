@@ -260,8 +260,8 @@ impl Follower {
         }
     }
 
-    /// Copies what has changed since [`Follower::drain`]: another process may have allowed writes to the source again
-    /// before it was marked as replaced. Fails if another copy has also replaced the source.
+    /// Reads the changes since [`Follower::drain`], because another process may have unblocked the source before it was
+    /// retired. Fails if the source was also retired in favour of another cluster.
     pub async fn drain_retired(&mut self) -> Result<()> {
         self.retired = Some(Fence::new(Stage::Retired, self.target.copy_id));
         self.copy_rest().await

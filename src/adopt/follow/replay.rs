@@ -247,6 +247,7 @@ async fn renew(
     done: &watch::Sender<u64>,
 ) -> Option<()> {
     let target = Side::connect(config).await.ok()?;
+    // The queue holds at most one request for each lease: a round starts only when the previous one is answered.
     let (requests, queued) = mpsc::unbounded_channel();
     let mut responses = target
         .client

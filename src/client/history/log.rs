@@ -238,7 +238,7 @@ pub async fn versions(client: &Client, key: &[u8], until: i64, limit: usize) -> 
         let kv = read(client, key, at).await?;
         let revision = match &kv {
             Some(kv) => kv.mod_revision,
-            // A read does not show when a missing key was deleted.
+            // A read does not return the revision of a deletion, so search the events for it.
             None => match log(client, &filter, bounds.oldest, at, 1).await {
                 Ok(deletions) => deletions.first().map_or(0, |it| it.revision),
                 Err(error) if versions.is_empty() => return Err(error),

@@ -1,3 +1,5 @@
+//! Shares, waits and stalls of the memory budget.
+
 use std::pin::pin;
 
 use futures_util::FutureExt;

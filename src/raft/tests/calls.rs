@@ -1,0 +1,631 @@
+//! Proposals and reads on one member: their order, their limits, and a slow storage engine.
+
+use super::*;
+
+#[tokio::test]
+async fn slow_engine_blocks_writes_but_not_other_tasks() {
+    let scratch = Scratch::new();
+    let held = Arc::new(AtomicBool::new(true));
+    let (mut environment, _) = environment();
+    let disk = Held {
+        flushes: held.clone(),
+        ..Held::default()
+    };
+    environment.disk = Arc::new(disk.clone());
+    let mut options = scratch.options(Kind::Memory);
+    // A long election timeout lengthens the request timeout. The last put needs that, because it waits for all other
+    // puts.
+    options.timing.election = Duration::from_secs(10);
+    let node = Node::start(options, environment).await;
+    let node = node.expect("the member starts");
+    let value = "v".repeat(1 << 20);
+    let puts = (0..80).map(|key| node.propose(put(&key.to_string(), &value), Caller::default()));
+    let full = async {
+        let is_behind = || node.status().committed > node.status().applied;
+        let is_full = || disk.is_stuck.load(Ordering::SeqCst) && !node.tables().has_capacity();
+        until("writes wait for the engine", || is_full() && is_behind()).await;
+        let start = Instant::now();
+        // The applier runs on this thread. Yield, so that it tries to write to the full buffer.
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
+        held.store(false, Ordering::SeqCst);
+        assert!(
+            start.elapsed() < Duration::from_secs(10),
+            "the thread was blocked"
+        );
+    };
+    let (answers, ()) = tokio::join!(join_all(puts), full);
+    assert!(answers.iter().all(Result::is_ok));
+    assert_eq!(live_keys(&node), 80);
+    node.shutdown().await;
+}
+
+/// Runs `work` on a leader with lease 7 while its engine is blocked, so that it has committed more than it has applied.
+async fn while_behind(held: &Arc<AtomicBool>, work: impl AsyncFnOnce(&Node)) {
+    let scratch = Scratch::new();
+    let (mut environment, _) = environment();
+    let disk = Held {
+        flushes: held.clone(),
+        ..Held::default()
+    };
+    environment.disk = Arc::new(disk.clone());
+    let mut options = scratch.options(Kind::Memory);
+    // A long election timeout also lengthens the request timeout for the puts that fill the write buffer.
+    options.timing.election = Duration::from_secs(2);
+    let node = Node::start(options, environment).await;
+    let node = node.expect("the member starts");
+    let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 600 });
+    let granted = node.propose(grant, Caller::default()).await;
+    granted.expect("the member leads");
+    held.store(true, Ordering::SeqCst);
+    let value = "v".repeat(1 << 20);
+    let puts = (0..40).map(|key| node.propose(put(&key.to_string(), &value), Caller::default()));
+    let worked = async {
+        // Until the engine is blocked, it keeps draining the write buffer.
+        let is_stuck = || disk.is_stuck.load(Ordering::SeqCst);
+        until("it is full", || is_stuck() && !node.tables().has_capacity()).await;
+        let behind = || node.status().committed > node.status().applied;
+        until("more is committed than applied", behind).await;
+        work(&node).await;
+        held.store(false, Ordering::SeqCst);
+    };
+    let (answers, ()) = tokio::join!(join_all(puts), worked);
+    assert!(answers.iter().all(Result::is_ok));
+    node.shutdown().await;
+}
+
+/// One stream may renew many leases, and each renewal must be handled in time.
+#[tokio::test]
+async fn a_leader_that_is_behind_renews_many_leases() {
+    let held = Arc::new(AtomicBool::new(false));
+    while_behind(&held, async |node| {
+        let renewals = async {
+            for _ in 0..50 {
+                let epoch = Some(node.machine().auth.epoch());
+                let renewed = node.renew(LeaseId(7), epoch).await;
+                assert_eq!(renewed.expect("the member leads"), 600);
+            }
+        };
+        let renewed = tokio::time::timeout(Duration::from_secs(10), renewals).await;
+        renewed.expect("answers in time");
+        assert!(node.status().committed > node.status().applied);
+    })
+    .await;
+}
+
+/// Other members may have applied and acknowledged what this leader has not applied yet.
+#[tokio::test]
+async fn a_watch_on_a_leader_that_is_behind_starts_after_what_was_committed() {
+    let held = Arc::new(AtomicBool::new(false));
+    while_behind(&held, async |node| {
+        let request = node.arrival();
+        let committed = node.status().committed;
+        let mut later = std::pin::pin!(node.propose(put("later", ""), Caller::default()));
+        assert!((&mut later).now_or_never().is_none());
+        // Unlike a watch, a lease renewal does not wait until everything is applied.
+        node.renew(LeaseId(7), None)
+            .await
+            .expect("the member leads");
+        let mut start = std::pin::pin!(node.watch_start(request));
+        let longer_than_a_lease = node.timing().election * 3 / 4;
+        let early = tokio::time::timeout(longer_than_a_lease, &mut start).await;
+        assert!(early.is_err(), "entries are not applied yet");
+        held.store(false, Ordering::SeqCst);
+        let start = start.await;
+        let last = node.history().last(|change| change.index <= committed);
+        assert_eq!(start, last.expect("a change").revision);
+        later.await.expect("the member leads");
+        assert!(start < node.machine().store.revision());
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn lease_is_not_renewed_after_its_revocation() {
+    let held = Arc::new(AtomicBool::new(false));
+    while_behind(&held, async |node| {
+        let epoch = node.machine().auth.epoch();
+        let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: 7 });
+        let mut revoked = std::pin::pin!(node.propose(revoke, Caller::default()));
+        assert!((&mut revoked).now_or_never().is_none());
+        let renewed = async {
+            let renewed = node.renew(LeaseId(7), Some(epoch));
+            held.store(false, Ordering::SeqCst);
+            let lives = renewed.await.expect("the member leads") > 0;
+            assert_eq!(lives, node.machine().lessor.exists(LeaseId(7)));
+        };
+        tokio::join!(revoked, renewed).0.expect("it existed");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_log_is_purged_behind_snapshots() {
+    let scratch = Scratch::new();
+    let mut options = scratch.options(Kind::Sled);
+    options.snapshot_count = 50;
+    options.snapshot_catchup_entries = 20;
+    let node = start(options.clone()).await;
+    let purged = |node: &Node| {
+        let (last, purged) = node.log_bounds();
+        (last.unwrap_or(0), purged.unwrap_or(0))
+    };
+    for number in 0..800 {
+        put_at(&node, "k", &number.to_string()).await;
+    }
+    // The bound adds up the catch-up entries, the entries between two snapshots, and openraft's purge batch.
+    let bound = 20 + 50 + 256 + 50;
+    until("purged", || {
+        let (last, purged) = purged(&node);
+        last - purged <= bound
+    })
+    .await;
+    let (last, purged_upto) = purged(&node);
+    assert!(last >= 800 && purged_upto <= node.tables().flushed());
+    node.shutdown().await;
+    drop(node);
+
+    let node = start(options).await;
+    node.read_index().await.expect("a sole voter elects itself");
+    assert_eq!(get(&node, "k"), "799");
+    put_at(&node, "k", "more").await;
+    node.shutdown().await;
+}
+
+#[test]
+fn restart_purges_no_entries_that_the_engine_has_not_flushed() {
+    let scratch = Scratch::new();
+    let mut options = scratch.options(Kind::Redb);
+    options.tables.interval = Duration::from_secs(3600);
+    until_crash(async {
+        let node = start(options.clone()).await;
+        for number in 0..50 {
+            put_at(&node, "k", &number.to_string()).await;
+        }
+        assert!(
+            node.tables().flushed() < 10,
+            "the writes are only in the log"
+        );
+    });
+    until_crash(async {
+        let node = start(options.clone()).await;
+        let purged = || node.log_bounds().1.unwrap_or(0);
+        let asked = node.raft().trigger().purge_log(u64::MAX).await;
+        asked.expect("openraft is running");
+        until("purged", || purged() > 20).await;
+        assert!(purged() <= node.tables().flushed());
+    });
+    until_crash(async {
+        let node = start(options).await;
+        node.read_index().await.expect("a sole voter elects itself");
+        assert_eq!(get(&node, "k"), "49");
+    });
+}
+
+#[tokio::test]
+async fn linearizable_read_on_a_sole_voter_waits_for_committed_entries() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    node.read_index().await.expect("a sole voter elects itself");
+    // Simulate the moment after another voter was removed: that voter may have acknowledged writes that are not applied
+    // here.
+    let next = entry::log_id(node.term(), node.status().applied + 1);
+    let mut log = LogStore {
+        log: node.log().clone(),
+        apply_now: Arc::new(|_| {}),
+    };
+    log.save_committed(Some(next)).await.expect("noted");
+    let mut read = Box::pin(node.read_index());
+    assert!((&mut read).now_or_never().is_none());
+    put_at(&node, "k", "v").await;
+    read.await.expect("it is applied");
+    node.shutdown().await;
+}
+
+/// The fast path of a sole voter only helps if the response is sent before openraft continues its own work.
+#[tokio::test]
+async fn sole_voter_replies_before_openraft_continues() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    node.read_index().await.expect("a sole voter elects itself");
+    let mut quick = 0;
+    for _ in 0..50 {
+        put_at(&node, "k", "v").await;
+        let metrics = node.raft().data_metrics();
+        let known = metrics.borrow_watched().last_applied;
+        let known = known.map_or(0, |last| last.index());
+        quick += u32::from(known < node.status().applied);
+    }
+    // Not every write takes the fast path: after a few slow syncs, the log's thread writes instead of the caller.
+    assert!(quick > 0, "no write took the fast path");
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn concurrent_proposals_are_batched_and_each_gets_a_reply() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let mut cursor = node.history().tip();
+    let puts = (0..500).map(|number| {
+        let node = node.clone();
+        tokio::spawn(async move { put_at(&node, &format!("{number}"), "v").await })
+    });
+    let mut revisions = Vec::new();
+    for put in puts.collect::<Vec<_>>() {
+        revisions.push(put.await.expect("an answer"));
+    }
+    revisions.sort_unstable();
+    assert_eq!(revisions, (2..502).collect::<Vec<i64>>());
+    let last = node.status().last_index;
+    assert!(last < 100, "500 puts in {last} entries");
+
+    let mut seen = Vec::new();
+    while seen.len() < 500 {
+        node.history().wait(&cursor).await;
+        for change in node.history().read(&mut cursor, 64).expect("not behind") {
+            assert!(change.revision <= node.machine().store.revision());
+            seen.extend(change.events.iter().map(|event| event.kv.mod_revision));
+        }
+    }
+    assert_eq!(seen, (2..502).collect::<Vec<i64>>());
+    assert_eq!(node.applied().borrow().revision, 501);
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn requests_are_measured_as_etcd_measures_them() {
+    let scratch = Scratch::new();
+    let mut options = scratch.options(Kind::Memory);
+    options.max_request_bytes = 1000;
+    let node = start(options).await;
+    let large = node.propose(put("k", &"v".repeat(1000)), Caller::default());
+    assert!(matches!(
+        large.await,
+        Err(Error::Api(ApiError::RequestTooLarge))
+    ));
+    let user = Caller {
+        who: Who::user("root", 3),
+        ..Caller::default()
+    };
+    let fits = node.propose(put("k", &"v".repeat(900)), user).await;
+    assert!(fits.is_ok(), "{fits:?}");
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn linearizable_reads_wait_until_the_leader_has_applied_its_own_entry() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let reads: Vec<_> = (0..100)
+        .map(|_| {
+            let node = node.clone();
+            tokio::spawn(async move { node.read_index().await })
+        })
+        .collect();
+    for read in reads {
+        read.await.expect("no panic").expect("a sole voter leads");
+    }
+    assert!(node.is_leader() && node.has_leader());
+    assert!(
+        node.read_index().now_or_never().is_some(),
+        "nothing to wait for"
+    );
+    node.shutdown().await;
+    let read = node.read_index().await;
+    assert!(matches!(read, Err(Error::Api(ApiError::Stopped))));
+}
+
+#[tokio::test]
+async fn an_entry_that_cannot_be_applied_is_fatal() {
+    let scratch = Scratch::new();
+    let (environment, reasons) = environment();
+    let options = scratch.options(Kind::Memory);
+    let node = Node::start(options, environment).await.expect("no fault");
+    put_at(&node, "k", "v").await;
+    let (waiter, answer) = oneshot::channel();
+    let proposal = kvpb::Proposal::default();
+    assert!(node.inject(Pending::new(proposal, waiter)).await);
+    until("fatal", || !reasons.lock().is_empty()).await;
+    assert!(reasons.lock()[0].contains("log entry"), "{reasons:?}");
+    drop(answer);
+}
+
+#[tokio::test]
+async fn large_proposal_holds_capacity_until_it_is_dequeued_and_answered() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let before = put_at(&node, "k", "v").await;
+    let long = "v".repeat(100_000);
+    let keep = Command::Put(PutRequest {
+        key: "k".into(),
+        ignore_value: true,
+        ..PutRequest::default()
+    });
+    for command in [put("k", &long), keep] {
+        let given_up = node.propose(command, Caller::default());
+        assert!(given_up.now_or_never().is_none());
+        assert!(node.has_long_proposals());
+        until("the large proposals are applied", || {
+            !node.has_long_proposals()
+        })
+        .await;
+    }
+
+    let mut waiting = Box::pin(node.propose(put("k", &long), Caller::default()));
+    assert!((&mut waiting).now_or_never().is_none());
+    let revision = || node.machine().store.revision();
+    until("applied", || revision() > before).await;
+    assert!(node.has_long_proposals());
+    waiting.await.expect("applied");
+    assert!(!node.has_long_proposals());
+}
+
+/// Puts with `ignore_value` rewrite stored values, which can be much larger than the request. Such a transaction must
+/// not use up the capacity for other writes.
+#[tokio::test]
+async fn transaction_with_many_ignore_value_puts_leaves_capacity_for_others() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let keep = |number: usize| RequestOp {
+        request: Some(Request::RequestPut(PutRequest {
+            key: number.to_string().into(),
+            ignore_value: true,
+            ..PutRequest::default()
+        })),
+    };
+    let keep = Command::Txn(TxnRequest {
+        success: (0..1000).map(keep).collect(),
+        ..TxnRequest::default()
+    });
+    let mut keeping = Box::pin(node.propose(keep, Caller::default()));
+    assert!((&mut keeping).now_or_never().is_none());
+    put_at(&node, "k", &"v".repeat(100_000)).await;
+    assert!(keeping.await.is_err(), "there is nothing to keep");
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn other_tasks_run_while_many_ranges_are_read() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    put_at(&node, "k", "v").await;
+    let read = async |ranges: usize, most_bytes| {
+        let range = RangeRequest {
+            key: "k".into(),
+            ..RangeRequest::default()
+        };
+        let start = |_| RangeScan::start(&node.machine().store, &range).expect("readable");
+        let scans = (0..ranges).map(start).collect();
+        let mut memory = node.limits().memory.charge(memory::Kind::Responses);
+        node.read_ranges(scans, most_bytes, &mut memory).await
+    };
+    assert!(read(10, usize::MAX).now_or_never().is_some());
+    assert!(read(100, usize::MAX).now_or_never().is_none());
+    assert_eq!(read(100, usize::MAX).await.expect("readable").len(), 100);
+    assert!(read(1, 0).await.is_ok());
+    assert!(read(2, 0).await.is_err());
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn only_long_responses_to_writes_wait_for_memory() {
+    const KEYS: usize = 100;
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    for number in 0..KEYS {
+        put_at(&node, &format!("{number:03}"), "v").await;
+    }
+    let [client, other] = memory::tests::accounts(1 << 20);
+    let mut others = other.charge(memory::Kind::Responses);
+    others.set(1 << 20);
+    let unread = client.charge(memory::Kind::Responses).unsent(64 << 10);
+    let (node, client) = (&node, &client);
+    let delete = |key: &str, range_end: &str| {
+        let delete = Command::DeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            prev_kv: true,
+        });
+        Box::pin(async move {
+            let mut memory = client.charge(memory::Kind::Responses);
+            node.propose_for(delete, Caller::default(), &mut memory)
+                .await
+        })
+    };
+    let previous = |reply| match reply {
+        Ok(Reply::DeleteRange(response)) => response.prev_kvs.len(),
+        reply => panic!("{reply:?}"),
+    };
+    assert_eq!(previous(delete("000", "010").await), 10);
+    let mut long = delete("0", "1");
+    assert!((&mut long).now_or_never().is_none());
+    until("the keys are deleted", || live_keys(node) == 0).await;
+    assert!((&mut long).now_or_never().is_none());
+    drop((others, unread));
+    assert_eq!(previous(long.await), KEYS - 10);
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn raft_stopping_is_fatal_except_during_shutdown() {
+    let scratch = Scratch::new();
+    let (environment, reasons) = environment();
+    let options = scratch.options(Kind::Memory);
+    let node = Node::start(options.clone(), environment.clone())
+        .await
+        .expect("no fault");
+    put_at(&node, "k", "v").await;
+    node.shutdown().await;
+    assert!(reasons.lock().is_empty(), "{reasons:?}");
+    drop(node);
+
+    let node = Node::start(options, environment).await.expect("no fault");
+    node.raft().shutdown().await.expect("no panic");
+    until("fatal", || !reasons.lock().is_empty()).await;
+    assert!(
+        reasons.lock()[0].contains("consensus stopped"),
+        "{reasons:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_member_over_its_quota_raises_the_alarm_before_it_answers() {
+    let scratch = Scratch::new();
+    let mut options = scratch.options(Kind::Memory);
+    options.machine.quota_bytes = 1;
+    let node = start(options).await;
+    let refused = node.propose(put("k", "v"), Caller::default()).await;
+    assert!(
+        matches!(refused, Err(Error::Api(ApiError::NoSpace))),
+        "{refused:?}"
+    );
+    assert!(node.machine().cluster.has_alarm(AlarmType::Nospace));
+    assert_eq!(
+        get(&node, "k"),
+        "v",
+        "the write that exceeded the quota was applied"
+    );
+    let refused = node.propose(put("k", "w"), Caller::default()).await;
+    assert!(
+        matches!(refused, Err(Error::Api(ApiError::NoSpace))),
+        "{refused:?}"
+    );
+    assert_eq!(get(&node, "k"), "v");
+    node.shutdown().await;
+}
+
+/// The test blocks reads from the engine until another task has run.
+#[tokio::test]
+async fn other_tasks_run_while_values_are_loaded() {
+    let scratch = Scratch::new();
+    let (mut environment, _) = environment();
+    let held = Held::default();
+    environment.disk = Arc::new(held.clone());
+    let node = Node::start(scratch.options(Kind::Memory), environment).await;
+    let node = node.expect("the member starts");
+    let hold = async || {
+        let tables = node.tables().clone();
+        let flushed = tokio::task::spawn_blocking(move || tables.flush()).await;
+        flushed.expect("no panic").expect("flushed");
+        held.reads.store(true, Ordering::SeqCst);
+    };
+    put_at(&node, "k", "old").await;
+
+    // A put with `prev_kv` needs the old value only for its response.
+    hold().await;
+    let replace = Command::Put(PutRequest {
+        key: "k".into(),
+        value: "new".into(),
+        prev_kv: true,
+        ..Default::default()
+    });
+    let applied = async {
+        until("the put is applied", || {
+            node.machine().store.revision() == 3
+        })
+        .await;
+        held.reads.store(false, Ordering::SeqCst);
+    };
+    let (reply, ()) = tokio::join!(node.propose(replace, Caller::default()), applied);
+    let Ok(Reply::Put(reply)) = reply else {
+        panic!("{reply:?}");
+    };
+    assert_eq!(reply.prev_kv.expect("it existed").value, "old");
+
+    // Applying the transaction needs the value. The value is not preloaded, as if another member had proposed the
+    // entry.
+    hold().await;
+    let txn = txn_if("k", "new", put_op("done", "yes"));
+    let committed = async {
+        let is_waiting = || node.status().committed > node.status().applied;
+        until("the transaction is committed", is_waiting).await;
+        held.reads.store(false, Ordering::SeqCst);
+    };
+    let (applied, ()) = tokio::join!(node.propose_in(node.term(), txn), committed);
+    applied.expect("it still leads");
+    assert_eq!(get(&node, "done"), "yes");
+    node.shutdown().await;
+}
+
+/// The transaction compares the values of a range, which makes it a heavy write.
+#[tokio::test]
+async fn a_canceled_transaction_keeps_its_permit_until_it_is_applied() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let compare = Compare {
+        key: "a".into(),
+        range_end: "b".into(),
+        target: CompareTarget::Value as i32,
+        ..Default::default()
+    };
+    let txn = Command::Txn(TxnRequest {
+        compare: vec![compare],
+        failure: vec![put_op("k", "v")],
+        ..Default::default()
+    });
+    let permits = || node.limits().heavy_writes.available_permits();
+    let all = permits();
+    let mut canceled = Box::pin(node.propose(txn, Caller::default()));
+    assert!((&mut canceled).now_or_never().is_none());
+    drop(canceled);
+    assert_eq!(permits(), all - 1);
+    until("it is applied", || live_keys(&node) == 1).await;
+    until("the permit is released", || permits() == all).await;
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_canceled_read_keeps_its_permit_while_values_are_loaded() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    let permits = Arc::new(Semaphore::new(1));
+    let permit = permits.clone().try_acquire_owned().ok().map(Arc::new);
+    let (end, ended) = std::sync::mpsc::channel::<()>();
+    let work = move || ended.recv().is_err();
+    let mut canceled = Box::pin(node.load(SLOW_READ_RECORDS, &permit, work));
+    assert!((&mut canceled).now_or_never().is_none());
+    drop(canceled);
+    drop(permit);
+    assert_eq!(permits.available_permits(), 0);
+    drop(end);
+    until("the permit is released", || {
+        permits.available_permits() == 1
+    })
+    .await;
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn responses_without_capacity_fail_and_the_write_is_applied() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    put_at(&node, "k", "old").await;
+    let range = RequestOp {
+        request: Some(Request::RequestRange(RangeRequest {
+            key: "k".into(),
+            ..Default::default()
+        })),
+    };
+    let [client] = memory::tests::accounts(10 << 20);
+    let update = async |value: &str, ranges: usize| {
+        let mut success = vec![range.clone(); ranges];
+        success.push(put_op("k", value));
+        let txn = Command::Txn(TxnRequest {
+            success,
+            ..Default::default()
+        });
+        let mut memory = client.charge(memory::Kind::Responses);
+        node.propose_for(txn, Caller::default(), &mut memory).await
+    };
+    let others = memory::tests::fill(&client, memory::Kind::Requests, 1 << 10);
+    let refused = update("new", 100).await.expect_err("there is no capacity");
+    assert!(refused.to_string().contains("too large to return"));
+    assert_eq!(get(&node, "k"), "new");
+    let succeeded = crate::error::Succeeded::of(&refused.into()).expect("it has a revision");
+    assert_eq!(succeeded.0, node.query_local(|it| it.store.revision()));
+    assert!(update("newer", 1).await.is_ok(), "a small value fits");
+    drop(others);
+    assert!(update("newest", 100).await.is_ok());
+    node.shutdown().await;
+}

@@ -1,0 +1,289 @@
+//! The hub on a real member.
+
+use std::task::Waker;
+
+use futures_util::future::join_all;
+use prost::Message;
+
+use super::super::alone::with_member;
+use super::super::alone::with_member_on;
+use super::super::data::Joined;
+use super::*;
+use crate::auth::Caller;
+use crate::machine::Command;
+use crate::mvcc::record;
+use crate::proto::etcdserverpb::CompactionRequest;
+use crate::proto::etcdserverpb::DeleteRangeRequest;
+use crate::proto::etcdserverpb::PutRequest;
+use crate::proto::etcdserverpb::WatchResponse;
+use crate::raft::Held;
+use crate::runtime::wait::block_until;
+use crate::runtime::wait::until;
+use crate::storage::Batch;
+use crate::storage::Table;
+use crate::storage::buffer::SLOW_READ_RECORDS;
+
+/// While another watcher exists, the test writes more changes than the hub dispatches in one step.
+#[tokio::test]
+async fn a_new_watch_receives_no_earlier_write() {
+    with_member("watch-from-now", async |node, _| {
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        let request = WatchCreateRequest {
+            key: "k".into(),
+            ..WatchCreateRequest::default()
+        };
+        let (early, _stream) = hub.open(None, Arc::default()).await.expect("a hub");
+        early
+            .create(request.clone(), Ok(Who::Anonymous), 1)
+            .await
+            .expect("a hub");
+        task.step().await.expect("the store is readable");
+        let puts = (0..4 * ITEMS_PER_STEP).map(|_| {
+            let put = Command::Put(PutRequest {
+                key: "k".into(),
+                ..PutRequest::default()
+            });
+            node.propose(put, Caller::default())
+        });
+        assert!(join_all(puts).await.iter().all(Result::is_ok));
+
+        let (late, stream) = hub.open(None, Arc::default()).await.expect("a hub");
+        let now = node.machine().store.revision();
+        let created = late.create(request, Ok(Who::Anonymous), now).await;
+        created.expect("a hub");
+        while task.step().await.expect("the store is readable") {}
+        let count = frames(&stream).len();
+        assert_eq!(count, 1, "the watch is created, and receives no old put");
+    })
+    .await;
+}
+
+/// The hub is busy while keys are put and then compacted.
+#[tokio::test]
+async fn a_new_watch_reports_writes_from_before_its_creation() {
+    with_member("watch-late", async |node, _| {
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        for is_compacted in [false, true] {
+            let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
+            let now = node.machine().store.revision();
+            let created = watch.create(in_full(0), Ok(Who::Anonymous), now).await;
+            created.expect("a hub");
+            put_names(node, 3).await;
+            if is_compacted {
+                let compaction = Command::Compaction(CompactionRequest {
+                    revision: now + 3,
+                    ..CompactionRequest::default()
+                });
+                let compacted = node.propose(compaction, Caller::default()).await;
+                compacted.expect("compacted");
+            }
+            while task.step().await.expect("the store is readable") {}
+            while task.read_back().await.expect("the store is readable") {}
+            assert_eq!(frames(&stream).len(), 2, "compacted: {is_compacted}");
+            put_names(node, 1).await;
+            while task.step().await.expect("the store is readable") {}
+            assert_eq!(frames(&stream).len(), 1, "the stream stays open");
+        }
+    })
+    .await;
+}
+
+fn frames(stream: &Responses) -> Vec<Frame> {
+    let mut context = Context::from_waker(Waker::noop());
+    match stream.poll(&mut context, usize::MAX) {
+        Poll::Ready(Some(Ok(frames))) => frames,
+        _ => panic!("no answer"),
+    }
+}
+
+fn responses(stream: &Responses) -> impl Iterator<Item = WatchResponse> {
+    frames(stream).into_iter().map(|frame| {
+        let mut message = Joined::default();
+        frame.encode(&mut message);
+        WatchResponse::decode(message.finish()).expect("a response")
+    })
+}
+
+/// The number of deletions that were received. Each must have its previous value, which equals its key.
+fn deletions_received(stream: &Responses) -> usize {
+    let mut count = 0;
+    for response in responses(stream) {
+        for event in response.events.iter().filter(|event| event.r#type == 1) {
+            let (kv, previous) = (event.kv.as_ref(), event.prev_kv.as_ref());
+            assert_eq!(kv.map(|kv| &kv.key), previous.map(|kv| &kv.value));
+            count += 1;
+        }
+    }
+    count
+}
+
+/// A watch of all keys of the tests, with previous values.
+fn in_full(start_revision: i64) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: true,
+        start_revision,
+        ..WatchCreateRequest::default()
+    }
+}
+
+/// A hub with one watch of all keys of the tests, with previous values.
+async fn watched(node: &Node) -> (HubTask, Responses) {
+    let (hub, mut task) = Hub::new(node, 1 << 20, false);
+    let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
+    let created = watch.create(in_full(0), Ok(Who::Anonymous), 1).await;
+    created.expect("a hub");
+    task.step().await.expect("the store is readable");
+    (task, stream)
+}
+
+/// Puts keys that have their names as values, and flushes them to the storage engine.
+async fn put_names(node: &Node, keys: usize) {
+    let puts = (0..keys).map(|key| {
+        let put = Command::Put(PutRequest {
+            key: format!("k{key}").into(),
+            value: format!("k{key}").into(),
+            ..PutRequest::default()
+        });
+        node.propose(put, Caller::default())
+    });
+    assert!(join_all(puts).await.iter().all(Result::is_ok));
+    let tables = node.tables().clone();
+    let flushed = blocking(move || tables.flush()).await;
+    flushed.expect("the flush succeeds");
+}
+
+async fn delete_names(node: &Node) {
+    let delete = Command::DeleteRange(DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        prev_kv: false,
+    });
+    let deleted = node.propose(delete, Caller::default()).await;
+    deleted.expect("deleted");
+}
+
+/// After the compaction, the hub cannot use the in-memory history for this revision, so it reads the damaged
+/// record.
+#[tokio::test]
+async fn damaged_revision_cancels_only_watchers_that_need_it() {
+    with_member("watch-damaged", async |node, _| {
+        put_names(node, 3).await;
+        let compaction = Command::Compaction(CompactionRequest {
+            revision: 2,
+            ..CompactionRequest::default()
+        });
+        let compacted = node.propose(compaction, Caller::default()).await;
+        compacted.expect("compacted");
+        let mut damage = Batch::default();
+        let key = record::first_key(2).to_vec();
+        damage.put(Table::Revisions, key, Bytes::new());
+        node.tables().write(damage, node.status().applied);
+
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
+        for start_revision in [2, 3] {
+            let created = watch.create(in_full(start_revision), Ok(Who::Anonymous), 4);
+            created.await.expect("a hub");
+        }
+        while task.step().await.expect("the store is readable") {}
+        while task
+            .read_back()
+            .await
+            .expect("a damaged record does not stop the hub")
+        {}
+        let responses = responses(&stream).filter(|it| !it.created);
+        let received: Vec<_> = responses
+            .map(|it| (it.watch_id, it.compact_revision, it.events.len()))
+            .collect();
+        assert_eq!(received, [(0, 3, 0), (1, 0, 2)]);
+    })
+    .await;
+}
+
+/// The values are loaded on a blocking thread, first for a synced watcher and then for an unsynced one.
+#[tokio::test]
+async fn a_large_deletion_has_all_previous_values() {
+    const KEYS: usize = 4 * SLOW_READ_RECORDS;
+    with_member("previous-values", async |node, _| {
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        let (early, early_stream) = hub.open(None, Arc::default()).await.expect("a hub");
+        let created = early.create(in_full(0), Ok(Who::Anonymous), 1).await;
+        created.expect("a hub");
+        task.step().await.expect("the store is readable");
+        put_names(node, KEYS).await;
+        delete_names(node).await;
+        while task.step().await.expect("the store is readable") {}
+        assert_eq!(deletions_received(&early_stream), KEYS);
+
+        let (late, behind) = hub.open(None, Arc::default()).await.expect("a hub");
+        let created = late.create(in_full(2), Ok(Who::Anonymous), 1).await;
+        created.expect("a hub");
+        while task.step().await.expect("the store is readable") {}
+        while task.read_back().await.expect("the store is readable") {}
+        assert_eq!(deletions_received(&behind), KEYS);
+    })
+    .await;
+}
+
+/// Tests both paths: a few values are loaded during dispatch, and many on a blocking thread.
+#[tokio::test]
+async fn cached_previous_values_need_no_disk_read() {
+    let held = Held::default();
+    with_member_on(held.clone(), 1 << 20, "cached-values", async |node, _| {
+        let (mut task, stream) = watched(node).await;
+        for keys in [3, 4 * SLOW_READ_RECORDS] {
+            put_names(node, keys).await;
+            held.reads.store(true, Ordering::SeqCst);
+            delete_names(node).await;
+            while task.step().await.expect("the store is readable") {}
+            held.reads.store(false, Ordering::SeqCst);
+            assert_eq!(deletions_received(&stream), keys);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_store_is_not_locked_while_a_previous_value_is_read() {
+    let held = Held::default();
+    with_member_on(held.clone(), 0, "unlocked-values", async |node, _| {
+        put_names(node, 1).await;
+        let deletion = Event::delete(KeyValue {
+            key: "k0".into(),
+            mod_revision: node.machine().store.revision() + 1,
+            ..KeyValue::default()
+        });
+        held.reads.store(true, Ordering::SeqCst);
+        std::thread::scope(|scope| {
+            let reader = scope.spawn(|| Previous::new(node, Loaded::default()).fetch(&deletion));
+            block_until("a read waits", || held.has_reader.load(Ordering::SeqCst));
+            drop(node.machine_mut());
+            held.reads.store(false, Ordering::SeqCst);
+            let previous = reader.join().expect("no panic");
+            assert_eq!(previous.expect("read before the timeout").value, "k0");
+        });
+    })
+    .await;
+}
+
+/// The test unblocks the engine from the runtime thread, so the hub must not block that thread.
+#[tokio::test]
+async fn a_blocked_engine_does_not_block_the_runtime() {
+    let held = Held::default();
+    with_member_on(held.clone(), 0, "held-values", async |node, _| {
+        let (mut task, stream) = watched(node).await;
+        put_names(node, 3).await;
+        held.reads.store(true, Ordering::SeqCst);
+        delete_names(node).await;
+        let dispatch = async { while task.step().await.expect("the store is readable") {} };
+        let let_go = async {
+            until("a read waits", || held.has_reader.load(Ordering::SeqCst)).await;
+            held.reads.store(false, Ordering::SeqCst);
+        };
+        tokio::join!(dispatch, let_go);
+        assert_eq!(deletions_received(&stream), 3);
+    })
+    .await;
+}
