@@ -527,9 +527,8 @@ fn a_deletion_is_found_in_the_log_and_undone() {
     let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
     let local = Local::start(&server, &["--write"]);
     let browser = &local.1;
-    let before = (0..60)
-        .map(|number| browser.create(&format!("/a/{number}"), "old"))
-        .last();
+    let before =
+        Vec::from_iter((0..60).map(|number| browser.create(&format!("/a/{number}"), "old"))).pop();
     run(&server, "del /a/ --prefix");
     let live = browser.ok("changes", json!({ "prefix": "/a/", "after": before }));
     let deletions = browser.all("log", json!({ "deletes": true }), "commits");
