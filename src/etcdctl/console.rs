@@ -85,6 +85,7 @@ impl Console {
         let console = console::Console::new(operator.clone(), self.write);
         let charts = console.charts.clone();
         let settings = net::Settings {
+            is_essential: false,
             max_concurrent_streams: 0,
             keepalive_interval: Duration::ZERO,
             keepalive_timeout: Duration::ZERO,

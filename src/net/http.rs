@@ -81,6 +81,8 @@ pub struct Settings {
     pub http2: bool,
     /// The TLS acceptor, if the listener accepts TLS.
     pub tls: Option<Arc<Acceptor>>,
+    /// True for other members and for probes. A lack of memory neither delays nor closes their connections.
+    pub is_essential: bool,
 }
 
 impl Settings {

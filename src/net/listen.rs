@@ -249,7 +249,7 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
             drop(permit);
         }));
     };
-    let result = accept(bound.socket, &stop, start).await;
+    let result = accept(bound.socket, settings.is_essential, &stop, start).await;
     connections.close();
     connections.wait().await;
     result
@@ -258,6 +258,7 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
 /// Serves a connection on the calling thread until it ends.
 pub(super) async fn run<S: Service>(connection: Connection<S>, socket: Accepted) {
     let served = match socket.register() {
+        Ok(stream) if connection.settings.is_essential => connection.run(stream).await,
         Ok(stream) => tokio::select! {
             biased;
             () = CONNECTIONS.evicted() => Ok(()),
@@ -272,8 +273,9 @@ pub(super) async fn run<S: Service>(connection: Connection<S>, socket: Accepted)
 
 async fn accept(
     listener: Listener,
+    is_essential: bool,
     stop: &CancellationToken,
-    start: impl Fn(Accepted, Arc<Remote>, (OwnedSemaphorePermit, Admission<'static>)),
+    start: impl Fn(Accepted, Arc<Remote>, (OwnedSemaphorePermit, Option<Admission<'static>>)),
 ) -> io::Result<()> {
     // Reserve some of the shared permits for this listener, so that a flood on another listener cannot block it.
     let count = connection_limit() / OWN_SHARE;
@@ -300,8 +302,9 @@ async fn accept(
             }
             Err(error) => return Err(error),
         };
-        let Some(admission) = stop.run_until_cancelled(CONNECTIONS.admit()).await else {
-            return Ok(());
+        let admission = match is_essential {
+            true => None,
+            false => Some(CONNECTIONS.admit().await),
         };
         start(stream, remote, (permit, admission));
     }

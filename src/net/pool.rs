@@ -238,6 +238,7 @@ mod tests {
         let path = std::env::temp_dir().join(format!("kv-pool-{}:0", std::process::id()));
         let url = Url::parse(&format!("unix://{}", path.display())).unwrap();
         let settings = Settings {
+            is_essential: false,
             max_concurrent_streams: 10,
             keepalive_interval: Duration::ZERO,
             keepalive_timeout: Duration::ZERO,

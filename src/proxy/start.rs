@@ -173,6 +173,7 @@ async fn run(mut start: Start) -> Result<ShutdownCause, String> {
     let stop = CancellationToken::new();
     let front = Arc::new(front(&start, client, stop.clone())?);
     let settings = Settings {
+        is_essential: false,
         max_concurrent_streams: u32::try_from(start.max_concurrent_streams).unwrap_or(u32::MAX),
         keepalive_interval: start.grpc_keepalive_interval,
         keepalive_timeout: start.grpc_keepalive_timeout,

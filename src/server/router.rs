@@ -60,6 +60,7 @@ fn is_grpc(request: &Request<RequestBody>) -> bool {
 /// Returns the connection settings for a listener, without TLS.
 pub fn settings(config: &Config, http1: bool, http2: bool) -> Settings {
     Settings {
+        is_essential: false,
         max_concurrent_streams: config.max_concurrent_streams,
         keepalive_interval: config.keepalive_interval,
         keepalive_timeout: config.keepalive_timeout,

@@ -167,6 +167,7 @@ impl Running {
                 service.clone(),
                 Settings {
                     tls: self.member.tls.peer.clone(),
+                    is_essential: true,
                     ..self.settings(true, false)
                 },
                 self.peers_stop.clone(),
@@ -185,6 +186,7 @@ impl Running {
                 service.clone(),
                 Settings {
                     tls: self.member.tls.metrics.clone(),
+                    is_essential: true,
                     ..self.settings(true, true)
                 },
                 self.member.stop.clone(),

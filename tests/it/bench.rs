@@ -326,6 +326,7 @@ impl FaultyProxy {
         let url = Url::parse(&format!("http://{address}")).expect("an address");
         let bound = Bound::bind(&url, false).expect("a free port");
         let settings = Settings {
+            is_essential: false,
             max_concurrent_streams: u32::MAX,
             keepalive_interval: Duration::ZERO,
             keepalive_timeout: Duration::ZERO,

@@ -162,6 +162,7 @@ pub fn greet(options: &Options) -> Target {
     let url = Url::parse(&format!("https://127.0.0.1:{}", free_port())).expect("an address");
     let bound = Bound::bind(&url, false).expect("a free port");
     let settings = Settings {
+        is_essential: false,
         max_concurrent_streams: 10,
         keepalive_interval: Duration::ZERO,
         keepalive_timeout: Duration::ZERO,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -18,6 +19,9 @@ const BUSY_BYTES: usize = 400 << 10;
 /// This many connections are accepted between two measurements even at the limit, so that operators and probes can connect.
 const MIN_ADMISSIONS: usize = 16;
 
+/// A connection is accepted after this time in any case, because the task that measures the process can be blocked.
+const ADMISSION_TIMEOUT: Duration = Duration::from_millis(200);
+
 pub static CONNECTIONS: Connections = Connections::new();
 
 pub struct Connections {
@@ -25,6 +29,8 @@ pub struct Connections {
     admissions: Semaphore,
     /// The accepted connections, including those that still wait for their thread.
     admitted: AtomicUsize,
+    /// Above this size, connections are closed. It is raised if closing them has not made the process small enough.
+    tolerated: AtomicUsize,
     next_number: AtomicU64,
     /// The open connections by their number. Dropping a sender closes its connection.
     open: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
@@ -35,6 +41,7 @@ impl Connections {
         Connections {
             admissions: Semaphore::const_new(Semaphore::MAX_PERMITS),
             admitted: AtomicUsize::new(0),
+            tolerated: AtomicUsize::new(0),
             next_number: AtomicU64::new(0),
             open: Mutex::new(BTreeMap::new()),
         }
@@ -42,7 +49,8 @@ impl Connections {
 
     /// Waits until there is memory for another connection. Keep the result until the connection has ended.
     pub async fn admit(&self) -> Admission<'_> {
-        if let Ok(permit) = self.admissions.acquire().await {
+        let permit = tokio::time::timeout(ADMISSION_TIMEOUT, self.admissions.acquire());
+        if let Ok(Ok(permit)) = permit.await {
             permit.forget();
         }
         self.admitted.fetch_add(1, Ordering::Relaxed);
@@ -56,6 +64,11 @@ impl Connections {
         self.open.lock().insert(number, sender);
         let _entry = Entry(self, number);
         let _ = dropped.await;
+    }
+
+    /// The memory that the open connections can take without a charge.
+    pub(super) fn max_bytes(&self) -> usize {
+        self.open.lock().len() * BUSY_BYTES
     }
 
     /// Adapts to a process of `size` bytes. Returns the number of connections that this closes.
@@ -73,11 +86,18 @@ impl Connections {
         // The oldest connections stay, as many as fit into the fifth of the limit that the budget leaves for buffers.
         let kept = limit / 5 / BUSY_BYTES;
         let excess = open.len().saturating_sub(kept);
-        let closed = if size > max_size {
-            excess.div_ceil(8)
-        } else {
-            0
-        };
+        if size <= max_size {
+            self.tolerated.store(max_size, Ordering::Relaxed);
+        }
+        if size <= self.tolerated.load(Ordering::Relaxed) {
+            return 0;
+        }
+        if excess <= MIN_ADMISSIONS {
+            // The data is the cause. Leave new connections open, because an operator needs one to delete keys.
+            self.tolerated.store(size + limit / 32, Ordering::Relaxed);
+            return 0;
+        }
+        let closed = (excess / 8).max(2 * MIN_ADMISSIONS).min(excess);
         for _ in 0..closed {
             open.pop_last();
         }
@@ -105,6 +125,7 @@ impl Drop for Entry<'_> {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use tokio::task::unconstrained;
 
     use super::*;
 
@@ -122,21 +143,27 @@ mod tests {
             .map(|it| it.now_or_never().is_some())
             .collect();
         assert_eq!(closed, [vec![false; 10], vec![true; 20]].concat());
-        drop(open);
+
+        let mut later: Vec<_> = (0..30).map(|_| Box::pin(connections.evicted())).collect();
+        assert!(later.iter_mut().all(|it| it.now_or_never().is_none()));
+        assert_eq!(connections.enforce(LIMIT, LIMIT), 0, "closing did not help");
+        assert_eq!(connections.enforce(LIMIT / 10 * 11, LIMIT), 30);
+        drop((open, later));
         assert!(connections.open.lock().is_empty());
     }
 
-    #[test]
-    fn fewer_connections_are_admitted_as_memory_runs_out() {
+    #[tokio::test]
+    async fn fewer_connections_are_admitted_as_memory_runs_out() {
         let connections = Connections::new();
         for (size, expected) in [(0, 45), (LIMIT / 2, 20), (2 * LIMIT, MIN_ADMISSIONS)] {
             connections.enforce(size, LIMIT);
-            let admitted = std::iter::from_fn(|| connections.admit().now_or_never());
+            let admitted = std::iter::from_fn(|| unconstrained(connections.admit()).now_or_never());
             assert_eq!(admitted.count(), expected);
         }
         let admit_all = || {
             connections.enforce(0, LIMIT);
-            std::iter::from_fn(|| connections.admit().now_or_never()).collect::<Vec<_>>()
+            std::iter::from_fn(|| unconstrained(connections.admit()).now_or_never())
+                .collect::<Vec<_>>()
         };
         let waiting = admit_all();
         assert_eq!((waiting.len(), admit_all().len()), (45, 1));
