@@ -99,7 +99,7 @@ fn shortage(member: &Member) -> Option<&'static str> {
         Some("the store uses 75 % of its quota; raise --quota-backend-bytes or shorten the period")
     } else if node.is_disk_low() || alarms.any(|it| it.alarm() == AlarmType::Nospace) {
         Some("a member is short of space; free some or shorten the period")
-    } else if BUDGET.is_mostly_data() {
+    } else if BUDGET.is_mostly_data() || BUDGET.is_full() {
         Some("the data uses 60 % of the memory limit; raise --memory-limit or shorten the period")
     } else {
         None

@@ -184,12 +184,13 @@ pub async fn compact(
     let member = &session.member;
     if !member.config.keep_history.is_zero() {
         // The member may complete the compaction later, without another check.
-        member.allow_root(&session.who).await?;
+        let command = Command::Compaction(request);
+        let check = member
+            .node
+            .query(|it| it.check_access(&session.who, &command));
+        check.await??;
     }
     let Some(revision) = keep_history::limit(member, request.revision).await? else {
-        // Nothing is proposed, so check the alarms here.
-        let command = Command::Compaction(request);
-        (member.node).query_local(|machine| machine.check_access(&session.who, &command))?;
         let header = Some(member.header());
         return Ok(CompactionResponse { header });
     };
