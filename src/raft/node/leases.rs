@@ -235,7 +235,9 @@ impl Node {
     /// Waits until an expired lease is revoked. Fails if the leadership is lost first, because that restarts the TTL.
     async fn await_end(&self, id: LeaseId) -> Result<(), Error> {
         let mut applied = self.applied();
-        let exists = || self.machine().lessor.exists(id);
+        let generation = || self.machine().lessor.generation(id);
+        let expired = generation();
+        let exists = || expired.is_some() && generation() == expired;
         let gone = async {
             while exists() && self.is_leader() {
                 let _ = tokio::time::timeout(REVOKED_CHECK_INTERVAL, applied.changed()).await;
