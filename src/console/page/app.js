@@ -109,7 +109,7 @@ function Sidebar({ current, cluster }) {
       </nav>
       <${Bookmarks} />
       <a class="health" href=${link("members")} title=${endpoints.join(", ")}>
-        <span class="dot ${tone}" /><span aria-live="polite">${text}</span>${tone === "good" && html`<small>${server} ${version}</small>`}
+        <span class="dot ${tone}" /><span aria-live="polite">${text}</span>${tone === "good" && html`<small>${server === "kv" ? "kv, API" : server} ${version}</small>`}
       </a>
       <div class="sidebar-foot">
         <span class="name">${user}</span>

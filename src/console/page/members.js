@@ -90,7 +90,7 @@ function Member({ member, manage, tls }) {
     </td>
     <td class="figure" data-label="Free disk">${bytes(member.disk_free)}</td>
     <td class="figure" data-label="Memory">${bytes(member.memory)}</td>
-    <td data-label="Version">${member.server} ${member.version}</td>
+    <td data-label="Version">${member.server === "kv" ? "kv, API" : member.server} ${member.version}</td>
     ${tls && html`<td data-label="Certificate"><${Certificate} days=${member.certificate_days} /></td>`}`;
   return html`
     <tr>
