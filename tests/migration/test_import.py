@@ -279,9 +279,21 @@ class Import(Test):
         cluster.stop()
         self.assert_refused_until_etcd_has_run(cluster, 1)
 
+    def test_permission_for_an_empty_range_in_the_log_of_3_4_stops_the_import(self):
+        cluster = self.cluster()
+        member = cluster.members[0]
+        cluster.start("3.4")
+        cluster.kv("role", "add", "role")
+        cluster.stop()
+        before = (member.data / "member/snap/db").read_bytes()
+        cluster.start("3.4")
+        post(member.url, "auth/role/grant", name="role", perm={"key": b"z", "range_end": b"a"})
+        stop(member, how=signal.SIGKILL)
+        (member.data / "member/snap/db").write_bytes(before)
+        self.assert_refused_until_etcd_has_run(cluster, 1)
+
     def test_requests_that_only_3_4_accepts_are_replayed(self):
         def write(call):
-            call("auth/role/grant", name="role", perm={"key": b"z", "range_end": b"a"})
             call("maintenance/alarm", action="ACTIVATE", alarm="NOSPACE", memberID=1)
             call("kv/txn", success=[{"request_txn": {"success": [{"request_put": {"key": b"nested"}}]}}])
 
