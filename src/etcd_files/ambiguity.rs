@@ -93,7 +93,7 @@ struct Trial<'a> {
 impl Trial<'_> {
     /// Advances by one entry. Returns the reason if its result is unknown.
     fn add(&mut self, proposal: &Proposal) -> Result<Option<&'static str>> {
-        let header = proposal.request.as_ref().and_then(|it| it.header.as_ref());
+        let header = command::header(proposal);
         let (Some(header), Some(command)) = (header, command::of(proposal)) else {
             return Ok(None);
         };

@@ -104,7 +104,7 @@ pub fn of(proposal: &Proposal) -> Option<&Command> {
 
 /// Returns true if a proposal was imported from etcd's log.
 pub fn is_from_etcd(proposal: &Proposal) -> bool {
-    let header = proposal.request.as_ref().and_then(|it| it.header.as_ref());
+    let header = header(proposal);
     header.is_some_and(|header| header.from_etcd)
 }
 

@@ -372,10 +372,12 @@ fn inflate(data: &[u8], limit: usize) -> Result<Bytes, Status> {
     Ok(message.into())
 }
 
+/// The maximum number of changes in an `OriginsRequest`. Finding them holds the store's lock for about a millisecond.
+pub const MAX_ORIGINS: usize = 1000;
+
 /// Rejects an `OriginsRequest` with too many changes. Call it before decoding, which expands each change 16 times.
 pub fn check_origins(message: &[u8]) -> Result<(), Status> {
-    // Finding this many changes holds the store's lock for about a millisecond.
-    match has_more_fields_than(1000, message) {
+    match has_more_fields_than(MAX_ORIGINS, message) {
         true => Err(Unlisted::TooManyChanges.into()),
         false => Ok(()),
     }

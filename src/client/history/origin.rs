@@ -17,10 +17,8 @@ use crate::proto::kvpb::OriginsRequest;
 use crate::proto::kvpb::RevisionAtRequest;
 use crate::proto::kvpb::origin::Kind;
 use crate::proto::kvpb::origins_request::Change;
+use crate::rpc::message::MAX_ORIGINS;
 use crate::text::go;
-
-/// The server's limit for the changes in one request.
-const MAX_CHANGES: usize = 1000;
 
 /// A request ends with the key that reaches this size, to stay below the server's limit of 1.5 MiB.
 const MAX_KEY_BYTES: usize = 256 << 10;
@@ -112,7 +110,7 @@ pub async fn origins(client: &Client, changes: &[(&[u8], i64)]) -> Result<Vec<Op
     let mut found = Vec::with_capacity(changes.len());
     while found.len() < changes.len() {
         let (mut request, mut bytes) = (OriginsRequest::default(), 0);
-        for &(key, revision) in changes[found.len()..].iter().take(MAX_CHANGES) {
+        for &(key, revision) in changes[found.len()..].iter().take(MAX_ORIGINS) {
             bytes += key.len();
             if bytes > MAX_KEY_BYTES && !request.changes.is_empty() {
                 break;

@@ -29,6 +29,7 @@ use tokio::sync::oneshot;
 
 use crate::error::Error;
 use crate::machine::Unfilled;
+use crate::machine::command;
 use crate::proto::kvpb;
 use crate::raft::runtime::Runtime;
 use crate::storage::wal;
@@ -148,8 +149,7 @@ fn encode_proposals(proposals: &[kvpb::Proposal]) -> Vec<u8> {
 
 /// Returns the ID that matches a proposal to its waiter in `Waiters`.
 pub fn proposal_id(proposal: &kvpb::Proposal) -> u64 {
-    let header = proposal.request.as_ref().and_then(|it| it.header.as_ref());
-    header.map_or(0, |header| header.id)
+    command::header(proposal).map_or(0, |header| header.id)
 }
 
 impl PartialEq for Batch {

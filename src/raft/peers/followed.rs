@@ -75,22 +75,33 @@ impl Followed {
     /// Returns true if a majority of `voters` has accepted a request of `term` that was sent less than `limit` ago.
     pub fn is_recent_majority(&self, own: u64, voters: &[u64], term: u64, limit: Duration) -> bool {
         let requests = self.requests.lock();
-        let follows = |id: &&u64| {
-            let last = requests.accepted.get(id);
-            **id == own || last.is_some_and(|last| last.0 == term && last.1.at.elapsed() < limit)
-        };
-        voters.iter().filter(follows).count() * 2 > voters.len()
+        requests.has_majority(own, voters.iter(), term, |sent| sent.at.elapsed() < limit)
     }
 
     fn is_majority(&self, own: u64, voters: &[BTreeSet<u64>], term: u64, since: u64) -> bool {
         let requests = self.requests.lock();
+        let is_later = |sent: Sent| sent.number > since;
+        let mut sets = voters.iter();
+        sets.all(|voters| requests.has_majority(own, voters.iter(), term, is_later))
+    }
+}
+
+impl Requests {
+    /// Returns true if a majority of `voters` has accepted a request of `term` for which `counts` is true. The leader
+    /// `own` always counts.
+    fn has_majority<'a>(
+        &self,
+        own: u64,
+        voters: impl ExactSizeIterator<Item = &'a u64>,
+        term: u64,
+        counts: impl Fn(Sent) -> bool,
+    ) -> bool {
         let follows = |id: &&u64| {
-            let last = requests.accepted.get(id);
-            **id == own || last.is_some_and(|last| last.0 == term && last.1.number > since)
+            let last = self.accepted.get(id);
+            **id == own || last.is_some_and(|last| last.0 == term && counts(last.1))
         };
-        voters
-            .iter()
-            .all(|voters| voters.iter().filter(follows).count() * 2 > voters.len())
+        let all = voters.len();
+        voters.filter(follows).count() * 2 > all
     }
 }
 
