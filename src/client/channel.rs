@@ -58,7 +58,12 @@ pub(super) struct Channel {
 impl Channel {
     /// Starts connecting to every endpoint in the background.
     pub(super) fn open(config: &Config) -> Result<Channel, Error> {
-        if config.endpoints.is_empty() {
+        Channel::open_at(config.endpoints.clone(), config)
+    }
+
+    /// The first endpoint of `config` decides about TLS, not the first of `endpoints`.
+    fn open_at(mut endpoints: Vec<String>, config: &Config) -> Result<Channel, Error> {
+        if endpoints.is_empty() {
             return Err(Error::Setup("etcdclient: no available endpoints".into()));
         }
         if let (Some(max_send), Some(max_receive)) =
@@ -75,7 +80,6 @@ impl Channel {
         };
         let changed = Arc::new(watch::Sender::new(()));
         // Shuffle to spread the load: the first endpoint gets the first call, and many clients send only one.
-        let mut endpoints = config.endpoints.clone();
         fastrand::shuffle(&mut endpoints);
         let nodes = endpoints
             .iter()
@@ -107,13 +111,8 @@ impl Channel {
     /// Opens a second channel to the current endpoints, with separate connections and the same token.
     pub(super) fn reopen(&self) -> Result<Channel, Error> {
         let nodes = self.nodes.load();
-        let channel = Channel::open(&Config {
-            endpoints: nodes
-                .iter()
-                .map(|node| node.endpoint.text.clone())
-                .collect(),
-            ..self.config.clone()
-        })?;
+        let endpoints = nodes.iter().map(|node| node.endpoint.text.clone());
+        let channel = Channel::open_at(endpoints.collect(), &self.config)?;
         // Copy the auth token. Without it, the server would take the user from the client certificate.
         *channel.token.write() = self.token.read().clone();
         Ok(channel)
@@ -297,6 +296,14 @@ fn cause(problem: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn reopened_channel_keeps_the_tls_of_the_first_configured_endpoint() {
+        let channel = Channel::open(&Config::new(["https://127.0.0.1:1"])).unwrap();
+        channel.set_endpoints(&["http://127.0.0.1:2".into()]);
+        let nodes = channel.reopen().unwrap().nodes.load_full();
+        assert!(nodes[0].endpoint.target.is_secure);
+    }
 
     #[tokio::test]
     async fn set_endpoints_keeps_equivalent_addresses_and_fails_over_from_removed_ones() {

@@ -22,6 +22,7 @@ mod node;
 mod outgoing;
 mod ranking;
 mod relay;
+mod trust;
 mod watch;
 
 use std::sync::Arc;
@@ -59,9 +60,7 @@ pub use watch::Output;
 pub use watch::Watch;
 pub use watch::Watcher;
 
-use crate::net::Address;
 use crate::net::Dialer;
-use crate::net::Scheme;
 use crate::net::memory::Account;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::MemberListRequest;
@@ -101,6 +100,8 @@ pub struct Config {
     pub password: Option<String>,
     /// An existing auth token. If it is set, the client does not log in.
     pub token: Option<String>,
+    /// Loopback URLs that get the credentials although they are not among the endpoints: see [`Config::only`].
+    pub trusted_urls: Vec<String>,
     /// Probe the servers periodically, so that writes go to the leader and reads go to the nearest server.
     pub ranks_endpoints: bool,
     /// Log a warning for each failed attempt of a call.
@@ -108,14 +109,6 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns the same settings for a single endpoint.
-    pub fn only(&self, endpoint: &str) -> Config {
-        Config {
-            endpoints: vec![endpoint.to_string()],
-            ..self.clone()
-        }
-    }
-
     /// Returns the default configuration for these endpoints.
     pub fn new<S: Into<String>>(endpoints: impl IntoIterator<Item = S>) -> Config {
         Config {
@@ -132,6 +125,7 @@ impl Config {
             user: None,
             password: None,
             token: None,
+            trusted_urls: Vec::new(),
             ranks_endpoints: false,
             logs_failures: true,
         }
@@ -139,9 +133,7 @@ impl Config {
 
     /// Builds the endpoint for `text`. As in etcd, the first configured endpoint decides whether all use TLS.
     pub fn endpoint(&self, text: &str) -> Endpoint {
-        let first = self.endpoints.first().map(|first| Address::read(first).0);
-        let said = first.flatten().and_then(Scheme::requires_tls);
-        Endpoint::new(text, said.unwrap_or(self.tls), self.dialer.clone())
+        Endpoint::new(text, self.uses_tls(), self.dialer.clone())
     }
 
     /// Returns the login request, if one is needed. As in etcd, a user with an empty password does not log in.

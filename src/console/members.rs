@@ -17,8 +17,6 @@ use crate::client::Client;
 use crate::client::Config;
 use crate::doctor;
 use crate::doctor::Cluster;
-use crate::doctor::Finding;
-use crate::doctor::Level;
 use crate::doctor::Node;
 use crate::error::ApiError;
 use crate::proto::etcdserverpb::AlarmRequest;
@@ -64,35 +62,17 @@ async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cl
     Ok((ask(&second).await, second))
 }
 
-/// Returns true if the node may be healthy, but the console cannot query it with the credentials of the user. A member has neither the user's
-/// certificate nor the user's trusted authorities, and it must not use its own certificate.
-fn is_hidden(call: &Call, node: &Node) -> bool {
-    let needs_user = node.problem.contains(ApiError::UserEmpty.wire().1);
-    needs_user && node.is_untrusted
-        || call.is_member && (needs_user || advice::on_tls(&node.problem).is_some())
+/// Marks the nodes that a member's console cannot query. It has neither the user's certificate nor the user's trusted
+/// authorities, and it must not use the member's certificate.
+fn mark_hidden(call: &Call, cluster: &mut Cluster) {
+    for node in cluster.nodes.iter_mut().filter(|_| call.is_member) {
+        node.is_hidden |= node.problem.contains(ApiError::UserEmpty.wire().1)
+            || advice::on_tls(&node.problem).is_some();
+    }
 }
 
-fn report(call: &Call, cluster: &Cluster) -> Value {
-    let (mut findings, mut summary) = (doctor::examine(cluster), cluster.summary());
-    if let Some(hidden) = cluster.nodes.iter().find(|node| is_hidden(call, node)) {
-        summary = format!(
-            "Some members cannot be queried from here. Revision {}.",
-            cluster.revision()
-        );
-        findings.retain(|(name, _)| {
-            !matches!(
-                *name,
-                "tls" | "unknown-caller" | "no-quorum" | "no-redundancy"
-            )
-        });
-        let note = Finding {
-            level: Level::Note,
-            problem: "The console cannot query all members with your credentials".into(),
-            evidence: format!("{}: {}", hidden.endpoint, hidden.problem),
-            fix: "To see all members, name each of them:  kv console --endpoints=… --cacert=… --cert=… --key=…".into(),
-        };
-        findings.push(("hidden-members", note));
-    }
+fn report(cluster: &Cluster) -> Value {
+    let (findings, summary) = (doctor::examine(cluster), cluster.summary());
     let findings = findings.iter().map(|(name, finding)| {
         json!({
             "condition": name,
@@ -106,7 +86,8 @@ fn report(call: &Call, cluster: &Cluster) -> Value {
 }
 
 pub async fn list(call: &Call) -> Result<Value> {
-    let (cluster, _) = query(call, Cluster::sample).await?;
+    let (mut cluster, _) = query(call, Cluster::sample).await?;
+    mark_hidden(call, &mut cluster);
     let silent = || cluster.nodes.iter().filter(|node| node.status.is_none());
     let node_of = |member: &Member| {
         let answering = cluster
@@ -116,14 +97,13 @@ pub async fn list(call: &Call) -> Result<Value> {
         answering.or_else(|| silent().find(|node| cluster.owner(node) == Some(member)))
     };
     let members = cluster.members.iter();
-    let mut members =
-        Vec::from_iter(members.map(|it| describe(call, &cluster, Some(it), node_of(it))));
+    let mut members = Vec::from_iter(members.map(|it| describe(&cluster, Some(it), node_of(it))));
     if members.is_empty() {
         members.extend(
             cluster
                 .nodes
                 .iter()
-                .map(|node| describe(call, &cluster, None, Some(node))),
+                .map(|node| describe(&cluster, None, Some(node))),
         );
     }
     members.sort_by_key(|member| member["name"].to_string());
@@ -131,7 +111,7 @@ pub async fn list(call: &Call) -> Result<Value> {
         let (id, kind) = (alarm.member_id, alarm.alarm().as_str_name());
         json!({ "member": values::id(id), "name": cluster.name(id), "type": kind })
     });
-    let mut report = report(call, &cluster);
+    let mut report = report(&cluster);
     report["revision"] = cluster.revision().into();
     report["leader"] = cluster.leader().and_then(values::id).into();
     report["alarms"] = alarms.collect();
@@ -140,11 +120,11 @@ pub async fn list(call: &Call) -> Result<Value> {
 }
 
 /// A member that was never started has no node. A node has no member if no server has returned the member list.
-fn describe(call: &Call, cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> Value {
+fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> Value {
     let status = node.and_then(|node| node.status.as_ref());
     let id = member.map(|member| member.id).or(node.and_then(Node::id));
     let role = match status {
-        None if node.is_some_and(|node| is_hidden(call, node)) => "unknown",
+        None if node.is_some_and(|node| node.is_hidden) => "unknown",
         None => "unreachable",
         Some(status) if status.leader == 0 => "no leader",
         Some(status) if Some(status.leader) == id => "leader",
@@ -189,10 +169,11 @@ fn describe(call: &Call, cluster: &Cluster, member: Option<&Member>, node: Optio
 
 pub async fn doctor(call: &Call) -> Result<Value> {
     let (mut cluster, config) = query(call, Cluster::inspect).await?;
+    mark_hidden(call, &mut cluster);
     if call.params.compare == Some(true) {
         cluster.compare(&config).await;
     }
-    Ok(report(call, &cluster))
+    Ok(report(&cluster))
 }
 
 pub async fn charts(call: &Call) -> Result<Value> {
@@ -214,7 +195,7 @@ pub async fn move_leader(call: &Call) -> Result<Value> {
             "the cluster has no leader, or the console cannot connect to it; try kv move-leader";
         return Err(Error::new(Code::Unavailable, message));
     };
-    let client = Client::connect(leader.config(&config)).await?;
+    let client = Client::connect(config.only(&leader.endpoint)).await?;
     let maintenance = client.with_timeout(Some(MOVE_TIMEOUT)).maintenance();
     maintenance
         .move_leader(MoveLeaderRequest { target_id })

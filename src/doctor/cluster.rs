@@ -70,8 +70,8 @@ pub struct Node {
     pub endpoint: String,
     /// True if a member advertises this endpoint. It need not be in `--endpoints`.
     pub advertised: bool,
-    /// True if this endpoint must not get the password or token: see [`may_get_credentials`].
-    pub is_untrusted: bool,
+    /// True if the server may be healthy, but cannot be queried with the user's credentials: see [`Config::distrust`].
+    pub is_hidden: bool,
     pub status: Option<StatusResponse>,
     /// The error of the status request, if it failed.
     pub problem: String,
@@ -90,13 +90,11 @@ impl Node {
         Some(status.header.unwrap_or_default().member_id)
     }
 
-    /// Returns the settings for a connection to this endpoint.
-    pub fn config(&self, config: &Config) -> Config {
-        let mut config = config.only(&self.endpoint);
-        if self.is_untrusted {
-            (config.user, config.password, config.token) = (None, None, None);
-        }
-        config
+    /// Returns true if the server rejected the user's credentials or permissions.
+    pub fn refuses(&self) -> bool {
+        use ApiError::*;
+        let mut refusals = [UserEmpty, AuthFailed, PermissionDenied].into_iter();
+        refusals.any(|refusal| self.problem.contains(refusal.wire().1))
     }
 
     /// Returns true if the metrics show that the server is kv.
@@ -134,7 +132,7 @@ impl Node {
             error => error.to_string(),
         };
         let status = async {
-            let client = connect(&self.config(config)).await.map_err(cause)?;
+            let client = client_of(&self.endpoint, config).await.map_err(cause)?;
             let status = client.maintenance().status(StatusRequest {}).await;
             status.map_err(|error| match error {
                 // The last connection error is more useful than the timeout.
@@ -230,22 +228,22 @@ impl Cluster {
 
     /// Queries all members concurrently. If `measures` is true, also takes two samples of their metrics.
     async fn ask(config: &Config, measures: bool) -> Cluster {
-        let ask = async |endpoint: String, advertised: bool, is_untrusted: bool| {
+        let ask = async |endpoint: String, advertised: bool| {
             let node = Node {
                 endpoint,
                 advertised,
-                is_untrusted,
                 ..Node::default()
             };
             let mut node = node.ask(config).await;
+            node.is_hidden = node.refuses() && config.distrust(&node.endpoint).is_some();
             if measures && node.status.is_some() {
-                let endpoint = config.endpoint(&node.endpoint);
+                let endpoint = config.only(&node.endpoint).endpoint(&node.endpoint);
                 node.measure(endpoint).await;
             }
             node
         };
         let given = config.endpoints.iter();
-        let given = given.map(|endpoint| ask(endpoint.clone(), false, false));
+        let given = given.map(|endpoint| ask(endpoint.clone(), false));
         let others = async {
             let members = members(config).await;
             let given: BTreeSet<String> = config
@@ -257,13 +255,7 @@ impl Cluster {
             let urls: BTreeSet<&String> = urls
                 .filter(|url| !given.contains(&without_scheme(url)))
                 .collect();
-            let others = urls.into_iter().map(|url| {
-                ask(
-                    url.clone(),
-                    true,
-                    !may_get_credentials(url, config, &members),
-                )
-            });
+            let others = urls.into_iter().map(|url| ask(url.clone(), true));
             let others = join_all(others).await;
             (members, others)
         };
@@ -324,7 +316,7 @@ impl Cluster {
             revision: revision.unwrap_or_default(),
         };
         let hash = async |node: &Node| {
-            let client = connect(&node.config(config)).await?;
+            let client = client_of(&node.endpoint, config).await?;
             let maintenance = client.with_timeout(Some(HASH_TIMEOUT)).maintenance();
             maintenance.hash_kv(request).await
         };
@@ -339,7 +331,8 @@ impl Cluster {
     /// Returns true if the member does not answer, or follows no leader.
     fn is_cut_off(&self, member: &Member) -> bool {
         let mut alive = self.alive();
-        !alive.any(|(node, status)| node.id() == Some(member.id) && status.leader != 0)
+        let status = alive.find(|(node, _)| node.id() == Some(member.id));
+        status.map_or(!self.answers(member), |(_, status)| status.leader == 0)
     }
 
     /// Fetches the members' peer certificates, but only if a member is unreachable or has no leader. Needless fetches
@@ -384,8 +377,19 @@ impl Cluster {
         self.nodes.iter().any(|node| node.problem.contains(text))
     }
 
+    /// Returns true if the member has sent its status, or is hidden.
     pub fn answers(&self, member: &Member) -> bool {
+        self.has_status(member) || self.hidden().any(|node| self.owner(node) == Some(member))
+    }
+
+    fn has_status(&self, member: &Member) -> bool {
         self.alive().any(|(node, _)| node.id() == Some(member.id))
+    }
+
+    /// Returns the hidden endpoints, unless their member has sent its status from another one.
+    pub fn hidden(&self) -> impl Iterator<Item = &Node> {
+        let hidden = self.nodes.iter().filter(|node| node.is_hidden);
+        hidden.filter(|node| self.owner(node).is_none_or(|it| !self.has_status(it)))
     }
 
     /// Returns the member that advertises the node's endpoint.
@@ -414,6 +418,10 @@ impl Cluster {
             0 => format!(
                 "No member can be queried at {}.",
                 Vec::from_iter(endpoints).join(", ")
+            ),
+            _ if self.hidden().next().is_some() => format!(
+                "{answering} of {all} members can be queried from here, {leader}, revision {}.",
+                self.revision()
             ),
             _ => format!(
                 "{answering} of {all} members answer, {leader}, revision {}.",
@@ -455,26 +463,6 @@ impl Cluster {
         node.id()
             .map_or_else(|| node.endpoint.clone(), |id| self.name(id))
     }
-}
-
-/// Returns false if sending a password or token to an advertised URL could reveal it. That is so if the URL lacks the
-/// TLS of the given endpoints. It is also so for a loopback address of another machine: here, any local user can listen on
-/// it. The cluster counts as local if a given loopback endpoint has the port of an advertised one.
-fn may_get_credentials(url: &str, config: &Config, members: &[Member]) -> bool {
-    let local_port = |text: &str| {
-        let url = Url::parse(&format!("http://{}", without_scheme(text))).ok()?;
-        let is_unspecified = matches!(url.host().trim_matches(['[', ']']), "0.0.0.0" | "::");
-        (url.is_local() || is_unspecified).then(|| url.port().to_string())
-    };
-    let advertised = members.iter().flat_map(|member| &member.client_ur_ls);
-    let advertised = Vec::from_iter(advertised.filter_map(|url| local_port(url)));
-    let is_local = config.endpoints.iter().any(|given| {
-        given.starts_with("unix")
-            || local_port(given).is_some_and(|port| advertised.contains(&port))
-    });
-    let given = config.endpoints.first().map_or("", String::as_str);
-    let uses_tls = given.starts_with("https://") || config.tls && !given.contains("://");
-    !(uses_tls && url.starts_with("http://")) && (is_local || local_port(url).is_none())
 }
 
 /// Strips the scheme and trailing slashes from an endpoint.

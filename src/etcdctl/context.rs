@@ -178,18 +178,32 @@ impl Context {
         Ok(client.with_timeout(None))
     }
 
-    /// Replaces the endpoints of the clients that are created from now on.
-    pub fn use_endpoints(&mut self, endpoints: Vec<String>) -> Result<(), Failure> {
+    /// Selects the only endpoint of the clients that are created from now on.
+    pub fn use_endpoint(&mut self, endpoint: &str) -> Result<(), Failure> {
         let mut settings = self.settings()?.clone();
-        settings.config.endpoints = endpoints;
+        settings.config = self.config_of(endpoint)?;
         self.settings = Some(settings);
         Ok(())
     }
 
+    /// Returns the configuration for a single endpoint. etcdctl sends the credentials to any endpoint.
+    pub fn config_of(&mut self, endpoint: &str) -> Result<Config, Failure> {
+        let mut config = self.settings()?.config.clone();
+        if self.voice == Voice::Etcd {
+            config.endpoints = vec![endpoint.to_string()];
+            return Ok(config);
+        }
+        if let Some(reason) = config.distrust(endpoint) {
+            cli::remark(format_args!(
+                "Warning: {endpoint:?} gets no password or token: {reason}."
+            ));
+        }
+        Ok(config.only(endpoint))
+    }
+
     /// Returns a client for a single endpoint.
     pub async fn client_of(&mut self, endpoint: &str) -> Result<Client, Failure> {
-        let config = self.settings()?.config.only(endpoint);
-        connect(config).await
+        connect(self.config_of(endpoint)?).await
     }
 
     pub fn command_timeout(&mut self) -> Result<Duration, Failure> {

@@ -105,13 +105,9 @@ pub async fn endpoints(cluster: bool, context: &mut Context) -> Result<Vec<Strin
 
 /// Probes all endpoints concurrently, and reports them in the order in which they answer.
 async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Failure> {
-    let config = context.settings()?.config.clone();
     let mut probes = JoinSet::new();
     for endpoint in endpoints {
-        let config = client::Config {
-            endpoints: vec![endpoint.clone()],
-            ..config.clone()
-        };
+        let config = context.config_of(&endpoint)?;
         probes.spawn(probe(endpoint, config));
     }
     let reports = Health(probes.join_all().await);

@@ -102,7 +102,7 @@ async fn save(path: &Path, for_etcd: bool, context: &mut Context) -> Result<Stri
         (Voice::Own, [only]) => backup_source::check(only, &context.settings()?.config).await,
         (Voice::Own, _) => {
             endpoints = vec![backup_source::choose(context).await?];
-            context.use_endpoints(endpoints.clone())?;
+            context.use_endpoint(&endpoints[0])?;
         }
     }
     let [endpoint] = &endpoints[..] else {

@@ -623,7 +623,8 @@ fn a_restarted_member_that_has_forgotten_the_token_causes_a_new_login() {
     let dir = TempDir::new("console");
     let mut servers = Server::start_cluster(dir.path(), 3, &["--console", "--bcrypt-cost=4"]);
     add_users(&servers[0]);
-    let local = Local::start(&servers[0], &["--user=root:pw"]);
+    let others = [1, 2].map(|at| format!("--endpoints={}", servers[at].client_url()));
+    let local = Local::start(&servers[0], &["--user=root:pw", &others[0], &others[1]]);
     let member = Browser::new(servers[0].client_url()).log_in("root");
     let all_answer = |it: &Value| it["summary"].to_string().contains("3 of 3");
     ask_until(|| member.call("members", json!({})), all_answer);
@@ -637,24 +638,68 @@ fn a_restarted_member_that_has_forgotten_the_token_causes_a_new_login() {
 }
 
 #[test]
-fn an_advertised_loopback_address_of_another_machine_gets_no_token() {
+fn an_advertised_loopback_address_gets_credentials_only_if_it_is_named() {
     let dir = TempDir::new("console");
-    let mut server = Server::prepare(dir.path(), &["--bcrypt-cost=4"]);
-    // The advertised URL reaches the same member, which shows whether a request has a token.
-    let advertised = format!("http://127.0.0.1:{}", free_port());
-    server.add_flag(format!(
-        "--listen-client-urls={},{advertised}",
-        server.client_url()
-    ));
-    server.add_flag(format!("--advertise-client-urls={advertised}"));
-    server.restart();
-    add_users(&server);
-    let local = Local::start(&server, &["--user=root:pw"]);
-    let wanted = format!("{advertised}: etcdserver: user name is empty");
+    let servers = Server::start_cluster(dir.path(), 2, &["--bcrypt-cost=4"]);
+    add_users(&servers[0]);
+    let local = Local::start(&servers[0], &["--user=root:pw"]);
+    // The other member's error shows that the request had no token.
+    let other = servers[1].client_url();
+    let wanted = format!("({other}): etcdserver: user name is empty");
+    let is_hidden = |it: &Value| it["findings"].to_string().contains(&wanted);
+    ask_until(|| local.1.call("members", json!({})), is_hidden);
+    let doctor = |words: &str| {
+        let output = kv(&servers[0], words).output().unwrap();
+        (
+            output.status.success(),
+            String::from_utf8(output.stdout).unwrap(),
+        )
+    };
     ask_until(
-        || local.1.call("members", json!({})),
-        |it| it["findings"].to_string().contains(&wanted),
+        || doctor("doctor --user=root:pw -w json"),
+        |(is_ok, report)| *is_ok && report.contains("hidden-members"),
     );
+    ask_until(
+        || {
+            doctor(&format!(
+                "doctor --user=root:pw -w json --endpoints={other}"
+            ))
+        },
+        |(is_ok, report)| *is_ok && !report.contains("hidden-members"),
+    );
+}
+
+#[test]
+fn a_token_that_arrived_over_tls_is_not_sent_to_a_member_without_tls() {
+    let dir = TempDir::new("console");
+    let file = |name: &str| dir.path().join(name).display().to_string();
+    let authority = Authority::new("ca");
+    fs::write(file("ca"), &authority.pem).unwrap();
+    authority.issue("member", &file("crt"), &file("key"));
+    let prepare = |at| Server::prepare_member(dir.path(), at, &["--console", "--bcrypt-cost=4"]);
+    let (mut first, secure) = (prepare(0), format!("https://127.0.0.1:{}", free_port()));
+    first.add_flag(format!(
+        "--listen-client-urls={},{secure}",
+        first.client_url()
+    ));
+    first.add_flag(format!("--cert-file={}", file("crt")));
+    first.add_flag(format!("--key-file={}", file("key")));
+    let servers = Server::found(vec![first, prepare(1)]);
+    add_users(&servers[0]);
+    let dialer = Dialer::new(Options {
+        trusted_ca: file("ca"),
+        ..Options::default()
+    });
+    let plain = Browser::new(servers[0].client_url()).log_in("root");
+    let other = |browser: &Browser| browser.call("members", json!({}))["members"][1].clone();
+    ask_until(|| other(&plain), |it| it["version"].is_string());
+    let encrypted = Browser {
+        url: secure,
+        dialer,
+        ..plain
+    };
+    let hidden = ask_until(|| other(&encrypted), |it| it["role"] != "unreachable");
+    assert_eq!(hidden["problem"], "etcdserver: user name is empty");
 }
 
 #[test]

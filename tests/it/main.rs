@@ -62,6 +62,7 @@ mod tls;
 mod traces;
 mod transcript;
 mod transcript_command;
+mod trust;
 mod usability;
 mod utl;
 mod v2;

@@ -210,9 +210,8 @@ impl Renewer {
     pub fn start(config: &Config) -> Renewer {
         let (requested, (done, renewed)) = (watch::Sender::new(0), watch::channel(0));
         for endpoint in &config.endpoints {
-            let (mut config, mut requested, done) =
-                (config.clone(), requested.subscribe(), done.clone());
-            config.endpoints = vec![endpoint.clone()];
+            let (config, mut requested, done) =
+                (config.only(endpoint), requested.subscribe(), done.clone());
             task::spawn(async move {
                 loop {
                     renew(&config, &mut requested, &done).await;

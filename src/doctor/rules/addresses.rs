@@ -12,14 +12,13 @@ use crate::doctor::cluster::Cluster;
 use crate::doctor::cluster::Node;
 use crate::doctor::cluster::REFUSED;
 use crate::doctor::cluster::without_scheme;
-use crate::error::ApiError;
 use crate::net::Url;
 use crate::proto::etcdserverpb::Member;
 
 /// Returns the endpoints that did not answer, unless their member answered at another endpoint.
 fn silent(cluster: &Cluster) -> impl Iterator<Item = &Node> {
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
-    silent.filter(|node| !is_other_address(cluster, node))
+    silent.filter(|node| !node.is_hidden && !is_other_address(cluster, node))
 }
 
 /// Formats the errors of `nodes`: one line per distinct error, with the endpoints that it applies to.
@@ -60,7 +59,7 @@ pub fn tls(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
-    let silent = silent(cluster).filter(|node| !refuses(node));
+    let silent = silent(cluster).filter(|node| !node.refuses());
     let silent = silent.filter(|node| advice::on_tls(&node.problem).is_none());
     let silent: Vec<&Node> = silent.collect();
     let Some(first) = silent
@@ -91,19 +90,8 @@ pub fn unreachable(cluster: &Cluster) -> Vec<Finding> {
     vec![finding(Level::Broken, problem, evidence, fix)]
 }
 
-/// Returns true if the server rejected the user's credentials or permissions.
-fn refuses(node: &Node) -> bool {
-    let refusals = [
-        ApiError::UserEmpty,
-        ApiError::AuthFailed,
-        ApiError::PermissionDenied,
-    ];
-    let mut refusals = refusals.iter();
-    refusals.any(|refusal| node.problem.contains(refusal.wire().1))
-}
-
 pub fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
-    let refusing: Vec<&Node> = silent(cluster).filter(|node| refuses(node)).collect();
+    let refusing: Vec<&Node> = silent(cluster).filter(|node| node.refuses()).collect();
     if refusing.is_empty() {
         return Vec::new();
     }
@@ -112,6 +100,19 @@ pub fn unknown_caller(cluster: &Cluster) -> Vec<Finding> {
         "The cluster requires a user with the role root",
         reasons(cluster, &refusing),
         "Log in:  --user=root, or ETCDCTL_USER=root:PASSWORD",
+    )]
+}
+
+pub fn hidden_members(cluster: &Cluster) -> Vec<Finding> {
+    let hidden = Vec::from_iter(cluster.hidden());
+    if hidden.is_empty() {
+        return Vec::new();
+    }
+    vec![finding(
+        Level::Note,
+        "Some members were not checked, because your credentials cannot be sent to them safely",
+        reasons(cluster, &hidden),
+        "Run kv doctor or kv console with all members in --endpoints. If the first one has TLS, all need TLS.",
     )]
 }
 
@@ -158,7 +159,8 @@ fn is_other_address(cluster: &Cluster, node: &Node) -> bool {
 
 pub fn wrong_address(cluster: &Cluster) -> Vec<Finding> {
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
-    let silent = silent.filter(|node| node.advertised && is_other_address(cluster, node));
+    let silent = silent.filter(|node| node.advertised && !node.is_hidden);
+    let silent = silent.filter(|node| is_other_address(cluster, node));
     let report = |node: &Node| {
         finding(
             Level::Risk,

@@ -110,6 +110,7 @@ pub const RULES: &[(&str, Rule)] = &[
     ("heavy-prefix", data::heavy_prefix),
     ("plain-passwords", addresses::plain_passwords),
     ("unguarded", addresses::unguarded),
+    ("hidden-members", addresses::hidden_members),
     ("young", members::recent_restarts),
 ];
 

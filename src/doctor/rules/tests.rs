@@ -240,6 +240,12 @@ fn each_rule_detects_its_condition() {
                 target_version: "3.6.0".into(),
             });
         }),
+        (&["hidden-members"], |c| {
+            for at in [1, 2] {
+                silence(c, at);
+                c.nodes[at].is_hidden = true;
+            }
+        }),
         (&["clock"], |c| c.nodes[1].clock = Some(-60)),
         (&["certificate"], |c| {
             show(c, "", "kv_tls_certificate_days_left{side=\"client\"} 9\n");

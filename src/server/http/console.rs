@@ -82,10 +82,12 @@ impl Host {
         thread: Handle,
     ) -> client::Config {
         let config = &self.member.config;
-        let own = config
-            .advertise_client
-            .first()
-            .map_or("localhost:2379".into(), Url::to_string);
+        let url = config.advertise_client.first();
+        // Without a scheme, the field `tls` decides whether the token can go to a member without TLS.
+        let own = url.map_or("localhost:2379".into(), |url| match url.is_unix() {
+            true => url.to_string(),
+            false => url.address().to_string(),
+        });
         let service = Arc::new(Loopback {
             host: self.clone(),
             remote: remote.clone(),
@@ -106,11 +108,23 @@ impl Host {
         };
         client::Config {
             dialer: self.dialer.clone().with_local(&own, connect),
+            tls: remote.is_secure || url.is_some_and(Url::is_secure),
             token: token.map(String::from),
+            trusted_urls: self.local_urls(),
             request_timeout: Some(REQUEST_TIMEOUT),
             max_send_bytes: Some(config.max_receive_bytes()),
             logs_failures: false,
             ..client::Config::new([own])
+        }
+    }
+
+    /// Returns the client URLs of all members if they all run on this machine, as their peer URLs show.
+    fn local_urls(&self) -> Vec<String> {
+        let members = self.member.node.query_local(|it| it.member_list());
+        let mut peers = members.iter().flat_map(|member| &member.peer_ur_ls);
+        match peers.all(|url| Url::parse(url).is_ok_and(|url| url.is_local())) {
+            true => members.into_iter().flat_map(|it| it.client_ur_ls).collect(),
+            false => Vec::new(),
         }
     }
 

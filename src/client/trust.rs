@@ -1,0 +1,89 @@
+//! Decides whether a single endpoint gets the password or token of a [`Config`].
+//!
+//! Such an endpoint often comes from the member list. The cluster already has the credentials, so the risk is a third
+//! party: one that reads the network, or a local user who listens on an address that a remote member advertises.
+
+use std::net::IpAddr;
+
+use super::Config;
+use crate::net::Address;
+use crate::net::Scheme;
+
+impl Config {
+    /// Returns the settings for a single endpoint. They have no credentials if [`Config::distrust`] has a reason.
+    ///
+    /// The endpoint's own scheme decides about TLS. Without one, it has the TLS of the configured endpoints.
+    pub fn only(&self, endpoint: &str) -> Config {
+        let mut config = self.with_endpoint(endpoint);
+        if self.distrust(endpoint).is_some() {
+            (config.user, config.password, config.token) = (None, None, None);
+        }
+        config
+    }
+
+    /// Returns the reason why `endpoint` must not get the credentials, if there are any.
+    pub fn distrust(&self, endpoint: &str) -> Option<&'static str> {
+        let single = self.with_endpoint(endpoint);
+        let address = Address::read(&single.endpoints[0]).1;
+        let mut named = self.endpoints.iter().chain(&self.trusted_urls);
+        if !self.has_credentials() {
+            None
+        } else if self.uses_tls() && !single.uses_tls() {
+            Some("it has no TLS, unlike the first endpoint")
+        } else if is_local(&address) && !named.any(|it| Address::read(it).1 == address) {
+            Some("any local user could listen there, and --endpoints does not name it")
+        } else {
+            None
+        }
+    }
+
+    /// As in etcd, the first endpoint decides whether a client uses TLS for all of them.
+    pub(super) fn uses_tls(&self) -> bool {
+        let scheme = self.endpoints.first().and_then(|it| Address::read(it).0);
+        scheme.and_then(Scheme::requires_tls).unwrap_or(self.tls)
+    }
+
+    fn has_credentials(&self) -> bool {
+        self.token.is_some() || self.credentials().is_some()
+    }
+
+    /// By default, a member advertises `localhost:2379` and a client uses `127.0.0.1:2379`. Another process could listen
+    /// on `[::1]:2379`, so a client with credentials connects to the configured spelling.
+    fn with_endpoint(&self, endpoint: &str) -> Config {
+        let is_alias = |named: &&String| {
+            default_port(endpoint).is_some_and(|port| default_port(named) == Some(port))
+        };
+        let is_named = self.endpoints.iter().any(|it| it == endpoint);
+        let alias = self.endpoints.iter().find(is_alias);
+        let alias = alias.filter(|_| !is_named && self.has_credentials());
+        Config {
+            endpoints: vec![alias.map_or(endpoint, String::as_str).to_string()],
+            tls: self.tls || self.uses_tls(),
+            ..self.clone()
+        }
+    }
+}
+
+/// Returns the port of an endpoint whose host is a usual name of 127.0.0.1.
+fn default_port(endpoint: &str) -> Option<u16> {
+    let Address::Tcp(address) = Address::read(endpoint).1 else {
+        return None;
+    };
+    let (host, port) = address.rsplit_once(':')?;
+    let is_default = matches!(host, "localhost" | "127.0.0.1" | "0.0.0.0");
+    port.parse().ok().filter(|_| is_default)
+}
+
+/// Returns true if the address means "this machine" on every machine. Does not resolve names.
+fn is_local(address: &Address) -> bool {
+    let host = address.host().to_ascii_lowercase();
+    let host = host.split('%').next().unwrap_or_default();
+    // The resolver also accepts IPv4 addresses such as `127.1` and `0x7f000001`.
+    let is_number =
+        |part: &str| part.starts_with("0x") || part.bytes().all(|it| it.is_ascii_digit());
+    match (address, host.parse().map(|ip: IpAddr| ip.to_canonical())) {
+        (Address::Unix(_), _) => true,
+        (_, Ok(ip)) => ip.is_loopback() || ip.is_unspecified(),
+        _ => host.contains("localhost") || host.split('.').all(is_number),
+    }
+}
