@@ -247,6 +247,7 @@ pub async fn plan_undo(call: &Call) -> Result<Value> {
         "steps": list(&plan.steps),
         "skipped_count": plan.skipped.len(),
         "lease_ended": count(&plan.skipped, Effect::SkipLeaseEnded),
+        "leases_removed": plan.steps.iter().filter(|step| step.removes_lease()).count(),
         "skipped": list(&plan.skipped),
     }))
 }

@@ -84,6 +84,8 @@ fn times_select_revisions() {
             "invalid --at: expected a revision, or a time",
         ),
         ("export TZ=Asia/Tokyo; kv undo a --to=$(date +%T) --dry-run | grep -c -e \"$(date +%:z) is revision\"", 0, "1\n"),
+        ("kv undo a --to=1 --until=$(cat then) --dry-run", 0, " is revision 2.\n"),
+        ("kv undo a --to=+10m", 128, "would mean the future"),
         ("kv get a --at=1s --rev=2", 128, "exclude each other"),
         (
             r"printf '\nget a --at=1s\n\n\n' | kv txn",
@@ -251,6 +253,11 @@ fn keys_keep_their_lease_and_need_a_flag_if_it_has_ended() {
             "it will never expire",
         ),
         ("kv undo lock --to=2", 0, "Nothing to undo"),
+        (
+            "kv put lock you --ttl=1h; kv undo lock --dry-run",
+            0,
+            "it loses its current lease, and will never expire)\n  - you\n  + me\nThis removes the lease of 1 key",
+        ),
     ]);
 }
 
@@ -410,6 +417,34 @@ async fn undo_fails_if_a_key_changes_after_the_preview() {
     store.client.kv().compact(compaction).await.unwrap();
     assert_eq!(store.apply(&plan).await, (4, Ok(revision + 1)));
     assert_eq!(store.contents(0).await, wanted);
+}
+
+#[tokio::test]
+async fn undo_fails_after_deletions_that_a_transaction_cannot_compare() {
+    let store = Store::start(&[]).await;
+    // Whether the undo is for the whole range, the key that is written and deleted, and whether that is a conflict.
+    let cases = [
+        (false, "p/key", true),
+        (true, "p/key", true),
+        (true, "p/other", true),
+        (false, "p/other", false),
+    ];
+    for (is_whole, key, conflicts) in cases {
+        store.put("p/key", "old").await;
+        let deletion = store.delete("p/key").await;
+        let target = match is_whole {
+            true => Target::To(deletion - 1),
+            false => Target::Revert(deletion),
+        };
+        let plan = store.plan(target).await;
+        store.put(key, "new").await;
+        let newest = store.delete(key).await;
+        let wanted = match conflicts {
+            true => (0, Err(Error::Changed)),
+            false => (1, Ok(newest + 1)),
+        };
+        assert_eq!(store.apply(&plan).await, wanted, "{target:?} {key}");
+    }
 }
 
 #[tokio::test]

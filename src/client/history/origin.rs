@@ -34,6 +34,11 @@ impl Point {
     /// Parses a revision, an age, or a time. A time without an offset is in the time zone of `now`.
     pub fn parse(text: &str, now: &ZonedDateTime) -> std::result::Result<Point, String> {
         let text = text.trim();
+        if text.starts_with('+') {
+            return Err(
+                "a leading + would mean the future; write an age as 10m or '10 minutes ago'".into(),
+            );
+        }
         if let Ok(revision) = text.parse::<i64>() {
             let point = (revision > 0).then_some(Point::Revision(revision));
             return point.ok_or_else(|| "the first revision is 1".into());
@@ -170,6 +175,8 @@ mod tests {
             "",
             "0",
             "-3",
+            "+3",
+            "+10m",
             "14:05",
             "soon",
             "23:59:59",

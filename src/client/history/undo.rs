@@ -28,6 +28,7 @@ use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::mvccpb::KeyValue;
+use crate::proto::mvccpb::event::EventType;
 
 /// Steps per transaction. The default of `--max-txn-ops` is 128, and the guard of the range needs one comparison.
 const BATCH_STEPS: usize = 127;
@@ -107,6 +108,8 @@ pub struct Step {
     pub drops_lease: bool,
     /// The key's revision when the plan was created, or 0 if the key did not exist.
     pub mod_revision: i64,
+    /// The key's lease when the plan was created.
+    current_lease: i64,
     has_same_value: bool,
     /// The number of existing keys before this one in the range.
     position: usize,
@@ -120,13 +123,27 @@ impl Step {
         }
     }
 
+    /// Returns true if the key has a lease now, and will exist without one.
+    pub fn removes_lease(&self) -> bool {
+        self.effect == Effect::Update && self.current_lease != 0 && self.lease == 0
+    }
+
     /// "Then" is the revision [`Plan::to`].
     pub fn reason(&self) -> &'static str {
         match self.effect {
             Effect::SkipChanged => "it was changed again later",
             Effect::SkipLeaseEnded => "its lease has ended",
             Effect::Delete => "it did not exist then",
+            _ if self.removes_lease() && self.drops_lease => {
+                "its earlier lease has ended: it loses its current lease, and will never expire"
+            }
+            _ if self.removes_lease() => {
+                "it had no lease then: it loses its current lease, and will never expire"
+            }
             _ if self.drops_lease => "its lease has ended, so it will never expire",
+            _ if self.current_lease != 0 && self.current_lease != self.lease => {
+                "it had another lease then, which replaces its current lease"
+            }
             _ if self.lease != 0 && !self.has_same_value => "with the value and lease it had then",
             Effect::Create => "it existed then",
             Effect::Update if self.has_same_value => "only its lease was different then",
@@ -170,8 +187,9 @@ pub struct Plan {
     pub skipped: Vec<Step>,
     /// True if the revisions to undo changed none of the keys. Always false for [`Target::To`].
     pub is_unrelated: bool,
-    /// A range in which no key may be created or updated after revision `at`.
-    guarded: Option<Keys>,
+    keys: Keys,
+    /// True if no key in the range may change after revision `at`, even if it has no step.
+    guards_range: bool,
     /// The number of existing keys in the range.
     existing: usize,
 }
@@ -198,7 +216,8 @@ pub async fn plan(client: &Client, undo: &Undo, at: i64) -> Result<Plan> {
             at: bounds.newest,
             steps: Vec::new(),
             skipped: Vec::new(),
-            guarded: (until.is_none() && !undo.keys.end.is_empty()).then(|| undo.keys.clone()),
+            keys: undo.keys.clone(),
+            guards_range: until.is_none() && !undo.keys.end.is_empty(),
             existing: 0,
             is_unrelated: false,
         },
@@ -326,6 +345,7 @@ impl Planner<'_> {
             // A copy, because a slice would keep the whole page in memory.
             value: then.filter(|_| !effect.is_skip()).unwrap_or_default().value[..].to_vec(),
             drops_lease,
+            current_lease: lease(&now),
             mod_revision: now.map_or(0, |kv| kv.mod_revision),
             has_same_value,
             position: self.plan.existing,
@@ -375,6 +395,13 @@ impl Plan {
         client: &Client,
         mut progress: impl FnMut(usize, i64),
     ) -> Result<i64> {
+        match self.check_deletions(client).await {
+            // The plan may have the last copy of the values, so a compaction must not stop it.
+            Err(Error::Compacted { .. }) => {}
+            // An old etcd needs the permission to read all keys for this check.
+            Err(Error::Watch(reason)) if reason.contains(ApiError::PermissionDenied.wire().1) => {}
+            checked => checked?,
+        }
         let (mut done, mut most, mut revision) = (0, BATCH_STEPS, self.at);
         while done < self.steps.len() {
             let end = self.batch_end(done, most);
@@ -390,6 +417,31 @@ impl Plan {
             }
         }
         Ok(revision)
+    }
+
+    /// Fails if a key that the plan depends on was deleted after revision `at`.
+    ///
+    /// A transaction cannot compare deletions: a key that was created and deleted again looks as if it never existed.
+    async fn check_deletions(&self, client: &Client) -> Result<()> {
+        if !self.guards_range && self.steps.iter().all(|it| it.effect != Effect::Create) {
+            return Ok(());
+        }
+        let bounds = bounds(client, &self.keys).await?;
+        let revisions = (self.at.max(bounds.oldest), Some(bounds.newest));
+        let mut events = Events::open(client, &self.keys, revisions, Wanted::Deletions).await?;
+        let has_step = |key: &[u8]| {
+            self.steps
+                .binary_search_by(|it| it.key[..].cmp(key))
+                .is_ok()
+        };
+        while let Some(events) = events.next().await? {
+            let deletions = events.iter().filter(|it| it.r#type() == EventType::Delete);
+            let mut deleted = deletions.flat_map(|event| &event.kv);
+            if deleted.any(|kv| self.guards_range || has_step(&kv.key)) {
+                return Err(Error::Changed);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the end of the batch that begins at step `start`. It has from one to `most` steps.
@@ -415,8 +467,8 @@ impl Plan {
             |it: &Step| guard(Keys::one(&it.key), CompareResult::Equal, it.mod_revision);
         let mut compare = Vec::from_iter(steps.iter().map(unchanged));
         // Each batch guards the range up to the next batch. This part contains no write of an earlier batch.
-        if let Some(mut part) = self.guarded.clone() {
-            let mut positions = 0..self.existing;
+        if self.guards_range {
+            let (mut part, mut positions) = (self.keys.clone(), 0..self.existing);
             if start > 0 {
                 (part.key, positions.start) = (steps[0].key.clone(), steps[0].position);
             }

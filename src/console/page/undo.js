@@ -63,6 +63,8 @@ function Attempt({ target, retry }) {
           <${Notice} tone="warn" action=${html`<${Button} onClick=${() => retry({ without_lease: true })}>Include them<//>`}>
             <p>Keys whose lease has ended are skipped. If you include them, they never expire.</p>
           <//>`}
+        ${plan.leases_removed > 0 && html`
+          <${Notice} tone="warn"><p>This removes the lease of ${count(plan.leases_removed, "key")}, which will then never expire.</p><//>`}
         ${plan.count + plan.skipped_count > 0 && html`<${Totals} plan=${plan} />`}
         <${Steps} steps=${plan.steps} total=${plan.count} plan=${plan} />
         <${Steps} steps=${plan.skipped} total=${plan.skipped_count} plan=${plan} />`}

@@ -107,13 +107,16 @@ impl Undo {
         let spinner = progress::time(context.voice, "comparing the revisions".into());
         let plan = history::plan(&client, &undo, 0).await?;
         drop(spinner);
-        if let Some(Point::Time(time)) = to.filter(|_| output.is_text) {
-            let time = time.to_zoned_datetime(output.now.time_zone().clone());
-            context.line(format!(
-                "{} is revision {}.",
-                time.strftime("%F %T %:z"),
-                plan.to
-            ))?;
+        let resolved = match target {
+            Target::Between(first, last) => vec![(to, first), (until, last)],
+            _ => vec![(to, plan.to)],
+        };
+        for (point, revision) in resolved {
+            if let Some(Point::Time(time)) = point.filter(|_| output.is_text) {
+                let time = time.to_zoned_datetime(output.now.time_zone().clone());
+                let time = time.strftime("%F %T %:z");
+                context.line(format!("{time} is revision {revision}."))?;
+            }
         }
         if plan.is_unrelated {
             return Err(Failure::error(
@@ -270,6 +273,10 @@ fn summary(plan: &Plan, most: usize, again: &str) -> String {
     let mut text = String::new();
     if Effect::ALL.into_iter().any(|effect| count(effect) > most) {
         text += "To list all keys, add --dry-run.\n";
+    }
+    if let keys @ 1.. = all().filter(|step| step.removes_lease()).count() {
+        let keys = counted(keys, "key");
+        text += &format!("This removes the lease of {keys}, which will then never expire.\n");
     }
     if count(Effect::SkipLeaseEnded) > 0 {
         text += "To write keys whose lease has ended, add --without-lease.\n";
