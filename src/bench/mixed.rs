@@ -28,6 +28,7 @@ use crate::client;
 use crate::client::Client;
 use crate::client::Watcher;
 use crate::client::prefix_end;
+use crate::error::Detailed;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
@@ -399,10 +400,8 @@ impl Workload {
                 return Err(client::Error::DeadlineExceeded);
             };
             if response.canceled {
-                return Err(client::Error::Status {
-                    code: tonic::Code::Cancelled,
-                    message: format!("the watch was canceled: {}", response.cancel_reason),
-                });
+                let reason = response.cancel_reason;
+                return Err(Detailed::WatchEnded { reason }.into());
             }
             if let Some(first) = response.events.into_iter().next() {
                 break first.kv.unwrap_or_default();

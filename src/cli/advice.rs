@@ -5,6 +5,7 @@
 
 use crate::cli::diagnostics::Diagnostics;
 use crate::error::ApiError;
+use crate::error::Unlisted;
 
 /// A substring of an error message, and the advice for it: an explanation, then commands.
 struct Row(&'static str, &'static str);
@@ -87,30 +88,30 @@ const TABLE: &[Row] = &[
         "The name of an endpoint has no address; see --endpoints and ETCDCTL_ENDPOINTS.",
     ),
     Row(
-        "context deadline exceeded",
+        Unlisted::ContextDeadline.text(),
         "No server answered in time. To find out why:  kv doctor\n\
          To wait longer:  --command-timeout=30s",
     ),
     // Cluster-wide errors.
     Row(
-        ApiError::NoLeader.wire().1,
+        ApiError::NoLeader.text(),
         "A majority of the members must run and reach each other. To find out which do:  kv doctor",
     ),
     Row(
-        "etcdserver: request timed out",
+        ApiError::Timeout.text(),
         "No quorum answered in time: most members are down, unreachable, or have slow disks.\n\
          To find out which:  kv doctor",
     ),
     Row(
-        ApiError::LeaderChanged.wire().1,
+        ApiError::LeaderChanged.text(),
         "Another member became the leader. The request may or may not have been executed: check, then try again.",
     ),
     Row(
-        ApiError::TooManyRequests.wire().1,
+        ApiError::TooManyRequests.text(),
         "The cluster is overloaded and rejects requests for a moment. To find the busiest keys:  kv top --keys",
     ),
     Row(
-        ApiError::NoSpace.wire().1,
+        ApiError::NoSpace.text(),
         "The data has reached its quota, or a disk is full. Until there is space, keys can only be read and deleted.\n\
          To see what uses the space:  kv du\n\
          To free it and allow writes again:\n\
@@ -120,14 +121,14 @@ const TABLE: &[Row] = &[
          To raise the quota, start every member with a higher --quota-backend-bytes.",
     ),
     Row(
-        ApiError::Corrupt.wire().1,
+        ApiError::Corrupt.text(),
         "Members have different data, so the cluster rejects writes. To find out which member is wrong:  kv doctor\n\
          Replace that member (member remove, member add), then:  kv ctl alarm disarm\n\
          `kv adopt follow` blocks writes with the same alarm. kv doctor shows that too.",
     ),
     // Errors caused by the request.
     Row(
-        ApiError::LeaseNotFound.wire().1,
+        ApiError::LeaseNotFound.text(),
         "The lease has expired, or belongs to another cluster.\n\
          \x20 kv ctl lease list       lists the leases\n\
          \x20 kv ctl lease grant 60   creates one for 60 seconds",
@@ -141,73 +142,73 @@ const TABLE: &[Row] = &[
         "Pass the ID of a lease, or a key that has a lease. To list the IDs:  kv lease list",
     ),
     Row(
-        ApiError::Compacted.wire().1,
+        ApiError::Compacted.text(),
         "This revision was removed by a compaction. Without --rev, the newest is read; a watch must start later.",
     ),
     Row(
-        ApiError::FutureRev.wire().1,
+        ApiError::FutureRev.text(),
         "The cluster has not reached this revision yet. Its current one:  kv ctl get x -w json",
     ),
     Row(
-        ApiError::RequestTooLarge.wire().1,
+        ApiError::RequestTooLarge.text(),
         "The limit is 1.5 MiB. To raise it, start every member with a higher --max-request-bytes.",
     ),
     Row(
-        ApiError::TooManyOps.wire().1,
+        ApiError::TooManyOps.text(),
         "The limit is 128 in one transaction. To raise it, start every member with a higher --max-txn-ops.",
     ),
     Row(
-        ApiError::NotSupportedForLearner.wire().1,
+        ApiError::NotSupportedForLearner.text(),
         "This endpoint is a learner, which serves few requests. Use another member:  kv ctl member list -w table",
     ),
     // Users and permissions.
     Row(
-        ApiError::PermissionDenied.wire().1,
+        ApiError::PermissionDenied.text(),
         "The user lacks a permission. Run these commands as root.\n\
          To show the roles of the user:  kv ctl user get NAME\n\
          To grant access to a key, or with --prefix to all keys below it:\n\
          \x20 kv ctl role grant-permission ROLE readwrite KEY",
     ),
     Row(
-        ApiError::AuthFailed.wire().1,
+        ApiError::AuthFailed.text(),
         "The user name or the password is wrong:  --user=NAME:PASSWORD, or --user=NAME for a prompt",
     ),
     Row(
-        ApiError::UserEmpty.wire().1,
+        ApiError::UserEmpty.text(),
         "The cluster requires a user name:  --user=NAME, which prompts for the password",
     ),
     Row(
-        ApiError::RootUserNotExist.wire().1,
+        ApiError::RootUserNotExist.text(),
         "Create the root user before enabling authentication:\n\
          \x20 kv ctl user add root\n\
          \x20 kv ctl user grant-role root root",
     ),
     Row(
-        ApiError::RootRoleNotExist.wire().1,
+        ApiError::RootRoleNotExist.text(),
         "Give root its role first:  kv ctl user grant-role root root",
     ),
     // Membership changes.
     Row(
-        ApiError::MemberNotEnoughStarted.wire().1,
+        ApiError::MemberNotEnoughStarted.text(),
         "After this change, too few members would run for a quorum. First start the members that are down:\n\
          \x20 kv ctl member list -w table",
     ),
     Row(
-        ApiError::Unhealthy.wire().1,
+        ApiError::Unhealthy.text(),
         "A member is down or has just started. Wait until all are healthy:  kv health",
     ),
     Row(
-        ApiError::LearnerNotReady.wire().1,
+        ApiError::LearnerNotReady.text(),
         "The learner is still receiving data. To see how far it is behind:  kv status",
     ),
     Row(
-        ApiError::PeerURLExist.wire().1,
+        ApiError::PeerURLExist.text(),
         "The cluster has a member with this address. If that member has lost its data, start it again: it receives \
          all data from the others.\n\
          To replace it with another member, remove it first:  kv ctl member remove NAME",
     ),
     Row(
-        ApiError::MemberNotFound.wire().1,
+        ApiError::MemberNotFound.text(),
         "IDs and names of all members:  kv ctl member list",
     ),
     // Server startup errors.

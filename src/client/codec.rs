@@ -19,6 +19,7 @@ use tonic::codec::EncodeBuf;
 use tonic::codec::Encoder;
 
 use crate::client::error::Error;
+use crate::error::Detailed;
 
 /// The responses of an open stream.
 pub struct Responses<R> {
@@ -111,16 +112,13 @@ impl<R: prost::Message + Default> Decoder for Limited<R> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<R>, Status> {
-        let (length, max) = (buffer.remaining(), self.max);
-        if length > max {
-            return Err(Status::resource_exhausted(format!(
-                "grpc: received message larger than max ({length} vs. {max})"
-            )));
+        let (length, limit) = (buffer.remaining(), self.max);
+        if length > limit {
+            return Err(Detailed::ReceivedTooLarge { length, limit }.into());
         }
         R::decode(buffer).map(Some).map_err(|error| {
-            Status::internal(format!(
-                "grpc: failed to unmarshal the received message: {error}"
-            ))
+            let reason = error.to_string();
+            Detailed::MalformedResponse { reason }.into()
         })
     }
 }

@@ -24,6 +24,7 @@ use tonic::body::Body;
 
 use crate::client::outgoing::Outgoing;
 use crate::client::ranking::Ranking;
+use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::net::Address;
 use crate::net::Dialer;
@@ -259,12 +260,10 @@ fn reason(error: &hyper::Error) -> io::Error {
 
 /// Converts the error of a broken connection. The outcome of the call is unknown, so only idempotent calls are retried.
 fn lost(error: hyper::Error) -> Status {
-    let reason = reason(&error);
+    let reason = reason(&error).to_string();
     let status = Status::from_error(Box::new(error));
     match status.code() {
-        tonic::Code::Unknown | tonic::Code::Cancelled => {
-            Status::unavailable(format!("error reading from server: {reason}"))
-        }
+        tonic::Code::Unknown | tonic::Code::Cancelled => Detailed::ConnectionLost { reason }.into(),
         _ => status,
     }
 }

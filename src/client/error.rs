@@ -8,7 +8,10 @@ use tonic::Code;
 use tonic::Status;
 
 use crate::error::ApiError;
+use crate::error::Detailed;
 use crate::error::Unlisted;
+use crate::error::is_size_limit;
+use crate::error::received_status;
 
 /// Tolerated difference between the client's timer and the server's timer for the same deadline.
 const TIMER_MARGIN: Duration = Duration::from_millis(10);
@@ -54,17 +57,17 @@ impl Error {
             Error::Status { message, .. } | Error::Refused(message) | Error::Setup(message) => {
                 message
             }
-            Error::DeadlineExceeded => "context deadline exceeded",
+            Error::DeadlineExceeded => Unlisted::ContextDeadline.text(),
             Error::Canceled => "context canceled",
         }
     }
 
     /// Returns the matching etcd API error, if there is one.
     pub fn refusal(&self) -> Option<ApiError> {
-        let Error::Status { code, message } = self else {
+        let Error::Status { message, .. } = self else {
             return None;
         };
-        ApiError::from_status(&Status::new(*code, message))
+        ApiError::from_text(message)
     }
 
     pub fn is(&self, refusal: ApiError) -> bool {
@@ -74,6 +77,11 @@ impl Error {
     /// Returns true if the request never left this process, so that even a write can be retried.
     pub fn is_unsent(&self) -> bool {
         Unlisted::from_text(self.message()) == Some(Unlisted::NotSent)
+    }
+
+    /// Returns true if the request or its response exceeds a size limit of the server or of gRPC.
+    pub fn is_too_large(&self) -> bool {
+        self.is(ApiError::RequestTooLarge) || is_size_limit(self.message())
     }
 
     /// Formats the error as Go prints a raw gRPC status.
@@ -113,6 +121,18 @@ impl From<ApiError> for Error {
 impl From<Unlisted> for Error {
     fn from(refusal: Unlisted) -> Error {
         Error::from(Status::from(refusal))
+    }
+}
+
+impl From<Detailed> for Error {
+    fn from(refusal: Detailed) -> Error {
+        Error::from(Status::from(refusal))
+    }
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Status {
+        received_status(error.code(), error.message())
     }
 }
 

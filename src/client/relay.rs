@@ -22,6 +22,7 @@ use crate::client::endpoint::Connection;
 use crate::client::endpoint::ResponseBody;
 use crate::client::ranking::Preference;
 use crate::error::ApiError;
+use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::rpc::Method;
 use crate::rpc::RetryPolicy;
@@ -92,9 +93,7 @@ impl Client {
         let picked = tokio::time::timeout(RELAY_TIMEOUT, self.channel.pick(preference)).await;
         picked.map_err(|_| {
             let problem = self.channel.problem().unwrap_or_default();
-            Status::unavailable(format!(
-                "no server of the cluster can be reached: {problem}"
-            ))
+            Detailed::ClusterUnreachable { problem }.into()
         })
     }
 
@@ -137,8 +136,9 @@ fn request(
     headers.remove(header::HOST);
     let mut request = Request::new(Body::new(Full::new(frame)));
     *request.method_mut() = http::Method::POST;
-    *request.uri_mut() =
-        Uri::from_parts(uri).map_err(|error| Status::internal(error.to_string()))?;
+    *request.uri_mut() = Uri::from_parts(uri).map_err(|error| Detailed::Bug {
+        reason: error.to_string(),
+    })?;
     *request.headers_mut() = headers;
     Ok(request)
 }

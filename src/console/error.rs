@@ -10,6 +10,8 @@ use serde_json::json;
 use crate::client;
 use crate::client::history;
 use crate::error::ApiError;
+use crate::error::Unlisted;
+use crate::error::without_prefix;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -74,7 +76,7 @@ impl From<ApiError> for Error {
 impl From<client::Error> for Error {
     fn from(error: client::Error) -> Error {
         use ApiError::*;
-        let said = error.message().trim_start_matches("etcdserver: ");
+        let said = without_prefix(error.message());
         let (code, message) = match (error.refusal(), error.code()) {
             (Some(UserEmpty), _) => (Code::Login, "this cluster requires a user and a password"),
             (Some(InvalidAuthToken | AuthOldRevision), _) => (Code::Login, "the login has expired"),
@@ -107,7 +109,7 @@ impl From<client::Error> for Error {
                 "the cluster did not answer in time; it may have no quorum",
             ),
             // etcd 3.4 without a quorum sends this text with the code Unknown.
-            _ if said == "context deadline exceeded" => {
+            _ if Unlisted::from_text(said) == Some(Unlisted::ContextDeadline) => {
                 return client::Error::DeadlineExceeded.into();
             }
             (_, tonic::Code::Unavailable | tonic::Code::Cancelled) => (Code::Unavailable, said),
@@ -128,8 +130,8 @@ impl From<history::Error> for Error {
             Compacted { .. } => Code::Compacted,
             Changed => Code::Conflict,
             TooLarge => Code::TooLarge,
-            Watch(reason) if reason.contains("permission denied") => Code::Denied,
-            Watch(_) => Code::Unavailable,
+            Watch(_, Some(ApiError::PermissionDenied)) => Code::Denied,
+            Watch(..) => Code::Unavailable,
             Future { .. } | NoTimes | TooEarly => Code::Invalid,
         };
         Error::new(code, error)

@@ -66,8 +66,8 @@ async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cl
 /// authorities, and it must not use the member's certificate.
 fn mark_hidden(call: &Call, cluster: &mut Cluster) {
     for node in cluster.nodes.iter_mut().filter(|_| call.is_member) {
-        node.is_hidden |= node.problem.contains(ApiError::UserEmpty.wire().1)
-            || advice::on_tls(&node.problem).is_some();
+        node.is_hidden |=
+            node.refusal == Some(ApiError::UserEmpty) || advice::on_tls(&node.problem).is_some();
     }
 }
 

@@ -75,6 +75,8 @@ pub struct Node {
     pub status: Option<StatusResponse>,
     /// The error of the status request, if it failed.
     pub problem: String,
+    /// The same error, if it is one of etcd's API errors.
+    pub refusal: Option<ApiError>,
     pub metrics: Metrics,
     /// The metrics from `SAMPLE_INTERVAL` earlier.
     pub before: Metrics,
@@ -93,8 +95,10 @@ impl Node {
     /// Returns true if the server rejected the user's credentials or permissions.
     pub fn refuses(&self) -> bool {
         use ApiError::*;
-        let mut refusals = [UserEmpty, AuthFailed, PermissionDenied].into_iter();
-        refusals.any(|refusal| self.problem.contains(refusal.wire().1))
+        matches!(
+            self.refusal,
+            Some(UserEmpty | AuthFailed | PermissionDenied)
+        )
     }
 
     /// Returns true if the metrics show that the server is kv.
@@ -131,24 +135,27 @@ impl Node {
             },
             error => error.to_string(),
         };
+        let failed = |error: client::Error| (ApiError::from_reason(error.message()), cause(error));
         let status = async {
-            let client = client_of(&self.endpoint, config).await.map_err(cause)?;
+            let client = client_of(&self.endpoint, config).await.map_err(failed)?;
             let status = client.maintenance().status(StatusRequest {}).await;
             status.map_err(|error| match error {
                 // The last connection error is more useful than the timeout.
-                client::Error::DeadlineExceeded => client
-                    .problem()
-                    .unwrap_or_else(|| "no answer in time".into()),
-                error => cause(error),
+                client::Error::DeadlineExceeded => {
+                    let problem = client.problem();
+                    (None, problem.unwrap_or_else(|| "no answer in time".into()))
+                }
+                error => failed(error),
             })
         };
-        let (status, problem) = match status.await {
-            Ok(status) => (Some(status), String::new()),
-            Err(problem) => (None, problem),
+        let (status, (refusal, problem)) = match status.await {
+            Ok(status) => (Some(status), (None, String::new())),
+            Err(failure) => (None, failure),
         };
         Node {
             status,
             problem,
+            refusal,
             ..self
         }
     }
@@ -373,8 +380,8 @@ impl Cluster {
     /// Returns true if a member does not know the auth token. A member forgets simple tokens when it restarts, and when
     /// they are not used on that member for `--auth-token-ttl`.
     pub fn rejects_token(&self) -> bool {
-        let text = ApiError::InvalidAuthToken.wire().1;
-        self.nodes.iter().any(|node| node.problem.contains(text))
+        let rejected = Some(ApiError::InvalidAuthToken);
+        self.nodes.iter().any(|node| node.refusal == rejected)
     }
 
     /// Returns true if the member has sent its status, or is hidden.

@@ -15,6 +15,7 @@ use crate::doctor::has_full_disk;
 use crate::doctor::own_certificate;
 use crate::error::ApiError;
 use crate::error::ApiError::*;
+use crate::error::Unlisted;
 use crate::proto::etcdserverpb::AuthRoleGetRequest;
 use crate::proto::etcdserverpb::AuthUserGetRequest;
 use crate::proto::etcdserverpb::AuthUserListRequest;
@@ -64,7 +65,7 @@ const QUERIES: &[(Query, &[ApiError])] = &[
 ];
 
 /// Timeout messages. They are matched by substring, because there are several variants.
-const TIMEOUT_MESSAGES: &[&str] = &["context deadline exceeded", "etcdserver: request timed out"];
+const TIMEOUT_MESSAGES: &[&str] = &[Unlisted::ContextDeadline.text(), ApiError::Timeout.text()];
 
 fn query(message: &str) -> Option<Query> {
     if TIMEOUT_MESSAGES.iter().any(|words| message.contains(words)) {
@@ -72,7 +73,7 @@ fn query(message: &str) -> Option<Query> {
     }
     let raised = QUERIES.iter().find(|(_, refusals)| {
         let mut refusals = refusals.iter();
-        refusals.any(|refusal| message.contains(refusal.wire().1))
+        refusals.any(|refusal| message.contains(refusal.text()))
     });
     raised.map(|(query, _)| *query)
 }

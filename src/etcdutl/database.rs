@@ -19,6 +19,7 @@ use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 use crate::error::Error;
 use crate::error::Fault;
+use crate::error::without_prefix;
 use crate::etcd_files;
 use crate::machine::Machine;
 use crate::machine::snapshot;
@@ -173,10 +174,7 @@ impl Database {
 fn hash(store: &Store, view: &dyn View, revision: i64) -> Result<HashKv, Failure> {
     store.hash_kv(view, revision).map_err(|error| match error {
         // No server is involved, so strip the `etcdserver: ` prefix.
-        Error::Api(refusal) => {
-            let (_, text) = refusal.wire();
-            Failure::error(text.trim_start_matches("etcdserver: "))
-        }
+        Error::Api(refusal) => Failure::error(without_prefix(refusal.text())),
         other => Failure::error(other),
     })
 }

@@ -1,5 +1,6 @@
 //! Read-only queries about leases, members, alarms and the status of this member.
 
+use crate::error::ApiError;
 use crate::lease::LeaseId;
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::proto::etcdserverpb::AlarmType;
@@ -93,7 +94,7 @@ impl Machine {
 }
 
 fn errors(leader: u64, alarms: &[AlarmMember]) -> Vec<String> {
-    let leaderless = (leader == 0).then(|| "etcdserver: no leader".to_string());
+    let leaderless = (leader == 0).then(|| ApiError::NoLeader.to_string());
     let alarms = alarms.iter().map(alarm_text);
     leaderless.into_iter().chain(alarms).collect()
 }

@@ -28,6 +28,7 @@ use tonic::Status;
 use crate::client::Forwarded;
 use crate::client::Relayed;
 use crate::client::ResponseBody;
+use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::memory::Charge;
@@ -231,7 +232,10 @@ fn reserve(method: Method, charge: &mut Charge, size: usize) -> Result<(), Statu
 fn dropped(method: Method, reason: &str) -> Status {
     match method.writes_keys() {
         true => Unlisted::ResponseTooLarge.into(),
-        false => Status::resource_exhausted(format!("the proxy dropped this response: {reason}")),
+        false => Detailed::ResponseDropped {
+            reason: reason.into(),
+        }
+        .into(),
     }
 }
 
@@ -262,13 +266,11 @@ pub fn follow(
 }
 
 /// Checks the length prefix of a message against the limit, and returns the length.
-fn check_length(frame: &Frame<Bytes>, max_bytes: usize) -> Result<usize, Status> {
+fn check_length(frame: &Frame<Bytes>, limit: usize) -> Result<usize, Status> {
     let prefix = frame.data_ref().and_then(|data| data.get(1..PREFIX));
     let length = prefix.map_or(0, |mut length| length.get_u32() as usize);
-    match length > max_bytes {
-        true => Err(Status::resource_exhausted(format!(
-            "grpc: received message larger than max ({length} vs. {max_bytes})"
-        ))),
+    match length > limit {
+        true => Err(Detailed::ReceivedTooLarge { length, limit }.into()),
         false => Ok(length),
     }
 }

@@ -24,6 +24,7 @@ use super::watch;
 use super::watch::Hub;
 use crate::cli::headers;
 use crate::client::Client;
+use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::RequestBody;
@@ -124,12 +125,9 @@ impl Front {
         // Drop the request body now. While it exists, the connection counts it as having unread data.
         drop(body);
         let _request = remote.memory.open_call(frame.len())?;
-        let length = frame.len() - message::PREFIX;
-        if length > self.max_send {
-            return Err(Status::resource_exhausted(format!(
-                "trying to send message larger than max ({length} vs. {})",
-                self.max_send
-            )));
+        let (length, limit) = (frame.len() - message::PREFIX, self.max_send);
+        if length > limit {
+            return Err(Detailed::TooLargeToSend { length, limit }.into());
         }
         if method == Method::MemberList && self.registry.answers() {
             let members = self.registry.members().await;

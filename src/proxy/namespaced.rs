@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tonic::Status;
 
 use crate::client::Client;
-use crate::client::Error;
+use crate::error::Detailed;
 use crate::proto::etcdserverpb::RangeStreamResponse;
 use crate::rpc::Encoding;
 use crate::rpc::Method;
@@ -32,15 +32,15 @@ pub async fn answer(
 ) -> Result<Bytes, Status> {
     let kv = client.kv();
     match method {
-        Method::Range => encode(&kv.range(decode(message)?).await.map_err(status)?, encoding),
-        Method::Put => encode(&kv.put(decode(message)?).await.map_err(status)?, encoding),
-        Method::Txn => encode(&kv.txn(decode(message)?).await.map_err(status)?, encoding),
+        Method::Range => encode(&kv.range(decode(message)?).await?, encoding),
+        Method::Put => encode(&kv.put(decode(message)?).await?, encoding),
+        Method::Txn => encode(&kv.txn(decode(message)?).await?, encoding),
         Method::DeleteRange => {
-            let response = kv.delete(decode(message)?).await.map_err(status)?;
+            let response = kv.delete(decode(message)?).await?;
             encode(&response, encoding)
         }
         Method::RangeStream => {
-            let response = kv.range_stream(decode(message)?).await.map_err(status)?;
+            let response = kv.range_stream(decode(message)?).await?;
             let response = RangeStreamResponse {
                 range_response: Some(response),
             };
@@ -48,21 +48,17 @@ pub async fn answer(
         }
         Method::LeaseTimeToLive => {
             let lease = client.lease();
-            let response = lease.time_to_live(decode(message)?).await.map_err(status)?;
+            let response = lease.time_to_live(decode(message)?).await?;
             encode(&response, encoding)
         }
         Method::Origins => {
             check_origins(message)?;
-            let response = client.origins(decode(message)?).await.map_err(status)?;
+            let response = client.origins(decode(message)?).await?;
             encode(&response, encoding)
         }
-        other => Err(Status::internal(format!(
-            "internal error: {} does not contain keys",
-            other.name()
-        ))),
+        other => {
+            let method = other.name();
+            Err(Detailed::MethodWithoutKeys { method }.into())
+        }
     }
-}
-
-fn status(error: Error) -> Status {
-    Status::new(error.code(), error.message())
 }

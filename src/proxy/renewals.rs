@@ -209,8 +209,7 @@ impl Upstream {
         let is_transient = error.refusal().is_none() && is_transient(&error);
         // An error from the cluster belongs to the oldest renewal, even if that renewal's client has left.
         if !is_transient && let Some(renewal) = self.waiting.pop_front() {
-            let status = Status::new(error.code(), error.message());
-            let _ = renewal.answer.send(Err(status));
+            let _ = renewal.answer.send(Err(error.into()));
         }
         self.waiting.retain(|renewal| !renewal.answer.is_closed());
         if is_transient {

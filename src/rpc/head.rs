@@ -12,6 +12,7 @@ use tonic::Status;
 
 use super::message::Encoding;
 use super::method::is_service;
+use crate::error::Detailed;
 use crate::error::Unlisted;
 
 /// Maximum number of header fields in a request. A few compressed bytes can expand to hundreds of fields in memory.
@@ -30,10 +31,10 @@ pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> 
         kind.strip_prefix("application/grpc").map(str::as_bytes),
         Some([] | [b'+' | b';', ..])
     ) {
-        let status = format!("invalid gRPC request content-type {kind:?}");
+        let kind = kind.into_owned();
         return Err(refuse_with(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            &Status::invalid_argument(status),
+            &Detailed::WrongContentType { kind }.into(),
         ));
     }
     if request.headers().len() > MAX_HEADER_FIELDS {
@@ -43,19 +44,16 @@ pub fn check<B>(request: &Request<B>) -> Result<Option<Duration>, Response<()>> 
         ));
     }
     if request.method() != http::Method::POST {
-        let status = format!(
-            "Received a HEADERS frame with :method {:?} which should be POST",
-            request.method().as_str()
-        );
+        let method = request.method().to_string();
         return Err(refuse_with(
             StatusCode::METHOD_NOT_ALLOWED,
-            &Status::internal(status),
+            &Detailed::WrongHttpMethod { method }.into(),
         ));
     }
     let timeout = text("grpc-timeout").map(|value| timeout(&value));
     timeout.transpose().map_err(|reason| {
-        let status = format!("malformed grpc-timeout: {reason}");
-        refuse_with(StatusCode::BAD_REQUEST, &Status::internal(status))
+        let status = Detailed::MalformedTimeout { reason }.into();
+        refuse_with(StatusCode::BAD_REQUEST, &status)
     })
 }
 
@@ -134,12 +132,15 @@ fn escape(text: &str) -> String {
 /// Returns the error for a path that matches no method.
 pub fn unknown(path: &str) -> Status {
     let parts = path.strip_prefix('/').and_then(|it| it.rsplit_once('/'));
-    Status::unimplemented(match parts {
-        Some((service, method)) if is_service(service) => {
-            format!("unknown method {method} for service {service}")
-        }
-        Some((service, _)) => format!("unknown service {service}"),
-        None => format!("malformed method name: {path:?}"),
+    Status::from(match parts {
+        Some((service, method)) if is_service(service) => Detailed::NoSuchMethod {
+            service: service.into(),
+            method: method.into(),
+        },
+        Some((service, _)) => Detailed::NoSuchService {
+            service: service.into(),
+        },
+        None => Detailed::MalformedPath { path: path.into() },
     })
 }
 

@@ -29,6 +29,7 @@ use tonic::Code;
 use tonic::Status;
 
 use crate::error::ApiError;
+use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::memory::Charge;
@@ -91,10 +92,10 @@ impl Encoding {
         match headers.get("grpc-encoding").map(|name| name.as_bytes()) {
             None | Some(b"" | b"identity") => Ok(Encoding::Identity),
             Some(b"gzip") => Ok(Encoding::Gzip),
-            Some(name) => Err(Status::unimplemented(format!(
-                "grpc: Decompressor is not installed for grpc-encoding {:?}",
-                String::from_utf8_lossy(name)
-            ))),
+            Some(name) => {
+                let name = String::from_utf8_lossy(name).into_owned();
+                Err(Detailed::UnknownEncoding { name }.into())
+            }
         }
     }
 }
@@ -302,9 +303,7 @@ pub(super) fn frame_end(data: &[u8], limit: usize) -> Result<Option<usize>, Stat
     };
     let length = length.get_u32() as usize;
     if length > limit {
-        return Err(Status::resource_exhausted(format!(
-            "grpc: received message larger than max ({length} vs. {limit})"
-        )));
+        return Err(Detailed::ReceivedTooLarge { length, limit }.into());
     }
     let end = PREFIX + length;
     Ok((data.len() >= end).then_some(end))
@@ -318,9 +317,7 @@ pub fn unpack(mut frame: Bytes, encoding: Encoding, limit: usize) -> Result<Byte
         (0, _) => Ok(frame),
         (1, Encoding::Gzip) => inflate(&frame, limit),
         (1, Encoding::Identity) => Err(Unlisted::WronglyCompressed.into()),
-        (other, _) => Err(Status::internal(format!(
-            "grpc: received unexpected payload format {other}"
-        ))),
+        _ => Err(Detailed::UnknownPayloadFormat { format }.into()),
     }
 }
 
@@ -362,12 +359,10 @@ fn inflate(data: &[u8], limit: usize) -> Result<Bytes, Status> {
             io::ErrorKind::UnexpectedEof => "unexpected EOF",
             _ => "gzip: invalid header",
         };
-        Status::internal(format!("grpc: failed to decompress the message: {reason}"))
+        Detailed::BadCompression { reason }
     })?;
     if message.len() > limit {
-        return Err(Status::resource_exhausted(format!(
-            "grpc: received message after decompression larger than max {limit}"
-        )));
+        return Err(Detailed::DecompressedTooLarge { limit }.into());
     }
     Ok(message.into())
 }
@@ -387,7 +382,7 @@ pub fn decode<M: Message + Default>(message: &[u8]) -> Result<M, Status> {
     M::decode(message).map_err(refusal)
 }
 
-/// Converts prost's error to the less detailed one of Go's protobuf.
+/// Converts prost's error to the less detailed one of Go's protobuf. prost exposes the cause only as text.
 fn refusal(error: DecodeError) -> Status {
     let error = error.to_string();
     if error.contains(txn::TOO_DEEP) {
@@ -397,7 +392,7 @@ fn refusal(error: DecodeError) -> Status {
         true => "string field contains invalid UTF-8",
         false => "proto: cannot parse invalid wire-format data",
     };
-    Status::internal(format!("grpc: error unmarshalling request: {reason}"))
+    Detailed::MalformedRequest { reason }.into()
 }
 
 /// Encodes a message as one frame.
@@ -449,9 +444,8 @@ pub fn check_length(length: usize) -> Result<[u8; 4], Status> {
 
 /// Returns the error for an oversized message of at least `length` bytes.
 pub fn too_long(length: usize) -> Status {
-    Status::resource_exhausted(format!(
-        "grpc: trying to send message larger than max ({length} vs. {LONGEST_BYTES})"
-    ))
+    let limit = LONGEST_BYTES;
+    Detailed::TooLargeToReturn { length, limit }.into()
 }
 
 fn deflate(message: &[u8]) -> Result<Bytes, Status> {

@@ -42,6 +42,7 @@ use super::http::read_body;
 use super::router::settings;
 use super::session::VIA_GATEWAY;
 use super::tls::Tls;
+use crate::error::Detailed;
 use crate::metrics;
 use crate::net;
 use crate::net::Bound;
@@ -401,7 +402,10 @@ fn pass_back(response: Response<Incoming>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
     remove_hop_headers(&mut head.headers);
     let body = body.map_frame(|frame| frame.map_data(Into::into));
-    let body = body.map_err(|error| Status::unavailable(error.to_string()));
+    let body = body.map_err(|error| {
+        let reason = error.to_string();
+        Status::from(Detailed::ForwardedBodyFailed { reason })
+    });
     Response::from_parts(head, Body::Stream(body.boxed_unsync()))
 }
 

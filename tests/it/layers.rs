@@ -1,5 +1,5 @@
-//! Checks of the source tree: modules import only lower layers, core modules are deterministic, fixed error
-//! texts are in one table, no to-do markers remain, and tests do not sleep.
+//! Checks of the source tree: modules import only lower layers, core modules are deterministic, all refusals
+//! are in the catalogue, no to-do markers remain, and tests do not sleep.
 
 use std::fs;
 use std::path::Path;
@@ -176,92 +176,70 @@ fn grpc_services_do_not_lock_the_store() {
     }
 }
 
-/// Returns the numbers of the lines that build a `Status` or an `Error::other` from a fixed text.
-fn lines_with_fixed_errors(code: &str) -> Vec<usize> {
+/// Returns true if `line` chooses a gRPC code or writes the text of a refusal. `has_status` is true if `Status` is
+/// tonic's type in the file.
+fn builds_refusal(line: &str, has_status: bool) -> bool {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let is_literal = |text: &str| {
-        text.trim_start()
-            .trim_start_matches(['r', '#'])
-            .starts_with('"')
-    };
-    let mut lines = Vec::new();
-    for (at, _) in code
-        .match_indices("Status::")
-        .chain(code.match_indices("Error::other"))
-    {
-        let (before, call) = code.split_at(at);
-        let Some((function, arguments)) = call.split_once('(') else {
-            continue;
-        };
-        let is_other_type = before.ends_with(is_name) || before.ends_with("io::");
-        let is_call = function.chars().all(|c| is_name(c) || c == ':');
-        if is_other_type || !is_call || function == "Status::ok" {
-            continue;
-        }
-        // `Status::new` and `Error::other` take the gRPC code first, and the text second.
-        let text = match function {
-            "Status::new" | "Error::other" => arguments.split_once(',').unwrap_or_default().1,
-            _ => arguments,
-        };
-        let is_fixed = match text.trim_start().split(|c| !is_name(c)).next() {
-            Some("match") => text.split("=>").nth(1).is_some_and(is_literal),
-            Some(name) => {
-                let binding = before.rsplit_once(format!("let {name} =").as_str());
-                // Follow a variable only to a `let` in the previous statement: an earlier one may be in another
-                // function.
-                is_literal(text)
-                    || binding.is_some_and(|(_, value)| {
-                        is_literal(value) && value.matches(";\n").count() == 1
-                    })
-            }
-            None => false,
-        };
-        if is_fixed {
-            lines.push(before.matches('\n').count() + 1);
-        }
-    }
-    lines
+    // These functions convert or read an existing error, or report a success.
+    let allowed = ["from", "from_error", "from_header_map", "code", "ok"];
+    let mut calls = line.match_indices("Status::").filter_map(|(at, found)| {
+        let function = line[at + found.len()..].split(|c| !is_name(c)).next();
+        function.filter(|_| has_status && !line[..at].ends_with(is_name))
+    });
+    let is_literal = line.contains("Error::Status {") && !line.contains("..");
+    let marks = ["received_status(", "\"etcdserver: ", "\"grpc: ", "\"mvcc: "];
+    calls.any(|function| !allowed.contains(&function))
+        || is_literal
+        || marks.iter().any(|mark| line.contains(mark))
 }
 
 #[test]
-fn fixed_error_texts_are_detected() {
+fn refusals_outside_the_catalogue_are_detected() {
     let cases = [
         (r#"Status::internal("a")"#, true),
-        ("Error::other(\nCode::Unknown,\n\"a\")", true),
-        ("let text = \"a\";\nErr(Status::new(code, text))", true),
-        (r#"Status::unknown(match a { true => "a" })"#, true),
-        ("let text = format!(\"{a}\");\nStatus::unknown(text)", false),
-        (r#"Status::internal(format!("{a}"))"#, false),
-        (r#"Status::ok("")"#, false),
-        (r#"io::Error::other("a, b")"#, false),
+        (r#"tonic::Status::internal(format!("{a}"))"#, true),
+        ("Err(Status::new(code, text))", true),
+        ("read().map_err(Status::invalid_argument)", true),
+        ("Err(client::Error::Status {", true),
+        (r#"let text = "etcdserver: no leader";"#, true),
+        ("Status::from(ApiError::NoLeader)", false),
+        ("client::Error::Status { .. } => 1,", false),
+        ("SpanStatus::error()", false),
     ];
-    for (code, is_fixed) in cases {
-        let lines = lines_with_fixed_errors(code);
-        assert_eq!(lines.len(), usize::from(is_fixed), "{code}");
+    for (line, expected) in cases {
+        assert_eq!(builds_refusal(line, true), expected, "{line}");
     }
 }
 
-/// All fixed error texts must be in one table, so that a text has the same gRPC code everywhere, and clients can look
-/// it up.
+/// Every refusal is a row of the catalogue, so that its text has the same gRPC code everywhere, and a reader can look it
+/// up.
 #[test]
-fn fixed_error_texts_are_only_in_the_error_table() {
+fn refusals_are_built_only_in_the_catalogue() {
     let mut found = Vec::new();
     for path in rust_files(Path::new("src")) {
         let is_test = path
             .iter()
             .any(|part| part == "tests" || part == "tests.rs");
-        if is_test || module(&path) == "error" {
+        if is_test || path == Path::new("src/error/catalogue.rs") {
             continue;
         }
         let text = fs::read_to_string(&path).expect("readable source");
         let code = text.split("mod tests {").next().unwrap_or_default();
-        for line in lines_with_fixed_errors(code) {
-            found.push(format!("{}:{line}", path.display()));
+        // The client's error type holds a received status, and converts it in both directions.
+        let is_conversion = |line: &str| {
+            path == Path::new("src/client/error.rs")
+                && (line.contains("Error::Status {") || line.contains("received_status("))
+        };
+        let has_status = code.contains("tonic::Status");
+        for (number, line) in code.lines().enumerate() {
+            if builds_refusal(line, has_status) && !is_conversion(line) {
+                found.push(format!("{}:{}", path.display(), number + 1));
+            }
         }
     }
     assert!(
         found.is_empty(),
-        "move these texts to `Unlisted` in src/error.rs:\n{}",
+        "use a row of src/error/catalogue.rs in these lines:\n{}",
         found.join("\n")
     );
 }

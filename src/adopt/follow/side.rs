@@ -250,11 +250,9 @@ fn stop(endpoint: &str, error: &client::Error) -> Stop {
         _ if error.is(ApiError::Compacted) || error.is(ApiError::InvalidAuthToken) => {
             Stop::Retry(reason)
         }
-        _ if error.is(ApiError::RequestTooLarge) || error.message().contains("larger than max") => {
-            Stop::Fatal(format!(
-                "{reason}. One revision of the source does not fit into a request; restart the copy with a higher --max-request-bytes"
-            ))
-        }
+        _ if error.is_too_large() => Stop::Fatal(format!(
+            "{reason}. One revision of the source does not fit into a request; restart the copy with a higher --max-request-bytes"
+        )),
         _ => Stop::Fatal(reason),
     }
 }

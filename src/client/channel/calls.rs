@@ -27,6 +27,7 @@ use crate::client::endpoint::Connection;
 use crate::client::error::Error;
 use crate::client::ranking::Preference;
 use crate::error::ApiError;
+use crate::error::Detailed;
 use crate::net::Address;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::AuthenticateResponse;
@@ -111,10 +112,7 @@ impl Channel {
         if matches!(answer, Err(Error::DeadlineExceeded))
             && let Some(problem) = self.problem()
         {
-            let error = Error::Status {
-                code: Code::DeadlineExceeded,
-                message: format!("latest balancer error: {problem}"),
-            };
+            let error = Error::from(Detailed::NoConnectionInTime { problem });
             self.report(method.path, None, 0, &error);
         }
         answer
@@ -287,9 +285,7 @@ impl Channel {
     fn check_size(&self, message: &Bytes) -> Result<(), Status> {
         let (length, limit) = (message.len(), self.max_send);
         if length > limit {
-            return Err(Status::resource_exhausted(format!(
-                "trying to send message larger than max ({length} vs. {limit})"
-            )));
+            return Err(Detailed::TooLargeToSend { length, limit }.into());
         }
         Ok(())
     }

@@ -104,10 +104,11 @@ impl Events {
         }
         if response.canceled {
             let mut reason = response.cancel_reason;
+            let refusal = ApiError::from_reason(&reason);
             if !self.trusts_progress && self.until.is_some() {
                 reason += "; this old version of etcd needs a user that can read all keys";
             }
-            return Err(Error::Watch(reason));
+            return Err(Error::Watch(reason, refusal));
         }
         let reached = match response.events.last().and_then(|event| event.kv.as_ref()) {
             Some(kv) => kv.mod_revision,
@@ -135,7 +136,10 @@ impl Events {
                 Err(_) => {}
             }
         };
-        Ok(response.ok_or_else(|| Error::Watch("the server stopped sending it".into()))??)
+        Ok(
+            response
+                .ok_or_else(|| Error::Watch("the server stopped sending it".into(), None))??,
+        )
     }
 }
 

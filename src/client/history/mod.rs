@@ -38,6 +38,7 @@ pub use undo::Undo;
 pub use undo::plan;
 
 use crate::client;
+use crate::error::ApiError;
 pub use crate::proto::kvpb::Origin;
 
 pub type Result<T> = std::result::Result<T, Error>;
@@ -62,5 +63,5 @@ pub enum Error {
     #[error("the changes are too large to undo at once: undo them for longer prefixes, one by one")]
     TooLarge,
     #[error("cannot read the history: {0}")]
-    Watch(String),
+    Watch(String, Option<ApiError>),
 }

@@ -399,7 +399,7 @@ impl Plan {
             // The plan may have the last copy of the values, so a compaction must not stop it.
             Err(Error::Compacted { .. }) => {}
             // An old etcd needs the permission to read all keys for this check.
-            Err(Error::Watch(reason)) if reason.contains(ApiError::PermissionDenied.wire().1) => {}
+            Err(Error::Watch(_, Some(ApiError::PermissionDenied))) => {}
             checked => checked?,
         }
         let (mut done, mut most, mut revision) = (0, BATCH_STEPS, self.at);

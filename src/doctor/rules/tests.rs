@@ -182,7 +182,8 @@ fn each_rule_detects_its_condition() {
         }),
         (&["unknown-caller", "no-redundancy"], |c| {
             silence(c, 2);
-            c.nodes[2].problem = ApiError::UserEmpty.wire().1.into();
+            c.nodes[2].problem = ApiError::UserEmpty.to_string();
+            c.nodes[2].refusal = Some(ApiError::UserEmpty);
         }),
         (&["no-leader"], |c| status(c, 2).leader = 0),
         (&["leaders-differ"], |c| status(c, 2).leader = 3),

@@ -128,16 +128,16 @@ impl Acceptor {
             Ok(accepted) => return Some(accepted),
             Err(error) => error,
         };
-        match errors::of(&error) {
+        match error.kind() {
             // A closed connection is logged only at debug level: clients try several members at once, and keep the
             // first that responds.
-            reason if reason == "EOF" || reason.ends_with("connection reset by peer") => {
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
                 debug!(
                     "remote-addr" = from,
                     "client closed the connection during the TLS handshake"
                 );
             }
-            reason => self.reject(from, &server_name, &reason),
+            _ => self.reject(from, &server_name, &errors::of(&error)),
         }
         None
     }

@@ -25,6 +25,7 @@ use super::unread::Unread;
 use crate::client;
 use crate::error::ApiError;
 use crate::error::DUPLICATE_WATCH;
+use crate::error::Detailed;
 use crate::error::reason;
 use crate::net::Remote;
 use crate::net::memory::Charge;
@@ -209,7 +210,7 @@ impl Watchers {
             fragment: false,
             ..request
         };
-        own.watch.feed(request, own.output.clone()).map_err(status)
+        Ok(own.watch.feed(request, own.output.clone())?)
     }
 
     fn enqueue(&mut self, response: &WatchResponse) {
@@ -221,7 +222,7 @@ impl Watchers {
         &mut self,
         response: client::Result<WatchResponse>,
     ) -> Result<(), Status> {
-        let response = response.map_err(status)?;
+        let response = response?;
         if let Some(header) = response.header.filter(|header| header.revision > 0) {
             self.header = header;
         }
@@ -309,7 +310,8 @@ impl Watchers {
             let refused = ApiError::from_reason(&response.cancel_reason);
             if refused != Some(ApiError::PermissionDenied) {
                 // Recreating the watch failed. End the stream, so that the client retries, possibly with a newer token.
-                return Err(Status::unavailable(response.cancel_reason));
+                let reason = response.cancel_reason;
+                return Err(Detailed::WatchNotRecreated { reason }.into());
             }
             response.created = false;
         }
@@ -628,10 +630,6 @@ fn refused(header: Option<ResponseHeader>, reason: String) -> WatchResponse {
         cancel_reason: reason,
         ..WatchResponse::default()
     }
-}
-
-fn status(error: client::Error) -> Status {
-    Status::new(error.code(), error.message())
 }
 
 #[cfg(test)]

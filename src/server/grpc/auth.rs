@@ -3,7 +3,6 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use prost::Message;
-use tonic::Status;
 use tracing::warn;
 
 use super::Result;
@@ -11,6 +10,7 @@ use super::expect_reply;
 use crate::auth::Caller;
 use crate::auth::Who;
 use crate::error::ApiError;
+use crate::error::Detailed;
 use crate::error::Error;
 use crate::error::Unlisted;
 use crate::machine::Command;
@@ -61,8 +61,8 @@ changes! {
 /// Rejects an auth change that would use too much memory on every member. Call it before the change is proposed.
 fn check_size(session: &Session, user: &str, role: &str, bytes: usize) -> Result<()> {
     if user.len().max(role.len()) > MAX_NAME_BYTES {
-        let text = format!("etcdserver: a name has more than {MAX_NAME_BYTES} bytes");
-        return Err(Status::invalid_argument(text));
+        let limit = MAX_NAME_BYTES;
+        return Err(Detailed::NameTooLong { limit }.into());
     }
     let node = &session.member.node;
     match node.query_local(|machine| machine.auth.has_capacity(user, role, bytes)) {

@@ -40,6 +40,7 @@ use crate::client::concurrency::compare;
 use crate::client::concurrency::delete_if;
 use crate::client::concurrency::put_if;
 use crate::error::ApiError;
+use crate::error::Detailed;
 use crate::error::Succeeded;
 use crate::error::Unlisted;
 use crate::error::plain_reason;
@@ -364,11 +365,22 @@ pub fn without_code(status: Status) -> Status {
     if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) {
         return status;
     }
-    let mut plain = Status::unknown(status.message());
+    let reason = status.message().into();
+    let mut plain = Detailed::LockCallFailed { reason }.into();
     if let Some(succeeded) = Succeeded::of(&status) {
         succeeded.attach(&mut plain);
     }
     plain
+}
+
+/// Decodes a response that this member has encoded.
+fn decode<M: Message + Default>(bytes: impl bytes::Buf) -> Result<M, Status> {
+    M::decode(bytes).map_err(|error| {
+        Detailed::Bug {
+            reason: error.to_string(),
+        }
+        .into()
+    })
 }
 
 impl Calls for LocalClient {
@@ -391,7 +403,7 @@ impl Calls for LocalClient {
             .memory
             .attach(encoded.bytes.into())
             .slice(encoded.start..);
-        RangeResponse::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+        decode(bytes)
     }
 
     async fn watch(&self, request: WatchCreateRequest) -> Result<LocalWatch, Status> {
@@ -427,7 +439,8 @@ impl Events for LocalWatch {
         loop {
             match self.ready.pop_front() {
                 Some(response) if response.canceled && response.compact_revision == 0 => {
-                    return Err(Status::unknown(plain_reason(&response.cancel_reason)));
+                    let reason = plain_reason(&response.cancel_reason).into();
+                    return Err(Detailed::LockCallFailed { reason }.into());
                 }
                 Some(response) if response.created && !response.canceled => {}
                 Some(response) => return Ok(response),
@@ -451,9 +464,7 @@ impl LocalWatch {
         for frame in frames {
             let mut encoded = Joined::default();
             frame.encode(&mut encoded);
-            let response = WatchResponse::decode(encoded.finish());
-            let response = response.map_err(|error| Status::internal(error.to_string()))?;
-            self.ready.push_back(response);
+            self.ready.push_back(decode(encoded.finish())?);
         }
         Ok(())
     }

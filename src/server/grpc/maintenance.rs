@@ -6,12 +6,12 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use tokio::sync::SemaphorePermit;
-use tonic::Status;
 use tracing::info;
 
 use super::Result;
 use super::expect_reply;
 use crate::error::ApiError;
+use crate::error::Detailed;
 use crate::error::Error;
 use crate::machine::Command;
 use crate::metrics;
@@ -41,8 +41,8 @@ pub async fn alarm(session: &mut Session, request: AlarmRequest) -> Result<Alarm
             .member
             .allow(|machine| machine.auth.check_root(&session.who))
             .await?;
-        let text = format!("etcdserver: unknown alarm action {}", request.action);
-        return Err(Status::invalid_argument(text));
+        let action = request.action;
+        return Err(Detailed::AlarmActionOutOfRange { action }.into());
     };
     let kind = request.alarm();
     let mut response = expect_reply!(session.submit(Command::Alarm(request)).await?, Alarm);

@@ -42,6 +42,7 @@ use super::member::MAX_CONCURRENT_HASHES;
 use super::member::Member;
 use super::session::Session;
 use crate::error::ApiError;
+use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::machine::follow;
 use crate::net::Remote;
@@ -354,7 +355,8 @@ fn needs_leader(headers: &HeaderMap) -> bool {
 }
 
 fn unimplemented(method: Method) -> Status {
-    Status::unimplemented(format!("method {} not implemented", method.name()))
+    let method = method.name();
+    Detailed::NotImplemented { method }.into()
 }
 
 fn refuse(status: &Status) -> Response<Body> {

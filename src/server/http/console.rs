@@ -14,7 +14,6 @@ use http::Response;
 use http::Version;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tonic::Status;
 
 use crate::client;
 use crate::console;
@@ -22,6 +21,7 @@ use crate::console::Access;
 use crate::console::Backend;
 use crate::console::Charts;
 use crate::console::Console;
+use crate::error::Detailed;
 use crate::net;
 use crate::net::Dialer;
 use crate::net::Remote;
@@ -205,10 +205,10 @@ impl net::Service for Loopback {
         if let Body::Unary(Unary::Message(message)) = response.body()
             && message.remaining() >= SMALL_BYTES
             && let bytes = RESPONSE_COPIES * message.remaining()
-            && let Err(error) = self.memory.lock().reserve(bytes, bytes)
+            && let Err(reason) = self.memory.lock().reserve(bytes, bytes)
         {
             // With this code, a scan continues with smaller pages.
-            let status = Status::resource_exhausted(error.to_string());
+            let status = Detailed::ConsoleOverBudget { reason }.into();
             return head::refuse(&status).map(|()| Body::empty());
         }
         response

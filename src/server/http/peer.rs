@@ -29,6 +29,7 @@ use super::method_not_allowed;
 use super::not_found;
 use crate::error::ApiError;
 use crate::error::Error;
+use crate::error::without_prefix;
 use crate::net::RequestBody;
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 use crate::proto::etcdserverpb::MemberPromoteRequest;
@@ -161,7 +162,7 @@ async fn hash(member: &Member, request: Request<RequestBody>) -> Response<Body> 
         }
         Err(refusal) => {
             let text = refusal.to_string();
-            let text = text.trim_start_matches("etcdserver: ");
+            let text = without_prefix(&text);
             with_cluster(member.identity(), error(StatusCode::BAD_REQUEST, text))
         }
     }

@@ -28,6 +28,7 @@ use super::watcher::Watcher;
 use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::DUPLICATE_WATCH;
+use crate::error::EMPTY_RANGE;
 use crate::error::Unlisted;
 use crate::error::reason;
 use crate::metrics;
@@ -40,8 +41,7 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::rpc::WatchIds;
 use crate::rpc::charge_watch;
 
-const COMPACTED: &str = ApiError::Compacted.wire().1;
-const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+const COMPACTED: &str = ApiError::Compacted.text();
 
 /// Maximum number of watchers served from one slice of history, as in etcd. More would block the hub for too long.
 const WATCHERS_PER_SLICE: usize = 512;

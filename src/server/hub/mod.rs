@@ -322,7 +322,7 @@ impl HubTask {
         drop(machine);
         if request.start_revision < 0 {
             // A negative start revision is reported as compacted, even to a user without permission.
-            let (_, reason) = ApiError::Compacted.wire();
+            let reason = ApiError::Compacted.text();
             return self.core.refuse(stream, reason, now);
         }
         match allowed {

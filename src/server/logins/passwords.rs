@@ -21,10 +21,10 @@ use aws_lc_rs::digest;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
-use tonic::Code;
 
 use crate::auth::Secret;
 use crate::error::ApiError;
+use crate::error::Detailed;
 use crate::error::Error;
 use crate::error::Unlisted;
 use crate::runtime::blocking::SimScheduler;
@@ -124,7 +124,9 @@ impl Passwords {
         let hashed = self
             .run(move || bcrypt::hash_with_result(password, cost))
             .await?;
-        let hashed = hashed.map_err(|error| Error::other(Code::Unknown, error.to_string()))?;
+        let hashed = hashed.map_err(|error| Detailed::HashFailed {
+            reason: error.to_string(),
+        })?;
         Ok(hashed.format_for_version(bcrypt::Version::TwoA))
     }
 

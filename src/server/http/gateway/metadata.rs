@@ -10,6 +10,7 @@ use http::header;
 use http::request::Parts;
 use tonic::Status;
 
+use crate::error::Detailed;
 use crate::rpc::Method;
 use crate::rpc::head;
 use crate::server::session::VIA_GATEWAY;
@@ -53,7 +54,11 @@ fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Status> {
     };
     let value = String::from_utf8_lossy(value.as_bytes());
     let timeout = head::timeout(&value);
-    let refusal = |_| Status::invalid_argument(format!("invalid grpc-timeout: {value}"));
+    let refusal = |_| {
+        Status::from(Detailed::InvalidTimeout {
+            value: value.into(),
+        })
+    };
     timeout.map(Some).map_err(refusal)
 }
 

@@ -29,6 +29,7 @@ use tonic::Status;
 use self::values::Values;
 use super::JSON;
 use super::answer;
+use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::net;
 use crate::net::Remote;
@@ -159,7 +160,9 @@ impl Gateway {
             .unary(method, parts.headers, body, timeout, remote);
         let (frame, _, charge) = called.await?;
         let answer = A::decode(frame.slice(message::PREFIX..));
-        let answer = answer.map_err(|error| Status::internal(error.to_string()))?;
+        let answer = answer.map_err(|error| Detailed::Bug {
+            reason: error.to_string(),
+        })?;
         Ok((answer, charge))
     }
 
@@ -202,7 +205,8 @@ async fn first(route: &Route, mut values: Values) -> Result<Bytes, Status> {
 
 /// Converts a JSON message to a gRPC frame.
 fn read(of: &'static Type, text: &[u8]) -> Result<Bytes, Status> {
-    let bytes = json::read(of, text, message::PREFIX).map_err(Status::invalid_argument)?;
+    let bytes = json::read(of, text, message::PREFIX);
+    let bytes = bytes.map_err(|reason| Detailed::InvalidJson { reason })?;
     let encoded = Encoded {
         bytes,
         start: message::PREFIX,

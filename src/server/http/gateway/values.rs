@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::Input;
 use super::within;
+use crate::error::Detailed;
 use crate::net::memory::Charge;
 use crate::proto::json::Extent;
 
@@ -111,11 +112,10 @@ impl Values {
         match std::mem::take(&mut self.dropped) {
             0 => Ok(value),
             // Report the approximate size of the decoded message.
-            dropped => Err(Status::resource_exhausted(format!(
-                "grpc: received message larger than max ({} vs. {})",
-                (dropped + value.len()) * 3 / 4,
-                self.longest
-            ))),
+            dropped => {
+                let (length, limit) = ((dropped + value.len()) * 3 / 4, self.longest);
+                Err(Detailed::ReceivedTooLarge { length, limit }.into())
+            }
         }
     }
 }

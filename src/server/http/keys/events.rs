@@ -28,6 +28,7 @@ use super::Client;
 use super::page::pair;
 use super::request::KeyRequest;
 use crate::error::ApiError;
+use crate::error::Detailed;
 use crate::error::Unlisted;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchRequest;
@@ -182,7 +183,9 @@ fn write(response: &WatchResponse, is_from_now: bool, text: &mut String) -> Resu
 fn refusal(reason: &str) -> Status {
     match ApiError::from_reason(reason) {
         Some(error) => error.into(),
-        None => Status::invalid_argument(reason),
+        None => Status::from(Detailed::InvalidWatch {
+            reason: reason.into(),
+        }),
     }
 }
 

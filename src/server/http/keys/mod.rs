@@ -81,7 +81,7 @@ pub async fn answer_for(
     let (parts, body) = request.into_parts();
     let asked = match KeyRequest::of(key, &parts) {
         Ok(asked) => asked,
-        Err(text) => return refuse(&Status::invalid_argument(text)),
+        Err(refusal) => return refuse(&refusal.into()),
     };
     let client = Client {
         gateway,

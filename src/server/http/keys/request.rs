@@ -6,6 +6,7 @@ use http::header;
 use http::request::Parts;
 
 use crate::client::prefix_end;
+use crate::error::Detailed;
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::CompareResult;
 use crate::proto::etcdserverpb::compare::CompareTarget;
@@ -73,7 +74,7 @@ impl Condition {
 }
 
 impl KeyRequest {
-    pub fn of(key: &str, parts: &Parts) -> Result<KeyRequest, String> {
+    pub fn of(key: &str, parts: &Parts) -> Result<KeyRequest, Detailed> {
         let mut asked = KeyRequest {
             key: decode(key)?,
             limit: PAGE,
@@ -99,8 +100,14 @@ impl KeyRequest {
         Ok(asked)
     }
 
-    fn parameter(&mut self, name: &str, value: &str) -> Result<(), String> {
-        let wrong = |what: &str| Err(format!("invalid parameter {name}={value}: expected {what}"));
+    fn parameter(&mut self, name: &str, value: &str) -> Result<(), Detailed> {
+        let wrong = |expected| {
+            Err(Detailed::InvalidParameter {
+                name: name.into(),
+                value: value.into(),
+                expected,
+            })
+        };
         match (name, value) {
             ("prefix", "" | "true") => self.prefix = true,
             ("watch", "" | "true") => self.watch = true,
@@ -120,11 +127,7 @@ impl KeyRequest {
                 _ => return wrong("a revision greater than 0"),
             },
             ("after", value) => self.after = Some(decode(value)?),
-            _ => {
-                return Err(format!(
-                    "unknown parameter {name}: use prefix, watch, lease, limit, after or revision"
-                ));
-            }
+            _ => return Err(Detailed::UnknownParameter { name: name.into() }),
         }
         Ok(())
     }
@@ -135,7 +138,7 @@ impl KeyRequest {
         name: HeaderName,
         any: Condition,
         one: fn(i64) -> Condition,
-    ) -> Result<(), String> {
+    ) -> Result<(), Detailed> {
         let Some(value) = headers.get(&name) else {
             return Ok(());
         };
@@ -147,9 +150,8 @@ impl KeyRequest {
             _ if text == "*" => any,
             Ok(revision @ 1..) => one(revision),
             _ => {
-                return Err(format!(
-                    "invalid {name} header {text}: expected * or one ETag of an earlier response"
-                ));
+                let (header, value) = (name.to_string(), text.into_owned());
+                return Err(Detailed::InvalidCondition { header, value });
             }
         };
         self.conditions.push(condition);
@@ -172,7 +174,7 @@ impl KeyRequest {
 }
 
 /// Decodes percent-encoded text.
-fn decode(text: &str) -> Result<Vec<u8>, String> {
+fn decode(text: &str) -> Result<Vec<u8>, Detailed> {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
@@ -180,9 +182,8 @@ fn decode(text: &str) -> Result<Vec<u8>, String> {
         match go::uint(digits, 16) {
             Ok(byte) if digits.len() == 2 => bytes.push(byte as u8),
             _ => {
-                return Err(format!(
-                    "invalid escape %{digits} in the URL: expected % and two hexadecimal digits; write % itself as %25"
-                ));
+                let digits = digits.into();
+                return Err(Detailed::InvalidEscape { digits });
             }
         }
         bytes.extend_from_slice(rest.as_bytes());
@@ -204,7 +205,7 @@ pub fn encode(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn asked(url: &str, headers: &[(&str, &str)]) -> Result<KeyRequest, String> {
+    fn asked(url: &str, headers: &[(&str, &str)]) -> Result<KeyRequest, Detailed> {
         let mut request = http::Request::get(format!("/v1/kv/{url}"));
         for (name, value) in headers {
             request = request.header(*name, *value);

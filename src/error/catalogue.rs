@@ -1,9 +1,7 @@
-//! Error types: refusals, which reject one request, and faults, which stop the member.
+//! The catalogue of refusals: the gRPC code and the text of every error that a client can receive.
 //!
-//! A refusal of a log entry is deterministic: every member returns the same error and continues with the next entry. A
-//! fault is local to this member, which stops so that its state does not diverge from the others.
-
-use std::path::PathBuf;
+//! There are three tables. [`ApiError`] has the errors that etcd's clients check for, [`Unlisted`] has all other fixed
+//! texts, and [`Detailed`] has the texts that contain values. `tests/it/layers.rs` fails if other code builds a status.
 
 use tonic::Code;
 use tonic::Status;
@@ -26,6 +24,11 @@ macro_rules! refusals {
                 }
             }
 
+            /// Returns the text that clients receive.
+            pub const fn text(self) -> &'static str {
+                self.wire().1
+            }
+
             /// Finds the refusal for a status from a server, by its text.
             pub fn from_status(status: &Status) -> Option<$list> {
                 $list::from_text(status.message())
@@ -34,13 +37,13 @@ macro_rules! refusals {
             /// Finds a refusal by its text.
             pub fn from_text(text: &str) -> Option<$list> {
                 let mut all = $list::ALL.iter().copied();
-                all.find(|refusal| refusal.wire().1 == text)
+                all.find(|refusal| refusal.text() == text)
             }
         }
 
         impl std::fmt::Display for $list {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str(self.wire().1)
+                f.write_str(self.text())
             }
         }
 
@@ -50,6 +53,25 @@ macro_rules! refusals {
             fn from(refusal: $list) -> Status {
                 let (code, text) = refusal.wire();
                 Status::new(code, text)
+            }
+        }
+    };
+}
+
+macro_rules! refusals_with_values {
+    ($(#[$about:meta])* $list:ident: $($name:ident { $($field:ident: $type:ty),* } $code:ident $text:literal,)*) => {
+        $(#[$about])*
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub enum $list {
+            $($name { $($field: $type),* },)*
+        }
+
+        impl From<$list> for Status {
+            #[cold]
+            fn from(refusal: $list) -> Status {
+                match refusal {
+                    $($list::$name { $($field),* } => Status::new(Code::$code, format!($text)),)*
+                }
             }
         }
     };
@@ -170,8 +192,76 @@ refusals! {
     StreamClosed Unavailable "the server closed the stream; open it again",
 }
 
+refusals_with_values! {
+    /// Refusals whose text contains values. A row lists its fields, and the text refers to them by name.
+    Detailed:
+    // Texts of gRPC for Go, about the headers of a call.
+    WrongContentType { kind: String } InvalidArgument "invalid gRPC request content-type {kind:?}",
+    WrongHttpMethod { method: String } Internal "Received a HEADERS frame with :method {method:?} which should be POST",
+    MalformedTimeout { reason: String } Internal "malformed grpc-timeout: {reason}",
+    MalformedPath { path: String } Unimplemented "malformed method name: {path:?}",
+    NoSuchService { service: String } Unimplemented "unknown service {service}",
+    NoSuchMethod { service: String, method: String } Unimplemented "unknown method {method} for service {service}",
+    NotImplemented { method: &'static str } Unimplemented "method {method} not implemented",
+    UnknownEncoding { name: String } Unimplemented "grpc: Decompressor is not installed for grpc-encoding {name:?}",
+    // Texts of gRPC for Go, about a message or a connection.
+    ReceivedTooLarge { length: usize, limit: usize } ResourceExhausted "grpc: received message larger than max ({length} vs. {limit})",
+    DecompressedTooLarge { limit: usize } ResourceExhausted "grpc: received message after decompression larger than max {limit}",
+    TooLargeToSend { length: usize, limit: usize } ResourceExhausted "trying to send message larger than max ({length} vs. {limit})",
+    TooLargeToReturn { length: usize, limit: usize } ResourceExhausted "grpc: trying to send message larger than max ({length} vs. {limit})",
+    UnknownPayloadFormat { format: u8 } Internal "grpc: received unexpected payload format {format}",
+    BadCompression { reason: &'static str } Internal "grpc: failed to decompress the message: {reason}",
+    MalformedRequest { reason: &'static str } Internal "grpc: error unmarshalling request: {reason}",
+    MalformedResponse { reason: String } Internal "grpc: failed to unmarshal the received message: {reason}",
+    ConnectionLost { reason: String } Unavailable "error reading from server: {reason}",
+    NoConnectionInTime { problem: String } DeadlineExceeded "latest balancer error: {problem}",
+    // The services.
+    AlarmActionOutOfRange { action: i32 } InvalidArgument "etcdserver: unknown alarm action {action}",
+    NameTooLong { limit: usize } InvalidArgument "etcdserver: a name has more than {limit} bytes",
+    ResponseLost { reason: String } DataLoss "etcdserver: the request was applied, but its response cannot be loaded: {reason}",
+    // The JSON gateway and the keys under `/v1/kv/`.
+    InvalidTimeout { value: String } InvalidArgument "invalid grpc-timeout: {value}",
+    InvalidParameter { name: String, value: String, expected: &'static str } InvalidArgument "invalid parameter {name}={value}: expected {expected}",
+    UnknownParameter { name: String } InvalidArgument "unknown parameter {name}: use prefix, watch, lease, limit, after or revision",
+    InvalidCondition { header: String, value: String } InvalidArgument "invalid {header} header {value}: expected * or one ETag of an earlier response",
+    InvalidEscape { digits: String } InvalidArgument "invalid escape %{digits} in the URL: expected % and two hexadecimal digits; write % itself as %25",
+    // The proxy and the load generator.
+    ClusterUnreachable { problem: String } Unavailable "no server of the cluster can be reached: {problem}",
+    ResponseDropped { reason: String } ResourceExhausted "the proxy dropped this response: {reason}",
+    MethodWithoutKeys { method: &'static str } Internal "internal error: {method} does not contain keys",
+    WatchEnded { reason: String } Cancelled "the watch was canceled: {reason}",
+    // Errors of a library or of another service. The row gives them a code, and keeps their text.
+    InvalidJson { reason: String } InvalidArgument "{reason}",
+    InvalidWatch { reason: String } InvalidArgument "{reason}",
+    WatchNotRecreated { reason: String } Unavailable "{reason}",
+    ForwardedBodyFailed { reason: String } Unavailable "{reason}",
+    ConsoleOverBudget { reason: ApiError } ResourceExhausted "{reason}",
+    HashFailed { reason: String } Unknown "{reason}",
+    LockCallFailed { reason: String } Unknown "{reason}",
+    Bug { reason: String } Internal "{reason}",
+    MemberFailed { reason: String } Internal "{reason}",
+}
+
 /// Cancel reason for a watcher that requests an ID already in use on its stream.
 pub const DUPLICATE_WATCH: &str = "mvcc: duplicate watch ID provided on the WatchStream";
+
+/// Cancel reason for a watcher whose range ends before it begins.
+pub const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
+
+/// Rebuilds a status that the client has received, so that a proxy can pass it on. Only `client::Error` calls this.
+pub fn received_status(code: Code, text: &str) -> Status {
+    Status::new(code, text)
+}
+
+/// Returns true if gRPC has rejected a message for its size. The code cannot show this: a full database has the same one.
+pub fn is_size_limit(text: &str) -> bool {
+    text.contains("larger than max")
+}
+
+/// Strips the prefix `etcdserver: ` from the text of a refusal, if present.
+pub fn without_prefix(text: &str) -> &str {
+    text.trim_start_matches("etcdserver: ")
+}
 
 /// Formats a refusal as the cancel reason of a watch response: the text of a Go gRPC error, which clients match on.
 pub fn reason(error: ApiError) -> String {
@@ -193,180 +283,16 @@ pub fn plain_reason(reason: &str) -> &str {
         .map_or(reason, |(_, text)| text)
 }
 
-/// An error after which this member cannot continue. The code that receives it prints it and stops the process.
-#[derive(Debug, thiserror::Error)]
-pub enum Fault {
-    /// An I/O operation failed.
-    #[error("cannot {action} {}: {}", path.display(), os_text(source))]
-    Io {
-        action: &'static str,
-        path: PathBuf,
-        source: std::io::Error,
-    },
-    /// Stored data is corrupt.
-    #[error("damaged data in {place}: {reason}")]
-    Damaged { place: String, reason: String },
-    /// This member has lost what it acknowledged: its data was replaced by an older copy.
-    #[error("{0}")]
-    Outdated(String),
-    /// Another process holds the resource, and may release it soon.
-    #[error("{0}")]
-    InUse(String),
-    /// The flags are invalid, or do not match the files, the machine or the cluster. The operator must change them.
-    #[error("{0}")]
-    Misconfigured(String),
-    /// The data has a format that this version of kv cannot read.
-    #[error("{0}")]
-    Unsupported(String),
-    /// The log, the storage engine or a task has stopped, usually after another fault.
-    #[error("{0}")]
-    Stopped(String),
-}
-
-/// Returns the text of an OS error as Go prints it: lower-case first letter, no error number.
-pub fn os_text(error: &std::io::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or_default();
-    let mut letters = text.chars();
-    letters
-        .next()
-        .map_or_else(String::new, |first| first.to_lowercase().to_string())
-        + letters.as_str()
-}
-
-impl Fault {
-    /// Returns true if this member must recover its data from the other members.
-    pub fn is_damage(&self) -> bool {
-        matches!(self, Fault::Damaged { .. } | Fault::Outdated(_))
-    }
-
-    /// Returns true if a disk or a disk quota is full.
-    pub fn is_full(&self) -> bool {
-        use std::io::ErrorKind::{QuotaExceeded, StorageFull};
-        matches!(self, Fault::Io { source, .. } if matches!(source.kind(), StorageFull | QuotaExceeded))
-    }
-
-    pub fn io(action: &'static str, path: impl Into<PathBuf>, source: std::io::Error) -> Fault {
-        Fault::Io {
-            action,
-            path: path.into(),
-            source,
-        }
-    }
-
-    pub fn damaged(place: impl Into<String>, reason: impl Into<String>) -> Fault {
-        Fault::Damaged {
-            place: place.into(),
-            reason: reason.into(),
-        }
-    }
-
-    /// Copies the fault for another caller. `Fault` is not `Clone` because `io::Error` is not.
-    pub fn duplicate(&self) -> Fault {
-        match self {
-            Fault::Io {
-                action,
-                path,
-                source,
-            } => Fault::io(
-                action,
-                path,
-                std::io::Error::new(source.kind(), source.to_string()),
-            ),
-            Fault::Damaged { place, reason } => Fault::damaged(place, reason),
-            Fault::Outdated(reason) => Fault::Outdated(reason.clone()),
-            Fault::InUse(reason) => Fault::InUse(reason.clone()),
-            Fault::Misconfigured(reason) => Fault::Misconfigured(reason.clone()),
-            Fault::Unsupported(reason) => Fault::Unsupported(reason.clone()),
-            Fault::Stopped(reason) => Fault::Stopped(reason.clone()),
-        }
-    }
-}
-
-/// The error of a request.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// A refusal from etcd's catalogue.
-    #[error(transparent)]
-    Api(#[from] ApiError),
-    /// Another refusal, with the code and text that go on the wire.
-    #[error("{}", .0.message())]
-    Status(Box<Status>),
-    /// A local fault of this member.
-    #[error(transparent)]
-    Fault(#[from] Fault),
-}
-
-impl Error {
-    /// Builds a refusal with a dynamic text. A refusal with a fixed text belongs in [`Unlisted`].
-    pub fn other(code: Code, message: impl Into<String>) -> Error {
-        Error::Status(Box::new(Status::new(code, message)))
-    }
-
-    /// Builds the error for a command that was applied, but whose reply cannot be loaded.
-    pub fn reply_lost(error: Error) -> Error {
-        match error {
-            Error::Status(status) if status.code() == Code::ResourceExhausted => {
-                Unlisted::ResponseTooLarge.into()
-            }
-            error => {
-                let text = "the request was applied, but its response cannot be loaded";
-                Error::other(Code::DataLoss, format!("etcdserver: {text}: {error}"))
-            }
-        }
-    }
-}
-
-/// Attached to the error of a transaction that was applied with true comparisons, but whose response could not be
-/// built. Holds the revision after the transaction. It is not sent to clients.
-#[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the transaction succeeded at revision {0}")]
-pub struct Succeeded(pub i64);
-
-impl Succeeded {
-    pub fn of(status: &Status) -> Option<Succeeded> {
-        std::error::Error::source(status)?.downcast_ref().copied()
-    }
-
-    pub fn attach(self, status: &mut Status) {
-        status.set_source(std::sync::Arc::new(self));
-    }
-}
-
-impl From<Unlisted> for Error {
-    fn from(refusal: Unlisted) -> Error {
-        Error::Status(Box::new(Status::from(refusal)))
-    }
-}
-
-impl From<Error> for Status {
-    fn from(error: Error) -> Status {
-        match error {
-            Error::Api(error) => error.into(),
-            Error::Status(status) => *status,
-            Error::Fault(fault) => Status::new(Code::Internal, fault.to_string()),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn os_errors_are_formatted_as_in_go() {
-        let error = std::io::Error::from_raw_os_error(98);
-        assert_eq!(os_text(&error), "address already in use");
-        let fault = Fault::io("create", "/a", std::io::Error::from_raw_os_error(20));
-        assert_eq!(fault.to_string(), "cannot create /a: not a directory");
-    }
-
-    #[test]
     fn api_errors_round_trip_through_their_text() {
         for error in ApiError::ALL {
             assert_eq!(ApiError::from_status(&Status::from(*error)), Some(*error));
-            assert_eq!(plain_reason(&reason(*error)), error.wire().1);
-            assert_eq!(plain_reason(error.wire().1), error.wire().1);
+            assert_eq!(plain_reason(&reason(*error)), error.text());
+            assert_eq!(plain_reason(error.text()), error.text());
         }
     }
 
@@ -374,6 +300,22 @@ mod tests {
     fn unlisted_errors_are_not_in_the_catalogue() {
         for refusal in Unlisted::ALL {
             assert_eq!(ApiError::from_status(&Status::from(*refusal)), None);
+        }
+    }
+
+    #[test]
+    fn size_limits_are_recognised_in_both_directions() {
+        let (length, limit) = (5, 4);
+        let cases = [
+            (Detailed::ReceivedTooLarge { length, limit }, true),
+            (Detailed::DecompressedTooLarge { limit }, true),
+            (Detailed::TooLargeToSend { length, limit }, true),
+            (Detailed::TooLargeToReturn { length, limit }, true),
+            (Detailed::NameTooLong { limit }, false),
+        ];
+        for (refusal, expected) in cases {
+            let status = Status::from(refusal);
+            assert_eq!(is_size_limit(status.message()), expected, "{status}");
         }
     }
 }
