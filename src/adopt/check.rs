@@ -95,7 +95,7 @@ fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     if !dirs.has_etcd_files() {
         return Err(match lock {
             Err(fault @ Fault::Io { .. }) => fault,
-            _ => Fault::Misconfigured("it is not a data directory of etcd".into()),
+            _ => Fault::WrongFiles("it is not a data directory of etcd".into()),
         });
     }
     // Release the database lock now. Holding it would delay an etcd that is restarted during the check.
@@ -113,7 +113,7 @@ fn directory(dirs: &Dirs) -> Result<Vec<String>, Fault> {
     let contents = contents.transpose()?;
     let needed = import::needed_bytes(&directory, contents.as_ref());
     let free = import::check_space(dirs, needed).map_err(|fault| match is_running {
-        true => Fault::Misconfigured(format!(
+        true => Fault::NoResource(format!(
             "{fault}. While etcd runs, this includes its free pages: defragment it, or check a snapshot"
         )),
         false => fault,
@@ -144,7 +144,7 @@ fn file(path: &Path) -> Result<Vec<String>, Fault> {
     let unreadable = |error| Fault::io("read", path, error);
     let saved = Saved::open(path).map_err(unreadable)?;
     if !database::is_database(path) {
-        return Err(Fault::Misconfigured(
+        return Err(Fault::WrongFiles(
             "it is not a snapshot or a database of etcd".into(),
         ));
     }

@@ -1,33 +1,62 @@
-//! Faults: errors that stop a member, or a command that works on its files.
+//! Faults: errors that stop a member, or a command that works on a member's files.
+//!
+//! The kind of a fault says what must happen next. A member handles three cases itself (`server/repair.rs`): it repairs
+//! [`Fault::Damaged`] and [`Fault::Outdated`], and restarts after [`Fault::Io`] on a full disk. It also waits for a data
+//! directory that is [`Fault::InUse`]. All other faults end the process, and the operator must act.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
-/// An error after which this member cannot continue. The code that receives it prints it and stops the process.
-#[derive(Debug, thiserror::Error)]
+/// An error after which a member or a command cannot continue. The text names the cause and, if known, the fix.
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum Fault {
-    /// An I/O operation failed.
+    /// A file operation failed. The operator frees disk space, corrects the permissions or replaces the disk.
     #[error("cannot {action} {}: {}", path.display(), os_text(source))]
     Io {
         action: &'static str,
         path: PathBuf,
-        source: std::io::Error,
+        source: Arc<std::io::Error>,
     },
-    /// Stored data is corrupt.
+    /// Stored data is corrupt. The member gets new data from the other members. If there are none, the operator
+    /// restores a snapshot.
     #[error("damaged data in {place}: {reason}")]
     Damaged { place: String, reason: String },
-    /// This member has lost what it acknowledged: its data was replaced by an older copy.
+    /// This member has lost acknowledged writes, because its data was replaced by an older copy. It gets new data from
+    /// the other members.
     #[error("{0}")]
     Outdated(String),
-    /// Another process holds the resource, and may release it soon.
+    /// Another process has locked the files. The operator waits for that process, or stops it.
     #[error("{0}")]
     InUse(String),
-    /// The flags are invalid, or do not match the files, the machine or the cluster. The operator must change them.
+    /// A flag is invalid, or contradicts another flag, the stored data or the running cluster. The operator changes the
+    /// flag.
     #[error("{0}")]
     Misconfigured(String),
-    /// The data has a format that this version of kv cannot read.
+    /// A directory lacks the expected files, or has files that do not belong there. The operator mounts the disk, puts
+    /// the right files back, or chooses another directory. There is no automatic repair: the files may be the only copy.
+    #[error("{0}")]
+    WrongFiles(String),
+    /// The data has a format that this version of kv cannot read. The operator runs the version that wrote it.
     #[error("{0}")]
     Unsupported(String),
-    /// The log, the storage engine or a task has stopped, usually after another fault.
+    /// Two copies of the data contradict each other, or both run as the same member. The operator chooses the copy to
+    /// keep, because each may have writes that the other lacks.
+    #[error("{0}")]
+    Diverged(String),
+    /// The other members or the discovery service are unreachable, or do not admit this member. The operator restores
+    /// the quorum or adds the member, and starts it again.
+    #[error("{0}")]
+    CannotJoin(String),
+    /// The import of etcd's data directory failed, and etcd's files are unchanged. The operator removes the cause and
+    /// starts kv again, or continues with etcd.
+    #[error("{0}")]
+    CannotImport(String),
+    /// The machine cannot provide an address, file descriptors or the disk space for an import. The operator frees the
+    /// resource, or raises its limit.
+    #[error("{0}")]
+    NoResource(String),
+    /// The log, the storage engine or a task has stopped, usually after another fault. The operator looks for that
+    /// fault in the server's log, and restarts the member.
     #[error("{0}")]
     Stopped(String),
 }
@@ -59,7 +88,7 @@ impl Fault {
         Fault::Io {
             action,
             path: path.into(),
-            source,
+            source: Arc::new(source),
         }
     }
 
@@ -70,25 +99,8 @@ impl Fault {
         }
     }
 
-    /// Copies the fault for another caller. `Fault` is not `Clone` because `io::Error` is not.
-    pub fn duplicate(&self) -> Fault {
-        match self {
-            Fault::Io {
-                action,
-                path,
-                source,
-            } => Fault::io(
-                action,
-                path,
-                std::io::Error::new(source.kind(), source.to_string()),
-            ),
-            Fault::Damaged { place, reason } => Fault::damaged(place, reason),
-            Fault::Outdated(reason) => Fault::Outdated(reason.clone()),
-            Fault::InUse(reason) => Fault::InUse(reason.clone()),
-            Fault::Misconfigured(reason) => Fault::Misconfigured(reason.clone()),
-            Fault::Unsupported(reason) => Fault::Unsupported(reason.clone()),
-            Fault::Stopped(reason) => Fault::Stopped(reason.clone()),
-        }
+    pub fn no_resource(error: impl std::error::Error) -> Fault {
+        Fault::NoResource(error.to_string())
     }
 }
 
@@ -102,5 +114,25 @@ mod tests {
         assert_eq!(os_text(&error), "address already in use");
         let fault = Fault::io("create", "/a", std::io::Error::from_raw_os_error(20));
         assert_eq!(fault.to_string(), "cannot create /a: not a directory");
+    }
+
+    #[test]
+    fn only_damaged_and_outdated_data_is_repaired() {
+        assert!(Fault::damaged("db", "wrong checksum").is_damage());
+        assert!(Fault::Outdated(String::new()).is_damage());
+        let others = [
+            Fault::InUse,
+            Fault::Misconfigured,
+            Fault::WrongFiles,
+            Fault::Unsupported,
+            Fault::Diverged,
+            Fault::CannotJoin,
+            Fault::CannotImport,
+            Fault::NoResource,
+            Fault::Stopped,
+        ];
+        for fault in others.map(|kind| kind(String::new())) {
+            assert!(!fault.is_damage() && !fault.is_full(), "{fault:?}");
+        }
     }
 }

@@ -63,7 +63,7 @@ pub fn check(directory: &Directory, is_running: bool) -> Result<()> {
             None => is_early.then_some(EARLY_MEMBERS),
         };
         doubt.map_or(Ok(()), |reason| {
-            Err(Fault::Misconfigured(format!(
+            Err(Fault::CannotImport(format!(
                 "cannot replay entry {} of etcd's log: {reason}. Start etcd on all members, write any key, and stop the \
                  clients before etcd. If a majority already runs kv, start this member with empty directories and \
                  --initial-cluster-state=existing instead",

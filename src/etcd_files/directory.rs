@@ -151,13 +151,13 @@ impl Directory {
             self.database.raise(request);
         }
         if self.members.removed.contains(&own) {
-            return Err(Fault::Misconfigured(format!(
+            return Err(Fault::CannotImport(format!(
                 "member {own:x} was removed from its etcd cluster, so its data is outdated; use the data of another \
                  member"
             )));
         }
         if self.log.last_index == 0 {
-            return Err(Fault::Misconfigured(format!(
+            return Err(Fault::CannotImport(format!(
                 "member {own:x} has not received any data from its etcd cluster yet; start it with empty directories \
                  and --initial-cluster-state=existing"
             )));
@@ -222,9 +222,8 @@ impl Directory {
         let plain = std::mem::take(plain);
         if hashed.is_empty() && !plain.is_empty() {
             let hash = bcrypt::hash_with_result(plain, self.rules.bcrypt_cost);
-            let hash = hash.map_err(|error| {
-                Fault::Misconfigured(format!("cannot hash a password: {error}"))
-            })?;
+            let hash = hash
+                .map_err(|error| Fault::CannotImport(format!("cannot hash a password: {error}")))?;
             *hashed = BASE64_STANDARD.encode(hash.format_for_version(bcrypt::Version::TwoA));
         }
         Ok(())

@@ -189,12 +189,12 @@ impl Dirs {
             }
         };
         if self.has_lost_data()? {
-            return Err(Fault::Misconfigured(format!(
+            return Err(Fault::Diverged(format!(
                 "{change}, and kv's data is missing. If other members run kv, start this one with empty directories \
                  and --initial-cluster-state=existing. To import etcd's data again, on all members: {undo}"
             )));
         }
-        Err(Fault::Misconfigured(format!(
+        Err(Fault::Diverged(format!(
             "{change}, so each may have writes that the other lacks. Choose one history, the same on all members. To \
              keep kv's data: {removal}. To import etcd's data again: {undo}"
         )))
@@ -235,13 +235,13 @@ pub fn lost_data(dirs: &Dirs) -> Fault {
         text += ". To give up all writes since the import, on all members: ";
         text += &dirs.undo();
     }
-    Fault::Misconfigured(text)
+    Fault::WrongFiles(text)
 }
 
 /// Fails unless the directories for kv's files are unused, and on the same disk as etcd's.
 pub fn check_target(dirs: &Dirs) -> Result<()> {
     if let Some(log) = dirs.own().wal.filter(|log| log.exists()) {
-        return Err(Fault::Misconfigured(format!(
+        return Err(Fault::WrongFiles(format!(
             "{} is the log of an earlier import. If that was into another --data-dir, pass that one. Otherwise {}",
             log.display(),
             lost_data(dirs)
@@ -250,13 +250,13 @@ pub fn check_target(dirs: &Dirs) -> Result<()> {
     let own = dirs.own().data;
     if fs::symlink_metadata(&own).is_ok() {
         let reason = format!("kv needs {} for its files; move it away", own.display());
-        return Err(Fault::Misconfigured(reason));
+        return Err(Fault::WrongFiles(reason));
     }
     // Require the same disk: in a container, only etcd's disk may be persistent, and every restart would then import
     // again.
     let disk = |path: &Path| path.metadata().map(|it| it.dev());
     match (disk(&dirs.data), disk(&dirs.data.join(SNAP_DIR))) {
-        (Ok(outer), Ok(inner)) if outer != inner => Err(Fault::Misconfigured(format!(
+        (Ok(outer), Ok(inner)) if outer != inner => Err(Fault::WrongFiles(format!(
             "etcd's database is on another disk than {}, where kv would store its files; mount that disk at the data \
              directory, with etcd's files in its subdirectory member",
             own.display()

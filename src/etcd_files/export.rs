@@ -279,7 +279,7 @@ pub fn check_target(target: &Path) -> Result<(), Fault> {
     paths.retain(|path| !path.ends_with(UNFINISHED) && !path.ends_with("lost+found"));
     match paths.is_empty() {
         true => Ok(()),
-        false => Err(Fault::Misconfigured(format!(
+        false => Err(Fault::WrongFiles(format!(
             "cannot export to {}: the directory is not empty; choose a new directory",
             target.display()
         ))),

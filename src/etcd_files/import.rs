@@ -95,7 +95,7 @@ fn explain(dirs: &Dirs, fault: Fault) -> Fault {
         _ if fault.is_full() => format!("{fault}. Free some disk space, and start again"),
         _ => fault.to_string(),
     };
-    Fault::Misconfigured(format!(
+    Fault::CannotImport(format!(
         "cannot import etcd's data directory {}: {reason}. etcd's files were not changed",
         dirs.data.display()
     ))
@@ -116,7 +116,7 @@ fn import(dirs: &Dirs, options: &Options) -> Result<()> {
     let start = Instant::now();
     let directory = Directory::read(&dirs.data, &dirs.etcd_wal(), options.rules)?;
     if directory.has_v2_keys && options.needs_v2 {
-        return Err(Fault::Misconfigured(format!(
+        return Err(Fault::CannotImport(format!(
             "{V2_WARNING}. Copy them from etcd with a v2 client, start kv once without --enable-v2, and write them again"
         )));
     }
@@ -233,7 +233,7 @@ pub fn check_space(dirs: &Dirs, needed: u64) -> Result<Option<u64>> {
     let needed = needed + 2 * free_space::low(size);
     match needed <= free {
         true => Ok(Some(free)),
-        false => Err(Fault::Misconfigured(format!(
+        false => Err(Fault::NoResource(format!(
             "it needs {} of free disk space, but only {} are free; delete other files or enlarge the disk",
             human_size(needed),
             human_size(free)

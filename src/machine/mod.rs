@@ -233,7 +233,7 @@ impl Machine {
             if let Error::Fault(fault) = error
                 && !(self.is_alone && fault.is_damage())
             {
-                return Err(fault.duplicate());
+                return Err(fault.clone());
             }
         }
         let mut batch = Batch::default();

@@ -245,7 +245,7 @@ impl Repair {
                     let newcomer = founder.clone();
                     let founded = async move { newcomer.found(find).await };
                     let founded = receive(founder, founded.boxed()).await;
-                    match founded.map_err(Fault::Misconfigured)? {
+                    match founded.map_err(Fault::CannotJoin)? {
                         InitialState::Existing(None) => {
                             info!("the cluster runs already, so this member joins it again");
                         }
@@ -279,7 +279,7 @@ impl Repair {
                 }
             }
         };
-        joined.map_err(Fault::Misconfigured)
+        joined.map_err(Fault::CannotJoin)
     }
 
     /// Returns this member's identity if it was admitted but has not received any data yet. Such a member would never

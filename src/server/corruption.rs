@@ -20,6 +20,7 @@ use tracing::warn;
 use super::dial::CLUSTER_ID;
 use super::member::Member;
 use crate::error::Error;
+use crate::error::Fault;
 use crate::mvcc::HashKv;
 use crate::net::Dialer;
 use crate::net::Url;
@@ -91,7 +92,7 @@ async fn fetch_hash(member: &Member, url: &str, revision: i64) -> io::Result<Pee
 }
 
 /// With the feature gate InitialCorruptCheck, fails if this member's data differs from another member's.
-pub async fn check_at_start(member: &Member) -> Result<(), String> {
+pub async fn check_at_start(member: &Member) -> Result<(), Fault> {
     if !member.config.gate("InitialCorruptCheck") {
         return Ok(());
     }
@@ -102,7 +103,8 @@ pub async fn check_at_start(member: &Member) -> Result<(), String> {
         "starting initial corruption check"
     );
     let own = member.hash_newest().await;
-    let (own, _) = own.map_err(|error| format!("{id} failed to fetch hash ({error})"))?;
+    let (own, _) =
+        own.map_err(|error| Fault::Stopped(format!("{id} failed to fetch hash ({error})")))?;
     let mut consistent = true;
     for (peer, reported) in fetch_peer_hashes(member, own.hash_revision).await {
         if reported.is_some_and(|reported| contradicts(reported, own)) {
@@ -116,7 +118,8 @@ pub async fn check_at_start(member: &Member) -> Result<(), String> {
         }
     }
     if !consistent {
-        return Err(format!("{id} found data inconsistency with peers"));
+        let reason = format!("{id} found data inconsistency with peers");
+        return Err(Fault::Diverged(reason));
     }
     info!(
         "local-member-id" = id,

@@ -43,6 +43,7 @@ use super::router::settings;
 use super::session::VIA_GATEWAY;
 use super::tls::Tls;
 use crate::error::Detailed;
+use crate::error::Fault;
 use crate::metrics;
 use crate::net;
 use crate::net::Bound;
@@ -89,17 +90,17 @@ struct Proxy {
 }
 
 /// Returns true if this process should run as a proxy: the flags say so, or the data directory belongs to a proxy.
-pub fn is_wanted(config: &Config) -> Result<bool, String> {
+pub fn is_wanted(config: &Config) -> Result<bool, Fault> {
     let [proxy, member] = ["proxy", "member"].map(|name| config.data_dir.join(name).is_dir());
     let dir = config.data_dir.display();
     let asked = config.proxy.mode != Mode::Off;
     match (proxy, member) {
-        (true, true) => Err(format!(
+        (true, true) => Err(Fault::WrongFiles(format!(
             "{dir} has data of both a member and a proxy; use a separate --data-dir for each"
-        )),
-        (false, true) if asked => Err(format!(
+        ))),
+        (false, true) if asked => Err(Fault::WrongFiles(format!(
             "{dir} has the data of a member; start the proxy with another --data-dir"
-        )),
+        ))),
         _ => Ok(proxy || asked),
     }
 }
@@ -109,19 +110,19 @@ pub async fn run(
     config: &Config,
     members: Option<String>,
     signals: &mut Signals,
-) -> Result<ShutdownCause, String> {
-    let tls = Tls::new(config)?;
+) -> Result<ShutdownCause, Fault> {
+    let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     let file = config.data_dir.join("proxy").join("cluster");
-    let mut peers = known_peers(&file)?;
+    let mut peers = known_peers(&file).map_err(Fault::WrongFiles)?;
     if peers.is_empty() {
         let members = match members {
             Some(members) => members,
             None => tokio::select! {
-                found = discovery::observe(config) => found.map_err(|refusal| refusal.to_string())?,
+                found = discovery::observe(config) => found.map_err(discovery::Refusal::into_fault)?,
                 ending = signals.next() => return Ok(ending),
             },
         };
-        let members = Url::parse_members(&members)?;
+        let members = Url::parse_members(&members).map_err(Fault::Misconfigured)?;
         peers = members.into_values().flatten().collect();
     }
     let client_tls = match config.client_tls.is_empty() {
@@ -136,7 +137,7 @@ pub async fn run(
     let bound = Bound::bind_all(&config.listen_client, config.reuse_port);
     let stop = CancellationToken::new();
     let mut listeners = JoinSet::new();
-    for bound in bound.map_err(|error| error.to_string())? {
+    for bound in bound.map_err(Fault::no_resource)? {
         info!(
             address = bound.address,
             "v2 proxy started listening on client requests"

@@ -214,8 +214,7 @@ impl Running {
     pub async fn prepare(&mut self) -> Result<(), Fault> {
         let member = self.member.clone();
         let ready = async {
-            let sound = corruption::check_at_start(&member).await;
-            sound.map_err(Fault::Misconfigured)?;
+            corruption::check_at_start(&member).await?;
             monitor::defragment_at_start(&member).await;
             monitor::publish(&member).await;
             let settled = tokio::time::timeout(VOTE_TIMEOUT, member.node.settled());

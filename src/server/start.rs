@@ -72,10 +72,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Runs the member until a signal arrives, the cluster removes it, or a task fails.
 pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, Fault> {
-    let mut signals = Signals::new().map_err(|error| Fault::Misconfigured(error.to_string()))?;
-    if old_proxy::is_wanted(&config).map_err(Fault::Misconfigured)? {
-        let ended = old_proxy::run(&config, None, &mut signals).await;
-        return ended.map_err(Fault::Misconfigured);
+    let mut signals = Signals::new().map_err(Fault::no_resource)?;
+    if old_proxy::is_wanted(&config)? {
+        return old_proxy::run(&config, None, &mut signals).await;
     }
     let watched = exit_on_signal_if_stalled(&threads)?;
     import::redirect(&mut config);
@@ -98,8 +97,7 @@ pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, 
         Ok(started) => started,
         Err(StartError::Full(members)) => {
             info!("discovery cluster full, falling back to proxy");
-            let ended = old_proxy::run(&config, Some(members), &mut signals).await;
-            return ended.map_err(Fault::Misconfigured);
+            return old_proxy::run(&config, Some(members), &mut signals).await;
         }
         Err(StartError::Fault(fault)) => return Err(fault),
     };
@@ -123,7 +121,7 @@ pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, 
 /// crash, no acknowledged write is lost. The caller puts the node into the returned cell once it has started.
 fn exit_on_signal_if_stalled(threads: &Threads) -> Result<Arc<OnceLock<Node>>, Fault> {
     let _on_monitor = threads.monitor.enter();
-    let mut signals = Signals::new().map_err(|error| Fault::Misconfigured(error.to_string()))?;
+    let mut signals = Signals::new().map_err(Fault::no_resource)?;
     let watched = Arc::new(OnceLock::<Node>::new());
     let node = watched.clone();
     task::spawn(async move {
@@ -173,22 +171,16 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, StartError>
         // The previous process may still serve on the same ports. Do not take its connections before it stops.
         wait_for_directory(config).await;
     }
-    let sockets = Sockets::bind(config).map_err(Fault::Misconfigured)?;
+    let sockets = Sockets::bind(config).map_err(Fault::NoResource)?;
     // Serve probes from here on, so that a supervisor does not kill the process during a long startup.
     let settings = Settings {
         tls: tls.metrics.clone(),
         ..settings(config, true, true)
     };
     let listener = StartupListener::for_probes(&sockets.metrics, &settings);
-    let listener = listener.map_err(|error| Fault::Misconfigured(error.to_string()))?;
+    let listener = listener.map_err(Fault::no_resource)?;
     import::run(config).await?;
-    let initial = match initial(config, &tls, &sockets.peer).await {
-        Ok(initial) => initial,
-        Err(Refusal::Full(members)) if config.proxy.is_fallback => {
-            return Err(StartError::Full(members));
-        }
-        Err(refusal) => return Err(Fault::Misconfigured(refusal.to_string()).into()),
-    };
+    let initial = initial(config, &tls, &sockets.peer).await?;
     startup_log::log(config, has_data);
     wait_for_directory(config).await;
     let node = start_member(config, &tls.dialer, initial, threads).await?;
@@ -270,11 +262,15 @@ fn announce_data_dir(config: &Config) -> bool {
 }
 
 /// Determines how this member starts: from its own data, from the flags, or by joining the other members.
-async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Initial, Refusal> {
-    let blank = raft::is_blank(&RealDisk, &config.data_dir, config.wal_dir.as_deref());
-    let blank = blank.map_err(|fault| fault.to_string())?;
+async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Initial, StartError> {
+    let blank = raft::is_blank(&RealDisk, &config.data_dir, config.wal_dir.as_deref())?;
     let found = match blank {
-        true => discovery::complete(config).await?,
+        true => match discovery::complete(config).await {
+            Err(Refusal::Full(members)) if config.proxy.is_fallback => {
+                return Err(StartError::Full(members));
+            }
+            found => found.map_err(Refusal::into_fault)?,
+        },
         false => None,
     };
     let config = found.as_ref().unwrap_or(config);
@@ -296,7 +292,8 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
     let members = match blank {
         true => {
             let known = config.clone();
-            blocking(move || known.bootstrap_members(&resolve)).await?
+            let members = blocking(move || known.bootstrap_members(&resolve)).await;
+            members.map_err(Fault::Misconfigured)?
         }
         false => BTreeMap::new(),
     };
@@ -322,7 +319,7 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
     let (now, wait) = (RealClock::new().wall_ms(), config.wait_for_disk);
     let repair = repair::of(config);
     let state = repair.identify(&initial, now, &connect, &find, wait, receive);
-    initial.state = state.await.map_err(|fault| fault.to_string())?;
+    initial.state = state.await?;
     Ok(initial)
 }
 

@@ -213,7 +213,7 @@ impl Tables {
         while control.persisted < batches {
             control.check()?;
             if let Some(fault) = &control.no_space {
-                return Err(fault.duplicate());
+                return Err(fault.clone());
             }
             shared.done.wait(&mut control);
         }
@@ -444,7 +444,7 @@ impl Control {
     fn failure(&self) -> Result<()> {
         self.failed
             .as_ref()
-            .map_or(Ok(()), |fault| Err(fault.duplicate()))
+            .map_or(Ok(()), |fault| Err(fault.clone()))
     }
 
     /// Fails if the engine thread has failed or exited.
@@ -556,7 +556,7 @@ impl Shared {
     /// Handles a failed read. An I/O error stops the member, because the engine may fail every later read.
     fn check<T>(&self, read: Result<T>) -> Result<T> {
         match &read {
-            Err(fault @ Fault::Io { .. }) => (self.fatal)(fault.duplicate()),
+            Err(fault @ Fault::Io { .. }) => (self.fatal)(fault.clone()),
             Err(fault @ Fault::Damaged { .. }) => self.note_damage(fault),
             _ => {}
         }
@@ -565,7 +565,7 @@ impl Shared {
 
     fn note_damage(&self, fault: &Fault) {
         if self.stops_on_damage.get().is_some_and(|may| may()) {
-            return (self.fatal)(fault.duplicate());
+            return (self.fatal)(fault.clone());
         }
         self.damage.get_or_init(|| {
             tracing::error!(

@@ -76,7 +76,7 @@ impl Log {
             added.map_err(|reason| damaged(path, reason))
         })?;
         log.metadata = metadata.ok_or_else(|| {
-            Fault::Misconfigured(format!(
+            Fault::WrongFiles(format!(
                 "etcd's log is not in {}; if etcd ran with --wal-dir, pass the same flag",
                 dir.display()
             ))

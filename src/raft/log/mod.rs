@@ -224,7 +224,7 @@ impl Log {
         debug_assert!(self.is_sole_voter(), "a forced membership has one voter");
         match written.recv() {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(fault)) => Err(fault.duplicate()),
+            Ok(Err(fault)) => Err(Fault::clone(&fault)),
             Err(_) => Err(Fault::Stopped("the write-ahead log is closed".into())),
         }
     }

@@ -164,7 +164,7 @@ impl Node {
         let since = self.peers().note_duplicate(id, now);
         if now.saturating_sub(since) >= DUPLICATE_ELECTIONS * self.timing().election {
             let own = self.identity().member_id;
-            self.end(&Fault::Misconfigured(format!(
+            self.end(&Fault::Diverged(format!(
                 "another process runs as member {own:x} and responds at its peer address. The data directory or the \
                  machine was probably copied. To add this process as another member, run `kv member add`, then start \
                  it with its own addresses and an empty data directory"

@@ -144,7 +144,7 @@ impl Node {
         if self.state().incarnation() != 0 || !ids.any(|id| self.log().contradicts(id)) {
             return Ok(());
         }
-        let fault = Fault::Misconfigured(
+        let fault = Fault::Diverged(
             "this member has committed entries that the leader lacks: etcd has run again after other members moved to \
              kv, so there are two histories. To keep that of kv, empty the directories of this member, and start it \
              with --initial-cluster-state=existing. To keep that of etcd, stop all members, and delete kv, \

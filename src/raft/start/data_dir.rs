@@ -143,12 +143,12 @@ fn classify(path: &Path, names: &[String]) -> Result<(), Fault> {
     let has = |name: &str| names.iter().any(|it| it == name);
     match (has("member"), has("proxy")) {
         (true, true) => {
-            return Err(Fault::Misconfigured(
+            return Err(Fault::WrongFiles(
                 "invalid datadir; both member and proxy directories exist".into(),
             ));
         }
         (false, true) => {
-            return Err(Fault::Misconfigured(format!(
+            return Err(Fault::WrongFiles(format!(
                 "{} is the data directory of an etcd v2 proxy; choose another --data-dir",
                 path.display()
             )));

@@ -89,7 +89,7 @@ impl Initial {
                 });
             }
             InitialState::Existing(None) => {
-                return Err(Fault::Misconfigured(
+                return Err(Fault::WrongFiles(
                     "cannot determine which cluster member this is: the data directory has no log"
                         .into(),
                 ));

@@ -175,7 +175,7 @@ impl Opened {
         let machine = self.state.machine.read();
         let member = machine.cluster.member(own);
         let member = member.ok_or_else(|| {
-            Fault::Misconfigured(
+            Fault::WrongFiles(
                 "--force-new-cluster: the data of this member does not list it as a member; use the data of another \
                  member, or restore a snapshot"
                     .into(),
@@ -275,7 +275,7 @@ fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
         let reason = "the log is lost, but the data that belongs to it is there";
         return Fault::damaged(place.to_string(), reason);
     }
-    Fault::Misconfigured(format!(
+    Fault::WrongFiles(format!(
         "{} has data, but there is no log in {place}: is its disk mounted? If the log is lost and other members have \
          the data, empty the data directory too, and start this member with --initial-cluster-state=existing",
         options.data_dir.display()
@@ -284,7 +284,7 @@ fn lost_log(options: &Options, disk: &dyn Disk, dir: &DataDir) -> Fault {
 
 /// The error for a non-empty log without data. The data's disk may just not be mounted yet.
 fn lost_data(options: &Options, dir: &DataDir) -> Fault {
-    Fault::Misconfigured(format!(
+    Fault::WrongFiles(format!(
         "there is a log in {}, but no data in {}: is its disk mounted? If the data is lost and other members have it, \
          empty the log directory too, and start this member with --initial-cluster-state=existing",
         dir.wal.display(),

@@ -24,7 +24,7 @@ pub fn check(disk: &dyn Disk, dir: &DataDir) -> Result<(), Fault> {
     let known = [read(disk, dirs[0])?, read(disk, dirs[1])?];
     let number = match known {
         [Some(log), Some(engine)] if log != engine => {
-            return Err(Fault::Misconfigured(format!(
+            return Err(Fault::WrongFiles(format!(
                 "the log in {} does not belong to the data in {}: one of them comes from another member, or from an \
                  older copy; put the right one back",
                 dir.wal.display(),

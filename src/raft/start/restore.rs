@@ -74,14 +74,14 @@ impl Restore {
         if !is_vacant(&self.data_dir) && !is_new_disk(&self.data_dir) {
             let dir = self.data_dir.display().to_string();
             let text = format!("data-dir {dir:?} not empty or could not be read");
-            return Err(Fault::Misconfigured(text));
+            return Err(Fault::WrongFiles(text));
         }
         if let Some(wal) = &self.wal_dir
             && wal.exists()
             && !is_new_disk(wal)
         {
             let wal = wal.display().to_string();
-            return Err(Fault::Misconfigured(format!("wal-dir {wal:?} exists")));
+            return Err(Fault::WrongFiles(format!("wal-dir {wal:?} exists")));
         }
         Ok(Planned {
             restore: self,
@@ -171,7 +171,7 @@ impl Planned {
         }
         let dir = opened?;
         match dir.has_log || dir.has_data {
-            true => Err(Fault::Misconfigured(format!(
+            true => Err(Fault::WrongFiles(format!(
                 "another process has created a member in {}; choose another --data-dir",
                 data_dir.display()
             ))),

@@ -51,7 +51,7 @@ impl Stopped {
     /// Locks the directory and opens the log. Fails if there is no member with data.
     pub fn open(path: &Path, wal_dir: Option<&Path>) -> Result<Stopped, Fault> {
         let refused =
-            |reason| Fault::Misconfigured(format!("cannot read {}: {reason}", path.display()));
+            |reason| Fault::WrongFiles(format!("cannot read {}: {reason}", path.display()));
         let (_, wal, snap) = data_dir::member_dirs(path, wal_dir);
         if engine::find(&snap)?.is_none() {
             return Err(refused(

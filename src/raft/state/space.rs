@@ -57,7 +57,7 @@ impl Space {
         if let Some((fault, until)) = &self.failures.lock().given_up
             && now < *until
         {
-            return Err(fault.duplicate());
+            return Err(fault.clone());
         }
         self.check(0)?;
         let successor = Successor::create(self.engine, self.disk.clone(), &self.dir);
@@ -106,7 +106,7 @@ impl Space {
         let pause = {
             let mut failures = self.failures.lock();
             failures.pause = (2 * failures.pause).clamp(FIRST_PAUSE, LONGEST_PAUSE);
-            failures.given_up = Some((fault.duplicate(), self.clock.uptime() + failures.pause));
+            failures.given_up = Some((fault.clone(), self.clock.uptime() + failures.pause));
             failures.pause
         };
         warn!(

@@ -21,6 +21,7 @@ use tracing::warn;
 use super::config::Config;
 use super::config::source::Source;
 use crate::cluster;
+use crate::error::Fault;
 use crate::net::Url;
 
 /// The longest pause between two attempts.
@@ -46,6 +47,12 @@ impl fmt::Display for Refusal {
             Refusal::Full(_) => f.write_str("discovery: cluster is full"),
             Refusal::Other(reason) => f.write_str(reason),
         }
+    }
+}
+
+impl Refusal {
+    pub fn into_fault(self) -> Fault {
+        Fault::CannotJoin(self.to_string())
     }
 }
 

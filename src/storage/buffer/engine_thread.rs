@@ -319,7 +319,7 @@ impl Shared {
     /// itself.
     fn finish(&self, fault: Option<Fault>) {
         if let Some(fault) = &fault {
-            (self.fatal)(fault.duplicate());
+            (self.fatal)(fault.clone());
         }
         self.end(fault);
     }

@@ -352,7 +352,7 @@ fn refuse_foreign(db: &Path) -> Result<()> {
             false => "is a file of another program",
         }
     };
-    Err(Fault::Misconfigured(format!(
+    Err(Fault::WrongFiles(format!(
         "{} {what}, but {FILE} is missing next to it; restore that file, or use another data directory",
         db.display()
     )))

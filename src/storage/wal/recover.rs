@@ -84,7 +84,7 @@ impl Listing {
                 name if name.ends_with(".wal") => {
                     // An invalid name with the log's extension may be a renamed segment, so it cannot be ignored.
                     Header::read(&*disk.open(&path, false)?, &path)?;
-                    return Err(Fault::Misconfigured(format!(
+                    return Err(Fault::WrongFiles(format!(
                         "{} does not have the name of a log segment; restore the name, or move the file to another directory",
                         path.display()
                     )));
@@ -180,7 +180,7 @@ fn check_identity(path: &Path, what: &str, found: u64, expected: u64) -> Result<
     if found == expected || found == 0 || expected == 0 {
         return Ok(());
     }
-    Err(Fault::Misconfigured(format!(
+    Err(Fault::WrongFiles(format!(
         "{} belongs to {what} {found:x}, not to {expected:x}; use the log directory of this member",
         path.display()
     )))

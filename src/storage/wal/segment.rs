@@ -140,7 +140,7 @@ impl Header {
         let named = parse_name(path);
         if named.is_some_and(|named| named != (header.sequence, header.first_index)) {
             let right = name(header.sequence, header.first_index);
-            return Err(Fault::Misconfigured(format!(
+            return Err(Fault::WrongFiles(format!(
                 "{} has the wrong name: its header belongs to {right}; rename it back",
                 path.display()
             )));
