@@ -95,6 +95,8 @@ impl Handle {
 pub struct Index<const N: usize = 64> {
     root: Node<N>,
     live: u64,
+    /// The sum of [`key_bytes`] over all keys, including deleted ones that are not compacted.
+    key_bytes: usize,
     compacted: i64,
 }
 
@@ -115,6 +117,7 @@ impl<const N: usize> Index<N> {
         Index {
             root: Node::new(),
             live: 0,
+            key_bytes: 0,
             compacted: 0,
         }
     }
@@ -172,6 +175,9 @@ impl<const N: usize> Index<N> {
             compacted: self.compacted,
         })?;
         self.live = self.live.wrapping_add_signed(outcome.delta.into());
+        if outcome.is_new_key {
+            self.key_bytes += key_bytes(key.len());
+        }
         if let Some(split) = outcome.split {
             self.root.grow_root(split);
         }
@@ -218,10 +224,12 @@ impl<const N: usize> Index<N> {
         let mut allowed = Allowance {
             nodes: leaves,
             versions: leaves.saturating_mul(blocks::BLOCK),
+            freed_key_bytes: 0,
         };
         if self.root.garbage() <= revision {
             self.root.compact(revision, &mut allowed, freed);
             self.root.shrink_root();
+            self.key_bytes -= allowed.freed_key_bytes;
         }
         self.root.garbage() > revision
     }
@@ -257,6 +265,19 @@ impl<const N: usize> Index<N> {
     pub fn live(&self) -> u64 {
         self.live
     }
+
+    /// Estimates the memory of the index, given the number of its versions. Shared prefixes make it smaller.
+    pub fn bytes(&self, versions: usize) -> usize {
+        self.key_bytes + versions * VERSION_BYTES
+    }
+}
+
+/// The memory of a version, with its step in the logs of the inner nodes.
+const VERSION_BYTES: usize = 32;
+
+/// The memory of a key of `length` bytes, without its versions. Its slot in a partly filled leaf takes about 48 bytes.
+fn key_bytes(length: usize) -> usize {
+    length + 48
 }
 
 fn span(range: &KeyRange) -> Span<'_> {

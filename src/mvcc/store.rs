@@ -194,6 +194,11 @@ impl Store {
         self.sizes.total()
     }
 
+    /// An estimate of the memory that the index takes. This is the only memory that grows with the history.
+    pub fn index_bytes(&self) -> usize {
+        self.index.bytes(self.records() as usize)
+    }
+
     /// The bytes that cached values take.
     pub fn cache_bytes(&self) -> usize {
         self.cache.bytes()

@@ -44,6 +44,7 @@ use super::http::Settings;
 use super::memory::Admission;
 use super::memory::CONNECTIONS;
 use super::remote::Remote;
+use super::remote::client_key;
 use super::stream::FIRST_BYTES;
 use super::stream::Stream;
 use super::url::Url;
@@ -259,11 +260,14 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
 pub(super) async fn run<S: Service>(connection: Connection<S>, socket: Accepted) {
     let served = match socket.register() {
         Ok(stream) if connection.settings.is_essential => connection.run(stream).await,
-        Ok(stream) => tokio::select! {
-            biased;
-            () = CONNECTIONS.evicted() => Ok(()),
-            served = connection.run(stream) => served,
-        },
+        Ok(stream) => {
+            let client = client_key(&connection.remote.address);
+            tokio::select! {
+                biased;
+                () = CONNECTIONS.evicted(client) => Ok(()),
+                served = connection.run(stream) => served,
+            }
+        }
         Err(error) => Err(error.into()),
     };
     if let Err(error) = served {
@@ -304,7 +308,10 @@ async fn accept(
         };
         let admission = match is_essential {
             true => None,
-            false => Some(CONNECTIONS.admit().await),
+            false => match CONNECTIONS.admit(&client_key(&remote.address)).await {
+                None => continue,
+                admission => admission,
+            },
         };
         start(stream, remote, (permit, admission));
     }

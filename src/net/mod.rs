@@ -31,6 +31,7 @@ pub use listen::raise_file_limit;
 pub use listen::serve;
 pub use pool::Pool;
 pub use remote::Remote;
+pub use remote::client_key;
 pub use stream::Stream;
 pub use unread::RequestBody;
 pub use url::Address;

@@ -1,5 +1,6 @@
 //! The client at the other end of a connection.
 
+use std::net::Ipv6Addr;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -19,6 +20,16 @@ pub struct Remote {
     /// Counts the requests from this address.
     pub calls: IntCounter,
     pub memory: Arc<Account>,
+}
+
+/// Key for per-client limits: the IPv4 address, or the /64 prefix of an IPv6 address, because one client can use a
+/// whole /64.
+pub fn client_key(from: &str) -> String {
+    let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
+    match host.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
+        Ok(address) => format!("{:?}", &address.segments()[..4]),
+        Err(_) => host.into(),
+    }
 }
 
 impl Remote {

@@ -91,6 +91,8 @@ pub async fn continue_postponed(member: &Member) {
 }
 
 /// Names the resource that the store is short of, and the remedy.
+///
+/// The size of the process is no criterion: any client can raise it with connections, and could then remove the history.
 fn shortage(member: &Member) -> Option<&'static str> {
     let node = &member.node;
     let quota = command::quota(member.config.quota);
@@ -99,8 +101,10 @@ fn shortage(member: &Member) -> Option<&'static str> {
         Some("the store uses 75 % of its quota; raise --quota-backend-bytes or shorten the period")
     } else if node.is_disk_low() || alarms.any(|it| it.alarm() == AlarmType::Nospace) {
         Some("a member is short of space; free some or shorten the period")
-    } else if BUDGET.is_mostly_data() || BUDGET.is_full() {
-        Some("the data uses 60 % of the memory limit; raise --memory-limit or shorten the period")
+    } else if node.query_local(|it| it.store.index_bytes()) > BUDGET.limit() / 3 {
+        Some(
+            "the index uses a third of the memory limit; raise --memory-limit or shorten the period",
+        )
     } else {
         None
     }

@@ -8,6 +8,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use kv::error::ApiError;
+use kv::proto::etcdserverpb::CompactionRequest;
 use kv::proto::etcdserverpb::DeleteRangeRequest;
 use kv::proto::etcdserverpb::LeaseKeepAliveRequest;
 use kv::proto::etcdserverpb::PutRequest;
@@ -246,11 +247,16 @@ async fn unread_history_stays_below_the_limit() {
 
 /// Each connection stays within the bytes that are always granted, so only their number exhausts the memory.
 #[tokio::test]
-async fn thousands_of_connections_stay_below_the_limit() {
+async fn thousands_of_connections_stay_below_the_limit_and_remove_no_history() {
     kv::net::raise_file_limit();
-    let mut member = Limited::start("memory-connections", &[]).await;
+    let mut member = Limited::start("memory-connections", &["--keep-history=1h"]).await;
     let mut kv = KvClient::new(member.server.channel());
-    kv.put(put("other", 10)).await.expect("served");
+    let stored = kv.put(put("other", 10)).await.expect("served").into_inner();
+    let postponed = CompactionRequest {
+        revision: stored.header.expect("a header").revision,
+        physical: false,
+    };
+    kv.compact(postponed).await.expect("accepted");
     let request = message::encode(&put("k", 50_000), Encoding::Identity).expect("a frame");
     let mut bytes = [preface(65_535), headers(1, "/etcdserverpb.KV/Put")].concat();
     for part in request.chunks_exact(16_000) {
@@ -271,6 +277,12 @@ async fn thousands_of_connections_stay_below_the_limit() {
     drop(flood);
     let mut kv = KvClient::new(member.server.channel());
     kv.put(put("other", 10)).await.expect("a new connection");
+    let first = RangeRequest {
+        key: "k0".into(),
+        revision: 2,
+        ..RangeRequest::default()
+    };
+    kv.range(first).await.expect("the history remains");
     assert!(peak(&member.server) < member.limit, "{}", member.report());
 }
 

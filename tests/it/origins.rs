@@ -193,6 +193,31 @@ async fn keep_history_yields_before_the_quota_is_reached() {
 }
 
 #[tokio::test]
+async fn keep_history_yields_before_the_index_fills_the_memory() {
+    let dir = TempDir::new("keep-history-memory");
+    let flags = [
+        LONG_REQUESTS,
+        "--keep-history=1h",
+        "--memory-limit=300MiB",
+        "--unsafe-no-fsync",
+    ];
+    let server = Server::start(dir.path(), &flags);
+    let client = connect(&server).await;
+    put(&client, "k", 1, 0).await;
+    let revision = put(&client, "k", 1, 0).await;
+    compact(&client, revision).await.expect("a compaction");
+    assert!(get(&client, "k", 1).await.is_ok());
+    // These keys take slightly more than a third of the limit.
+    for number in 0..106 {
+        put(&client, &format!("{number:03}").repeat(333_333), 0, 0).await;
+    }
+    let compacted = async { while get(&client, "k", 1).await.is_ok() {} };
+    let compacted = tokio::time::timeout(Duration::from_secs(60), compacted).await;
+    compacted.expect("a compaction");
+    assert!(server.log().contains("the index uses a third"));
+}
+
+#[tokio::test]
 async fn request_for_more_than_1000_origins_is_rejected() {
     let dir = TempDir::new("origins-limit");
     let server = Server::start(dir.path(), &[]);

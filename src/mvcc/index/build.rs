@@ -5,6 +5,7 @@ use super::Index;
 use super::Version;
 use super::bytes;
 use super::entry::Entry;
+use super::key_bytes;
 use super::leaf::Keys;
 use super::leaf::Leaf;
 use super::node::Node;
@@ -18,6 +19,7 @@ pub struct Builder<const N: usize = 64> {
     before: Vec<u8>,
     row: Vec<(Vec<u8>, Node<N>)>,
     newest: i64,
+    key_bytes: usize,
 }
 
 impl Default for Builder {
@@ -34,6 +36,7 @@ impl<const N: usize> Builder<N> {
             before: Vec::new(),
             row: Vec::new(),
             newest: 0,
+            key_bytes: 0,
         }
     }
 
@@ -57,6 +60,7 @@ impl<const N: usize> Builder<N> {
                 self.close_leaf();
             }
             self.keys.push(key);
+            self.key_bytes += key_bytes(key.len());
             self.entries.push(Entry::new(version, Handle::BARE));
         } else {
             return false;
@@ -74,6 +78,7 @@ impl<const N: usize> Builder<N> {
         let root = Node::over(self.row, now, compacted);
         Index {
             live: root.live().into(),
+            key_bytes: self.key_bytes,
             root,
             compacted: compacted.max(0),
         }

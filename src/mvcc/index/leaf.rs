@@ -8,6 +8,7 @@ use std::cmp::Ordering;
 
 use super::bytes;
 use super::entry::Entry;
+use super::key_bytes;
 
 /// Longer keys are boxed separately, so that 16 bits can address all suffixes in the heap.
 pub(super) const INLINE_KEY: usize = 512;
@@ -347,16 +348,21 @@ impl<const N: usize> Leaf<N> {
         self.lay_out(&keys, 0);
     }
 
-    /// Removes the keys for which `gone` returns true. `gone` may modify the entries.
-    pub(super) fn remove_if(&mut self, mut gone: impl FnMut(&mut Entry) -> bool) {
+    /// Removes the keys for which `gone` returns true. `gone` may modify the entries. Returns the
+    /// [`key_bytes`] of the removed keys.
+    pub(super) fn remove_if(&mut self, mut gone: impl FnMut(&mut Entry) -> bool) -> usize {
         let mut dropped = 0u64;
         for (index, entry) in self.entries.iter_mut().enumerate() {
             dropped |= u64::from(gone(entry)) << index;
         }
         if dropped == 0 {
-            return;
+            return 0;
         }
         let stays = |index: &usize| dropped & 1 << index == 0;
+        let removed = (0..self.len()).filter(|index| !stays(index));
+        let freed = removed
+            .map(|index| key_bytes(self.prefix().len() + self.suffix(index).len()))
+            .sum();
         let (mut keys, mut live) = (Keys::for_keys_of(self), 0u64);
         for index in (0..self.len()).filter(stays) {
             live |= (self.live >> index & 1) << keys.ends.len();
@@ -370,6 +376,7 @@ impl<const N: usize> Leaf<N> {
             .shrink_to(self.entries.len().next_multiple_of(8));
         self.live = live;
         self.lay_out(&keys, 0);
+        freed
     }
 }
 

@@ -53,6 +53,8 @@ pub(super) struct Outcome<const N: usize> {
     pub(super) before: Handle,
     /// The change in the number of live keys.
     pub(super) delta: i32,
+    /// True if the index had no version of the key.
+    pub(super) is_new_key: bool,
     /// The lowest revision at which a compaction can free something that this write made obsolete.
     garbage: i64,
     pub(super) split: Option<Split<N>>,
@@ -88,6 +90,8 @@ impl<'a> Span<'a> {
 pub(super) struct Allowance {
     pub(super) nodes: usize,
     pub(super) versions: usize,
+    /// The result of the slice: the memory of the keys that it has removed.
+    pub(super) freed_key_bytes: usize,
 }
 
 impl Allowance {
@@ -299,7 +303,8 @@ impl<const N: usize> Node<N> {
         match self {
             Node::Leaf(leaf) => {
                 allowed.nodes = allowed.nodes.saturating_sub(1);
-                leaf.remove_if(|entry| entry.compact(revision, &mut allowed.versions, freed));
+                allowed.freed_key_bytes +=
+                    leaf.remove_if(|entry| entry.compact(revision, &mut allowed.versions, freed));
             }
             Node::Inner(inner) => inner.compact(revision, allowed, freed),
         }
@@ -348,6 +353,7 @@ fn write_leaf<const N: usize>(leaf: &mut Leaf<N>, write: &Write<'_>) -> Option<O
         made,
         before: before.map_or(Handle::NONE, |(_, value)| value),
         delta: i32::from(!made.is_tombstone()) - i32::from(was_live),
+        is_new_key: found.is_err(),
         garbage: made.modified.main,
         split: None,
     };

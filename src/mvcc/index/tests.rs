@@ -10,6 +10,7 @@ use super::Freed;
 use super::Handle;
 use super::Index;
 use super::Version;
+use super::key_bytes;
 use super::model;
 use super::node::Span;
 use super::node::touched;
@@ -26,6 +27,12 @@ impl<const N: usize> Index<N> {
         self.root.check(span, self.compacted, now, true);
         let all = KeyRange::new(b"\0", b"\0");
         assert_eq!(self.live, self.count(&all, i64::MAX));
+        let mut expected = 0;
+        self.export(b"", i64::MAX, &mut |key, _| {
+            expected += key_bytes(key.len());
+            ControlFlow::Continue(())
+        });
+        assert_eq!(self.key_bytes, expected);
     }
 }
 
@@ -530,6 +537,11 @@ fn memory_per_key_stays_near_the_design() {
     for (in_order, limit) in [(true, 95), (false, 122)] {
         let mut cluster = Cluster::new(count, in_order);
         let loaded = cluster.tree.root.bytes() / count;
+        let estimate = cluster.tree.bytes(count) / count;
+        assert!(
+            (loaded * 9 / 10..2 * loaded).contains(&estimate),
+            "{estimate} for {loaded}"
+        );
         cluster.compact();
         let compacted = cluster.tree.root.bytes() / count;
         println!("in order {in_order}: {loaded} bytes a key, {compacted} once compacted");

@@ -1,9 +1,11 @@
 //! Limits the connections by the measured size of the process, because their buffers are not charged to the budget.
 //!
 //! A fixed limit would have to assume that all buffers are full, and would reject many harmless clients. Instead, new
-//! connections are accepted more slowly as memory runs out, and the newest ones are closed if that is not enough.
+//! connections are accepted more slowly as memory runs out. If that is not enough, the clients with the most
+//! connections lose their newest ones. A client is an address: see [`client_key`](crate::net::client_key).
 
 use std::collections::BTreeMap;
+use std::collections::BinaryHeap;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
@@ -31,9 +33,11 @@ pub struct Connections {
     admitted: AtomicUsize,
     /// Above this size, connections are closed. It is raised if closing them has not made the process small enough.
     tolerated: AtomicUsize,
+    /// A client with this many connections does not wait for an admission. Unlimited unless the process is near its limit.
+    max_per_client: AtomicUsize,
     next_number: AtomicU64,
-    /// The open connections by their number. Dropping a sender closes its connection.
-    open: Mutex<BTreeMap<u64, oneshot::Sender<()>>>,
+    /// The open connections by client and number. Dropping a sender closes its connection.
+    open: Mutex<BTreeMap<String, BTreeMap<u64, oneshot::Sender<()>>>>,
 }
 
 impl Connections {
@@ -42,33 +46,36 @@ impl Connections {
             admissions: Semaphore::const_new(Semaphore::MAX_PERMITS),
             admitted: AtomicUsize::new(0),
             tolerated: AtomicUsize::new(0),
+            max_per_client: AtomicUsize::new(usize::MAX),
             next_number: AtomicU64::new(0),
             open: Mutex::new(BTreeMap::new()),
         }
     }
 
-    /// Waits until there is memory for another connection. Keep the result until the connection has ended.
-    pub async fn admit(&self) -> Admission<'_> {
+    /// Waits until there is memory for another connection. Keep the result until the connection has ended. Returns
+    /// `None` instead of waiting for a client with too many connections, because other clients would wait behind it.
+    pub async fn admit(&self, client: &str) -> Option<Admission<'_>> {
+        let open = self.open.lock().get(client).map_or(0, BTreeMap::len);
+        if open >= self.max_per_client.load(Ordering::Relaxed)
+            && self.admissions.available_permits() == 0
+        {
+            return None;
+        }
         let permit = tokio::time::timeout(ADMISSION_TIMEOUT, self.admissions.acquire());
         if let Ok(Ok(permit)) = permit.await {
             permit.forget();
         }
         self.admitted.fetch_add(1, Ordering::Relaxed);
-        Admission(self)
+        Some(Admission(self))
     }
 
-    /// Counts a connection as open while this future runs. Returns if the connection has to be closed.
-    pub async fn evicted(&self) {
+    /// Counts a connection of `client` as open while this future runs. Returns if the connection has to be closed.
+    pub async fn evicted(&self, client: String) {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let (sender, dropped) = oneshot::channel();
-        self.open.lock().insert(number, sender);
-        let _entry = Entry(self, number);
+        (self.open.lock().entry(client.clone()).or_default()).insert(number, sender);
+        let _entry = Entry(self, client, number);
         let _ = dropped.await;
-    }
-
-    /// The memory that the open connections can take without a charge.
-    pub(super) fn max_bytes(&self) -> usize {
-        self.open.lock().len() * BUSY_BYTES
     }
 
     /// Adapts to a process of `size` bytes. Returns the number of connections that this closes.
@@ -76,16 +83,22 @@ impl Connections {
         // Writes are rejected at 95 % of the limit, so connections have to give way earlier.
         let max_size = limit / 10 * 9;
         let mut open = self.open.lock();
+        let count: usize = open.values().map(BTreeMap::len).sum();
         // A connection that waits for its thread has not allocated its buffers yet.
-        let waiting = (self.admitted.load(Ordering::Relaxed)).saturating_sub(open.len());
+        let waiting = (self.admitted.load(Ordering::Relaxed)).saturating_sub(count);
         let fitting = (max_size.saturating_sub(size) / BUSY_BYTES).max(MIN_ADMISSIONS);
         self.admissions.forget_permits(usize::MAX);
         self.admissions
             .add_permits(fitting.saturating_sub(waiting).max(1));
 
-        // The oldest connections stay, as many as fit into the fifth of the limit that the budget leaves for buffers.
+        // As many connections stay as fit into the fifth of the limit that the budget leaves for buffers.
         let kept = limit / 5 / BUSY_BYTES;
-        let excess = open.len().saturating_sub(kept);
+        let excess = count.saturating_sub(kept);
+        let max_per_client = match fitting {
+            MIN_ADMISSIONS => kept.max(MIN_ADMISSIONS),
+            _ => usize::MAX,
+        };
+        self.max_per_client.store(max_per_client, Ordering::Relaxed);
         if size <= max_size {
             self.tolerated.store(max_size, Ordering::Relaxed);
         }
@@ -98,8 +111,23 @@ impl Connections {
             return 0;
         }
         let closed = (excess / 8).max(2 * MIN_ADMISSIONS).min(excess);
+        // The greatest entry is the client with the most connections, or among equals the one with the newest.
+        let rank = |(index, own): (usize, &BTreeMap<u64, _>)| {
+            (own.len(), own.last_key_value().map(|it| *it.0), index)
+        };
+        let mut clients: Vec<_> = open.values_mut().collect();
+        let mut ranks: BinaryHeap<_> = clients
+            .iter()
+            .map(|it| &**it)
+            .enumerate()
+            .map(rank)
+            .collect();
         for _ in 0..closed {
-            open.pop_last();
+            let Some((_, _, index)) = ranks.pop() else {
+                break;
+            };
+            clients[index].pop_last();
+            ranks.push(rank((index, clients[index])));
         }
         closed
     }
@@ -114,11 +142,18 @@ impl Drop for Admission<'_> {
 }
 
 /// Removes a connection from [`Connections::open`] when it is dropped.
-struct Entry<'a>(&'a Connections, u64);
+struct Entry<'a>(&'a Connections, String, u64);
 
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
-        self.0.open.lock().remove(&self.1);
+        let Entry(connections, client, number) = self;
+        let mut open = connections.open.lock();
+        if let Some(own) = open.get_mut(client) {
+            own.remove(number);
+            if own.is_empty() {
+                open.remove(client);
+            }
+        }
     }
 }
 
@@ -134,7 +169,9 @@ mod tests {
     #[test]
     fn newest_connections_are_closed_only_near_the_limit_and_the_oldest_never() {
         let connections = Connections::new();
-        let mut open: Vec<_> = (0..30).map(|_| Box::pin(connections.evicted())).collect();
+        let mut open: Vec<_> = (0..30)
+            .map(|_| Box::pin(connections.evicted("a".into())))
+            .collect();
         assert!(open.iter_mut().all(|it| it.now_or_never().is_none()));
         assert_eq!(connections.enforce(LIMIT / 10 * 9, LIMIT), 0);
         while connections.enforce(LIMIT, LIMIT) > 0 {}
@@ -144,7 +181,9 @@ mod tests {
             .collect();
         assert_eq!(closed, [vec![false; 10], vec![true; 20]].concat());
 
-        let mut later: Vec<_> = (0..30).map(|_| Box::pin(connections.evicted())).collect();
+        let mut later: Vec<_> = (0..30)
+            .map(|_| Box::pin(connections.evicted("a".into())))
+            .collect();
         assert!(later.iter_mut().all(|it| it.now_or_never().is_none()));
         assert_eq!(connections.enforce(LIMIT, LIMIT), 0, "closing did not help");
         assert_eq!(connections.enforce(LIMIT / 10 * 11, LIMIT), 30);
@@ -153,16 +192,41 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn client_with_the_most_connections_is_closed_and_rejected_before_others() {
+        let connections = Connections::new();
+        let connect = |client: &str| Box::pin(connections.evicted(client.into()));
+        let mut open: Vec<_> = (0..100).map(|_| connect("flood")).collect();
+        open.push(connect("operator"));
+        let mut closed = || {
+            open.iter_mut()
+                .map(|it| it.now_or_never().is_some())
+                .collect::<Vec<_>>()
+        };
+        assert!(!closed().contains(&true));
+        assert_eq!(connections.enforce(LIMIT, LIMIT), 32);
+        assert_eq!(
+            closed(),
+            [vec![false; 68], vec![true; 32], vec![false]].concat()
+        );
+
+        let admit = |client| unconstrained(connections.admit(client)).now_or_never();
+        let admitted = std::iter::from_fn(|| admit("flood").expect("no wait"));
+        assert_eq!(admitted.count(), MIN_ADMISSIONS);
+        assert!(admit("operator").is_none(), "the operator waits");
+    }
+
+    #[tokio::test]
     async fn fewer_connections_are_admitted_as_memory_runs_out() {
         let connections = Connections::new();
         for (size, expected) in [(0, 45), (LIMIT / 2, 20), (2 * LIMIT, MIN_ADMISSIONS)] {
             connections.enforce(size, LIMIT);
-            let admitted = std::iter::from_fn(|| unconstrained(connections.admit()).now_or_never());
+            let admitted =
+                std::iter::from_fn(|| unconstrained(connections.admit("a")).now_or_never());
             assert_eq!(admitted.count(), expected);
         }
         let admit_all = || {
             connections.enforce(0, LIMIT);
-            std::iter::from_fn(|| unconstrained(connections.admit()).now_or_never())
+            std::iter::from_fn(|| unconstrained(connections.admit("a")).now_or_never())
                 .collect::<Vec<_>>()
         };
         let waiting = admit_all();

@@ -110,9 +110,6 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
         let charged: usize = BUDGET.pools.iter().map(used).sum();
         data = data.clamp(size.saturating_sub(charged), size);
         BUDGET.capacity.store(capacity(limit, data), SeqCst);
-        // A flood of connections must not look like data, or any client could make the member drop its history.
-        let stored = data.saturating_sub(CONNECTIONS.max_bytes());
-        BUDGET.is_mostly_data.store(stored > limit / 5 * 3, SeqCst);
         for pool in &BUDGET.pools {
             pool.released.notify_waiters();
         }

@@ -120,7 +120,6 @@ pub struct Budget {
     limit: AtomicUsize,
     capacity: AtomicUsize,
     is_full: AtomicBool,
-    is_mostly_data: AtomicBool,
     pools: [Pool; TABLE.len()],
 }
 
@@ -138,7 +137,6 @@ impl Budget {
             limit: AtomicUsize::new(capacity),
             capacity: AtomicUsize::new(capacity),
             is_full: AtomicBool::new(false),
-            is_mostly_data: AtomicBool::new(false),
             pools: [const {
                 Pool {
                     used: AtomicUsize::new(0),
@@ -164,9 +162,9 @@ impl Budget {
         self.is_full.load(SeqCst)
     }
 
-    /// True if the data takes more than 60 % of the limit. Clients still have memory then, but will soon run short.
-    pub fn is_mostly_data(&self) -> bool {
-        self.is_mostly_data.load(SeqCst)
+    /// Returns `--memory-limit` in bytes.
+    pub fn limit(&self) -> usize {
+        self.limit.load(SeqCst)
     }
 
     /// True if a charge of `bytes` would be granted in a process without data and without other charges.

@@ -9,7 +9,6 @@
 use std::collections::HashSet;
 use std::hash::BuildHasher;
 use std::hash::RandomState;
-use std::net::Ipv6Addr;
 use std::num::NonZero;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -27,6 +26,7 @@ use crate::error::ApiError;
 use crate::error::Detailed;
 use crate::error::Error;
 use crate::error::Unlisted;
+use crate::net::client_key;
 use crate::runtime::blocking::SimScheduler;
 
 /// Maximum number of jobs that wait for a thread. Most logins wait before this queue, for a permit of their address
@@ -173,16 +173,6 @@ impl Passwords {
             Ok(()) => answer.await.map_err(|_| ApiError::Stopped.into()),
             Err(_) => Err(ApiError::TooManyRequests.into()),
         }
-    }
-}
-
-/// Key for the per-client limit: the IPv4 address, or the /64 prefix of an IPv6 address, because one client can use a
-/// whole /64.
-fn client_key(from: &str) -> String {
-    let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
-    match host.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
-        Ok(address) => format!("{:?}", &address.segments()[..4]),
-        Err(_) => host.into(),
     }
 }
 

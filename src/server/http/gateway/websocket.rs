@@ -43,6 +43,7 @@ use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::memory::CONNECTIONS;
 use crate::net::memory::Kind;
+use crate::net::client_key;
 use crate::runtime::task::boxed;
 use crate::server::body::Body;
 
@@ -118,7 +119,7 @@ pub fn accept(
         tokio::select! {
             () = serve => {}
             () = remote.memory.stalled() => {}
-            () = CONNECTIONS.evicted() => {}
+            () = CONNECTIONS.evicted(client_key(&remote.address)) => {}
             () = stop.cancelled() => {}
         }
         drop(place);
