@@ -30,13 +30,10 @@ mod limit;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 pub use self::connections::Admission;
@@ -44,6 +41,9 @@ pub use self::connections::CONNECTIONS;
 pub use self::limit::enforce;
 pub use self::limit::set_limit;
 use crate::error::ApiError;
+use crate::runtime::sync::AtomicUsize;
+use crate::runtime::sync::Mutex;
+use crate::runtime::sync::Notify;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {

@@ -7,6 +7,7 @@ use tokio::time::timeout;
 
 use super::Kind::*;
 use super::*;
+use crate::runtime::sync::explore;
 
 const MIB: usize = 1 << 20;
 
@@ -207,4 +208,24 @@ fn threads_neither_exceed_a_share_nor_miss_a_release() {
     });
     let budget = accounts[0].budget;
     assert_eq!(budget.available(Responses), budget.share(Responses));
+}
+
+#[test]
+fn waiting_charges_get_released_memory_and_never_exceed_the_share_in_random_schedules() {
+    let accounts = accounts::<3>(100 * MIB);
+    explore(move || {
+        let respond = |account: Arc<Account>| {
+            shuttle::thread::spawn(move || {
+                let mut charge = account.charge(Responses);
+                shuttle::future::block_on(charge.wait(30 * MIB)).expect("memory");
+                let used = account.budget.pools[Responses as usize].used.load(SeqCst);
+                assert_eq!(used, 30 * MIB - FREE_BYTES, "only one of them fits");
+            })
+        };
+        for thread in accounts.clone().map(respond) {
+            thread.join().unwrap();
+        }
+        let budget = accounts[0].budget;
+        assert_eq!(budget.available(Responses), budget.share(Responses));
+    });
 }

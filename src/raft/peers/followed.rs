@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::Instant;
+
+use crate::runtime::sync::Mutex;
+use crate::runtime::sync::Notify;
 
 /// Identifies a request of this leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,6 +111,7 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::runtime::sync::explore;
 
     #[test]
     fn response_to_an_earlier_request_does_not_confirm_a_read() {
@@ -149,5 +151,25 @@ mod tests {
         assert!(!is_recent(7));
         followed.accepted(2, 7, after_pause);
         assert!(is_recent(7) && !is_recent(8));
+    }
+
+    #[test]
+    fn read_is_confirmed_by_a_later_request_and_no_earlier_one_in_random_schedules() {
+        explore(|| {
+            let followed = std::sync::Arc::new(Followed::default());
+            let before = followed.next();
+            let since = followed.now();
+            let follower = |id| {
+                let followed = followed.clone();
+                shuttle::thread::spawn(move || {
+                    followed.accepted(id, 7, before);
+                    followed.accepted(id, 7, followed.next());
+                })
+            };
+            let _followers = [follower(2), follower(3)];
+            let voters = [BTreeSet::from([1, 2, 3, 4, 5])];
+            shuttle::future::block_on(followed.by_majority(1, &voters, 7, since));
+            assert_eq!(followed.now(), since + 2, "both have sent a later request");
+        });
     }
 }

@@ -11,11 +11,10 @@ use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::Weak;
 
-use parking_lot::Mutex;
-use tokio::sync::Notify;
-
 use crate::mvcc::Event;
 use crate::runtime::clock::Uptime;
+use crate::runtime::sync::Mutex;
+use crate::runtime::sync::Notify;
 
 /// The memory that an event takes in addition to its key and value.
 const EVENT_BYTES: usize = 168;
@@ -213,6 +212,7 @@ mod tests {
 
     use super::*;
     use crate::proto::mvccpb;
+    use crate::runtime::sync::explore;
 
     fn change(revision: i64, value: usize) -> Change {
         let kv = mvccpb::KeyValue {
@@ -333,5 +333,29 @@ mod tests {
         assert!(!waiting.is_finished(), "readers must wait for `notify`");
         history.notify();
         waiting.await.expect("no panic");
+    }
+
+    #[test]
+    fn reader_gets_each_change_in_order_or_is_behind_in_random_schedules() {
+        // With the small limit, only two changes stay.
+        for limit in [1, 1 << 20] {
+            explore(move || {
+                let history = Arc::new(History::new(start(1), limit));
+                let (mut cursor, applier) = (history.tip(), history.clone());
+                shuttle::thread::spawn(move || {
+                    for revision in 2..=5 {
+                        applier.push([change(revision, 1)]);
+                        applier.notify();
+                    }
+                    applier.restart(start(9));
+                });
+                let mut read = Vec::new();
+                while let Ok(changes) = history.read(&mut cursor, 2) {
+                    read.extend(revisions(&changes));
+                    shuttle::future::block_on(history.wait(&cursor));
+                }
+                assert!([2, 3, 4, 5].starts_with(&read), "{read:?}");
+            });
+        }
     }
 }

@@ -2,16 +2,15 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
-
-use parking_lot::Mutex;
 
 use crate::error::ApiError;
 use crate::proto::kvpb;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Batch;
 use crate::raft::log::entry::Waiter;
+use crate::runtime::sync::AtomicUsize;
+use crate::runtime::sync::Mutex;
 
 /// The waiters of proposals that were sent to the leader of a term, which may be this member. A proposal's result
 /// arrives only by applying the log.
@@ -109,6 +108,7 @@ impl Waiters {
 mod tests {
     use super::*;
     use crate::error::Error;
+    use crate::runtime::sync::explore;
     use tokio::sync::oneshot;
 
     fn proposal(id: u64) -> kvpb::Proposal {
@@ -177,5 +177,28 @@ mod tests {
         waiting.fail_covered(4);
         let answer = answer.try_recv().expect("an answer");
         assert!(matches!(answer, Err(Error::Api(ApiError::LeaderChanged))));
+    }
+
+    #[test]
+    fn waiter_is_answered_or_proposed_again_exactly_once_in_random_schedules() {
+        explore(|| {
+            let waiting = std::sync::Arc::new(Waiters::default());
+            let proposer = |id| {
+                let waiting = waiting.clone();
+                shuttle::thread::spawn(move || {
+                    let (waiter, _call) = oneshot::channel();
+                    waiting.add(
+                        &Batch::with_waiters(vec![proposal(id)], vec![Some(waiter)]),
+                        3,
+                    );
+                    (usize::from(waiting.take(&proposal(id)).is_some()), _call)
+                })
+            };
+            let proposers = [proposer(1), proposer(2)];
+            let lost = waiting.take_lost(4).len();
+            let answered = proposers.map(|it| it.join().unwrap().0);
+            assert_eq!(answered.iter().sum::<usize>() + lost, 2);
+            assert_eq!(waiting.waiting.load(Ordering::Acquire), 0);
+        });
     }
 }

@@ -12,8 +12,6 @@ use std::task::Poll;
 use std::task::Waker;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -23,6 +21,8 @@ use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
+use crate::runtime::sync::Mutex;
+use crate::runtime::sync::Notify;
 
 /// Limits on the queued responses and their bytes. A single response is accepted whatever its size.
 const MAX_FRAMES: usize = 1024;
@@ -284,6 +284,7 @@ mod tests {
     use super::super::frame::Events;
     use super::*;
     use crate::net::memory::tests::accounts;
+    use crate::runtime::sync::explore;
 
     /// Opens streams of a client, and queues one mebibyte on each.
     fn unread(drained: &Arc<Drained>, client: &Arc<Account>, streams: u64) -> Vec<Outbox> {
@@ -344,5 +345,32 @@ mod tests {
         assert!(outbox.poll_capacity(&mut context).is_pending());
         let _ = outbox.poll(&mut context, 0);
         assert!(outbox.poll_capacity(&mut context).is_ready());
+    }
+
+    #[test]
+    fn hub_and_stream_wake_each_other_in_random_schedules() {
+        use shuttle::future::block_on;
+        explore(|| {
+            let drained = Arc::<Drained>::default();
+            let outbox = Arc::new(Outbox::new(7, drained.clone(), None));
+            let hub = outbox.clone();
+            shuttle::thread::spawn(move || {
+                for id in 0..4 {
+                    while !hub.check(Queue::is_light) {
+                        block_on(drained.wait());
+                        assert!(drained.take().iter().all(|stream| *stream == 7));
+                    }
+                    let event = Bytes::from_static(&[0; LIGHT_BYTES]);
+                    hub.push(Frame::events(Bytes::new(), id, Events::One(event)));
+                }
+                hub.end(crate::error::ApiError::Stopped.into());
+            });
+            let next = || block_on(std::future::poll_fn(|cx| outbox.poll(cx, 0)));
+            let frames = std::iter::from_fn(|| next()?.ok()).flatten();
+            assert_eq!(
+                frames.map(|it| it.watch_id).collect::<Vec<_>>(),
+                [0, 1, 2, 3]
+            );
+        });
     }
 }
