@@ -44,6 +44,9 @@ use crate::storage::wal::Position;
 use crate::storage::wal::Recovered;
 use crate::storage::wal::Wal;
 
+/// The bytes of entries that the startup reads at once.
+const SCAN_BYTES: usize = 4 << 20;
+
 /// Unapplied entries may take this many times `tail_bytes` of memory.
 const UNAPPLIED_TIMES: usize = 8;
 
@@ -132,6 +135,11 @@ impl Log {
         self.committed.load(Ordering::Acquire)
     }
 
+    /// Lowers the commit index that openraft reads at startup. The next leader raises it again.
+    pub fn forget_commits_after(&self, applied: Option<LogId>) {
+        self.state.lock().committed = applied;
+    }
+
     /// Returns true if the leader's entry `id` conflicts with this member's committed entries, so that no log can
     /// contain both.
     pub fn contradicts(&self, id: LogId) -> bool {
@@ -183,10 +191,16 @@ impl Log {
 
     /// Sets the membership at startup: the newest one in the log after the `last` applied entry, or else `applied`.
     pub fn find_membership(&self, applied: &StoredMembership, last: Option<u64>) -> io::Result<()> {
-        let later = self.all_entries(last.map_or(0, |last| last + 1)..u64::MAX)?;
-        let mut newest_first = later.iter().rev();
-        let newest = newest_first.find_map(|entry| entry.payload.membership.as_ref());
-        self.set_membership(newest.unwrap_or(applied.membership()));
+        let (mut next, mut newest) = (last.map_or(0, |last| last + 1), None);
+        // Read in steps: a member that could not apply entries can have more of them than fit into memory.
+        loop {
+            let step = self.entries(next..u64::MAX, SCAN_BYTES)?;
+            let Some(end) = step.last() else { break };
+            next = end.log_id.index() + 1;
+            let memberships = step.into_iter().filter_map(|it| it.payload.membership);
+            newest = memberships.last().or(newest);
+        }
+        self.set_membership(newest.as_ref().unwrap_or(applied.membership()));
         Ok(())
     }
 

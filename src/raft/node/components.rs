@@ -11,6 +11,7 @@ use tokio::sync::mpsc;
 
 use crate::error::Fault;
 use crate::raft::log::Log;
+use crate::raft::log::entry;
 use crate::raft::log::entry::Types;
 use crate::raft::log::retention::Retention;
 use crate::raft::log::store::LogStore;
@@ -88,7 +89,26 @@ impl Components {
     }
 
     /// Builds openraft on top of the log and the state. It stays idle until `Raft::run` is called.
+    ///
+    /// openraft first applies all committed entries. If one depends on a damaged record, this member starts as if that
+    /// entry were not committed yet. It blocks on the entry again later, but votes by then.
     pub async fn build(
+        &self,
+        config: Config,
+        links: &Arc<Links>,
+        placement: &Arc<Placement>,
+    ) -> Result<Raft<Types, Adapter>, Fault> {
+        let Applier { log, state, .. } = &*self.applier;
+        let built = self.build_once(config.clone(), links, placement).await;
+        if built.is_ok() || !state.is_blocked.swap(false, Ordering::Relaxed) {
+            return built;
+        }
+        let applied = state.machine.read().applied();
+        log.forget_commits_after(applied.as_ref().map(entry::log_id_from));
+        self.build_once(config, links, placement).await
+    }
+
+    async fn build_once(
         &self,
         config: Config,
         links: &Arc<Links>,

@@ -409,7 +409,11 @@ impl Connection {
     }
 
     async fn append(&self, append: Append) -> Result<Answer, Error> {
-        let request = message::read_append(append).map_err(damaged)?;
+        let mut request = message::read_append(append).map_err(damaged)?;
+        // openraft queues a command for each new commit index. If nothing is applied, the full queue would stop it.
+        if self.node.state().is_blocked.load(Ordering::Relaxed) {
+            request.leader_commit = None;
+        }
         // Record the contact before openraft reports the leader, so that a known leader always counts as alive.
         if self.node.vote() <= request.vote {
             self.node

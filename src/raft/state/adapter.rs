@@ -132,6 +132,10 @@ impl RaftStateMachine<Types> for Adapter {
                         values = Some(blocking(move || missing.load(&*tables)).await);
                     }
                     Some(Pause::Full) => tokio::time::sleep(CAPACITY_CHECK_INTERVAL).await,
+                    // Waiting would block the startup forever: see `Components::build`.
+                    Some(Pause::Blocked) if !self.has_started.load(Ordering::Acquire) => {
+                        return Err(io::Error::other("an entry depends on a damaged record"));
+                    }
                     Some(Pause::Blocked) => tokio::time::sleep(BLOCKED_PAUSE).await,
                     Some(Pause::Yield) => tokio::task::yield_now().await,
                 }

@@ -417,17 +417,22 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
     let mut options = founder(&scratch, 2, 3);
     persistent(&mut options);
     damage_record(&options);
-    let (mut environment, reasons) = environment();
-    environment.connect = Arc::new(net.clone());
-    let node = Node::start(options, environment).await.expect("it starts");
     let met = Arc::new(AtomicU64::new(0));
-    let count = met.clone();
-    node.tables().stop_on_damage(move || {
-        count.fetch_add(1, Ordering::Relaxed);
-        false
-    });
-    let id = node.identity().member_id;
-    net.0.lock().insert(id, node.clone());
+    let start_damaged = async || {
+        let (mut environment, reasons) = environment();
+        environment.connect = Arc::new(net.clone());
+        let started = Node::start(options.clone(), environment);
+        let started = tokio::time::timeout(Duration::from_secs(60), started).await;
+        let node = started.expect("it does not hang").expect("it starts");
+        let count = met.clone();
+        node.tables().stop_on_damage(move || {
+            count.fetch_add(1, Ordering::Relaxed);
+            false
+        });
+        net.0.lock().insert(node.identity().member_id, node.clone());
+        (node, reasons)
+    };
+    let (node, reasons) = start_damaged().await;
     // Wait until the background audit reads the damaged record a second time. This shows that the first read did not
     // stop the member.
     until("the record is read again", || {
@@ -440,6 +445,16 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
         node.state().is_blocked.load(Ordering::Relaxed)
     })
     .await;
+    let committed = node.status().committed;
+    for _ in 0..5 {
+        put_at(&nodes[0], "needs both", "v").await;
+    }
+    assert!(node.status().committed <= committed + 1, "entries queue up");
+    assert!(reasons.lock().is_empty(), "{reasons:?}");
+
+    net.stop(node).await;
+    let (node, reasons) = start_damaged().await;
+    until("the undamaged member leads", || nodes[0].is_leader()).await;
     put_at(&nodes[0], "needs both", "v").await;
     assert_eq!(get(&node, "then"), "", "decided without the value");
     assert!(reasons.lock().is_empty(), "{reasons:?}");

@@ -41,9 +41,9 @@ use super::super::origins::origin_allowed;
 use super::Gateway;
 use crate::net::Remote;
 use crate::net::RequestBody;
+use crate::net::client_key;
 use crate::net::memory::CONNECTIONS;
 use crate::net::memory::Kind;
-use crate::net::client_key;
 use crate::runtime::task::boxed;
 use crate::server::body::Body;
 
