@@ -32,6 +32,7 @@ use crate::raft::log::entry::Types;
 use crate::raft::log::retention;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
+use crate::raft::peers::wire::Lane;
 use crate::raft::role::Route;
 use crate::runtime::clock::Uptime;
 
@@ -132,7 +133,7 @@ impl Node {
             Route::To { leader, .. } => leader,
             Route::Nowhere => return Err(Failure::Later),
         };
-        let (link, mut route) = (self.links().separate(leader), self.route());
+        let (link, mut route) = (self.links().separate(leader, Lane::Control), self.route());
         let answer = tokio::select! {
             biased;
             answer = link.ask(Ask::Change(change.clone())) => answer,

@@ -127,9 +127,9 @@ pub struct Links {
     tasks: Tasks,
 }
 
-/// The timeout of snapshot requests. It is long, because the last chunk gets its response only after the whole snapshot
-/// is installed.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The timeout on a separate link. It is long, because the last chunk of a snapshot gets its response only after the
+/// whole snapshot is installed.
+const SEPARATE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Links {
     pub fn new(
@@ -153,21 +153,15 @@ impl Links {
 
     pub fn to(&self, id: u64, lane: Lane) -> Link {
         let mut links = self.links.lock();
-        links
-            .entry((id, lane))
-            .or_insert_with(|| match lane {
-                Lane::Snapshot => self.create(id, lane, SNAPSHOT_TIMEOUT),
-                Lane::Control | Lane::Clients | Lane::Append | Lane::Hello => {
-                    self.create(id, lane, self.timeout)
-                }
-            })
+        let link = links.entry((id, lane));
+        link.or_insert_with(|| self.create(id, lane, self.timeout))
             .clone()
     }
 
     /// Returns a dedicated link for a request whose response may take long. On a shared link, the request would time
     /// out after one election timeout and fail all other requests. The connection is closed when the link is dropped.
-    pub fn separate(&self, id: u64) -> Link {
-        self.create(id, Lane::Control, SNAPSHOT_TIMEOUT)
+    pub fn separate(&self, id: u64, lane: Lane) -> Link {
+        self.create(id, lane, SEPARATE_TIMEOUT)
     }
 
     /// Closes the links to the members that `is_needed` rejects, once no request uses them.
@@ -505,7 +499,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_separate_link_waits_for_a_slow_response() {
         let (links, mut far) = links();
-        let link = links.separate(2);
+        let link = links.separate(2, Lane::Control);
         let slow = async {
             tokio::time::sleep(10 * TIMEOUT).await;
             answer(&mut far, 1).await;

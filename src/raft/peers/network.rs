@@ -80,6 +80,7 @@ impl Network {
         Client {
             to,
             link: self.links.to(to, lane),
+            links: self.links.clone(),
             log: self.log.clone(),
             state: self.state.clone(),
             retention: self.retention.clone(),
@@ -100,7 +101,8 @@ impl RaftNetworkFactory<Types> for Network {
     }
 
     async fn new_snapshot_client(&mut self, to: u64, peer: &Peer) -> Client {
-        self.client(to, peer, Lane::Snapshot)
+        // Each transfer opens its own link.
+        self.client(to, peer, Lane::Append)
     }
 }
 
@@ -108,6 +110,7 @@ impl RaftNetworkFactory<Types> for Network {
 pub struct Client {
     to: u64,
     link: Link,
+    links: Arc<Links>,
     log: Arc<Log>,
     state: Arc<State>,
     retention: Arc<Retention>,
@@ -207,8 +210,10 @@ impl RaftNetworkV2<Types> for Client {
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let sender = Sender::new(&self.state, &self.retention, vote, &snapshot.meta, self.to);
+        // The connection of an earlier attempt may still hang.
+        let link = self.links.separate(self.to, Lane::Snapshot);
         let vote = tokio::select! {
-            sent = sender.send(&self.link) => sent,
+            sent = sender.send(&link) => sent,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         let vote = vote.map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;

@@ -42,6 +42,10 @@ const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The size of a chunk. It is limited because the consensus thread copies and checksums each chunk.
 const CHUNK_BYTES: usize = 4 << 20;
 
+/// The timeout of each chunk but the last, because no compaction runs during a transfer. A chunk takes 32 s at the
+/// lowest supported bandwidth.
+pub const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The leader's side of a transfer.
 pub struct Sender {
     state: Arc<State>,
@@ -183,10 +187,13 @@ impl Sender {
             };
             offset += part.data.len() as u64;
             let last = part.last;
-            if last {
+            let answer = if last {
                 sending.arrived(since.elapsed());
-            }
-            let vote = match link.ask(Ask::Snapshot(part)).await? {
+                link.ask(Ask::Snapshot(part)).await
+            } else {
+                link.ask_within(Ask::Snapshot(part), CHUNK_TIMEOUT).await
+            };
+            let vote = match answer? {
                 Answer::Snapshot(vote) => entry::vote_from(&vote),
                 Answer::Refusal(refusal) => {
                     self.is_full = refusal.full;

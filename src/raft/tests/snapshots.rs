@@ -16,6 +16,7 @@ use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::peers::link::Link;
 use crate::raft::peers::link::Links;
+use crate::raft::peers::sender::CHUNK_TIMEOUT;
 use crate::raft::peers::sender::Sender;
 use crate::raft::peers::wire;
 use crate::raft::peers::wire::Frames;
@@ -227,7 +228,7 @@ async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
             Duration::from_secs(10),
             Tasks::new(Threads::current()),
         );
-        links.to(other.identity().member_id, Lane::Snapshot)
+        links.separate(other.identity().member_id, Lane::Snapshot)
     };
     let send = async |link: &Link, offset: usize, data: &[u8]| {
         let part = kvpb::SnapshotPart {
@@ -302,7 +303,7 @@ fn transfer_with(node: &Node, retention: &Arc<Retention>) -> (Sender, Link, Dupl
     );
     let meta = state::snapshot::meta(&node.machine()).expect("it has members");
     let sender = Sender::new(node.state(), retention, node.vote(), &meta, 2);
-    (sender, links.to(2, Lane::Snapshot), far)
+    (sender, links.separate(2, Lane::Snapshot), far)
 }
 
 /// A snapshot transfer to a member that does not answer would needlessly delay the purging of the log.
@@ -409,6 +410,31 @@ async fn compaction_finishes_while_a_snapshot_is_installed() {
         () = receiving => panic!("the connection has ended"),
     };
     assert!(is_compacted);
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn compaction_continues_when_the_receiver_of_a_snapshot_stops_answering() {
+    let scratch = Scratch::new();
+    let node = start(scratch.options(Kind::Memory)).await;
+    fill(&node, 0).await;
+    let (sender, link, far) = transfer(&node);
+    let receiving = receive(far, async |_| {
+        fill(&node, 1).await;
+        propose_compaction(&node).await;
+        tokio::time::pause();
+        tokio::time::advance(CHUNK_TIMEOUT).await;
+        tokio::time::resume();
+        std::future::pending().await
+    });
+    let sent = tokio::select! {
+        sent = tokio::time::timeout(2 * CHUNK_TIMEOUT, sender.send(&link)) => sent,
+        () = receiving => panic!("the connection has ended"),
+    };
+    let error = sent.expect("the transfer ends").expect_err("no answer");
+    assert_eq!(error.reason, "request timed out");
+    reclaim(&node).await;
+    assert!(!node.machine().store.is_reclaiming());
     node.shutdown().await;
 }
 
