@@ -239,6 +239,8 @@ pub struct Held {
     /// Whether the last flush was blocked.
     is_stuck: Arc<AtomicBool>,
     pub reads: Arc<AtomicBool>,
+    /// Holds the writes to files, such as those of the log.
+    writes: Arc<AtomicBool>,
     /// Set when a read has to wait.
     pub has_reader: Arc<AtomicBool>,
     opener: Arc<OnceLock<ThreadId>>,
@@ -254,7 +256,10 @@ impl Disk for Held {
     }
 
     fn open(&self, path: &Path, create: bool) -> storage::Result<Arc<dyn File>> {
-        RealDisk.open(path, create)
+        Ok(Arc::new(HeldFile(
+            RealDisk.open(path, create)?,
+            self.clone(),
+        )))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> storage::Result<()> {
@@ -276,6 +281,35 @@ impl Disk for Held {
 
     fn lock(&self, dir: &Path) -> storage::Result<DirLock> {
         RealDisk.lock(dir)
+    }
+}
+
+struct HeldFile(Arc<dyn File>, Held);
+
+impl File for HeldFile {
+    fn write_at(&self, bytes: &[u8], offset: u64) -> storage::Result<()> {
+        wait_for_release(&self.1.writes);
+        self.0.write_at(bytes, offset)
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> storage::Result<usize> {
+        self.0.read_at(buffer, offset)
+    }
+
+    fn sync(&self) -> storage::Result<()> {
+        self.0.sync()
+    }
+
+    fn set_len(&self, len: u64) -> storage::Result<()> {
+        self.0.set_len(len)
+    }
+
+    fn allocate(&self, len: u64) -> storage::Result<()> {
+        self.0.allocate(len)
+    }
+
+    fn len(&self) -> storage::Result<u64> {
+        self.0.len()
     }
 }
 

@@ -177,6 +177,11 @@ impl Log {
         self.wal.is_writing()
     }
 
+    /// Returns true if the disk is far behind the appended entries. See [`Wal::has_backlog`].
+    pub fn has_backlog(&self) -> bool {
+        self.wal.has_backlog()
+    }
+
     /// Returns true while this member is the only voter. See [`SoleVoter::votes_alone`].
     pub fn is_sole_voter(&self) -> bool {
         self.sole_voter.votes_alone()

@@ -56,8 +56,8 @@ const ENTRIES_IN_FLIGHT: usize = 4;
 const ENTRIES_IN_FLIGHT_TO_OTHERS: usize = 2;
 const _: () = assert!(ENTRIES_IN_FLIGHT_TO_OTHERS <= ENTRIES_IN_FLIGHT);
 
-/// The pause after the leader has rejected an entry. A leader change ends it early.
-const REFUSED_PAUSE: Duration = Duration::from_millis(20);
+/// The pause after the leader has rejected an entry, or while the log's disk is behind. A leader change ends it early.
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// The result of submitting an entry.
 enum Submission {
@@ -92,7 +92,7 @@ impl Proposer {
         let mut queue = Queue::default();
         let mut in_flight: FuturesUnordered<BoxFuture<'static, Submission>> =
             FuturesUnordered::new();
-        let mut refused = false;
+        let mut is_paused = false;
         loop {
             let to = *route.borrow_and_update();
             let max_in_flight = match self.log.is_sole_voter() {
@@ -100,7 +100,12 @@ impl Proposer {
                 false => ENTRIES_IN_FLIGHT_TO_OTHERS,
             };
             queue.refuse_outdated(to);
-            while to != Route::Nowhere && !refused && in_flight.len() < max_in_flight {
+            // The followers can commit without this member's disk. Wait for that disk here, or a full queue of the log
+            // would block the consensus thread, and with it the heartbeats.
+            is_paused |= matches!(to, Route::Here { .. })
+                && !self.log.is_sole_voter()
+                && self.log.has_backlog();
+            while to != Route::Nowhere && !is_paused && in_flight.len() < max_in_flight {
                 while queue.has_capacity()
                     && let Ok(waiting) = self.queue.try_recv()
                 {
@@ -131,7 +136,7 @@ impl Proposer {
                     Submission::Sent => {}
                     Submission::Refused(waiting) => {
                         queue.put_back(waiting);
-                        refused = true;
+                        is_paused = true;
                     }
                     Submission::Unknown(batch) => fail(batch, ApiError::LeaderChanged),
                 },
@@ -148,10 +153,10 @@ impl Proposer {
                     queue.put_back(lost.map(|(proposal, waiter)| Pending::new(proposal, waiter)).collect());
                 }
                 changed = route.changed() => match changed {
-                    Ok(()) => refused = false,
+                    Ok(()) => is_paused = false,
                     Err(_) => return,
                 },
-                () = tokio::time::sleep(REFUSED_PAUSE), if refused => refused = false,
+                () = tokio::time::sleep(PAUSE), if is_paused => is_paused = false,
             }
         }
     }

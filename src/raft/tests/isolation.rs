@@ -112,6 +112,44 @@ async fn leader_with_a_blocked_main_thread_is_replaced() {
     }
 }
 
+/// A full queue of the log would block the consensus thread.
+#[tokio::test]
+async fn leader_with_a_slow_disk_appends_no_entry_while_its_log_has_a_backlog() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let (disks, mut nodes) = ([(); 3].map(|()| Held::default()), Vec::new());
+    for (index, disk) in disks.iter().enumerate() {
+        let mut options = founder(&scratch, index + 1, 3);
+        long_election_timeout(&mut options);
+        nodes.push(net.start_on(Arc::new(disk.clone()), options).await);
+    }
+    let first = leader(&nodes).await;
+    let (leader, disk, value) = (&nodes[first], &disks[first], "v".repeat(1 << 20));
+    put_at(leader, "k", "v").await;
+
+    disk.writes.store(true, Ordering::SeqCst);
+    // The leader transfers its leadership if this takes more than a few seconds.
+    while leader.is_leader() && !leader.log().has_backlog() {
+        put_at(leader, "k", &value).await;
+    }
+    let (last, term) = (leader.status().last_index, leader.term());
+    {
+        let mut next = std::pin::pin!(put_at(leader, "k", &value));
+        let heartbeats = leader.appends().0 + 10;
+        tokio::select! {
+            _ = &mut next => assert_ne!(leader.term(), term, "the put did not wait"),
+            () = until("heartbeats", || leader.appends().0 >= heartbeats) => {
+                assert!(leader.status().last_index == last || leader.term() != term);
+                disk.writes.store(false, Ordering::SeqCst);
+                next.await;
+            }
+        }
+    }
+    disk.writes.store(false, Ordering::SeqCst);
+    for node in nodes {
+        net.stop(node).await;
+    }
+}
+
 /// A read on the leader waits for `committed`, and must not miss a write that a learner has acknowledged.
 #[tokio::test]
 async fn commit_index_is_raised_before_it_is_sent() {

@@ -291,6 +291,11 @@ impl Wal {
         queue.busy || !queue.requests.is_empty()
     }
 
+    /// Returns true if half of the queue is full. An append to a full queue blocks its thread.
+    pub fn has_backlog(&self) -> bool {
+        self.shared.queue.lock().bytes > queue::QUEUE_BYTES / 2
+    }
+
     /// The index up to which the log must be purged to fit in `bytes`, accurate to one segment. `None` if it fits.
     pub fn surplus(&self, bytes: u64) -> Option<u64> {
         self.shared.published.index.read().surplus(bytes)
