@@ -135,7 +135,8 @@ impl Running {
     fn start_background_tasks(&mut self, hub: HubTask) {
         let (member, stop) = (&self.member, &self.background_stop);
         self.background.spawn("hub", hub.run(stop.clone()));
-        let leases = leases::run(member.clone(), stop.clone());
+        // Expiry stops together with the renewals of clients, not after the last connection has closed.
+        let leases = leases::run(member.clone(), member.stop.clone());
         let compactor = compactor::run(member.clone(), stop.clone());
         let corruption = corruption::run(member.clone(), stop.clone());
         let files = monitor::watch_files(stop.clone());
