@@ -394,6 +394,10 @@ impl Repair {
         if applied.wait_for(|it| it.index >= last).await.is_err() {
             return;
         }
+        // Keep a note about another problem that was found meanwhile.
+        if !matches!(self.note(), Ok(Some(Note::Suspected(_)))) {
+            return;
+        }
         match self.clear() {
             Ok(()) => info!(
                 suspicion,
