@@ -32,7 +32,6 @@ use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::rpc::Access;
 use crate::rpc::Method;
-use crate::runtime::blocking::blocking;
 
 /// Marks a request that a gateway or proxy has forwarded. The certificate of its connection does not name the client.
 pub const VIA_GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
@@ -246,13 +245,13 @@ impl Member {
             Tokens::Off => None,
             Tokens::Simple => self.bearer(&token).await?,
             Tokens::Signed(jwt) => {
-                let (jwt, now) = (jwt.clone(), self.node.clock().wall_ms());
+                let now = self.node.clock().wall_ms();
                 match jwt.has_seen(&token) {
                     true => jwt.bearer(&token, now),
                     // Verify on a blocking thread: it is slow, even for an invalid signature.
                     false => {
                         let token = token.into_owned();
-                        blocking(move || jwt.bearer(&token, now)).await
+                        jwt.run(move |jwt| jwt.bearer(&token, now)).await
                     }
                 }
             }

@@ -16,7 +16,6 @@ use crate::error::Unlisted;
 use crate::machine::Command;
 use crate::proto::etcdserverpb::*;
 use crate::proto::kvpb;
-use crate::runtime::blocking::blocking;
 use crate::server::logins::Tokens;
 use crate::server::logins::random_letters;
 use crate::server::session::Session;
@@ -196,8 +195,8 @@ async fn issue_token(session: &Session, name: String, revision: u64) -> Result<S
     match &session.member.logins.tokens {
         Tokens::Off => Err(ApiError::AuthFailed.into()),
         Tokens::Signed(jwt) => {
-            let (jwt, now) = (jwt.clone(), node.clock().wall_ms());
-            blocking(move || jwt.sign(&name, revision, now)).await
+            let now = node.clock().wall_ms();
+            jwt.run(move |jwt| jwt.sign(&name, revision, now)).await
         }
         Tokens::Simple => {
             let caller = Caller {

@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::fs;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -15,6 +16,7 @@ use serde::Deserializer;
 use serde::de::DeserializeOwned;
 use serde::de::IgnoredAny;
 use serde_json::json;
+use tokio::sync::Semaphore;
 use zeroize::ZeroizeOnDrop;
 
 use super::signing::Keys;
@@ -22,6 +24,7 @@ use crate::auth::Identity;
 use crate::auth::Who;
 use crate::error::Error;
 use crate::error::Unlisted;
+use crate::runtime::blocking::blocking;
 use crate::text::go;
 
 /// The default lifetime of a token.
@@ -30,11 +33,16 @@ const TTL: Duration = Duration::from_secs(300);
 /// Maximum number of cached tokens. The limit on request headers bounds the size of each token.
 const MAX_CACHED: usize = 4096;
 
+/// Maximum number of signatures that are created or verified at once. Any client can send tokens, and must not occupy
+/// the blocking threads that load values.
+const MAX_SIGNATURES: usize = 4;
+
 pub struct Jwt {
     keys: Keys,
     ttl: Duration,
     /// The cache of tokens with a valid signature, and their claims.
     seen: Mutex<HashMap<String, Claims>>,
+    permits: Arc<Semaphore>,
 }
 
 /// The contents of the key files. They are wiped when dropped.
@@ -115,7 +123,22 @@ impl Jwt {
             keys,
             ttl,
             seen: Mutex::default(),
+            permits: Arc::new(Semaphore::new(MAX_SIGNATURES)),
         })
+    }
+
+    /// Runs `work`, which creates or verifies a signature, on a blocking thread. It keeps its permit even if the call
+    /// is cancelled.
+    pub async fn run<T: Send + 'static>(
+        self: &Arc<Jwt>,
+        work: impl FnOnce(&Jwt) -> T + Send + 'static,
+    ) -> T {
+        let (jwt, permit) = (self.clone(), self.permits.clone().acquire_owned().await);
+        blocking(move || {
+            let _permit = permit;
+            work(&jwt)
+        })
+        .await
     }
 
     /// Creates a token for a user at an auth revision.
@@ -185,6 +208,7 @@ impl Jwt {
 mod tests {
     use super::super::signing;
     use super::*;
+    use futures_util::FutureExt;
     use serde_json::Value;
 
     const NOW_MS: i64 = 4_000_000_000_000;
@@ -219,6 +243,20 @@ mod tests {
             let (other, _) = other.rsplit_once('.').expect("three parts");
             assert_eq!(jwt.bearer(&format!("{other}.{signature}"), NOW_MS), None);
         }
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_verification_keeps_its_permit_until_it_ends() {
+        let jwt = Arc::new(jwt("HS256", "secret", "").expect("a key"));
+        let start = |_| {
+            let (finish, finished) = std::sync::mpsc::channel::<()>();
+            assert!(jwt.run(move |_| finished.recv()).now_or_never().is_none());
+            finish
+        };
+        let running: Vec<_> = (0..MAX_SIGNATURES).map(start).collect();
+        assert_eq!(jwt.permits.available_permits(), 0);
+        drop(running);
+        assert_eq!(jwt.run(|jwt| jwt.bearer("invalid", NOW_MS)).await, None);
     }
 
     #[test]

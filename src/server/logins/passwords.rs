@@ -60,7 +60,7 @@ pub struct Passwords {
     queue: OnceLock<SyncSender<Job>>,
     known: Arc<ValidPasswords>,
     /// Two semaphores per address group: permits to check a password, and queue slots to wait for such a permit.
-    groups: Vec<(Semaphore, Semaphore)>,
+    groups: Vec<(Arc<Semaphore>, Semaphore)>,
     shared: Semaphore,
     hasher: RandomState,
 }
@@ -106,7 +106,7 @@ impl Passwords {
             known: Arc::default(),
             groups: (0..ADDRESS_GROUPS)
                 .map(|_| {
-                    let checks = Semaphore::new(checks_per_group(threads()));
+                    let checks = Arc::new(Semaphore::new(checks_per_group(threads())));
                     (checks, Semaphore::new(WAITING_PER_GROUP))
                 })
                 .collect(),
@@ -145,13 +145,18 @@ impl Passwords {
             .try_acquire()
             .or_else(|_| self.shared.try_acquire())
             .map_err(|_| ApiError::TooManyRequests)?;
-        let _permit = checks.acquire().await;
+        let permit = checks.clone().acquire_owned().await;
         // Another login may have verified the same password meanwhile.
         if self.known.has(&password, &secret) {
             return Ok(true);
         }
         let known = self.known.clone();
-        self.run(move || known.check(&password, &secret)).await
+        self.run(move || {
+            // Move the permit into the job, which keeps running if the call is cancelled.
+            let _permit = permit;
+            known.check(&password, &secret)
+        })
+        .await
     }
 
     async fn run<T: Send + 'static>(
@@ -283,6 +288,26 @@ mod tests {
         let secret = secret(&passwords, "secret").await;
         let checked = passwords.check(&other, "secret".into(), secret).await;
         assert!(checked.expect("another group has its own queue"));
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_login_keeps_its_permit_until_its_job_ends() {
+        let passwords = Passwords::new(4);
+        let (queue, jobs) = mpsc::sync_channel(1);
+        passwords.queue.get_or_init(|| queue);
+        let free = || -> usize {
+            passwords
+                .groups
+                .iter()
+                .map(|it| it.0.available_permits())
+                .sum()
+        };
+        let all = free();
+        let login = passwords.check("@", String::new(), Secret::default());
+        assert!(login.now_or_never().is_none());
+        assert_eq!(free(), all - 1);
+        jobs.try_recv().expect("a job")();
+        assert_eq!(free(), all);
     }
 
     #[tokio::test]
