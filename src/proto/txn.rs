@@ -231,11 +231,13 @@ fn merge<T: Nesting>(
     Ok(())
 }
 
-/// Returns true if an encoded request has more than `max` comparisons and operations, including nested ones. Call it
-/// before decoding, which can expand each item to 60 times its size. Malformed input is left for the decoder to reject.
-pub fn has_more_than(max: usize, request: &[u8]) -> bool {
-    // Each comparison or operation takes at least two bytes: a field key and a length.
-    request.len() / 2 > max && take_parts(request, 0, max).is_none()
+/// Estimates the memory that decoding adds to a request: a comparison or an operation of two bytes grows a
+/// hundredfold. Returns `None` if there are more than `max` of them, including nested ones. Malformed input is left for
+/// the decoder to reject.
+pub fn decoded_bytes(max: usize, request: &[u8]) -> Option<usize> {
+    let parts = max - take_parts(request, 0, max)?;
+    // A list that has grown item by item can be half empty.
+    Some(parts * 2 * size_of::<RequestOp>())
 }
 
 /// Returns true if an encoded message has more than `max` length-delimited fields, without the nested ones.
@@ -416,5 +418,9 @@ mod tests {
         assert_eq!(read(&[&range, &success, &failure]), both);
         let last = read(&[&success, &range]);
         assert!(matches!(last, Some(Request::RequestRange(_))), "{last:?}");
+    }
+
+    fn has_more_than(max: usize, request: &[u8]) -> bool {
+        decoded_bytes(max, request).is_none()
     }
 }

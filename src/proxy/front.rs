@@ -29,7 +29,9 @@ use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::Service;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::txn;
 use crate::rpc::Encoding;
 use crate::rpc::Method;
 use crate::rpc::head;
@@ -202,7 +204,18 @@ impl Front {
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
         let encoding = Encoding::of(headers)?;
-        let message = message::unpack(frame, encoding, MAX_REQUEST_BYTES)?;
+        let message = match encoding {
+            Encoding::Identity => message::unpack(frame, encoding, MAX_REQUEST_BYTES)?,
+            Encoding::Gzip => message::unpack_compressed(frame, MAX_REQUEST_BYTES, remote).await?,
+        };
+        // The call's charge covers only the frame. Decompressing and decoding can multiply its size.
+        let decoded = match method {
+            Method::Txn => txn::decoded_bytes(usize::MAX, &message).unwrap_or_default(),
+            _ => 0,
+        };
+        let _decoded = remote
+            .memory
+            .try_charge(Kind::Requests, message.len() + decoded)?;
         let client = Caller::of(headers).client(client);
         let frame = namespaced::answer(&client, method, &message, encoding).await?;
         body::reply(method, frame, encoding, remote)

@@ -34,6 +34,7 @@ use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
+use crate::net::memory::call_bytes;
 use crate::proto::txn;
 use crate::proto::txn::has_more_fields_than;
 use crate::runtime::blocking::blocking;
@@ -197,16 +198,12 @@ pub struct Inbound<B> {
     pub remote: Arc<Remote>,
     /// Received bytes that are not decoded yet.
     gathered: BytesMut,
-    /// The memory charge and the deadline of an incomplete message.
-    partly: Option<PartialMessage>,
+    /// The charge for the buffer of `gathered`. It also covers complete messages, because a stream may stop reading.
+    charge: Charge,
+    /// The deadline for the rest of an incomplete message.
+    until: Option<Pin<Box<Sleep>>>,
     /// The running decompression of a message.
     unpacking: Option<Boxed<Result<Bytes, Status>>>,
-}
-
-struct PartialMessage {
-    charge: Charge,
-    /// The deadline for the rest of the message.
-    until: Pin<Box<Sleep>>,
 }
 
 impl<B> Inbound<B>
@@ -221,7 +218,8 @@ where
             limit,
             remote: remote.clone(),
             gathered: BytesMut::new(),
-            partly: None,
+            charge: remote.memory.charge(Kind::Requests),
+            until: None,
             unpacking: None,
         }
     }
@@ -237,7 +235,7 @@ where
             if let Some(end) = frame_end(&self.gathered, self.limit)? {
                 // Thousands of messages may have arrived at once, so yield to other tasks.
                 tokio::task::coop::consume_budget().await;
-                self.partly = None;
+                self.until = None;
                 let frame = self.take(end);
                 if self.encoding == Encoding::Gzip {
                     self.unpacking = Some(unpack_compressed(frame, self.limit, &self.remote));
@@ -251,6 +249,8 @@ where
                 None if self.gathered.is_empty() => return Ok(None),
                 None => return Err(cut_short(self.gathered.len())),
             }
+            let bytes = self.buffered().max(self.charge.bytes());
+            self.charge.resize(bytes)?;
         }
     }
 
@@ -259,15 +259,12 @@ where
         if self.gathered.is_empty() {
             return next_data(&mut self.body).await;
         }
-        let partly = self.partly.get_or_insert_with(|| PartialMessage {
-            charge: self.remote.memory.charge(Kind::Requests),
-            until: Box::pin(tokio::time::sleep(RECEIVE_TIMEOUT)),
-        });
-        partly.charge.resize(self.gathered.len())?;
+        let timeout = || Box::pin(tokio::time::sleep(RECEIVE_TIMEOUT));
+        let until = self.until.get_or_insert_with(timeout);
         tokio::select! {
             biased;
             data = next_data(&mut self.body) => data,
-            () = &mut partly.until => Err(Unlisted::RequestUnfinished.into()),
+            () = until => Err(Unlisted::RequestUnfinished.into()),
         }
     }
 
@@ -276,8 +273,14 @@ where
         if self.gathered.len() < end {
             // Copy a short remainder, which would otherwise keep the whole buffer allocated.
             self.gathered = BytesMut::from(&self.gathered[..]);
+            self.charge.set(self.buffered());
         }
         frame
+    }
+
+    /// The received bytes that the charge of the open call does not cover.
+    fn buffered(&self) -> usize {
+        call_bytes(self.gathered.len()) - call_bytes(0)
     }
 }
 
@@ -323,7 +326,11 @@ pub fn unpack(mut frame: Bytes, encoding: Encoding, limit: usize) -> Result<Byte
 
 /// Like [`unpack`], for a call that uses gzip. A message can grow a thousandfold, so a large one is decompressed on a
 /// blocking thread.
-fn unpack_compressed(frame: Bytes, limit: usize, remote: &Remote) -> Boxed<Result<Bytes, Status>> {
+pub fn unpack_compressed(
+    frame: Bytes,
+    limit: usize,
+    remote: &Remote,
+) -> Boxed<Result<Bytes, Status>> {
     if frame[0] != 1 || frame.len() < LARGE_COMPRESSED_BYTES {
         let short = unpack(frame.clone(), Encoding::Gzip, limit.min(SHORT_BYTES));
         if !matches!(&short, Err(status) if status.code() == Code::ResourceExhausted) {
@@ -638,6 +645,23 @@ mod tests {
         assert_eq!(message.expect("no error"), Some(put(1 << 20)));
         assert_eq!(inbound.gathered, b"\0\0"[..]);
         assert!(inbound.gathered.capacity() < 100);
+    }
+
+    #[tokio::test]
+    async fn buffered_messages_are_charged_until_they_are_read() {
+        let sent = encode(&put(900), Encoding::Identity).expect("a frame");
+        let remote = remote();
+        let mut inbound = Inbound::new(
+            body(&[&sent.repeat(50)]),
+            Encoding::Identity,
+            LIMIT,
+            &remote,
+        );
+        for unread in (0..50).rev() {
+            let message = inbound.message::<PutRequest>().await;
+            assert_eq!(message.expect("no error"), Some(put(900)));
+            assert_eq!(remote.memory.used(Kind::Requests) > 40_000, unread > 0);
+        }
     }
 
     #[tokio::test(start_paused = true)]

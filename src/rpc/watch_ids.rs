@@ -6,6 +6,7 @@ use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
 
 /// Memory estimate for a watcher: a fixed number of bytes, plus this many copies of its key range.
 const WATCH_BYTES: usize = 1024;
@@ -13,10 +14,20 @@ const KEY_COPIES: usize = 5;
 
 /// Charges a new watch to a connection, if the budget allows it.
 pub fn charge_watch(account: &Arc<Account>, request: &WatchCreateRequest) -> Option<Charge> {
-    // Count the filters too: a request may have any number of them, and a proxy keeps the whole request.
-    let kept = request.key.len() + request.range_end.len() + size_of_val(&request.filters[..]);
-    let bytes = WATCH_BYTES + KEY_COPIES * kept;
+    let bytes = WATCH_BYTES + KEY_COPIES * request_bytes(request);
     account.try_charge(Kind::Watches, bytes).ok()
+}
+
+/// The memory of the fields of a request whose size the client chooses.
+pub fn request_bytes(request: &WatchCreateRequest) -> usize {
+    request.key.len() + request.range_end.len() + size_of_val(&request.filters[..])
+}
+
+/// Removes unknown and repeated filters. They have no effect, and a request can have millions of them.
+pub fn reduce_filters(request: &mut WatchCreateRequest) {
+    let known = [FilterType::Noput as i32, FilterType::Nodelete as i32];
+    let given = known.into_iter().filter(|it| request.filters.contains(it));
+    request.filters = given.collect();
 }
 
 /// Assigns the watch IDs of one stream, as etcd does.

@@ -137,6 +137,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
+const HEADERS: u8 = 1;
 const RESET: u8 = 3;
 const SETTINGS: u8 = 4;
 
@@ -221,6 +222,44 @@ async fn unread_sorted_transactions_stay_below_the_limit() {
 async fn unread_range_streams_stay_below_the_limit() {
     let call = call(1 << 20, "/etcdserverpb.KV/RangeStream", &everything());
     unread("memory-stream", &[NO_CACHE], &call).await;
+}
+
+#[tokio::test]
+async fn the_request_of_an_unread_range_stream_stays_charged() {
+    let member = Limited::start("memory-range-end", &[]).await;
+    let request = RangeRequest {
+        range_end: vec![b'l'; 60_000],
+        ..everything()
+    };
+    let request = message::encode(&request, Encoding::Identity).expect("a frame");
+    let mut bytes = [preface(0), headers(1, "/etcdserverpb.KV/RangeStream")].concat();
+    for part in request.chunks(16_000) {
+        bytes.extend(frame(0, 0, 1, part));
+    }
+    let stream = TcpStream::connect(("127.0.0.1", member.server.client_port()));
+    let mut stream = stream.expect("a connection");
+    stream.write_all(&bytes).expect("an open connection");
+    read_until(&mut stream, HEADERS);
+    // The metric omits the first 64 KiB of each connection.
+    let charged =
+        async || metric(&member.server, r#"kv_budget_used_bytes{budget="requests"}"#).await;
+    eventually("it is charged", async || charged().await > 50e3).await;
+    drop(stream);
+    eventually("it is released", async || charged().await == 0.0).await;
+}
+
+/// The request has 130 KB, and takes over 10 MB when it is decoded.
+#[tokio::test]
+async fn a_transaction_is_charged_with_its_decoded_size() {
+    let dir = TempDir::new("memory-decoded");
+    let server = Server::start(dir.path(), &["--memory-limit=80MiB"]);
+    let txn = TxnRequest {
+        success: vec![RequestOp::default(); 65_000],
+        ..TxnRequest::default()
+    };
+    let rejected = KvClient::new(server.channel()).txn(txn).await;
+    let rejected = rejected.expect_err("there is no memory for it");
+    assert_eq!(rejected.message(), "etcdserver: too many requests");
 }
 
 #[tokio::test]

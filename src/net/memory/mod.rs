@@ -261,6 +261,16 @@ impl Account {
         }
     }
 
+    /// Charges bytes of a request that are already in memory, until they are dropped.
+    pub fn received(self: &Arc<Account>, bytes: Bytes) -> Bytes {
+        if bytes.len() < CALL_BYTES / 2 {
+            return bytes;
+        }
+        let mut charge = self.charge(Kind::Requests);
+        charge.set(bytes.len());
+        charge.attach(bytes)
+    }
+
     pub fn used(&self, kind: Kind) -> usize {
         self.held.lock().bytes[kind as usize]
     }

@@ -38,6 +38,7 @@ use crate::proxy::body::Piece;
 use crate::proxy::caller::Caller;
 use crate::rpc::WatchIds;
 use crate::rpc::charge_watch;
+use crate::rpc::reduce_filters;
 
 /// Maximum number of pending create requests per client stream. Further requests are not read, which bounds memory.
 const MAX_CREATING: usize = 1024;
@@ -63,7 +64,7 @@ pub struct Watchers {
     awaited: HashSet<i64>,
     creating: HashMap<i64, (WatchCreateRequest, Charge)>,
     /// A request that must wait until the pending create requests are answered.
-    held: Option<RequestUnion>,
+    held: Option<Held>,
     free: WatchIds,
     progress_requests: VecDeque<PendingProgress>,
     progress_requested_at: Instant,
@@ -72,6 +73,13 @@ pub struct Watchers {
     /// The revision of the newest event that was queued for the client.
     sent: i64,
     unread: Unread,
+}
+
+enum Held {
+    /// A cancel or progress request.
+    Request(RequestUnion),
+    /// The rejection of a create request for which there was no memory. The request itself is not kept.
+    Rejection,
 }
 
 /// The stream to the cluster for this client's watchers that do not share a feed.
@@ -166,7 +174,10 @@ impl Watchers {
     }
 
     /// Handles a request from the client.
-    pub fn handle_request(&mut self, request: WatchRequest) -> Result<(), Status> {
+    pub fn handle_request(&mut self, mut request: WatchRequest) -> Result<(), Status> {
+        if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
+            reduce_filters(create);
+        }
         let own = &self.remote.memory;
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => match charge_watch(own, &request) {
@@ -177,20 +188,22 @@ impl Watchers {
                     })?;
                     self.creating.insert(number, (request, charge));
                 }
-                None if self.creating.is_empty() => {
-                    let reason = reason(ApiError::TooManyRequests);
-                    self.enqueue(&refused(Some(self.header), reason));
-                }
+                None if self.creating.is_empty() => self.reject_create(),
                 // Delay the rejection, because a client matches it to its oldest pending create request.
-                None => self.held = Some(RequestUnion::CreateRequest(request)),
+                None => self.held = Some(Held::Rejection),
             },
             // Delay cancel and progress requests: they may refer to a watcher that is still being created.
-            Some(request) if !self.creating.is_empty() => self.held = Some(request),
+            Some(request) if !self.creating.is_empty() => self.held = Some(Held::Request(request)),
             Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id),
             Some(RequestUnion::ProgressRequest(_)) => self.ask_progress(),
             None => {}
         }
         Ok(())
+    }
+
+    fn reject_create(&mut self) {
+        let reason = reason(ApiError::TooManyRequests);
+        self.enqueue(&refused(Some(self.header), reason));
     }
 
     /// Starts an unshared watch on this client's own stream to the cluster, and opens that stream if necessary.
@@ -242,19 +255,19 @@ impl Watchers {
 
     /// Handles the delayed request once no create request is pending.
     fn handle_held_request(&mut self) -> Result<(), Status> {
-        if self.creating.is_empty() {
-            // Free the map's memory, because most streams create no more watchers.
-            self.creating = HashMap::new();
+        if !self.creating.is_empty() {
+            return Ok(());
         }
+        // Free the map's memory, because most streams create no more watchers.
+        self.creating = HashMap::new();
         match self.held.take() {
-            Some(request) if self.creating.is_empty() => self.handle_request(WatchRequest {
+            Some(Held::Request(request)) => self.handle_request(WatchRequest {
                 request_union: Some(request),
-            }),
-            held => {
-                self.held = held;
-                Ok(())
-            }
+            })?,
+            Some(Held::Rejection) => self.reject_create(),
+            None => {}
         }
+        Ok(())
     }
 
     /// Handles the cluster's response to a create request, which may be a rejection.

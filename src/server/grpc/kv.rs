@@ -21,7 +21,7 @@ use crate::mvcc::Found;
 use crate::net::memory::Charge;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 use crate::proto::etcdserverpb::*;
-use crate::proto::txn::has_more_than;
+use crate::proto::txn::decoded_bytes;
 use crate::rpc::Encoded;
 use crate::rpc::Method;
 use crate::rpc::message::decode;
@@ -35,14 +35,11 @@ use crate::server::session::Session;
 const MAX_TXN_PARTS: usize = 65_536;
 
 /// Rejects a transaction that would take long to decode. A size limit is not enough: half a million operations compress
-/// to 2 KB.
-pub fn check_count(session: &Session, txn: &[u8]) -> Result<()> {
+/// to 2 KB. Returns the memory that decoding adds.
+pub fn check_count(session: &Session, txn: &[u8]) -> Result<usize> {
     // `--max-txn-ops` applies separately to the comparisons and to each of the two branches.
     let listed = session.member.config.max_txn_ops.saturating_mul(3);
-    match has_more_than(listed.max(MAX_TXN_PARTS), txn) {
-        true => Err(ApiError::TooManyOps.into()),
-        false => Ok(()),
-    }
+    Ok(decoded_bytes(listed.max(MAX_TXN_PARTS), txn).ok_or(ApiError::TooManyOps)?)
 }
 
 /// Validates the request of an unauthorised client: as in etcd, an invalid request is reported before a missing

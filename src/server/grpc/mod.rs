@@ -48,6 +48,7 @@ use crate::machine::follow;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
 use crate::net::memory::call_bytes;
 use crate::proto::Answer;
@@ -151,15 +152,19 @@ impl Grpc {
             if method == Method::Follow {
                 limit = limit.saturating_add(follow::EXTRA_REQUEST_BYTES);
             }
-            let message = message::receive(&mut body, encoding, limit, remote).await?;
+            let mut message = message::receive(&mut body, encoding, limit, remote).await?;
             // Drop the request body, so that no further data is buffered while the call waits.
             drop(body);
-            // Lock and Campaign calls can wait for hours, so they charge only the part of their request that they keep.
-            let is_lock = matches!(method, Method::Lock | Method::Campaign);
-            if !is_lock {
-                charge.resize(call_bytes(message.len()))?;
-            }
             counted::note_received(method, message.len());
+            // Lock and Campaign calls can wait for hours. After decoding, they charge only the part that they keep.
+            let is_lock = matches!(method, Method::Lock | Method::Campaign);
+            if is_lock {
+                let undecoded = remote.memory.try_charge(Kind::Requests, message.len())?;
+                message = undecoded.attach(message);
+            } else {
+                let decoded = check_size(&session, method, &message)?;
+                charge.resize(call_bytes(message.len() + decoded))?;
+            }
             let response = run(&mut session, method, message).await?;
             if response.message().len() >= SMALL_BYTES && !is_lock {
                 charge = session.memory.take();
@@ -210,14 +215,18 @@ impl Grpc {
     }
 }
 
+/// Rejects a request with too many items to decode. Returns the memory that decoding adds, if that can be much.
+fn check_size(session: &Session, method: Method, message: &[u8]) -> Result<usize> {
+    match method {
+        Method::MemberAdd => cluster::check_add(message).map(|()| 0),
+        Method::Txn => kv::check_count(session, message),
+        Method::Origins => message::check_origins(message).map(|()| 0),
+        _ => Ok(0),
+    }
+}
+
 /// Authorises a unary call, and runs its service.
 async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<Encoded> {
-    match method {
-        Method::MemberAdd => cluster::check_add(&message)?,
-        Method::Txn => kv::check_count(session, &message)?,
-        Method::Origins => message::check_origins(&message)?,
-        _ => {}
-    }
     authorize(session, method, &message).await?;
     // Futures are boxed unless they are `inline` or `large`, so that the future of a put stays small. A `large` response may
     // have millions of keys, and is then encoded on a blocking thread.

@@ -35,6 +35,7 @@ use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
+use crate::net::memory::call_bytes;
 use crate::rpc::Encoded;
 use crate::rpc::Encoding;
 use crate::rpc::Inbound;
@@ -46,6 +47,9 @@ use crate::server::body::Body;
 use crate::server::body::trailers;
 use crate::server::data::Data;
 use crate::server::session::Session;
+
+/// A stream keeps up to this many copies of its request: a single key is both the start and the end of its range.
+const REQUEST_COPIES: usize = 2;
 
 impl Grpc {
     /// Answers a call that is not unary.
@@ -60,7 +64,7 @@ impl Grpc {
     where
         B: http_body::Body<Data = Bytes, Error: Into<Failure>> + Send + 'static,
     {
-        let (mut call, session, charge) = match self.begin(method, &headers, timeout, remote) {
+        let (mut call, session, mut charge) = match self.begin(method, &headers, timeout, remote) {
             Ok(begun) => begun,
             Err(status) => return super::refuse(&status),
         };
@@ -68,13 +72,14 @@ impl Grpc {
         let (encoding, deadline) = (Encoding::of(&headers), session.deadline);
         drop(headers);
         let body = Received::new(body, method);
-        let opened = pin!(async { open(session, method, body, encoding?).await });
-        let response = super::until(deadline, opened)
-            .await
-            .unwrap_or_else(|status| {
-                call.end(status.code());
-                status.into_http()
-            });
+        let opened = {
+            let opened = pin!(async { open(session, method, body, encoding?, &mut charge).await });
+            super::until(deadline, opened).await
+        };
+        let response = opened.unwrap_or_else(|status| {
+            call.end(status.code());
+            status.into_http()
+        });
         response
             .map(|messages| Body::Grpc(Box::new(CountedResponse::new(messages, call, cut, charge))))
     }
@@ -102,12 +107,13 @@ fn cut(session: &Session, method: Method, needs_leader: bool) -> Option<EarlyEnd
     }))
 }
 
-/// Authorises a call, and starts its service.
+/// Authorises a call, and starts its service. Adds the request to `charge`, which lasts as long as the stream.
 async fn open(
     mut session: Session,
     method: Method,
     mut body: Received,
     encoding: Encoding,
+    charge: &mut Charge,
 ) -> Result<Response<Messages>> {
     let limit = session.member.config.max_receive_bytes();
     if method.shape() == Shape::Bidirectional {
@@ -122,10 +128,7 @@ async fn open(
     // Receive the request before checking the permission, because the user may lose the permission during the wait.
     let message = message::receive(&mut body, encoding, limit, &session.remote).await?;
     drop(body);
-    let _message = session
-        .remote
-        .memory
-        .try_charge(Kind::Requests, message.len())?;
+    charge.resize(call_bytes(REQUEST_COPIES * message.len()))?;
     match super::authorize(&mut session, method, &message).await {
         // For an unauthorised Observe call, etcd ends the stream without an error.
         Err(_) if method == Method::Observe => {

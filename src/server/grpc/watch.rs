@@ -32,6 +32,7 @@ use crate::auth::Who;
 use crate::error::Error;
 use crate::metrics;
 use crate::net::memory::Account;
+use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchRequest;
@@ -39,6 +40,8 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::raft::Arrival;
 use crate::raft::Node;
 use crate::rpc::Inbound;
+use crate::rpc::reduce_filters;
+use crate::rpc::request_bytes;
 use crate::runtime::task::boxed;
 
 /// Responses that are ready are batched up to this many bytes.
@@ -51,8 +54,11 @@ const RESPONSE_OVERHEAD: usize = 64;
 const REQUESTS_AHEAD: usize = 1024;
 const AHEAD_BYTES: usize = 64 << 10;
 
-/// The result of reading a watch request, and this member's state when the request arrived.
-type Arrived = (Result<Option<WatchRequest>, Status>, Arrival);
+/// A request with fewer bytes of keys is accepted without memory in the budget. The stream's own charge is larger.
+const SMALL_REQUEST_BYTES: usize = 4 << 10;
+
+/// The result of reading a watch request, this member's state when the request arrived, and the request's memory.
+type Arrived = (Result<Option<WatchRequest>, Status>, Arrival, Charge);
 
 pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messages, Status> {
     let (member, account) = (session.member.clone(), session.remote.memory.clone());
@@ -138,7 +144,7 @@ impl Watching {
                 arrivals.next().await
             };
             let sent = tokio::select! {
-                (message, arrival) = next => match message {
+                (message, arrival, _charge) = next => match message {
                     Ok(Some(request)) => arrivals.during(self.pass(request, arrival)).await,
                     // The client has closed its request side, but still receives events.
                     Ok(None) => Ok(()),
@@ -184,15 +190,15 @@ impl Watching {
     async fn identify(&self, request: &WatchCreateRequest) -> Result<Who, Error> {
         let member = &self.session.member;
         let who = member.identify(&self.session.credentials).await?;
-        let range = hub::range(request);
-        let allowed = member.allow(|machine| machine.watch(&who, &range).map(drop));
+        // Copy the range only during the check. The copy is not charged, and catching up can take long.
+        let allowed = member.allow(|machine| machine.watch(&who, &hub::range(request)).map(drop));
         allowed.await?;
         Ok(who.without_expiry())
     }
 }
 
 /// Reads the requests of a stream as soon as they arrive. A watch must report every write after its request arrived,
-/// even if earlier requests are slow.
+/// even if earlier requests are slow. While the connection is short of memory, it reads one request at a time.
 struct Arrivals {
     inbound: Inbound<Received>,
     node: Node,
@@ -222,19 +228,32 @@ impl Arrivals {
     }
 
     fn has_capacity(&self) -> bool {
-        !self.has_ended && self.ahead.len() < REQUESTS_AHEAD && self.ahead_bytes < AHEAD_BYTES
+        let memory = &self.inbound.remote.memory;
+        !self.has_ended
+            && self.ahead.len() < REQUESTS_AHEAD
+            && self.ahead_bytes < AHEAD_BYTES
+            && (self.ahead.is_empty() || memory.has_capacity(Kind::Requests))
     }
 
-    fn keep(&mut self, message: Result<Option<WatchRequest>, Status>, arrival: Arrival) {
-        match &message {
-            Ok(Some(request)) => {
-                if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
-                    self.ahead_bytes += create.key.len() + create.range_end.len();
-                }
-            }
-            Ok(None) | Err(_) => self.has_ended = true,
+    /// Queues a request. A large request for which there is no memory ends the stream. A small one is always accepted,
+    /// so that other clients cannot end the stream by using up the budget.
+    fn keep(&mut self, mut message: Result<Option<WatchRequest>, Status>, arrival: Arrival) {
+        let mut bytes = 0;
+        if let Ok(Some(request)) = &mut message
+            && let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union
+        {
+            reduce_filters(create);
+            bytes = request_bytes(create);
         }
-        self.ahead.push_back((message, arrival));
+        let mut charge = self.inbound.remote.memory.charge(Kind::Requests);
+        if bytes < SMALL_REQUEST_BYTES {
+            charge.set(size_of::<Arrived>() + bytes);
+        } else if let Err(error) = charge.resize(bytes) {
+            message = Err(error.into());
+        }
+        self.ahead_bytes += bytes;
+        self.has_ended = !matches!(message, Ok(Some(_)));
+        self.ahead.push_back((message, arrival, charge));
     }
 
     /// Returns the next request, or the end of the stream. After the end, it never returns.
@@ -292,6 +311,7 @@ mod tests {
     use bytes::Buf;
     use bytes::Bytes;
     use futures_util::StreamExt;
+    use http_body_util::Full;
     use http_body_util::StreamBody;
     use prost::Message;
     use tokio::sync::mpsc;
@@ -305,12 +325,14 @@ mod tests {
     use crate::machine::Command;
     use crate::mvcc::Event;
     use crate::net::Remote;
+    use crate::net::memory::tests::accounts;
     use crate::proto::etcdserverpb::PutRequest;
     use crate::proto::etcdserverpb::ResponseHeader;
     use crate::proto::etcdserverpb::WatchResponse;
     use crate::proto::mvccpb::KeyValue;
     use crate::rpc::Encoding;
     use crate::rpc::Method;
+    use crate::rpc::message;
 
     fn decode(message: impl Buf) -> WatchResponse {
         WatchResponse::decode(message).expect("a message")
@@ -365,10 +387,67 @@ mod tests {
                 .during(earlier)
                 .await
                 .expect("the member is the leader");
-            let (message, arrival) = arrivals.next().await;
+            let (message, arrival, _) = arrivals.next().await;
             assert_eq!(message.expect("a message"), Some(WatchRequest::default()));
             assert_eq!(arrival.revision(), before);
             assert!(node.arrival().revision() > before);
+        })
+        .await;
+    }
+
+    /// Returns a stream that has received `count` copies of `request`, on a connection with this account.
+    fn arrived(
+        node: &Node,
+        memory: &Arc<Account>,
+        request: WatchCreateRequest,
+        count: usize,
+    ) -> Arrivals {
+        let request = WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(request)),
+        };
+        let sent = message::encode(&request, Encoding::Identity).expect("a frame");
+        let body = Received::new(Full::new(Bytes::from(sent.repeat(count))), Method::Watch);
+        let mut remote = Remote::new("127.0.0.1:1".into());
+        Arc::get_mut(&mut remote).expect("not shared").memory = memory.clone();
+        let inbound = Inbound::new(body, Encoding::Identity, 1 << 20, &remote);
+        Arrivals::new(inbound, node, node.arrival())
+    }
+
+    #[tokio::test]
+    async fn a_queued_request_is_charged_and_keeps_only_known_filters() {
+        with_member("watch-queued", async |node, _| {
+            let [memory] = accounts(1 << 30);
+            let request = WatchCreateRequest {
+                key: vec![7; 100_000],
+                filters: [7, 1].repeat(1000),
+                ..WatchCreateRequest::default()
+            };
+            let mut arrivals = arrived(node, &memory, request, 1);
+            let (message, _, charge) = arrivals.next().await;
+            let Ok(Some(Some(RequestUnion::CreateRequest(request)))) =
+                message.map(|it| it.map(|it| it.request_union))
+            else {
+                panic!("expected a create request");
+            };
+            assert_eq!(request.filters, [1]);
+            assert!(memory.used(Kind::Requests) >= 100_000);
+            drop(charge);
+            assert_eq!(memory.used(Kind::Requests), 0);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn without_memory_small_requests_are_read_one_at_a_time() {
+        with_member("watch-short", async |node, _| {
+            let [memory] = accounts(1 << 20);
+            let mut others = memory.charge(Kind::Requests);
+            others.set(1 << 20);
+            let mut arrivals = arrived(node, &memory, WatchCreateRequest::default(), 10);
+            for _ in 0..10 {
+                assert!(arrivals.ahead.len() <= 1);
+                assert!(matches!(arrivals.next().await, (Ok(Some(_)), ..)));
+            }
         })
         .await;
     }

@@ -162,3 +162,35 @@ async fn watch_over_the_limit_is_rejected_in_request_order() {
     create(&mut watchers);
     assert_eq!(watchers.creating.len(), 1);
 }
+
+#[tokio::test]
+async fn a_create_request_without_memory_is_dropped_and_rejected_in_order() {
+    use crate::net::memory::Kind;
+    let mut watchers = empty_watchers().await;
+    let mut remote = Remote::new("127.0.0.1:1".into());
+    let [memory] = crate::net::memory::tests::accounts(1 << 20);
+    Arc::get_mut(&mut remote).expect("not shared").memory = memory.clone();
+    watchers.remote = remote;
+    for (key_bytes, filters) in [(1, 100_000), (100_000, 0)] {
+        watchers.request(RequestUnion::CreateRequest(WatchCreateRequest {
+            key: vec![7; key_bytes],
+            filters: vec![1; filters],
+            ..WatchCreateRequest::default()
+        }));
+    }
+    assert!(
+        (1..2000).contains(&memory.used(Kind::Watches)),
+        "one filter is kept"
+    );
+    assert!(matches!(watchers.held, Some(Held::Rejection)));
+    let created = WatchResponse {
+        header: Some(header(NOW)),
+        created: true,
+        ..WatchResponse::default()
+    };
+    watchers
+        .handle_response(Ok(created))
+        .expect("an open stream");
+    assert_eq!(std::iter::from_fn(|| watchers.next_piece()).count(), 2);
+    assert!(watchers.takes_requests());
+}

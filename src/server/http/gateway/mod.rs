@@ -34,6 +34,7 @@ use crate::error::Unlisted;
 use crate::net;
 use crate::net::Remote;
 use crate::net::RequestBody;
+use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::json;
@@ -198,20 +199,20 @@ pub async fn within<T>(sent: impl Future<Output = Result<T, Status>>) -> Result<
 /// Converts the first JSON value of a body to a gRPC frame. Ignores the rest.
 async fn first(route: &Route, mut values: Values) -> Result<Bytes, Status> {
     let text = values.first().await?.unwrap_or_default();
-    let takes = route.takes;
+    let (takes, account) = (route.takes, values.account().clone());
     let is_large = text.len() >= LARGE_BYTES;
-    blocking_if(is_large, move || read(takes, &text)).await
+    blocking_if(is_large, move || read(takes, &text, &account)).await
 }
 
-/// Converts a JSON message to a gRPC frame.
-fn read(of: &'static Type, text: &[u8]) -> Result<Bytes, Status> {
+/// Converts a JSON message to a gRPC frame. The frame is charged to `account`, because its call may not read it at once.
+fn read(of: &'static Type, text: &[u8], account: &Arc<Account>) -> Result<Bytes, Status> {
     let bytes = json::read(of, text, message::PREFIX);
     let bytes = bytes.map_err(|reason| Detailed::InvalidJson { reason })?;
     let encoded = Encoded {
         bytes,
         start: message::PREFIX,
     };
-    message::seal(encoded, Encoding::Identity)
+    Ok(account.received(message::seal(encoded, Encoding::Identity)?))
 }
 
 async fn write(of: &'static Type, message: Bytes) -> Result<String, Status> {

@@ -157,11 +157,11 @@ impl Messages {
                 let Some(text) = ready!(self.values.poll_next(cx)).transpose()? else {
                     return Poll::Ready(None);
                 };
-                let of = self.of;
+                let (of, account) = (self.of, self.values.account().clone());
                 if text.len() < LARGE_BYTES {
-                    return Poll::Ready(Some(read(of, &text)));
+                    return Poll::Ready(Some(read(of, &text, &account)));
                 }
-                let reading = blocking(move || read(of, &text));
+                let reading = blocking(move || read(of, &text, &account));
                 self.reading.insert(boxed(reading))
             }
         };

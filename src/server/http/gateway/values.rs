@@ -2,6 +2,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::Context;
 use std::task::Poll;
 use std::task::ready;
@@ -14,6 +15,7 @@ use tonic::Status;
 use super::Input;
 use super::within;
 use crate::error::Detailed;
+use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::proto::json::Extent;
 
@@ -50,6 +52,10 @@ impl Values {
             longest,
             charge,
         }
+    }
+
+    pub fn account(&self) -> &Arc<Account> {
+        self.charge.account()
     }
 
     /// Waits for the first value, with a timeout.
@@ -98,7 +104,7 @@ impl Values {
         self.seen = 0;
     }
 
-    /// Takes the value that ends `end` bytes after the scanned part.
+    /// Takes the value that ends `end` bytes after the scanned part. It stays charged until it is dropped.
     fn take(&mut self, end: usize) -> Result<Bytes, Status> {
         let value = self.text.split_to(self.seen + end).freeze();
         // If few bytes follow the value, copy them to a new buffer. Otherwise they would keep the large buffer
@@ -110,7 +116,7 @@ impl Values {
         self.seen = 0;
         self.extent = Extent::default();
         match std::mem::take(&mut self.dropped) {
-            0 => Ok(value),
+            0 => Ok(self.account().received(value)),
             // Report the approximate size of the decoded message.
             dropped => {
                 let (length, limit) = ((dropped + value.len()) * 3 / 4, self.longest);
@@ -153,6 +159,22 @@ mod tests {
         let mut values = Values::new(body.boxed_unsync(), 100, account.charge(Kind::Requests));
         assert!(poll_fn(|cx| values.poll_next(cx)).now_or_never().is_none());
         assert_eq!((values.dropped, values.text.capacity()), (1001, 0));
+    }
+
+    #[tokio::test]
+    async fn a_request_stays_charged_as_text_and_as_a_message() {
+        let text = Bytes::from(format!(r#"{{"key":"{}"}}"#, "a".repeat(40_000)));
+        let [account] = accounts(1 << 30);
+        let values = || {
+            let body = StreamBody::new(stream::iter([Ok(Frame::data(text.clone()))]));
+            Values::new(body.boxed_unsync(), 1 << 20, account.charge(Kind::Requests))
+        };
+        let value = values().first().await.expect("a value");
+        assert_eq!(account.used(Kind::Requests), text.len());
+        drop(value);
+        let route = crate::rpc::paths::find("/v3/kv/range").expect("a route");
+        let frame = super::super::first(route, values()).await.expect("a frame");
+        assert_eq!(account.used(Kind::Requests), frame.len());
     }
 
     #[test]
