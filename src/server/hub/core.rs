@@ -33,6 +33,7 @@ use crate::error::Unlisted;
 use crate::error::reason;
 use crate::metrics;
 use crate::mvcc::Event;
+use crate::mvcc::EventType;
 use crate::proto::KeyRange;
 use crate::proto::KeyRanges;
 use crate::proto::etcdserverpb::ResponseHeader;
@@ -68,10 +69,20 @@ fn weight(event: &Event) -> usize {
     1 + event.kv.key.len() / 256
 }
 
+/// Returns the cost of adding or removing a watcher of this range, in watcher-event pairs.
+fn listing_weight(range: &KeyRange) -> usize {
+    10 * (1 + (range.start.len() + range.end.as_ref().map_or(0, Vec::len)) / 256)
+}
+
 /// The number of watchers that are served from one slice with these events.
 fn watchers_per_slice(events: &[Arc<Event>]) -> usize {
     let pairs: usize = events.iter().map(|event| weight(event)).sum();
     (MAX_PAIRS / pairs.max(1)).clamp(1, WATCHERS_PER_SLICE)
+}
+
+/// Returns the events before `revision`.
+pub fn before(events: &[Arc<Event>], revision: i64) -> &[Arc<Event>] {
+    &events[..events.partition_point(|event| event.revision() < revision)]
 }
 
 struct Stream {
@@ -118,7 +129,7 @@ pub struct Core {
     /// The revision of the last compaction.
     compacted: i64,
     /// The number of watcher-event pairs that were matched since the hub last yielded. Checking a watcher for progress
-    /// counts as one pair.
+    /// counts as one pair, and adding or removing it as [`listing_weight`].
     pairs: usize,
 }
 
@@ -178,6 +189,23 @@ impl Core {
         self.streams.insert(stream, opened);
     }
 
+    /// Removes the watchers of a stream before it is closed. Returns false if the hub must yield first, and then call
+    /// this again.
+    #[must_use]
+    pub fn remove_watchers(&mut self, stream: u64) -> bool {
+        while let Some((_, id)) = self
+            .streams
+            .get_mut(&stream)
+            .and_then(|of| of.ids.pop_last())
+        {
+            self.forget(id);
+            if self.should_yield() {
+                return false;
+            }
+        }
+        true
+    }
+
     pub fn close(&mut self, stream: u64) {
         if let Some(closed) = self.streams.remove(&stream) {
             for id in closed.ids.into_values() {
@@ -193,6 +221,11 @@ impl Core {
             self.matching.remove(id);
             let behind = &mut self.behind[watcher.queue];
             behind.remove(watcher.outbox.stream, watcher.next, id);
+            self.pairs += listing_weight(&watcher.range);
+        }
+        if self.watchers.is_empty() {
+            // Free the slots of all former watchers.
+            self.watchers = Slab::new();
         }
     }
 
@@ -229,6 +262,7 @@ impl Core {
         of.outbox.push(Frame::control(header, watch_id, &created));
         let watcher = Watcher::new(of.outbox.clone(), watch_id, request, who, now, charge);
         let progress = watcher.progress;
+        self.pairs += listing_weight(&watcher.range);
         of.latest = of.latest.max(watcher.start);
         self.prev_kvs += usize::from(watcher.prev_kv);
         let id = self.watchers.insert(watcher);
@@ -396,7 +430,8 @@ impl Core {
             let mut is_wanted = false;
             let visit = |id: usize| {
                 pairs += weight(event);
-                is_wanted |= self.watchers[id].prev_kv;
+                let watcher = &self.watchers[id];
+                is_wanted |= watcher.prev_kv && watcher.accepts(event.kind);
             };
             self.matching.matching(&event.kv.key, visit);
             is_wanted
@@ -411,17 +446,24 @@ impl Core {
         if self.prev_kvs == 0 {
             return Vec::new();
         }
-        let mut ranges = KeyRanges::default();
+        let (mut puts, mut deletes) = (KeyRanges::default(), KeyRanges::default());
         let most = watchers_per_slice(events);
         let behind = &mut self.behind[self.current_queue];
         for (next, id) in behind.take(to, most) {
             let watcher = &self.watchers[id];
-            if watcher.prev_kv && watcher.outbox.has_capacity() {
-                ranges.add(watcher.range.clone());
+            // Include a watcher whose outbox is full, because the outbox may drain while the values are loaded.
+            if watcher.prev_kv && watcher.accepts(EventType::Put) {
+                puts.add(watcher.range.clone());
+            }
+            if watcher.prev_kv && watcher.accepts(EventType::Delete) {
+                deletes.add(watcher.range.clone());
             }
             behind.insert(watcher.outbox.stream, next, id);
         }
-        let wanted = events.iter().filter(|it| ranges.contains(&it.kv.key));
+        let wanted = events.iter().filter(|event| match event.kind {
+            EventType::Put => puts.contains(&event.kv.key),
+            EventType::Delete => deletes.contains(&event.kv.key),
+        });
         wanted.cloned().collect()
     }
 
@@ -505,12 +547,7 @@ impl Core {
     pub fn fall_behind(&mut self, tip: i64) {
         let missed = self.tip + 1;
         self.tip = self.tip.max(tip);
-        let synced = self
-            .watchers
-            .iter()
-            .filter(|(_, it)| it.state == State::Synced);
-        for id in synced.map(|(id, _)| id).collect::<Vec<_>>() {
-            self.matching.remove(id);
+        for id in std::mem::take(&mut self.matching).into_ids() {
             self.continue_at(id, missed);
         }
     }
@@ -564,9 +601,11 @@ impl Core {
     }
 
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
-    /// [`Core::wanted`] up to but not including `to`.
+    /// [`Core::wanted`] up to but not including `to`. Later events are not sent. They still count for the number of
+    /// watchers, so that only the watchers of [`Core::with_previous_behind`] are served.
     pub fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
         let most = watchers_per_slice(events);
+        let events = before(events, to);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
         for (next, id) in self.behind[self.current_queue].take(to, most) {

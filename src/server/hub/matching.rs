@@ -1,7 +1,8 @@
-//! Finds the watchers of a key. Single keys are in a hash map, ranges in an interval tree.
+//! Finds the watchers of a key. Single keys are in a hash map, ranges in interval trees.
 //!
 //! `core.rs` decides whether a watcher is synced, and applies its event filters.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::collections::HashMap;
 
@@ -11,7 +12,9 @@ use crate::proto::KeyRange;
 #[derive(Default)]
 pub struct Matching {
     keys: HashMap<Vec<u8>, BTreeSet<usize>>,
-    ranges: Intervals,
+    /// One tree for each [`size_class`]. A tree copies and compares the ends of other ranges. With separate trees, a
+    /// range costs time and memory only in proportion to its own size, even if another range ends with megabytes.
+    ranges: BTreeMap<u32, Intervals>,
     watching: HashMap<usize, KeyRange>,
 }
 
@@ -31,7 +34,7 @@ impl Matching {
         }
         let is_new = match single(&range) {
             Some(key) => self.keys.entry(key.to_vec()).or_default().insert(id),
-            None => self.ranges.insert(&range, id),
+            None => self.tree(&range).insert(&range, id),
         };
         debug_assert!(is_new, "a removed watcher is not listed for any key");
         self.watching.insert(id, range);
@@ -50,9 +53,18 @@ impl Matching {
                     }
                 }
             }
-            None => self.ranges.remove(&range, id),
+            None => self.tree(&range).remove(&range, id),
         }
         Some(range)
+    }
+
+    fn tree(&mut self, range: &KeyRange) -> &mut Intervals {
+        self.ranges.entry(size_class(range)).or_default()
+    }
+
+    /// Returns all watchers, in no particular order.
+    pub fn into_ids(self) -> impl Iterator<Item = usize> {
+        self.watching.into_keys()
     }
 
     /// Visits every watcher of `key` once.
@@ -60,8 +72,16 @@ impl Matching {
         if let Some(ids) = self.keys.get(key) {
             ids.iter().copied().for_each(&mut visit);
         }
-        visit_ranges(&self.ranges.root, key, &mut visit);
+        for ranges in self.ranges.values() {
+            visit_ranges(&ranges.root, key, &mut visit);
+        }
     }
+}
+
+/// Groups ranges by the length of their end: under 256 bytes, under 512 bytes, under 1024 bytes, and so on.
+fn size_class(range: &KeyRange) -> u32 {
+    let bytes = range.end.as_ref().map_or(0, Vec::len);
+    (bytes / 128).max(1).ilog2()
 }
 
 /// Returns the key if the range contains exactly one key.
@@ -342,11 +362,31 @@ mod tests {
                 KeyRange::new(key.as_bytes(), format!("{key}~").as_bytes()),
             );
         }
-        assert!(depth(&watchers.ranges.root) < 50);
+        assert!(depth(&watchers.ranges[&0].root) < 50);
         assert_eq!(hits(&watchers, b"/pods/07777/x"), [7777]);
         for id in 0..10_000 {
             watchers.remove(id);
         }
-        assert!(watchers.ranges.root.is_none() && watchers.watching.is_empty());
+        assert!(watchers.ranges[&0].root.is_none() && watchers.watching.is_empty());
+    }
+
+    #[test]
+    fn a_long_range_end_is_not_copied_to_short_ranges() {
+        fn copied(tree: &Tree) -> usize {
+            tree.as_ref().map_or(0, |node| {
+                node.furthest.as_ref().map_or(0, Vec::len)
+                    + copied(&node.left)
+                    + copied(&node.right)
+            })
+        }
+        let mut watchers = Matching::new();
+        watchers.add(0, KeyRange::new(b"k500", &[b'z'; 100_000]));
+        for id in 1..1000 {
+            watchers.add(id, KeyRange::new(format!("k{id:03}").as_bytes(), b"l"));
+        }
+        let copied: usize = watchers.ranges.values().map(|it| copied(&it.root)).sum();
+        assert_eq!(copied, 100_000 + 999);
+        assert_eq!(hits(&watchers, b"m"), [0]);
+        assert_eq!(hits(&watchers, b"k500").len(), 501);
     }
 }

@@ -10,57 +10,55 @@ mod encoded;
 pub mod frame;
 mod matching;
 mod outbox;
+mod previous;
 mod watcher;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::task::Poll;
 
-use bytes::Bytes;
-use foldhash::fast::FixedState;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use self::core::Core;
+use self::core::before;
 use self::frame::Frame;
 use self::outbox::Drained;
 use self::outbox::Outbox;
+use self::previous::Previous;
+use self::previous::load_previous;
 pub use self::watcher::range;
 use crate::auth::Who;
 use crate::error::ApiError;
 use crate::error::Fault;
 use crate::error::reason;
 use crate::mvcc::Event;
-use crate::mvcc::Lookup;
 use crate::net::memory::Account;
 use crate::net::memory::BUDGET;
+use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::proto::mvccpb::KeyValue;
 use crate::raft::Node;
 use crate::raft::Slice;
 use crate::raft::Tail;
-use crate::runtime::blocking::blocking;
+use crate::rpc::request_bytes;
 
 /// Maximum number of queued requests from all streams to the hub. When the queue is full, streams wait.
 const QUEUED_COMMANDS: usize = 1024;
 /// Maximum number of changes, and of requests, that the hub handles before it yields to other tasks.
 const ITEMS_PER_STEP: usize = 256;
-/// Limits of one slice of history. The number of revisions is etcd's.
+/// Limits of one slice of history. The number of revisions is etcd's. Previous values can take as many bytes again.
 const SLICE_REVISIONS: usize = 1000;
 const SLICE_BYTES: usize = 16 << 20;
 /// Minimum bytes in a slice of history. Slices shrink to this size when the memory budget for events is low.
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
-/// Maximum bytes of previous values loaded on a blocking thread. The remaining values are loaded during dispatch.
-const MAX_LOADED_BYTES: usize = 256 << 20;
 
 enum Command {
     Open(Arc<Outbox>, u64, CancellationToken),
@@ -76,6 +74,8 @@ struct CreateRequest {
     who: Result<Who, ApiError>,
     /// A watch without a start revision reports the writes after this revision. See [`Node::watch_start`].
     now: i64,
+    /// The memory of the request while it waits for the hub.
+    charge: Charge,
 }
 
 /// The handle with which streams are opened.
@@ -99,6 +99,8 @@ pub struct HubTask {
     leader_in_headers: bool,
     /// Signals each change of a user or role, and when authentication is turned on or off.
     auth: watch::Receiver<u64>,
+    /// [`SLICE_BYTES`], except in tests.
+    slice_bytes: usize,
 }
 
 impl Hub {
@@ -126,6 +128,7 @@ impl Hub {
             drained: drained.clone(),
             leader_in_headers,
             auth: node.auth(),
+            slice_bytes: SLICE_BYTES,
         };
         let hub = Hub {
             commands,
@@ -187,7 +190,14 @@ impl Requests {
         who: Result<Who, ApiError>,
         now: i64,
     ) -> Result<(), Status> {
-        let asked = Box::new(CreateRequest { request, who, now });
+        let mut charge = self.outbox.watches.charge(Kind::Requests);
+        charge.set(request_bytes(&request));
+        let asked = Box::new(CreateRequest {
+            request,
+            who,
+            now,
+            charge,
+        });
         self.send(Command::Create(self.stream, asked)).await
     }
 
@@ -264,7 +274,7 @@ impl HubTask {
                 () = self.tail.wait(), if !self.core.is_idle() => {}
                 () = self.drained.wait() => {}
                 Ok(()) = self.auth.changed() => self.recheck_permissions(),
-                Some(stream) = self.closed.recv() => self.core.close(stream),
+                Some(stream) = self.closed.recv() => self.close(stream).await,
                 Some(command) = self.commands.recv() => {
                     self.read_history().await?;
                     self.handle(command);
@@ -282,7 +292,7 @@ impl HubTask {
         self.core.set_term(self.node.term(), leader);
         let mut busy = self.read_history().await?;
         while let Ok(stream) = self.closed.try_recv() {
-            self.core.close(stream);
+            self.close(stream).await;
         }
         for handled in 0..ITEMS_PER_STEP {
             let Ok(command) = self.commands.try_recv() else {
@@ -300,6 +310,13 @@ impl HubTask {
         Ok(busy)
     }
 
+    async fn close(&mut self, stream: u64) {
+        while !self.core.remove_watchers(stream) {
+            tokio::task::yield_now().await;
+        }
+        self.core.close(stream);
+    }
+
     fn handle(&mut self, command: Command) {
         match command {
             // Close commands use another channel, so a stream may be closed before this command arrives.
@@ -312,7 +329,13 @@ impl HubTask {
         }
     }
 
-    fn create(&mut self, stream: u64, CreateRequest { request, who, now }: CreateRequest) {
+    fn create(&mut self, stream: u64, asked: CreateRequest) {
+        let CreateRequest {
+            request,
+            who,
+            now,
+            charge: _charge,
+        } = asked;
         let machine = self.node.machine();
         self.core.set_compacted(machine.store.compacted());
         let allowed = who.and_then(|who| {
@@ -360,25 +383,34 @@ impl HubTask {
             self.jump();
             return Ok(true);
         };
-        let events = changes.iter().flat_map(|change| &change.events);
-        let wanted = match self.node.tables().is_slow_read(events.clone().count()) {
-            true => self.core.with_previous(events),
-            false => Vec::new(),
-        };
-        let Some(loaded) = load_previous(&self.node, wanted).await? else {
-            self.jump();
-            return Ok(true);
-        };
-        self.recheck_if_auth_changed();
-        let mut previous = Previous::new(&self.node, loaded);
-        for change in &changes {
-            let encode = &mut |event: &Event| previous.encode(event);
-            while !self.core.dispatch(&change.events, change.revision, encode) {
-                tokio::task::yield_now().await;
+        // Each iteration dispatches the revisions whose previous values fit into one slice.
+        loop {
+            let tip = self.core.tip();
+            let events = changes.iter().flat_map(|change| &change.events);
+            let events = events.skip_while(move |event| event.revision() <= tip);
+            let wanted = match self.node.tables().is_slow_read(events.clone().count()) {
+                true => self.core.with_previous(events),
+                false => Vec::new(),
+            };
+            let loading = load_previous(&self.node, wanted, self.slice_bytes);
+            let Some((loaded, to)) = loading.await? else {
+                self.jump();
+                return Ok(true);
+            };
+            self.recheck_if_auth_changed();
+            let mut previous = Previous::new(&self.node, loaded);
+            for change in &changes {
+                let (events, last) = (before(&change.events, to), change.revision.min(to - 1));
+                let encode = &mut |event: &Event| previous.encode(event);
+                while !self.core.dispatch(events, last, encode) {
+                    tokio::task::yield_now().await;
+                }
+            }
+            previous.done()?;
+            if to == i64::MAX {
+                return Ok(changes.len() == ITEMS_PER_STEP);
             }
         }
-        previous.done()?;
-        Ok(changes.len() == ITEMS_PER_STEP)
     }
 
     /// Skips to the newest change. Watchers that have missed changes catch up from the store.
@@ -392,7 +424,8 @@ impl HubTask {
         let Some(from) = self.core.wanted() else {
             return Ok(false);
         };
-        let bytes = (BUDGET.available(Kind::Events) / 16).clamp(SMALL_SLICE_BYTES, SLICE_BYTES);
+        let bytes =
+            (BUDGET.available(Kind::Events) / 16).clamp(SMALL_SLICE_BYTES, self.slice_bytes);
         let (tip, revisions) = (self.core.tip(), SLICE_REVISIONS);
         let slice = match self.tail.read_back(from, tip, revisions, bytes).await {
             Err(fault) if fault.is_damage() => {
@@ -409,128 +442,16 @@ impl HubTask {
             }
             Slice::Replaced => return Ok(true),
         };
-        let wanted = match self.node.tables().is_slow_read(events.len()) {
-            true => self.core.with_previous_behind(&events, next),
-            false => Vec::new(),
-        };
-        let Some(loaded) = load_previous(&self.node, wanted).await? else {
+        let wanted = self.core.with_previous_behind(&events, next);
+        let Some((loaded, to)) = load_previous(&self.node, wanted, bytes).await? else {
             return Ok(true);
         };
         self.recheck_if_auth_changed();
         let mut previous = Previous::new(&self.node, loaded);
         let encode = &mut |event: &Event| previous.encode(event);
-        self.core.catch_up(&events, next, encode);
+        self.core.catch_up(&events, next.min(to), encode);
         previous.done()?;
         Ok(true)
-    }
-}
-
-/// Events encoded with the previous values of their keys, by the address of the event.
-type Loaded = HashMap<usize, Bytes, FixedState>;
-
-fn address(event: &Event) -> usize {
-    std::ptr::from_ref(event).addr()
-}
-
-/// Loads previous values on a blocking thread, if there are many or the storage engine would block. Otherwise
-/// [`Previous`] loads them during dispatch. Returns `None` if a snapshot has replaced the store meanwhile.
-async fn load_previous(node: &Node, events: Vec<Arc<Event>>) -> Result<Option<Loaded>, Fault> {
-    if !node.tables().is_slow_read(events.len()) {
-        return Ok(Some(Loaded::default()));
-    }
-    let (pin, compacted) = {
-        let machine = node.machine();
-        let compacted = machine.store.compacted().max(0);
-        (machine.store.pin(compacted), compacted)
-    };
-    let node = node.clone();
-    let load = move || {
-        let mut loaded = Loaded::with_capacity_and_hasher(events.len(), FixedState::default());
-        let mut bytes = 0;
-        for event in &events {
-            if bytes >= MAX_LOADED_BYTES {
-                break;
-            }
-            let before = event.revision() - 1;
-            if event.is_creation() || before < compacted {
-                continue;
-            }
-            let Some(found) = node.machine().store.find_previous(event) else {
-                continue;
-            };
-            let read = found.load(&**node.tables());
-            match read {
-                _ if pin.is_void() => return Ok(None),
-                Ok(kv) => {
-                    let encoded = event.encoded_with(&kv);
-                    bytes += encoded.len();
-                    loaded.insert(address(event), encoded);
-                }
-                Err(fault) if fault.is_damage() => {}
-                Err(fault) => return Err(fault),
-            }
-        }
-        Ok((!pin.is_void()).then_some(loaded))
-    };
-    blocking(load).await
-}
-
-/// Encodes events with the previous values of their keys. The previous value is omitted if the key is new, or if the
-/// value is compacted or damaged.
-struct Previous<'a> {
-    node: &'a Node,
-    loaded: Loaded,
-    failed: Option<Fault>,
-}
-
-impl<'a> Previous<'a> {
-    fn new(node: &'a Node, loaded: Loaded) -> Previous<'a> {
-        Previous {
-            node,
-            loaded,
-            failed: None,
-        }
-    }
-
-    fn encode(&mut self, event: &Event) -> Bytes {
-        if let Some(encoded) = self.loaded.get(&address(event)) {
-            return encoded.clone();
-        }
-        let previous = self.fetch(event);
-        previous.map_or_else(|| event.encoded(), |kv| event.encoded_with(&kv))
-    }
-
-    fn fetch(&mut self, event: &Event) -> Option<KeyValue> {
-        if event.is_creation() {
-            return None;
-        }
-        loop {
-            let (found, pin) = {
-                let store = &self.node.machine().store;
-                let before = event.revision() - 1;
-                if before < store.compacted() {
-                    return None;
-                }
-                match store.find_previous(event)? {
-                    Lookup::Cached(kv) => return Some(kv),
-                    stored => (stored, store.pin(before)),
-                }
-            };
-            match found.load(&**self.node.tables()) {
-                // Discard the result if a snapshot has replaced the store during the read.
-                _ if pin.is_void() => {}
-                Ok(kv) => return Some(kv),
-                Err(fault) if fault.is_damage() => return None,
-                Err(fault) => {
-                    self.failed = Some(fault);
-                    return None;
-                }
-            }
-        }
-    }
-
-    fn done(self) -> Result<(), Fault> {
-        self.failed.map_or(Ok(()), Err)
     }
 }
 

@@ -2,12 +2,14 @@
 
 use std::task::Waker;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 
 use super::super::alone::with_member;
 use super::super::alone::with_member_on;
 use super::super::data::Joined;
+use super::previous::Loaded;
 use super::*;
 use crate::auth::Caller;
 use crate::machine::Command;
@@ -16,7 +18,9 @@ use crate::proto::etcdserverpb::CompactionRequest;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::WatchResponse;
+use crate::proto::mvccpb::KeyValue;
 use crate::raft::Held;
+use crate::runtime::blocking::blocking;
 use crate::runtime::wait::block_until;
 use crate::runtime::wait::until;
 use crate::storage::Batch;
@@ -284,6 +288,73 @@ async fn a_blocked_engine_does_not_block_the_runtime() {
         };
         tokio::join!(dispatch, let_go);
         assert_eq!(deletions_received(&stream), 3);
+    })
+    .await;
+}
+
+/// Each key is deleted in its own revision. The deletions are small, so only their previous values can fill a slice.
+#[tokio::test]
+async fn previous_values_are_loaded_in_slices() {
+    const KEYS: usize = 2 * SLOW_READ_RECORDS;
+    const PER_SLICE: usize = 16;
+    with_member("previous-slices", async |node, _| {
+        let key = |number| format!("k{number}").into_bytes();
+        for number in 0..KEYS {
+            let put = Command::Put(PutRequest {
+                key: key(number),
+                value: vec![7; SMALL_SLICE_BYTES / PER_SLICE],
+                ..PutRequest::default()
+            });
+            node.propose(put, Caller::default()).await.expect("stored");
+        }
+        let now = node.machine().store.revision();
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        task.slice_bytes = SMALL_SLICE_BYTES;
+        let watch = async |task: &mut HubTask| {
+            let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
+            let created = watch.create(in_full(now + 1), Ok(Who::Anonymous), now);
+            created.await.expect("a hub");
+            while task.step().await.expect("the store is readable") {}
+            stream
+        };
+        let previous_values = |stream: &Responses| -> Vec<usize> {
+            let responses = responses(stream).filter(|it| !it.created);
+            let count = |it: WatchResponse| it.events.iter().flat_map(|it| &it.prev_kv).count();
+            responses.map(count).collect()
+        };
+        let synced = watch(&mut task).await;
+        for number in 0..KEYS {
+            let delete = Command::DeleteRange(DeleteRangeRequest {
+                key: key(number),
+                ..DeleteRangeRequest::default()
+            });
+            node.propose(delete, Caller::default())
+                .await
+                .expect("deleted");
+        }
+        let unsynced = watch(&mut task).await;
+        assert_eq!(previous_values(&synced), [1; KEYS]);
+        for _ in 0..KEYS / PER_SLICE {
+            assert!(task.read_back().await.expect("the store is readable"));
+            assert_eq!(previous_values(&unsynced), [PER_SLICE]);
+            task.step().await.expect("the store is readable");
+        }
+        assert!(!task.read_back().await.expect("the store is readable"));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_create_request_is_charged_until_the_hub_has_handled_it() {
+    with_member("watch-charged", async |node, _| {
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        let account = Arc::<Account>::default();
+        let (watch, _stream) = hub.open(None, account.clone()).await.expect("a hub");
+        let created = watch.create(in_full(0), Ok(Who::Anonymous), 1).await;
+        created.expect("a hub");
+        assert_eq!(account.used(Kind::Requests), "kl".len());
+        task.step().await.expect("the store is readable");
+        assert_eq!(account.used(Kind::Requests), 0);
     })
     .await;
 }

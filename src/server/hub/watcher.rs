@@ -95,11 +95,15 @@ impl Watcher {
     }
 
     pub fn wants(&self, event: &Event) -> bool {
-        let kind = match event.kind {
+        self.accepts(event.kind) && event.revision() >= self.next
+    }
+
+    /// Returns true if the watcher's filters let this kind of event pass.
+    pub fn accepts(&self, kind: EventType) -> bool {
+        match kind {
             EventType::Put => self.puts,
             EventType::Delete => self.deletes,
-        };
-        kind && event.revision() >= self.next
+        }
     }
 
     /// Returns true if the watcher is unsynced and needs revision `next` first.

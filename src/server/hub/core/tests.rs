@@ -687,3 +687,18 @@ fn ten_thousand_watches_leave_nothing_behind() {
         [0, 0]
     );
 }
+
+#[test]
+fn many_or_long_watches_are_removed_in_steps_and_free_their_slots() {
+    for (watches, key_bytes) in [(2 * PAIRS_PER_YIELD / 10, 1), (20, 256 * 999)] {
+        let mut bench = Bench::new();
+        for _ in 0..watches {
+            bench.create(&"k".repeat(key_bytes), 0);
+        }
+        assert!(bench.core.should_yield());
+        assert!(!bench.core.remove_watchers(1));
+        assert_eq!(bench.core.watchers.len(), watches / 2);
+        while !bench.core.remove_watchers(1) {}
+        assert_eq!(bench.core.watchers.capacity(), 0);
+    }
+}
