@@ -52,7 +52,7 @@ pub struct Params {
     pub without_lease: Option<bool>,
     pub user: Option<String>,
     pub password: Option<String>,
-    /// A member or a lease, in hexadecimal: JavaScript's numbers have only 53 bits.
+    /// A member, a lease or an undo, in hexadecimal: JavaScript's numbers have only 53 bits.
     pub id: Option<String>,
     pub compare: Option<bool>,
 }
@@ -164,6 +164,7 @@ impl Call {
             "log" => history::log(self).await,
             "changes" => history::changes(self).await,
             "undo/plan" => history::plan_undo(self).await,
+            "undo/progress" => history::undo_progress(self),
             "members" => members::list(self).await,
             "doctor" => members::doctor(self).await,
             "charts" => members::charts(self).await,

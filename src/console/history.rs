@@ -1,7 +1,9 @@
 //! The calls that show past and live changes, and undo them. [`crate::client::history`] does the work.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::Value;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -53,6 +55,9 @@ const LISTED_STEPS: usize = 200;
 
 /// Memory for the plan of an undo: enough for a million small keys.
 const MAX_PLAN_BYTES: usize = 512 << 20;
+
+/// The ID and the number of written keys of the latest undos. The page chooses a random ID, which only it knows.
+static PROGRESS: Mutex<VecDeque<(u64, usize)>> = Mutex::new(VecDeque::new());
 
 pub async fn versions(call: &Call) -> Result<Value> {
     let until = call.params.cursor_number()?.unwrap_or(0);
@@ -261,7 +266,16 @@ pub async fn apply_undo(call: &Call) -> Result<Value> {
     required(is_fixed.then_some(()), "to")?;
     let (plan, _memory) = plan(call, at).await?;
     let mut applied = 0;
-    let revision = plan.apply(&call.client, |done, _| applied = done).await;
+    let report = |done, _| {
+        applied = done;
+        if let Ok(id) = params.id() {
+            let mut progress = PROGRESS.lock();
+            progress.retain(|it| it.0 != id);
+            progress.push_front((id, done));
+            progress.truncate(super::MAX_CALLS);
+        }
+    };
+    let revision = plan.apply(&call.client, report).await;
     let revision = revision.map_err(|error| {
         let (Error { code, message }, all) = (error.into(), plan.steps.len());
         Error::new(
@@ -270,4 +284,10 @@ pub async fn apply_undo(call: &Call) -> Result<Value> {
         )
     })?;
     Ok(json!({ "revision": revision, "applied": applied }))
+}
+
+pub fn undo_progress(call: &Call) -> Result<Value> {
+    let id = call.params.id()?;
+    let found = PROGRESS.lock().iter().find(|it| it.0 == id).copied();
+    Ok(json!({ "applied": found.map_or(0, |it| it.1) }))
 }

@@ -5,8 +5,8 @@
 //! all permissions.
 //!
 //! Each call is `POST /console/api/NAME` with a JSON object. The API is private to the page, and may change with it.
-//! The server keeps no state between calls, except for the charts. A call that reads many keys stops after
-//! [`WORK_TIME`], and returns a cursor.
+//! The server keeps no state between calls, except for the charts and the progress of undos. A call that reads many keys
+//! stops after [`WORK_TIME`], and returns a cursor.
 
 mod access;
 mod call;

@@ -258,6 +258,41 @@ function history(test, { origins, authenticates }) {
     assert.deepEqual(values, ["old", "newer", "old"]);
   });
 
+  test("a large undo shows its progress", async (tab, cluster) => {
+    await cluster.fill(300, (index) => [`/progress/${padded(index)}`, "1"]);
+    await cluster.deletePrefix("/progress/");
+    await tab.open("changes", { prefix: "/progress/" });
+    await tab.page.locator(".feed > *").filter({ hasText: "Deleted 300" }).getByRole("button", { name: "Undo" }).click();
+    // Hold the response back, so that the progress stays visible.
+    const held = new Promise((resolve) => tab.page.route("**/undo/apply", resolve, { times: 1 }));
+    await tab.button("Change 300 keys").click();
+    await tab.sees("0 of 300 keys written");
+    const route = await held;
+    const response = await route.fetch();
+    await tab.sees("300 of 300 keys written");
+    await tab.inspect("undo-progress");
+    await route.fulfill({ response });
+    await tab.sees("Changed 300 keys");
+  });
+
+  if (origins) test("rolling back to a time keeps earlier changes, and announces a removed lease", async (tab, cluster) => {
+    const revision = await cluster.put("/time/a", "early");
+    const time = Date.now();
+    await eventually(async () => assert(Date.now() > time));
+    const { ID } = await cluster.call("lease/grant", { TTL: 600 });
+    await cluster.put("/time/a", "late", { lease: ID });
+    await tab.open("changes", { prefix: "/time/" });
+    await tab.button("Roll back…").click();
+    await tab.enter("Time or revision", new Date(time).toISOString());
+    await tab.sees(`Return to revision ${revision.toLocaleString("en")}`);
+    await tab.sees("This removes the lease of 1 key");
+    await tab.inspect("undo-lease");
+    await tab.button("Change 1 key").click();
+    await tab.sees("Changed 1 key");
+    assert.equal(await cluster.text("/time/a"), "early");
+    await cluster.call("lease/revoke", { ID });
+  });
+
   test("rolling back names each effect, and fails if the data changed after the plan", async (tab, cluster) => {
     const revision = await cluster.put("/back/old", "1");
     await cluster.put("/back/new", "1");

@@ -549,7 +549,14 @@ fn a_deletion_is_found_in_the_log_and_undone() {
         pick(&[plan], &["creates", "skipped_count"]),
         json!([[59, 1]])
     );
+    undo["id"] = "1f".into();
     assert_eq!(browser.ok("undo/apply", undo)["applied"], 59);
+    for (id, applied) in [("1f", 59), ("2f", 0)] {
+        assert_eq!(
+            browser.ok("undo/progress", json!({ "id": id }))["applied"],
+            applied
+        );
+    }
     let versions = browser.all("history", json!({ "key": "/a/8" }), "versions");
     let wanted = json!([["create", "old"], ["delete", null], ["create", "old"]]);
     assert_eq!(pick(&versions, &["type", "preview"]), wanted);

@@ -41,16 +41,25 @@ function Undo({ target: initial }) {
   return html`<${Attempt} key=${attempt} target=${target} retry=${retry} />`;
 }
 
+const PROGRESS_POLL_MS = 500;
+
+function Progress({ id, total }) {
+  const { data } = useCall("undo/progress", { id }, PROGRESS_POLL_MS);
+  return html`<span role="status">${number(data?.applied ?? 0)} of ${count(total, "key")} written</span>`;
+}
+
 function Attempt({ target, retry }) {
   const { write } = session.get();
   const { data: plan, error } = useCall("undo/plan", target);
+  const [id] = useState(() => crypto.getRandomValues(new BigUint64Array(1))[0].toString(16));
   const apply = useAction(async () => {
-    const { applied } = await call("undo/apply", { ...target, to: plan.to, revision: plan.revision });
+    const { applied } = await call("undo/apply", { ...target, id, to: plan.to, revision: plan.revision });
     finish(`Changed ${count(applied, "key")}`);
   });
   const scope = target.key == null ? html`<${Scope} prefix=${target.prefix} />` : html`<code>${target.key}</code>`;
   const title = target.revert ? `Undo revision ${number(target.revert)}` : plan ? `Return to revision ${number(plan.to)}` : "Undo";
-  const submit = write && plan?.count > 0 && `Change ${count(plan.count, "key")}`;
+  const progress = apply.busy && plan.transactions > 1 && html`<${Progress} id=${id} total=${plan.count} />`;
+  const submit = write && plan?.count > 0 && (progress || `Change ${count(plan.count, "key")}`);
   return html`
     <${Dialog} title=${title} kind="wide" submit=${submit} danger=${plan?.deletes > 0} action=${apply}
       disabled=${Boolean(apply.error)} recover=${html`<${Button} onClick=${() => retry()}>Plan again<//>`}>
