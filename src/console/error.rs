@@ -91,10 +91,6 @@ impl From<client::Error> for Error {
                 Code::TooLarge,
                 "the value exceeds the cluster's --max-request-bytes",
             ),
-            (Some(TooManyOps), _) => (
-                Code::TooLarge,
-                "these are too many keys to check in one transaction; choose a longer prefix, or use the command line",
-            ),
             (Some(NoSpace), _) => (
                 Code::Failed,
                 "the database is full; the members view shows how to free space",

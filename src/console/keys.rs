@@ -345,7 +345,13 @@ async fn write_if(
     (result, revision): (CompareResult, i64),
     write: Request,
 ) -> Result<TxnResponse> {
-    let request = TxnRequest {
+    let newer = RangeRequest {
+        min_mod_revision: revision,
+        keys_only: true,
+        limit: 1,
+        ..keys.at(0)
+    };
+    let mut request = TxnRequest {
         compare: vec![Compare {
             result: result.into(),
             target: CompareTarget::Mod.into(),
@@ -358,16 +364,21 @@ async fn write_if(
         }],
         failure: Vec::new(),
     };
-    let response = call.client.kv().txn(request).await?;
-    let conflict = || {
-        Error::new(
-            Code::Conflict,
-            "another client has changed the data in the meantime; nothing was written",
-        )
+    let kv = call.client.kv();
+    let response = match kv.txn(request.clone()).await {
+        // kv does not compare 100,000 keys in a transaction, so check them just before it.
+        Err(error) if error.is(ApiError::TooManyOps) && result == CompareResult::Less => {
+            request.compare.clear();
+            match kv.range(newer).await?.kvs.is_empty() {
+                true => Some(kv.txn(request).await?),
+                false => None,
+            }
+        }
+        response => Some(response?),
     };
-    Some(response)
-        .filter(|it| it.succeeded)
-        .ok_or_else(conflict)
+    let conflict = "another client has changed the data in the meantime; nothing was written";
+    let response = response.filter(|it| it.succeeded);
+    response.ok_or_else(|| Error::new(Code::Conflict, conflict))
 }
 
 pub async fn leases(call: &Call) -> Result<Value> {

@@ -436,6 +436,35 @@ fn writes_fail_if_the_data_has_changed_and_keep_the_lease() {
 }
 
 #[test]
+fn a_prefix_too_large_for_a_comparison_is_checked_and_deleted() {
+    let dir = TempDir::new("console");
+    let flags = [
+        "--console-write",
+        "--unsafe-no-fsync",
+        "--max-txn-ops=20000",
+    ];
+    let server = Server::start(dir.path(), &flags);
+    let script = dir.path().join("txn");
+    for part in 0..5 {
+        let puts = (0..20_000).map(|number| format!("put p/{part}/{number} v\n"));
+        fs::write(&script, format!("\n{}\n\n", String::from_iter(puts))).unwrap();
+        let input = fs::File::open(&script).unwrap();
+        let output = kv(&server, "txn").stdin(input).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+    let browser = Browser::new(server.client_url());
+    // This key is the last one, so a comparison reaches its limit first.
+    assert_eq!(browser.create("p/z", ""), 7);
+    browser.fails(
+        "conflict",
+        "delete",
+        json!({ "prefix": "p/", "revision": 6 }),
+    );
+    let deletion = browser.ok("delete", json!({ "prefix": "p/", "revision": 7 }));
+    assert_eq!(deletion["deleted"], 100_001);
+}
+
+#[test]
 fn folders_have_exact_counts_for_every_page_size() {
     let dir = TempDir::new("console");
     let server = Server::start(dir.path(), &["--console-write", "--unsafe-no-fsync"]);
