@@ -88,6 +88,8 @@ fn filter(call: &Call) -> Filter {
         author: call.params.user.clone().filter(|user| !user.is_empty()),
         action: (call.params.deletes == Some(true)).then_some(Action::Delete),
         max_changes: CHANGES_PER_REVISION,
+        // `log` can have two pages in memory.
+        max_bytes: super::CALL_BYTES / 2,
     }
 }
 
@@ -118,20 +120,13 @@ pub async fn log(call: &Call) -> Result<Value> {
     let mut found: Vec<Revision> = Vec::new();
     while until > bounds.oldest {
         let after = bounds.oldest.max(until - LOG_WINDOW_REVISIONS);
-        found.extend(
-            history::log(
-                &call.client,
-                &filter,
-                after,
-                until,
-                PAGE_ITEMS - found.len(),
-            )
-            .await?,
-        );
-        until = found
-            .get(PAGE_ITEMS - 1)
-            .map_or(after, |last| last.revision - 1);
-        if found.len() >= PAGE_ITEMS || Instant::now() > deadline {
+        let limit = PAGE_ITEMS - found.len();
+        let (page, next) = history::log(&call.client, &filter, after, until, limit).await?;
+        found.extend(page);
+        until = next;
+        let bytes: usize = found.iter().map(Revision::bytes).sum();
+        let is_full = next > after || found.len() >= PAGE_ITEMS || bytes > filter.max_bytes;
+        if is_full || Instant::now() > deadline {
             break;
         }
     }
@@ -158,7 +153,8 @@ pub async fn changes(call: &Call) -> Result<Value> {
     let (mut found, mut has_gap) =
         match history::log(client, &filter, start, reached, MAX_LIVE_REVISIONS).await {
             Err(history::Error::Compacted { .. }) => (Vec::new(), true),
-            found => (found?, start > after),
+            Ok((found, next)) => (found, next > after),
+            Err(error) => return Err(error.into()),
         };
     found.reverse();
     if found.is_empty() && !has_gap {

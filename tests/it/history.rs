@@ -525,10 +525,29 @@ async fn log_finds_rare_changes_across_its_windows() {
     }
     let filter = Filter::new(Keys::prefix(b"p/"));
     for limit in 1..=5 {
-        let found = history::log(&store.client, &filter, 1, wanted[0] + 1, limit)
+        let (found, _) = history::log(&store.client, &filter, 1, wanted[0] + 1, limit)
             .await
             .unwrap();
         let found = Vec::from_iter(found.iter().map(|it| it.revision));
         assert_eq!(found, wanted[..limit.min(4)]);
+    }
+    // Pages that are limited by their size still have each revision once.
+    let (all, _) = history::log(&store.client, &filter, 1, wanted[0], 9)
+        .await
+        .unwrap();
+    for (max_bytes, revisions) in [(1, 1), (2 * all[0].bytes(), 2), (3 * all[0].bytes(), 3)] {
+        let filter = Filter {
+            max_bytes,
+            ..filter.clone()
+        };
+        let (mut until, mut pages) = (wanted[0] + 1, Vec::new());
+        while until > 1 {
+            let (page, next) = history::log(&store.client, &filter, 1, until, 9)
+                .await
+                .unwrap();
+            pages.push(page);
+            until = next;
+        }
+        assert_eq!(pages, Vec::from_iter(all.chunks(revisions)));
     }
 }

@@ -23,8 +23,8 @@ const FIRST_WINDOW_REVISIONS: i64 = 1000;
 /// Each window is this many times larger than the previous one, so that a rare key needs few watches.
 const WINDOW_GROWTH: i64 = 8;
 
-/// A page of versions ends when its values reach this size.
-const MAX_VERSIONS_BYTES: usize = 16 << 20;
+/// A page of versions or of revisions ends at this size.
+const MAX_PAGE_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
@@ -74,6 +74,17 @@ pub struct Revision {
     pub changes: Vec<Change>,
 }
 
+impl Revision {
+    /// The size in memory, without the origin.
+    pub fn bytes(&self) -> usize {
+        let changes = self
+            .changes
+            .iter()
+            .map(|it| size_of::<Change>() + it.key.len());
+        size_of::<Revision>() + self.common_prefix.len() + changes.sum::<usize>()
+    }
+}
+
 #[derive(Clone, Debug)]
 pub struct Filter {
     pub keys: Keys,
@@ -82,6 +93,8 @@ pub struct Filter {
     pub action: Option<Action>,
     /// Further changes of a revision are only counted.
     pub max_changes: usize,
+    /// A page of [`log`] is not larger than this, unless it has only one revision.
+    pub max_bytes: usize,
 }
 
 impl Filter {
@@ -91,6 +104,7 @@ impl Filter {
             author: None,
             action: None,
             max_changes: 100,
+            max_bytes: MAX_PAGE_BYTES,
         }
     }
 
@@ -179,16 +193,18 @@ impl Feed {
     }
 }
 
-/// Returns the newest `limit` revisions in `after + 1..=until` that match the filter, newest first.
+/// Returns the newest `limit` revisions in `after + 1..=until` that match the filter, newest first. Returns fewer
+/// if they exceed [`Filter::max_bytes`]. Also returns `until` for the next page, which is `after` if there is none.
 pub async fn log(
     client: &Client,
     filter: &Filter,
     after: i64,
     mut until: i64,
     limit: usize,
-) -> Result<Vec<Revision>> {
+) -> Result<(Vec<Revision>, i64)> {
     let (mut found, mut size) = (Vec::new(), FIRST_WINDOW_REVISIONS);
-    while found.len() < limit && until > after {
+    let (mut bytes, mut is_full) = (0, false);
+    while !is_full && until > after {
         let start = after.max(until.saturating_sub(size));
         let mut events =
             Events::open(client, &filter.keys, (start, Some(until)), filter.wanted()).await?;
@@ -198,16 +214,25 @@ pub async fn log(
             if filter.author.is_some() {
                 filter.attribute(client, &mut revisions).await?;
             }
+            bytes += revisions.iter().map(Revision::bytes).sum::<usize>();
             window.extend(revisions);
-            window.drain(..window.len().saturating_sub(limit - found.len()));
+            while let count = found.len() + window.len()
+                && (count > limit || count > 1 && bytes > filter.max_bytes)
+                && let Some(oldest) = window.pop_front()
+            {
+                (bytes, is_full) = (bytes - oldest.bytes(), true);
+            }
         }
         found.extend(window.into_iter().rev());
+        is_full |= found.len() >= limit;
         (until, size) = (start, size.saturating_mul(WINDOW_GROWTH));
     }
     if filter.author.is_none() {
         filter.attribute(client, &mut found).await?;
     }
-    Ok(found)
+    let last = found.last().filter(|_| is_full);
+    let next = last.map_or(after, |last| last.revision - 1);
+    Ok((found, next))
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -234,13 +259,13 @@ pub async fn versions(client: &Client, key: &[u8], until: i64, limit: usize) -> 
     let mut at = if until == 0 { bounds.newest } else { until };
     bounds.check(at.max(bounds.oldest))?;
     let (mut versions, mut bytes) = (Vec::new(), 0);
-    while at >= bounds.oldest && versions.len() < limit && bytes < MAX_VERSIONS_BYTES {
+    while at >= bounds.oldest && versions.len() < limit && bytes < MAX_PAGE_BYTES {
         let kv = read(client, key, at).await?;
         let revision = match &kv {
             Some(kv) => kv.mod_revision,
             // A read does not return the revision of a deletion, so search the events for it.
             None => match log(client, &filter, bounds.oldest, at, 1).await {
-                Ok(deletions) => deletions.first().map_or(0, |it| it.revision),
+                Ok((deletions, _)) => deletions.first().map_or(0, |it| it.revision),
                 Err(error) if versions.is_empty() => return Err(error),
                 // The next page reports the error.
                 Err(_) => break,

@@ -90,7 +90,6 @@ impl Log {
         }
         let is_brief = output.is_text && output.terminal.is_some();
         let filter = Filter {
-            keys: Keys::prefix(&parse::bytes(self.words).pop().unwrap_or_default()),
             author: self.author,
             action,
             max_changes: if is_brief {
@@ -98,6 +97,9 @@ impl Log {
             } else {
                 usize::MAX
             },
+            ..Filter::new(Keys::prefix(
+                &parse::bytes(self.words).pop().unwrap_or_default(),
+            ))
         };
         let bounds = history::bounds(&client, &filter.keys).await?;
         let wanted = revision_before(&client, since).await?;
@@ -115,11 +117,9 @@ impl Log {
         }
         let mut left = most;
         while left > 0 && until > after {
-            let size = left.min(PAGE);
-            let page = history::log(&client, &filter, after, until, size).await?;
+            let (page, next) = history::log(&client, &filter, after, until, left.min(PAGE)).await?;
             print(&page, &mut output, context)?;
-            until = page.get(size - 1).map_or(after, |last| last.revision - 1);
-            left -= page.len();
+            (until, left) = (next, left - page.len());
         }
         let notes = [
             (left == most, "No changes were found.".into()),
@@ -155,10 +155,13 @@ async fn follow(
     mut print: impl FnMut(&[Revision]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     if most != usize::MAX {
-        let latest = history::log(client, filter, after, newest, most).await?;
-        after = latest
-            .last()
-            .map_or(after.max(newest), |it| it.revision - 1);
+        let (mut start, mut until, mut left) = (after.max(newest), newest, most);
+        while left > 0 && until > after {
+            let (page, next) = history::log(client, filter, after, until, left).await?;
+            start = page.last().map_or(start, |it| it.revision - 1);
+            (until, left) = (next, left - page.len());
+        }
+        after = start;
     }
     let mut feed = Feed::open(client, filter, after, None).await?;
     while let Some(revisions) = feed.next().await? {
