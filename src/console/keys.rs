@@ -22,6 +22,7 @@ use super::values::escape;
 use crate::client::history;
 use crate::client::history::Keys;
 use crate::error::ApiError;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
@@ -276,10 +277,11 @@ pub async fn get(call: &Call) -> Result<Value> {
         0 => None,
         _ => call.client.lease().time_to_live(request).await.ok(),
     };
+    let mut memory = call.remote.memory.charge(Kind::Responses);
     Ok(json!({
         "revision": revision,
         "entry": values::entry(&kv, true),
-        "value": values::value(&kv.value),
+        "value": values::value(&kv.value, &mut memory),
         "origin": values::origin(origins[0].as_ref()),
         "ttl": ttl.map(|it| it.ttl).filter(|ttl| *ttl >= 0),
     }))

@@ -1,18 +1,17 @@
 //! The JSON forms of keys, values and origins.
 
 use std::fmt::Write;
-use std::io::Read;
 use std::ops::Deref;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use flate2::read::MultiGzDecoder;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_json::json;
 
 use crate::cli::decode;
+use crate::net::memory::Charge;
 use crate::proto::kvpb::Origin;
 use crate::proto::kvpb::origin::Kind;
 use crate::proto::mvccpb::KeyValue;
@@ -20,8 +19,17 @@ use crate::proto::mvccpb::KeyValue;
 /// A gzip value that expands to more than this is shown as binary data.
 const MAX_UNPACKED_BYTES: usize = 4 << 20;
 
-/// A larger Kubernetes object is shown as binary data, because decoding can need 50 times its size.
+/// A larger Kubernetes object is shown as binary data.
 const MAX_OBJECT_BYTES: usize = 512 << 10;
+
+/// Memory for each byte of a Kubernetes object. Two bytes can start a nested message, which needs 300 bytes.
+const OBJECT_EXPANSION: usize = 200;
+
+/// Deflate expands its input at most this many times.
+const GZIP_EXPANSION: usize = 1032;
+
+/// Memory for each unpacked byte: four bytes in buffers and copies, and up to six as a JSON escape.
+const TEXT_EXPANSION: usize = 10;
 
 /// Lists that cannot end early show only this many bytes of a key.
 pub const LISTED_KEY_BYTES: usize = 1024;
@@ -119,10 +127,17 @@ pub fn entry(kv: &KeyValue, has_value: bool) -> Value {
     })
 }
 
-/// Decodes a value. The stored bytes are left out only if `text` is exactly these bytes.
-pub fn value(stored: &[u8]) -> Value {
-    let unpacked = unpack(stored);
-    let is_object = decode::is_object(stored) && stored.len() <= MAX_OBJECT_BYTES;
+/// Decodes a value if `memory` can reserve enough for it. The stored bytes are left out only if `text` is exactly these
+/// bytes.
+pub fn value(stored: &[u8], memory: &mut Charge) -> Value {
+    let unpacked_bytes = MAX_UNPACKED_BYTES.min(GZIP_EXPANSION.saturating_mul(stored.len()));
+    let unpacks = decode::is_gzip(stored) && memory.resize(TEXT_EXPANSION * unpacked_bytes).is_ok();
+    let unpacked = unpacks
+        .then(|| decode::unpack(stored, MAX_UNPACKED_BYTES))
+        .flatten();
+    let is_object = decode::is_object(stored)
+        && stored.len() <= MAX_OBJECT_BYTES
+        && memory.resize(OBJECT_EXPANSION * stored.len()).is_ok();
     let object = is_object.then(|| decode::decode(stored));
     let (format, text) = match (
         object.flatten(),
@@ -155,15 +170,6 @@ fn as_text(bytes: &[u8]) -> Option<&str> {
         .filter(|_| !bytes.iter().any(is_binary))
 }
 
-fn unpack(value: &[u8]) -> Option<Vec<u8>> {
-    let mut unpacked = Vec::new();
-    let mut decoder = MultiGzDecoder::new(value).take(MAX_UNPACKED_BYTES as u64 + 1);
-    let length = decoder.read_to_end(&mut unpacked).ok()?;
-    (1..=MAX_UNPACKED_BYTES)
-        .contains(&length)
-        .then_some(unpacked)
-}
-
 fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '[']) && serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
@@ -183,10 +189,14 @@ pub fn origin(origin: Option<&Origin>) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+
     use flate2::Compression;
     use flate2::read::GzEncoder;
 
     use super::*;
+    use crate::net::Remote;
+    use crate::net::memory;
 
     #[test]
     fn escaped_keys_are_visible_and_lose_nothing() {
@@ -229,7 +239,12 @@ mod tests {
             ),
         ];
         for (stored, format, gzip, has_bytes) in cases {
-            let shown = value(&stored);
+            let shown = value(
+                &stored,
+                &mut Remote::new("test".into())
+                    .memory
+                    .charge(memory::Kind::Responses),
+            );
             assert_eq!(
                 (&shown["format"], &shown["gzip"]),
                 (&json!(format), &json!(gzip))

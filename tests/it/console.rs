@@ -9,6 +9,8 @@ use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
@@ -652,6 +654,25 @@ fn a_member_rejects_a_plan_that_exceeds_its_memory_budget() {
         || browser.call("undo/plan", plan("/a/10")),
         |it| it["count"] == 1,
     );
+}
+
+#[test]
+fn a_member_does_not_decode_a_value_that_exceeds_its_memory_budget() {
+    let dir = TempDir::new("console");
+    let server = Server::start(dir.path(), &["--console-write", "--memory-limit=256MiB"]);
+    let browser = Browser::new(server.client_url());
+    for (bytes, format) in [(1000, "kubernetes"), (520_000, "binary")] {
+        // A Pod whose metadata is repeated.
+        let mut value = b"k8s\0\n\t\n\x02v1\x12\x03Pod".to_vec();
+        prost::encoding::bytes::encode(2, &b"\n\0".repeat(bytes / 2), &mut value);
+        let put =
+            json!({ "key": format, "base64": BASE64_STANDARD.encode(value), "mod_revision": 0 });
+        browser.ok("put", put);
+        assert_eq!(
+            browser.ok("get", json!({ "key": format }))["value"]["format"],
+            format
+        );
+    }
 }
 
 #[test]

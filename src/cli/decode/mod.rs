@@ -9,21 +9,27 @@ use flate2::read::MultiGzDecoder;
 use crate::proto::json::Json;
 
 /// Limit on the decompressed size, because a small gzip value can expand to any size.
-const MAX_DECOMPRESSED_BYTES: u64 = 64 << 20;
+const MAX_DECOMPRESSED_BYTES: usize = 64 << 20;
 
 /// Returns the decoded value, or `None` if its format is not recognised.
 pub fn decode(value: &[u8]) -> Option<Json> {
-    if value.starts_with(&[0x1f, 0x8b]) {
-        let mut unpacked = Vec::new();
-        let read = MultiGzDecoder::new(value)
-            .take(MAX_DECOMPRESSED_BYTES)
-            .read_to_end(&mut unpacked);
-        read.ok()
-            .filter(|length| (*length as u64) < MAX_DECOMPRESSED_BYTES)?;
+    if is_gzip(value) {
+        let unpacked = unpack(value, MAX_DECOMPRESSED_BYTES)?;
         // Decompress only once, because a gzip file can contain itself.
         return decode_plain(&unpacked).or_else(|| text(&unpacked).map(Json::text));
     }
     decode_plain(value)
+}
+
+/// Decompresses a gzip value. Returns `None` if it is invalid, or expands to more than `max_bytes`.
+pub fn unpack(value: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
+    let mut unpacked = Vec::new();
+    let mut decoder = MultiGzDecoder::new(value).take(max_bytes as u64 + 1);
+    (decoder.read_to_end(&mut unpacked).ok()? <= max_bytes).then_some(unpacked)
+}
+
+pub fn is_gzip(value: &[u8]) -> bool {
+    value.starts_with(&[0x1f, 0x8b])
 }
 
 fn decode_plain(value: &[u8]) -> Option<Json> {
@@ -45,7 +51,7 @@ pub fn is_object(value: &[u8]) -> bool {
 /// Describes the format of a value that cannot be printed.
 pub fn kind(value: &[u8]) -> &'static str {
     match value {
-        [0x1f, 0x8b, ..] => "gzip",
+        _ if is_gzip(value) => "gzip",
         _ if is_object(value) => "a Kubernetes object",
         _ => "binary data",
     }
@@ -116,7 +122,7 @@ mod tests {
     #[test]
     fn decompressed_size_is_limited() {
         assert_eq!(
-            decode(&packed(&vec![b' '; MAX_DECOMPRESSED_BYTES as usize + 1])),
+            decode(&packed(&vec![b' '; MAX_DECOMPRESSED_BYTES + 1])),
             None
         );
     }

@@ -1,9 +1,6 @@
 //! Shows the difference between two values, line by line.
 
 use std::io;
-use std::io::Read;
-
-use flate2::read::MultiGzDecoder;
 
 use crate::cli::decode;
 use crate::cli::terminal::Colour;
@@ -107,9 +104,8 @@ fn format_line((sign, line): (char, &str), skipped: usize, terminal: Option<Term
 
 /// Returns a structured value with one field per line, unless that exceeds `MAX_DECODED_BYTES`.
 fn decoded(value: &[u8]) -> Option<String> {
-    let mut unpacked = MultiGzDecoder::new(value).take(MAX_DECODED_BYTES as u64);
-    if io::copy(&mut unpacked, &mut io::sink()).is_ok() && unpacked.limit() == 0 {
-        return None;
+    if decode::is_gzip(value) {
+        decode::unpack(value, MAX_DECODED_BYTES)?;
     }
     let mut buffer = vec![0; MAX_DECODED_BYTES];
     let mut text = io::Cursor::new(&mut buffer[..]);
@@ -174,6 +170,8 @@ fn align<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+
     use super::*;
 
     const NARROW: Option<Terminal> = Some(Terminal {
