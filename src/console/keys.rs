@@ -15,12 +15,11 @@ use super::WORK_TIME;
 use super::call::Call;
 use super::call::Params;
 use super::call::required;
-use super::scan::MAX_PAGE_KEYS;
-use super::scan::Scan;
 use super::values;
 use super::values::escape;
 use crate::client::history;
 use crate::client::history::Keys;
+use crate::client::history::Pages;
 use crate::error::ApiError;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::Compare;
@@ -84,6 +83,15 @@ fn separator(params: &Params) -> Result<&[u8]> {
     )
 }
 
+/// Returns the pages of the call's prefix, from its cursor on.
+fn pages(call: &Call) -> Pages {
+    let mut keys = Keys::prefix(call.params.prefix());
+    keys.key = keys
+        .key
+        .max(call.params.cursor.as_deref().unwrap_or_default().to_vec());
+    Pages::new(&call.client, &keys, 0)
+}
+
 /// Lists the children of a prefix. Reads at most one page of each folder, and then skips it.
 ///
 /// Each page has the number of keys from its start to the end of the prefix. The difference between these numbers for
@@ -91,7 +99,7 @@ fn separator(params: &Params) -> Result<&[u8]> {
 pub async fn tree(call: &Call) -> Result<Value> {
     let (prefix, separator) = (call.params.prefix(), separator(&call.params)?);
     let limit = call.params.limit.unwrap_or(ITEMS).clamp(1, MAX_ITEMS);
-    let mut scan = Scan::new(call, true, limit + 1);
+    let (mut scan, deadline) = (pages(call).keys_only(limit + 1), Instant::now() + WORK_TIME);
     // Each child with its description, and the number of keys from its first key on.
     let mut children: Vec<(Child, Value, i64)> = Vec::new();
     let (mut bytes, mut is_full) = (0, false);
@@ -119,7 +127,7 @@ pub async fn tree(call: &Call) -> Result<Value> {
         if !page.more || last.is_folder && !scan.skip(&last.key) {
             break true;
         }
-        if children.len() > 1 && scan.is_late() {
+        if children.len() > 1 && Instant::now() >= deadline {
             break false;
         }
     };
@@ -146,15 +154,18 @@ async fn visit_keys(
     keys_only: bool,
     mut visit: impl FnMut(&KeyValue) -> bool,
 ) -> Result<Value> {
-    let mut scan = Scan::new(call, keys_only, MAX_PAGE_KEYS);
-    let mut scanned = 0;
+    let mut scan = match keys_only {
+        true => pages(call).keys_only(usize::MAX),
+        false => pages(call),
+    };
+    let (mut scanned, deadline) = (0, Instant::now() + WORK_TIME);
     loop {
         let page = scan.page().await?;
         let stop = page.kvs.iter().position(|kv| !visit(kv));
         let visited = stop.map_or(page.kvs.len(), |at| at + 1);
         let remaining = page.count - visited as i64;
         scanned += visited;
-        if remaining <= 0 || stop.is_some() || scan.is_late() {
+        if remaining <= 0 || stop.is_some() || Instant::now() >= deadline {
             let next = page
                 .kvs
                 .get(visited)

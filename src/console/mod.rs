@@ -15,7 +15,6 @@ mod error;
 mod history;
 mod keys;
 mod members;
-mod scan;
 mod values;
 
 use std::sync::Arc;

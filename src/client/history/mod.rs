@@ -28,6 +28,7 @@ pub use origin::origins;
 pub use origin::revision_at;
 pub use read::Bounds;
 pub use read::Keys;
+pub use read::Pages;
 pub use read::bounds;
 pub use read::read;
 pub use undo::Effect;

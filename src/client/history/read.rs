@@ -7,17 +7,22 @@ use tonic::Code;
 
 use super::Error;
 use super::Result;
+use crate::client;
 use crate::client::Client;
+use crate::client::Kv;
 use crate::client::prefix_end;
 use crate::error::ApiError;
 use crate::proto::etcdserverpb::RangeRequest;
+use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::mvccpb::KeyValue;
 
 /// The size that a page should have. etcd counts all later keys for each page, so small pages are slow.
-const PAGE_BYTES: usize = 4 << 20;
-/// Keys in the first page. The number at most doubles with each page, because the next values may be larger.
-const FIRST_PAGE_KEYS: usize = 16;
-const MAX_PAGE_KEYS: usize = 4096;
+const PAGE_BYTES: usize = 2 << 20;
+
+/// Keys in the first page with values. The number grows by [`PAGE_GROWTH`] while the values are small.
+const FIRST_PAGE_KEYS: usize = 2;
+const PAGE_GROWTH: usize = 8;
+const MAX_PAGE_KEYS: usize = 8192;
 
 /// A key or a range of keys, in the form of etcd's requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,47 +102,92 @@ pub async fn read(client: &Client, key: &[u8], revision: i64) -> Result<Option<K
     Ok(client.kv().range(request).await?.kvs.pop())
 }
 
-/// Reads a range at one revision in the order of its keys, with one page in memory.
+/// Reads a range at one revision in the order of its keys, either page by page or key by key.
 pub struct Pages {
-    client: Client,
-    /// The request for the next page. `None` after the last page.
-    request: Option<RangeRequest>,
-    page: VecDeque<KeyValue>,
+    kv: Kv,
+    /// The request for the next page.
+    request: RangeRequest,
+    max_keys: usize,
+    /// The keys of the last page that [`Pages::next`] has not returned yet.
+    unread: VecDeque<KeyValue>,
+    has_more: bool,
 }
 
 impl Pages {
+    /// With revision 0, all pages have the revision of the first one.
     pub fn new(client: &Client, keys: &Keys, revision: i64) -> Pages {
         Pages {
-            client: client.clone(),
-            request: Some(RangeRequest {
+            kv: client.kv(),
+            request: RangeRequest {
                 limit: FIRST_PAGE_KEYS as i64,
                 ..keys.at(revision)
-            }),
-            page: VecDeque::new(),
+            },
+            max_keys: MAX_PAGE_KEYS,
+            unread: VecDeque::new(),
+            has_more: true,
         }
     }
 
+    /// Omits the values, and reads at most `max_keys` keys per page.
+    pub fn keys_only(mut self, max_keys: usize) -> Pages {
+        self.max_keys = max_keys.min(MAX_PAGE_KEYS);
+        (self.request.keys_only, self.request.limit) = (true, self.max_keys as i64);
+        self
+    }
+
     pub async fn next(&mut self) -> Result<Option<KeyValue>> {
-        while self.page.is_empty()
-            && let Some(request) = &mut self.request
-        {
-            let page = match self.client.kv().range(request.clone()).await {
-                Err(error) if error.code() == Code::ResourceExhausted && request.limit > 1 => {
-                    request.limit /= 2;
-                    continue;
-                }
-                page => page?,
-            };
-            match page.kvs.last().filter(|_| page.more) {
-                Some(last) => {
-                    let fitting = page.kvs.len() * PAGE_BYTES / page.encoded_len();
-                    request.limit = fitting.clamp(1, MAX_PAGE_KEYS.min(2 * page.kvs.len())) as i64;
-                    request.key = [&last.key[..], &[0]].concat();
-                }
-                None => self.request = None,
-            }
-            self.page = page.kvs.into();
+        while self.unread.is_empty() && self.has_more {
+            let page = self.page().await?;
+            self.has_more = page.more && !page.kvs.is_empty();
+            self.unread = page.kvs.into();
         }
-        Ok(self.page.pop_front())
+        Ok(self.unread.pop_front())
+    }
+
+    /// Reads the next page. Its `count` includes all later keys.
+    pub async fn page(&mut self) -> Result<RangeResponse> {
+        let request = &mut self.request;
+        let page = loop {
+            match self.kv.range(request.clone()).await {
+                Err(error) if request.limit > 1 && may_be_too_large(&error, request) => {
+                    request.limit = (request.limit / 2).min(FIRST_PAGE_KEYS as i64);
+                }
+                page => break page?,
+            }
+        };
+        if request.revision == 0 {
+            request.revision = page.header.unwrap_or_default().revision;
+        }
+        if let Some(last) = page.kvs.last() {
+            let fitting = page.kvs.len() * PAGE_BYTES / page.encoded_len();
+            request.limit =
+                fitting.clamp(1, self.max_keys.min(PAGE_GROWTH * page.kvs.len())) as i64;
+            request.key = [&last.key[..], &[0]].concat();
+        }
+        Ok(page)
+    }
+
+    /// Continues after the keys with this prefix. Returns false if no key can follow them.
+    pub fn skip(&mut self, prefix: &[u8]) -> bool {
+        self.request.key = prefix_end(prefix);
+        self.request.key != [0] && self.request.key != self.request.range_end
+    }
+
+    /// The key at which the next page starts.
+    pub fn position(&self) -> &[u8] {
+        &self.request.key
+    }
+
+    pub fn revision(&self) -> i64 {
+        self.request.revision
+    }
+}
+
+/// Large values can follow small ones. A member then waits for memory until it or the client gives up.
+fn may_be_too_large(error: &client::Error, request: &RangeRequest) -> bool {
+    match error.code() {
+        Code::ResourceExhausted => true,
+        Code::DeadlineExceeded => !request.keys_only && request.limit > FIRST_PAGE_KEYS as i64,
+        _ => error.is(ApiError::TooManyRequests),
     }
 }
