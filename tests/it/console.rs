@@ -14,10 +14,16 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http::Request;
 use http_body_util::Full;
+use kv::client::Client;
+use kv::client::Config;
 use kv::net::Dialer;
 use kv::net::Page;
 use kv::net::Url;
 use kv::net::tls::Options;
+use kv::proto::etcdserverpb::PutRequest;
+use kv::proto::etcdserverpb::RequestOp;
+use kv::proto::etcdserverpb::TxnRequest;
+use kv::proto::etcdserverpb::request_op;
 use serde_json::Value;
 use serde_json::json;
 
@@ -440,21 +446,27 @@ fn writes_fail_if_the_data_has_changed_and_keep_the_lease() {
 #[test]
 fn a_prefix_too_large_for_a_comparison_is_checked_and_deleted() {
     let dir = TempDir::new("console");
-    let flags = [
-        "--console-write",
-        "--unsafe-no-fsync",
-        "--max-txn-ops=20000",
-    ];
+    let flags = ["--unsafe-no-fsync", "--max-txn-ops=20000"];
     let server = Server::start(dir.path(), &flags);
-    let script = dir.path().join("txn");
-    for part in 0..5 {
-        let puts = (0..20_000).map(|number| format!("put p/{part}/{number} v\n"));
-        fs::write(&script, format!("\n{}\n\n", String::from_iter(puts))).unwrap();
-        let input = fs::File::open(&script).unwrap();
-        let output = kv(&server, "txn").stdin(input).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-    }
-    let browser = Browser::new(server.client_url());
+    let put = |number: u32| RequestOp {
+        request: Some(request_op::Request::RequestPut(PutRequest {
+            key: format!("p/{number}").into(),
+            ..Default::default()
+        })),
+    };
+    kv::runtime::threads::runtime().unwrap().block_on(async {
+        let config = Config::new([server.client_url()]);
+        let client = Client::connect(config).await.unwrap();
+        for first in (0..100_000).step_by(20_000) {
+            let request = TxnRequest {
+                success: (first..first + 20_000).map(put).collect(),
+                ..Default::default()
+            };
+            client.kv().txn(request).await.unwrap();
+        }
+    });
+    let local = Local::start(&server, &["--write"]);
+    let browser = &local.1;
     // This key is the last one, so a comparison reaches its limit first.
     assert_eq!(browser.create("p/z", ""), 7);
     browser.fails(
