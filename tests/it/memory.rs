@@ -315,7 +315,10 @@ async fn thousands_of_connections_stay_below_the_limit_and_remove_no_history() {
     kv.put(put("other", 10)).await.expect("an older connection");
     drop(flood);
     let mut kv = KvClient::new(member.server.channel());
-    kv.put(put("other", 10)).await.expect("a new connection");
+    eventually("a new connection is served", async || {
+        kv.put(put("other", 10)).await.is_ok()
+    })
+    .await;
     let first = RangeRequest {
         key: "k0".into(),
         revision: 2,

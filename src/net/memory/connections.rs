@@ -24,6 +24,12 @@ const MIN_ADMISSIONS: usize = 16;
 /// A connection is accepted after this time in any case, because the task that measures the process can be blocked.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// A client that has waited this often, about a second in total, is rejected whenever it would have to wait.
+const MAX_WAITS: usize = 10;
+
+/// The waits of at most this many clients are counted. Then the counts start again.
+const MAX_WAITING_CLIENTS: usize = 1000;
+
 pub static CONNECTIONS: Connections = Connections::new();
 
 pub struct Connections {
@@ -33,8 +39,8 @@ pub struct Connections {
     admitted: AtomicUsize,
     /// Above this size, connections are closed. It is raised if closing them has not made the process small enough.
     tolerated: AtomicUsize,
-    /// A client with this many connections does not wait for an admission. Unlimited unless the process is near its limit.
-    max_per_client: AtomicUsize,
+    /// How often each client has waited for an admission, since the last measurement with admissions left over.
+    waits: Mutex<BTreeMap<String, usize>>,
     next_number: AtomicU64,
     /// The open connections by client and number. Dropping a sender closes its connection.
     open: Mutex<BTreeMap<String, BTreeMap<u64, oneshot::Sender<()>>>>,
@@ -46,20 +52,22 @@ impl Connections {
             admissions: Semaphore::const_new(Semaphore::MAX_PERMITS),
             admitted: AtomicUsize::new(0),
             tolerated: AtomicUsize::new(0),
-            max_per_client: AtomicUsize::new(usize::MAX),
+            waits: Mutex::new(BTreeMap::new()),
             next_number: AtomicU64::new(0),
             open: Mutex::new(BTreeMap::new()),
         }
     }
 
     /// Waits until there is memory for another connection. Keep the result until the connection has ended. Returns
-    /// `None` instead of waiting for a client with too many connections, because other clients would wait behind it.
+    /// `None` instead of waiting for a client that has waited too often, because other clients would wait behind it.
     pub async fn admit(&self, client: &str) -> Option<Admission<'_>> {
-        let open = self.open.lock().get(client).map_or(0, BTreeMap::len);
-        if open >= self.max_per_client.load(Ordering::Relaxed)
-            && self.admissions.available_permits() == 0
-        {
-            return None;
+        if self.admissions.available_permits() == 0 {
+            let mut waits = self.waits.lock();
+            let own = waits.entry(client.into()).or_default();
+            if *own == MAX_WAITS {
+                return None;
+            }
+            *own += 1;
         }
         let permit = tokio::time::timeout(ADMISSION_TIMEOUT, self.admissions.acquire());
         if let Ok(Ok(permit)) = permit.await {
@@ -87,18 +95,18 @@ impl Connections {
         // A connection that waits for its thread has not allocated its buffers yet.
         let waiting = (self.admitted.load(Ordering::Relaxed)).saturating_sub(count);
         let fitting = (max_size.saturating_sub(size) / BUSY_BYTES).max(MIN_ADMISSIONS);
-        self.admissions.forget_permits(usize::MAX);
+        let unused = self.admissions.forget_permits(usize::MAX);
         self.admissions
             .add_permits(fitting.saturating_sub(waiting).max(1));
+
+        let mut waits = self.waits.lock();
+        if unused > 0 || waits.len() > MAX_WAITING_CLIENTS {
+            waits.clear();
+        }
 
         // As many connections stay as fit into the fifth of the limit that the budget leaves for buffers.
         let kept = limit / 5 / BUSY_BYTES;
         let excess = count.saturating_sub(kept);
-        let max_per_client = match fitting {
-            MIN_ADMISSIONS => kept.max(MIN_ADMISSIONS),
-            _ => usize::MAX,
-        };
-        self.max_per_client.store(max_per_client, Ordering::Relaxed);
         if size <= max_size {
             self.tolerated.store(max_size, Ordering::Relaxed);
         }
@@ -191,8 +199,8 @@ mod tests {
         assert!(connections.open.lock().is_empty());
     }
 
-    #[tokio::test]
-    async fn client_with_the_most_connections_is_closed_and_rejected_before_others() {
+    #[test]
+    fn client_with_the_most_connections_loses_them_first() {
         let connections = Connections::new();
         let connect = |client: &str| Box::pin(connections.evicted(client.into()));
         let mut open: Vec<_> = (0..100).map(|_| connect("flood")).collect();
@@ -208,11 +216,22 @@ mod tests {
             closed(),
             [vec![false; 68], vec![true; 32], vec![false]].concat()
         );
+    }
 
+    #[tokio::test]
+    async fn client_that_keeps_using_up_the_admissions_is_rejected_instead_of_delaying_others() {
+        let connections = Connections::new();
         let admit = |client| unconstrained(connections.admit(client)).now_or_never();
-        let admitted = std::iter::from_fn(|| admit("flood").expect("no wait"));
-        assert_eq!(admitted.count(), MIN_ADMISSIONS);
+        let is_rejected_after_a_burst = || {
+            connections.enforce(LIMIT, LIMIT);
+            (0..MIN_ADMISSIONS).for_each(|_| assert!(admit("flood").flatten().is_some()));
+            admit("flood").is_some_and(|admission| admission.is_none())
+        };
+        (0..MAX_WAITS).for_each(|_| assert!(!is_rejected_after_a_burst()));
+        assert!(is_rejected_after_a_burst());
         assert!(admit("operator").is_none(), "the operator waits");
+        connections.enforce(LIMIT, LIMIT);
+        assert!(!is_rejected_after_a_burst(), "the flood has paused");
     }
 
     #[tokio::test]
