@@ -261,7 +261,10 @@ impl Node {
                 if is_strict {
                     let itself = request.id == self.identity().member_id;
                     let linked = itself || self.peers().is_active(request.id);
-                    let safe = cluster.strict_remove(request.id, linked, connected);
+                    let mut safe = cluster.strict_remove(request.id, linked, connected);
+                    if safe.is_ok() && linked && self.is_needed_for_quorum(request.id) {
+                        safe = Err(ApiError::Unhealthy);
+                    }
                     safe.inspect_err(|error| {
                         warn!(
                             "local-member-id" = own,
@@ -318,6 +321,15 @@ impl Node {
         let voters: Vec<u64> = self.raft().voter_ids().collect();
         let others = voters.iter().filter(|voter| **voter != id);
         !answers(id) && others.filter(|voter| answers(**voter)).count() > voters.len() / 2
+    }
+
+    /// Returns true if `id` votes, and no majority of the other Raft voters responds. etcd's check is not enough: it also
+    /// counts members that are still joining, and these cannot get their vote before the removal is committed.
+    pub(in crate::raft) fn is_needed_for_quorum(&self, id: u64) -> bool {
+        let own = self.identity().member_id;
+        let (removed, others): (Vec<_>, Vec<_>) = self.raft().voter_ids().partition(|it| *it == id);
+        let answers = |id: &&u64| **id == own || self.peers().is_active(**id);
+        !removed.is_empty() && others.iter().filter(answers).count() <= others.len() / 2
     }
 
     /// Counts the voters with a healthy link, including this member.

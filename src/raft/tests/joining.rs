@@ -604,6 +604,39 @@ async fn join(scratch: &Scratch, net: &Net, leader: &Node) -> Node {
 }
 
 #[tokio::test]
+async fn removal_is_rejected_if_the_quorum_would_need_a_joining_member() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
+    let leader = nodes.remove(leader(&nodes).await);
+    let (removed, failed) = (nodes.remove(0), nodes.remove(0));
+    let id = |node: &Node| node.identity().member_id;
+    let is_settled = |id| leader.peers().is_settled(id, leader.clock().uptime());
+    until("the links are settled", || {
+        is_settled(id(&removed)) && is_settled(id(&failed))
+    })
+    .await;
+    add(&leader, 77).await;
+    // While this lock is held, no member is promoted to voter.
+    let changing = leader.changing().lock().await;
+    let joining = join(&scratch, &net, &leader).await;
+    assert!(!leader.is_needed_for_quorum(id(&removed)));
+
+    let failed_id = id(&failed);
+    net.stop(failed).await;
+    until("the failure is noticed", || {
+        !leader.peers().is_active(failed_id)
+    })
+    .await;
+    assert!(leader.is_needed_for_quorum(id(&removed)));
+    drop(changing);
+    until("the member is a voter", || leader.has_vote(77)).await;
+    assert!(!leader.is_needed_for_quorum(id(&removed)));
+    for node in [leader, removed, joining] {
+        net.stop(node).await;
+    }
+}
+
+#[tokio::test]
 async fn member_without_a_vote_does_not_take_over_leadership() {
     let (scratch, net) = (Scratch::new(), Net::default());
     let nodes = net.found(&scratch, 1).await;
