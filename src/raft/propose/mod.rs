@@ -100,12 +100,14 @@ impl Proposer {
                 false => ENTRIES_IN_FLIGHT_TO_OTHERS,
             };
             queue.refuse_outdated(to);
-            // The followers can commit without this member's disk. Wait for that disk here, or a full queue of the log
-            // would block the consensus thread, and with it the heartbeats.
-            is_paused |= matches!(to, Route::Here { .. })
-                && !self.log.is_sole_voter()
-                && self.log.has_backlog();
             while to != Route::Nowhere && !is_paused && in_flight.len() < max_in_flight {
+                // The followers can commit without this member's disk. Wait for that disk here, or a full queue of the
+                // log would block the consensus thread, and with it the heartbeats.
+                let leads_others = matches!(to, Route::Here { .. }) && !self.log.is_sole_voter();
+                if leads_others && self.log.has_backlog() {
+                    is_paused = true;
+                    break;
+                }
                 while queue.has_capacity()
                     && let Ok(waiting) = self.queue.try_recv()
                 {

@@ -15,7 +15,7 @@ use super::writer::Writer;
 use crate::error::Fault;
 use crate::runtime::worker::Worker;
 
-/// The maximum bytes of queued records. A caller that would exceed it blocks.
+/// Callers block while the queued records have more bytes than this.
 pub(super) const QUEUE_BYTES: usize = 32 << 20;
 /// Bytes charged for each queued record in addition to its data.
 pub(super) const RECORD_BYTES: usize = 64;
@@ -88,10 +88,10 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Waits until `bytes` fit in the queue or it is empty, and charges them to the queue.
+    /// Waits until the queue is within its limit, and charges `bytes` to it.
     pub(super) fn reserve(&self, bytes: usize) -> MutexGuard<'_, Queue> {
         let mut queue = self.queue.lock();
-        while queue.failed.is_none() && queue.bytes > 0 && queue.bytes + bytes > QUEUE_BYTES {
+        while queue.failed.is_none() && queue.bytes > QUEUE_BYTES {
             self.worker.wait(&mut queue, &self.drained, |queue| {
                 MutexGuard::unlocked(queue, || self.write_queued());
             });

@@ -442,11 +442,7 @@ fn appends_queued_during_a_sync_share_one_write() {
 #[test]
 fn a_full_queue_makes_the_next_append_wait() {
     let (wal, gate) = stuck_log();
-    wal.append(
-        vec![entry(2, 1, QUEUE_BYTES - 1000)],
-        false,
-        Box::new(|_| {}),
-    );
+    wal.append(vec![entry(2, 1, QUEUE_BYTES)], false, Box::new(|_| {}));
     let (sender, accepted) = mpsc::channel();
     let appender = wal.clone();
     let waiting = thread::spawn(move || {
