@@ -104,7 +104,9 @@ impl Node {
             Command::LeaseRevoke(_) => 2 * MAX_BACKLOG,
             _ => MAX_BACKLOG,
         };
-        if inner.log.committed().saturating_sub(applied) > most {
+        // A blocked member does not learn of commits, and could never answer.
+        let is_blocked = inner.state.is_blocked.load(Ordering::Relaxed);
+        if is_blocked || inner.log.committed().saturating_sub(applied) > most {
             return Err(ApiError::TooManyRequests.into());
         }
         if self.lacks_space() && command::cost(&command) > 0 {

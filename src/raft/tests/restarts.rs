@@ -445,6 +445,11 @@ async fn a_damaged_record_does_not_stop_a_member_that_is_needed() {
         node.state().is_blocked.load(Ordering::Relaxed)
     })
     .await;
+    let refused = node.propose(put("k", "v"), Caller::default()).await;
+    assert!(matches!(
+        refused,
+        Err(Error::Api(ApiError::TooManyRequests))
+    ));
     let committed = node.status().committed;
     for _ in 0..5 {
         put_at(&nodes[0], "needs both", "v").await;
