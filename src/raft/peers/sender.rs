@@ -60,6 +60,15 @@ pub struct Sender {
     compaction: Option<i64>,
 }
 
+/// Lowers the gauge of running transfers when it is dropped, also if openraft cancels the transfer.
+struct InFlight(prometheus::IntGauge);
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
 /// Returns the revision of a compaction that must no longer wait for a snapshot transfer. A compaction is urgent once
 /// the data has grown by three quarters of the quota that was free when the transfer began. `before` is the size of the
 /// data at that time.
@@ -97,13 +106,10 @@ impl Sender {
         let to = format!("{:x}", self.to);
         let start = Instant::now();
         info!(to, "sending merged snapshot");
-        metrics::SNAPSHOT_SEND_INFLIGHTS
-            .with_label_values(&[&to])
-            .inc();
+        let in_flight = InFlight(metrics::SNAPSHOT_SEND_INFLIGHTS.with_label_values(&[&to]));
+        in_flight.0.inc();
         let sent = self.transfer(link).await;
-        metrics::SNAPSHOT_SEND_INFLIGHTS
-            .with_label_values(&[&to])
-            .dec();
+        drop(in_flight);
         let took = start.elapsed();
         match &sent {
             Ok((_, bytes)) => {
