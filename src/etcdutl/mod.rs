@@ -124,7 +124,7 @@ fn print(reply: &dyn Render, globals: &Globals) -> Result<(), Failure> {
 
 /// Runs the program; the first argument is its name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    engine::sled::hide_sync();
+    engine::prepare_process();
     let voice = Voice::of(&args);
     // On a terminal, progress bars and a summary replace the info log.
     let quiet = progress::is_shown(voice);

@@ -97,7 +97,10 @@ use crate::storage::disk::File;
 use crate::storage::disk::RealDisk;
 use crate::storage::engine;
 use crate::storage::engine::Kind;
+use crate::storage::engine::OpenEngine;
 use crate::storage::engine::memory::Memory;
+use crate::storage::engine::upkeep::Condition;
+use crate::storage::engine::upkeep::Upkeep;
 
 /// A temporary directory, removed on drop.
 struct Scratch(PathBuf);
@@ -274,9 +277,13 @@ impl Disk for Held {
         RealDisk.sync_dir(dir)
     }
 
-    fn open_engine(&self, _: Kind, _: &Path, _: bool) -> storage::Result<Box<dyn Engine>> {
+    fn open_engine(&self, _: Kind, _: &Path, _: bool) -> storage::Result<OpenEngine> {
         self.opener.get_or_init(|| std::thread::current().id());
-        Ok(Box::new(HeldEngine(Memory::new(), self.clone())))
+        let engine = Arc::new(HeldEngine(Memory::new(), self.clone()));
+        Ok(OpenEngine {
+            engine: engine.clone(),
+            upkeep: Some(engine),
+        })
     }
 
     fn lock(&self, dir: &Path) -> storage::Result<DirLock> {
@@ -348,6 +355,19 @@ impl View for HeldEngine {
     }
 }
 
+impl Upkeep for HeldEngine {
+    fn refresh(&self) -> storage::Result<()> {
+        Ok(())
+    }
+
+    fn condition(&self) -> Condition {
+        match self.1.reads.load(Ordering::SeqCst) {
+            true => Condition::Busy,
+            false => Condition::Ready,
+        }
+    }
+}
+
 impl Engine for HeldEngine {
     fn path(&self) -> &Path {
         self.0.path()
@@ -364,13 +384,6 @@ impl Engine for HeldEngine {
         is_stuck.store(flushes.load(Ordering::SeqCst), Ordering::SeqCst);
         wait_for_release(flushes);
         self.0.flush()
-    }
-
-    fn condition(&self) -> storage::Condition {
-        match self.1.reads.load(Ordering::SeqCst) {
-            true => storage::Condition::Busy,
-            false => storage::Condition::Ready,
-        }
     }
 
     fn size(&self) -> storage::Result<u64> {

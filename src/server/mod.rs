@@ -82,7 +82,7 @@ const MISUSED: u8 = 2;
 
 /// Runs the server. `args` is the command line, including the program name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
-    engine::sled::hide_sync();
+    engine::prepare_process();
     telemetry::init();
     let voice = Voice::of(&args);
     let is_interactive = voice == Voice::Own && std::io::stderr().is_terminal();

@@ -32,13 +32,15 @@ use self::generation::Generation;
 use self::record::Live;
 use super::Batch;
 use super::Budget;
-use super::Condition;
 use super::Engine;
 use super::Pair;
 use super::Result;
 use super::Table;
 use super::View;
+use super::engine::OpenEngine;
 use super::engine::slot::EngineSlot;
+use super::engine::upkeep::Condition;
+use super::engine::upkeep::Upkeep;
 use super::free_space::FreeSpace;
 use super::successor::Ready;
 use super::successor::Replaced;
@@ -83,11 +85,12 @@ impl Tables {
     /// Starts the engine thread. `durable` returns the index up to which this member's log has been synced;
     /// `fatal` is called once, with the reason, when the engine fails.
     pub fn open(
-        engine: Box<dyn Engine>,
+        engine: impl Into<OpenEngine>,
         options: Options,
         durable: Durable,
         fatal: Fatal,
     ) -> Result<Tables> {
+        let engine: OpenEngine = engine.into();
         let live = Live::read(&*engine)?;
         let id = record::id(&*engine, &live)?;
         let shared = Arc::new(Shared {

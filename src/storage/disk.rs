@@ -21,10 +21,10 @@ use std::sync::Arc;
 use rustix::fs::Advice;
 use rustix::fs::FallocateFlags;
 
-use super::Engine;
 use super::Result;
 use super::engine;
 use super::engine::Kind;
+use super::engine::OpenEngine;
 use crate::error::Fault;
 
 /// The lock file, used if the directory itself cannot be locked.
@@ -46,7 +46,7 @@ pub trait Disk: Send + Sync + 'static {
     fn sync_dir(&self, dir: &Path) -> Result<()>;
     /// Opens or creates the engine `kind` in the directory `dir`. Unless `checked` is set, its pages are not verified:
     /// see [`engine::open_unchecked`].
-    fn open_engine(&self, kind: Kind, dir: &Path, checked: bool) -> Result<Box<dyn Engine>> {
+    fn open_engine(&self, kind: Kind, dir: &Path, checked: bool) -> Result<OpenEngine> {
         match checked {
             true => engine::open(kind, dir),
             false => engine::open_unchecked(kind, dir),

@@ -231,17 +231,6 @@ impl Removed {
     }
 }
 
-/// Whether an engine can serve reads at its usual speed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Condition {
-    Ready,
-    /// Reads have used so much memory that [`Engine::refresh`] should be called.
-    NeedsRefresh,
-    /// Reads may block for a long time. This is reported shortly before the blocking begins, so that a short read
-    /// that has already started can still finish.
-    Busy,
-}
-
 /// An ordered byte store with all tables in one key space. A commit is atomic; only a flush makes it durable.
 ///
 /// Engines treat values as opaque bytes. [`buffer::Tables`] adds and verifies the checksums.
@@ -256,17 +245,6 @@ pub trait Engine: View + Send + Sync + 'static {
     /// Returns once every earlier commit would survive a power loss. Nothing else makes a commit durable. Only the
     /// committing thread may call this, because several commits can form one atomic change.
     fn flush(&self) -> Result<()>;
-
-    /// Frees memory that reads and writes have accumulated, if there is a lot of it. Readers may block meanwhile. Only
-    /// the committing thread may call this, between a flush and the next commit.
-    fn refresh(&self) -> Result<()> {
-        Ok(())
-    }
-
-    /// Returns the engine's current condition. This never blocks.
-    fn condition(&self) -> Condition {
-        Condition::Ready
-    }
 
     /// Returns the bytes on disk, live and garbage.
     fn size(&self) -> Result<u64>;
@@ -302,14 +280,6 @@ impl<E: Engine + ?Sized> Engine for Arc<E> {
 
     fn flush(&self) -> Result<()> {
         (**self).flush()
-    }
-
-    fn refresh(&self) -> Result<()> {
-        (**self).refresh()
-    }
-
-    fn condition(&self) -> Condition {
-        (**self).condition()
     }
 
     fn size(&self) -> Result<u64> {

@@ -13,7 +13,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::Engine;
 use super::Result;
 use super::buffer;
 use super::buffer::Tables;
@@ -22,6 +21,7 @@ use super::disk::Disk;
 use super::disk::is_missing;
 use super::disk::remove_if_there;
 use super::engine::Kind;
+use super::engine::OpenEngine;
 use crate::error::Fault;
 
 /// The name prefix of staging directories.
@@ -36,7 +36,7 @@ pub struct Successor {
     kind: Kind,
     dir: PathBuf,
     tables: Tables,
-    engine: Arc<dyn Engine>,
+    engine: OpenEngine,
     /// The staging directory. It is declared after `engine`, because the engine must be closed before its directory is
     /// removed.
     staging: TempPath,
@@ -86,9 +86,8 @@ impl Successor {
     pub fn create(kind: Kind, disk: Arc<dyn Disk>, dir: &Path) -> Result<Successor> {
         let staging = TempPath::new(disk, dir);
         let engine = staging.disk.open_engine(kind, &staging.path, true)?;
-        let engine: Arc<dyn Engine> = engine.into();
         let tables = Tables::open(
-            Box::new(engine.clone()),
+            engine.clone(),
             buffer::Options::default(),
             // The data comes from a snapshot, so there is no log to wait for.
             Box::new(|| u64::MAX),
@@ -125,7 +124,7 @@ impl Successor {
 
 /// Complete, durable tables that can replace the current ones.
 pub enum Ready {
-    Memory(Arc<dyn Engine>),
+    Memory(OpenEngine),
     /// The engine kind, the staging directory and the destination directory.
     Files(Kind, TempPath, PathBuf),
 }
@@ -135,9 +134,9 @@ pub type Replaced = Vec<TempPath>;
 
 impl Ready {
     /// Moves the files to their destination and opens the engine. The old engine must be closed.
-    pub(super) fn open(self) -> Result<(Box<dyn Engine>, Replaced)> {
+    pub(super) fn open(self) -> Result<(OpenEngine, Replaced)> {
         let (kind, staging, dir) = match self {
-            Ready::Memory(engine) => return Ok((Box::new(engine), Vec::new())),
+            Ready::Memory(engine) => return Ok((engine, Vec::new())),
             Ready::Files(kind, staging, dir) => (kind, staging, dir),
         };
         let disk = &*staging.disk;

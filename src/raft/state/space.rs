@@ -1,7 +1,7 @@
 //! Checks the disk space for an incoming snapshot, which is a second copy of the data.
 //!
 //! A transfer is aborted while some space is still left, and the next transfer is delayed. A full disk would block the
-//! member itself. Also, if sled meets a full disk, its buffers stay in memory until the process exits.
+//! member itself. Also, an engine that meets a full disk may keep its buffers in memory until the process exits.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ use crate::text;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 
-/// The member stops after disk errors in this many sled engines, because each may leak 256 MiB of memory.
+/// The member stops after disk errors in this many engines that leak, because each may keep 256 MiB of memory.
 const MAX_LOST_ENGINES: u32 = 3;
 
 /// Creates the engines for incoming snapshots.
@@ -46,7 +46,7 @@ pub struct Failures {
     given_up: Option<(Fault, Uptime)>,
     /// The last delay between two transfers; zero after a complete transfer.
     pause: Duration,
-    /// The number of sled engines that had a disk error.
+    /// The number of engines that have leaked their buffers after a disk error.
     lost: u32,
 }
 
@@ -68,7 +68,7 @@ impl Space {
     pub fn check(&self, bytes: u64) -> Result<(), Fault> {
         let free = match self.engine {
             Kind::Memory => None,
-            Kind::Sled | Kind::Redb => self.disk.free(&self.dir),
+            _ => self.disk.free(&self.dir),
         };
         let Some((free, _)) = free.filter(|&(free, size)| free < free_space::low(size)) else {
             return Ok(());
@@ -88,7 +88,7 @@ impl Space {
         let fault = self.give_up(fault);
         let lost = {
             let mut failures = self.failures.lock();
-            failures.lost += u32::from(self.engine == Kind::Sled);
+            failures.lost += u32::from(self.engine.leaks_after_error());
             failures.lost
         };
         if lost == MAX_LOST_ENGINES {

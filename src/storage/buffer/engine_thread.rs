@@ -29,6 +29,7 @@ use crate::metrics;
 use crate::runtime::blocking::SimScheduler;
 use crate::storage::Engine;
 use crate::storage::Result;
+use crate::storage::engine::upkeep::Upkeep;
 use crate::storage::successor::Ready;
 use crate::storage::successor::Replaced;
 

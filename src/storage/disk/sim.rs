@@ -29,9 +29,9 @@ use super::Disk;
 use super::File;
 use super::in_use;
 use crate::error::Fault;
-use crate::storage::Engine;
 use crate::storage::Result;
 use crate::storage::engine::Kind;
+use crate::storage::engine::OpenEngine;
 use crate::storage::engine::packed::Packed;
 use crate::storage::engine::plain::Plain;
 
@@ -449,9 +449,9 @@ impl Disk for SimDisk {
     }
 
     /// Opens a [`Plain`] engine, whatever kind is requested: no other engine can run on a simulated disk.
-    fn open_engine(&self, _: Kind, dir: &Path, _: bool) -> Result<Box<dyn Engine>> {
+    fn open_engine(&self, _: Kind, dir: &Path, _: bool) -> Result<OpenEngine> {
         let plain = Plain::open(Arc::new(self.clone()), dir)?;
-        Ok(Box::new(Packed::new(plain)))
+        Ok(Box::new(Packed::new(plain)).into())
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {

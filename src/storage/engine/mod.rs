@@ -10,18 +10,22 @@ pub mod plain;
 pub mod redb;
 pub mod sled;
 pub mod slot;
+pub mod upkeep;
 
 mod marker;
 
 use std::fmt;
+use std::ops::Deref;
 use std::panic::PanicHookInfo;
 use std::path::Path;
 use std::str::FromStr;
+use std::sync::Arc;
 
 pub use marker::BBOLT_MAGIC;
 pub use marker::is_bbolt;
 
 use self::packed::Packed;
+use self::upkeep::Upkeep;
 use super::Engine;
 use super::Result;
 use super::Table;
@@ -53,6 +57,11 @@ impl Kind {
             Kind::Memory => "memory",
         }
     }
+
+    /// Returns true if an engine keeps its buffers in memory after a disk error, until the process exits.
+    pub fn leaks_after_error(self) -> bool {
+        self == Kind::Sled
+    }
 }
 
 impl fmt::Display for Kind {
@@ -72,12 +81,47 @@ impl FromStr for Kind {
     }
 }
 
+/// An open engine, and its upkeep if it needs any. The engine is closed when the last clone is dropped.
+#[derive(Clone)]
+pub struct OpenEngine {
+    pub engine: Arc<dyn Engine>,
+    pub upkeep: Option<Arc<dyn Upkeep>>,
+}
+
+impl<E: Engine> From<Box<E>> for OpenEngine {
+    fn from(engine: Box<E>) -> OpenEngine {
+        OpenEngine {
+            engine: Arc::<E>::from(engine),
+            upkeep: None,
+        }
+    }
+}
+
+impl Deref for OpenEngine {
+    type Target = dyn Engine;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.engine
+    }
+}
+
+/// Prepares a program that opens engines. Must be called before a second thread starts.
+pub fn prepare_process() {
+    sled::hide_sync();
+}
+
 /// Opens or creates the engine `kind` as `db` in the directory `dir`.
-pub fn open(kind: Kind, dir: &Path) -> Result<Box<dyn Engine>> {
+pub fn open(kind: Kind, dir: &Path) -> Result<OpenEngine> {
     match kind {
-        Kind::Memory => Ok(Box::new(Packed::new(memory::Memory::new()))),
-        Kind::Sled => Ok(Box::new(Packed::new(sled::Sled::open(dir)?))),
-        Kind::Redb => Ok(Box::new(Packed::new(redb::Redb::open(dir)?))),
+        Kind::Memory => Ok(Box::new(Packed::new(memory::Memory::new())).into()),
+        Kind::Redb => Ok(Box::new(Packed::new(redb::Redb::open(dir)?)).into()),
+        Kind::Sled => {
+            let sled = Arc::new(sled::Sled::open(dir)?);
+            Ok(OpenEngine {
+                engine: Arc::new(Packed::new(sled.clone())),
+                upkeep: Some(sled),
+            })
+        }
     }
 }
 
@@ -86,9 +130,9 @@ pub fn open(kind: Kind, dir: &Path) -> Result<Box<dyn Engine>> {
 /// The caller must know which pairs exist, and check each of them: see [`Tables::pairs`].
 ///
 /// [`Tables::pairs`]: super::buffer::Tables::pairs
-pub fn open_unchecked(kind: Kind, dir: &Path) -> Result<Box<dyn Engine>> {
+pub fn open_unchecked(kind: Kind, dir: &Path) -> Result<OpenEngine> {
     match kind {
-        Kind::Redb => Ok(Box::new(Packed::new(redb::Redb::open_unchecked(dir)?))),
+        Kind::Redb => Ok(Box::new(Packed::new(redb::Redb::open_unchecked(dir)?)).into()),
         kind => open(kind, dir),
     }
 }

@@ -21,7 +21,6 @@ use parking_lot::Mutex;
 
 use crate::storage::Batch;
 use crate::storage::Budget;
-use crate::storage::Condition;
 use crate::storage::Engine;
 use crate::storage::Pair;
 use crate::storage::Removed;
@@ -453,14 +452,6 @@ impl<E: Engine> Engine for Packed<E> {
 
     fn flush(&self) -> Result<()> {
         self.engine.flush()
-    }
-
-    fn refresh(&self) -> Result<()> {
-        self.engine.refresh()
-    }
-
-    fn condition(&self) -> Condition {
-        self.engine.condition()
     }
 
     fn size(&self) -> Result<u64> {

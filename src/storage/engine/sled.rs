@@ -42,11 +42,12 @@ use super::PREFIX;
 use super::marker;
 use super::marker::EngineFiles;
 use super::marker::Flush;
+use super::upkeep::Condition;
+use super::upkeep::Upkeep;
 use crate::error::Fault;
 use crate::metrics;
 use crate::storage::Batch;
 use crate::storage::Budget;
-use crate::storage::Condition;
 use crate::storage::Engine;
 use crate::storage::Pair;
 use crate::storage::Removed;
@@ -445,6 +446,18 @@ impl Engine for Sled {
         self.flush_with(&mut self.writer.lock())
     }
 
+    fn size(&self) -> Result<u64> {
+        super::disk_bytes(&self.db)
+    }
+
+    fn compact(&self) -> Result<()> {
+        let mut writer = self.writer.lock();
+        self.flush_with(&mut writer)?;
+        self.reopen(&mut writer)
+    }
+}
+
+impl Upkeep for Sled {
     fn refresh(&self) -> Result<()> {
         let mut writer = self.writer.lock();
         // Report a failed compaction now. Otherwise it would go unnoticed until the next write.
@@ -468,16 +481,6 @@ impl Engine for Sled {
         } else {
             Condition::Ready
         }
-    }
-
-    fn size(&self) -> Result<u64> {
-        super::disk_bytes(&self.db)
-    }
-
-    fn compact(&self) -> Result<()> {
-        let mut writer = self.writer.lock();
-        self.flush_with(&mut writer)?;
-        self.reopen(&mut writer)
     }
 }
 
@@ -587,7 +590,7 @@ fn assemble(db: &Db, key: &[u8], stored: &InlineArray) -> std::io::Result<Option
 /// Changes `PATH` so that sled cannot find the program `sync`. The process then finds no program by name alone. Must be
 /// called before a second thread starts.
 #[expect(unsafe_code, reason = "there is no safe way to change the environment")]
-pub fn hide_sync() {
+pub(super) fn hide_sync() {
     // An unset PATH would search the default directories, and an empty one the working directory.
     // SAFETY: there is no other thread that could read the environment.
     unsafe { std::env::set_var("PATH", "/dev/null") };

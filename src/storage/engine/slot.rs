@@ -6,10 +6,12 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
+use super::OpenEngine;
+use super::upkeep::Condition;
+use super::upkeep::Upkeep;
 use crate::error::Fault;
 use crate::storage::Batch;
 use crate::storage::Budget;
-use crate::storage::Condition;
 use crate::storage::Engine;
 use crate::storage::Pair;
 use crate::storage::Removed;
@@ -20,11 +22,11 @@ use crate::storage::View;
 pub struct EngineSlot {
     path: PathBuf,
     /// `None` once the engine is closed, or after a failed replacement.
-    current: RwLock<Option<Box<dyn Engine>>>,
+    current: RwLock<Option<OpenEngine>>,
 }
 
 impl EngineSlot {
-    pub fn new(engine: Box<dyn Engine>) -> EngineSlot {
+    pub fn new(engine: OpenEngine) -> EngineSlot {
         EngineSlot {
             path: engine.path().to_path_buf(),
             current: RwLock::new(Some(engine)),
@@ -33,7 +35,7 @@ impl EngineSlot {
 
     /// Closes the engine, then installs the one that `open` returns. Readers block meanwhile. Returns the second value
     /// from `open`.
-    pub fn replace<T>(&self, open: impl FnOnce() -> Result<(Box<dyn Engine>, T)>) -> Result<T> {
+    pub fn replace<T>(&self, open: impl FnOnce() -> Result<(OpenEngine, T)>) -> Result<T> {
         let mut current = self.current.write();
         drop(current.take());
         let (engine, rest) = open()?;
@@ -46,9 +48,9 @@ impl EngineSlot {
         drop(self.current.write().take());
     }
 
-    fn with<T>(&self, call: impl FnOnce(&dyn Engine) -> Result<T>) -> Result<T> {
+    fn with<T>(&self, call: impl FnOnce(&OpenEngine) -> Result<T>) -> Result<T> {
         match &*self.current.read() {
-            Some(engine) => call(&**engine),
+            Some(engine) => call(engine),
             None => Err(Fault::Stopped(format!(
                 "the storage engine in {} is closed",
                 self.path.display()
@@ -86,8 +88,18 @@ impl Engine for EngineSlot {
         self.with(|engine| engine.flush())
     }
 
+    fn size(&self) -> Result<u64> {
+        self.with(|engine| engine.size())
+    }
+
+    fn compact(&self) -> Result<()> {
+        self.with(|engine| engine.compact())
+    }
+}
+
+impl Upkeep for EngineSlot {
     fn refresh(&self) -> Result<()> {
-        self.with(|engine| engine.refresh())
+        self.with(|engine| engine.upkeep.as_ref().map_or(Ok(()), |it| it.refresh()))
     }
 
     fn condition(&self) -> Condition {
@@ -95,15 +107,7 @@ impl Engine for EngineSlot {
         let Some(current) = self.current.try_read() else {
             return Condition::Busy;
         };
-        let engine = current.as_ref();
-        engine.map_or(Condition::Ready, |engine| engine.condition())
-    }
-
-    fn size(&self) -> Result<u64> {
-        self.with(|engine| engine.size())
-    }
-
-    fn compact(&self) -> Result<()> {
-        self.with(|engine| engine.compact())
+        let upkeep = current.as_ref().and_then(|engine| engine.upkeep.as_ref());
+        upkeep.map_or(Condition::Ready, |upkeep| upkeep.condition())
     }
 }

@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use super::*;
 use crate::runtime::wait::block_until;
-use crate::storage::Condition;
 use crate::storage::Removed;
 use crate::storage::Result;
+use crate::storage::engine::OpenEngine;
+use crate::storage::engine::slot::EngineSlot;
+use crate::storage::engine::upkeep::Condition;
+use crate::storage::engine::upkeep::Upkeep;
 
 const READERS: u32 = 2;
 
@@ -23,7 +26,7 @@ const PART_BYTES: usize = 300_000;
 
 /// An engine that runs a callback after each commit.
 struct Watched {
-    engine: Arc<dyn Engine>,
+    engine: Arc<EngineSlot>,
     committed: Box<dyn Fn() + Send + Sync>,
     /// Set once a refresh has freed memory that reads had used.
     refreshed: Arc<AtomicBool>,
@@ -60,6 +63,16 @@ impl Engine for Watched {
         self.engine.flush()
     }
 
+    fn size(&self) -> Result<u64> {
+        self.engine.size()
+    }
+
+    fn compact(&self) -> Result<()> {
+        self.engine.compact()
+    }
+}
+
+impl Upkeep for Watched {
     fn refresh(&self) -> Result<()> {
         let was_needed = self.condition() == Condition::NeedsRefresh;
         self.engine.refresh()?;
@@ -71,14 +84,6 @@ impl Engine for Watched {
 
     fn condition(&self) -> Condition {
         self.engine.condition()
-    }
-
-    fn size(&self) -> Result<u64> {
-        self.engine.size()
-    }
-
-    fn compact(&self) -> Result<()> {
-        self.engine.compact()
     }
 }
 
@@ -142,7 +147,8 @@ fn readers_make_nothing_durable() {
     for kind in Kind::ON_DISK {
         let dir = TempDir::new();
         fill(kind, dir.path());
-        let engine: Arc<dyn Engine> = super::super::open(kind, dir.path()).unwrap().into();
+        let engine = super::super::open(kind, dir.path()).unwrap();
+        let engine = Arc::new(EngineSlot::new(engine));
         let (scans, stop) = (Arc::new(AtomicU32::new(0)), AtomicBool::new(false));
         let copies = Arc::new(parking_lot::Mutex::new(None));
         let refreshed = Arc::new(AtomicBool::new(kind != Kind::Sled));
@@ -166,12 +172,16 @@ fn readers_make_nothing_durable() {
                 copies.lock().get_or_insert_with(Vec::new).push(copy);
             }
         };
+        let watched = Arc::new(Watched {
+            engine,
+            committed: Box::new(committed),
+            refreshed: refreshed.clone(),
+        });
         let tables = Tables::open(
-            Box::new(Watched {
-                engine,
-                committed: Box::new(committed),
-                refreshed: refreshed.clone(),
-            }),
+            OpenEngine {
+                engine: watched.clone(),
+                upkeep: Some(watched),
+            },
             buffer::Options {
                 interval: Duration::from_millis(10),
                 ..buffer::Options::default()

@@ -1,0 +1,26 @@
+//! Upkeep that an engine may need besides commits and flushes. Only sled needs it: it must be reopened to free memory.
+//!
+//! The write buffer runs the upkeep on its engine thread. The layers above only learn whether a read may be slow.
+
+use crate::storage::Result;
+
+/// Frees the memory that an engine accumulates.
+pub trait Upkeep: Send + Sync {
+    /// Frees memory that reads and writes have accumulated, if there is a lot of it. Readers may block meanwhile. Only
+    /// the committing thread may call this, between a flush and the next commit.
+    fn refresh(&self) -> Result<()>;
+
+    /// Returns the engine's current condition. This never blocks.
+    fn condition(&self) -> Condition;
+}
+
+/// Whether an engine can serve reads at its usual speed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Condition {
+    Ready,
+    /// Reads have used so much memory that [`Upkeep::refresh`] should be called.
+    NeedsRefresh,
+    /// Reads may block for a long time. This is reported shortly before the blocking begins, so that a short read
+    /// that has already started can still finish.
+    Busy,
+}
