@@ -11,7 +11,7 @@ JOBS    ?= 4
 # The names under which the program is installed.
 NAMES   := kv etcd etcdctl etcdutl benchmark
 
-.PHONY: build test run bench bench-growth bench-stalls bench-engines bench-report guards crash growth flips sim chaos soak hostile memory mistakes threads lint deny golden conformance conformance-proxy golden-proxy bench-proxy install image clients clients-proxy chart monitoring kubernetes migration completions man
+.PHONY: build test run bench bench-growth bench-stalls bench-engines bench-report guards crash growth flips sim chaos soak hostile memory mistakes threads format lint deny golden conformance conformance-proxy golden-proxy bench-proxy install image clients clients-proxy chart monitoring kubernetes migration completions man
 
 build:
 	$(CARGO) build --release
@@ -102,8 +102,12 @@ mistakes:
 threads:
 	for threads in 2 8; do ETCD_THREADS=$$threads $(MAKE) conformance chaos crash || exit; done
 
-lint:
-	$(CARGO) fmt --check
+# `cargo fmt` does not find the modules that `commands!` declares, so their files are named here.
+format:
+	$(CARGO) fmt -- $(FORMAT_FLAGS) src/etcdctl/*.rs src/etcdctl/*/mod.rs
+
+lint: FORMAT_FLAGS = --check
+lint: format
 	$(CARGO) clippy --all-targets -- -D warnings
 
 # Checks licences, sources, duplicates and known vulnerabilities of the dependencies by the rules in deny.toml. The

@@ -36,6 +36,13 @@ pub enum Group {
     Own,
 }
 
+impl Group {
+    /// The help heading that hides a command from etcd's programs; `None` if they have the commands of this group.
+    pub fn own_heading(self) -> Option<&'static str> {
+        matches!(self, Group::Own).then_some(voice::OWN)
+    }
+}
+
 /// The headings of the command groups, in the order of the root help.
 const HEADINGS: [(Group, &str); 6] = [
     (Group::KeyValue, "Key-value commands"),

@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cli;
 use crate::cli::failure::Failure;
-use crate::cli::voice;
 use crate::client::Client;
 use crate::client::Config;
 use crate::console;
@@ -41,7 +40,7 @@ use crate::proto::etcdserverpb::MemberListResponse;
 /// It listens on 127.0.0.1 until Ctrl-C, and also works with etcd. Open the printed URL. Keep it secret: it contains a
 /// token that gives access with your credentials.
 #[derive(Debug, Args)]
-#[command(override_usage = "console [options]", next_help_heading = voice::OWN)]
+#[command(override_usage = "console [options]")]
 pub struct Console {
     /// Allow changes: edit, delete, undo, compact, move the leader, clear alarms
     #[arg(long)]

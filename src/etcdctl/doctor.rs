@@ -11,7 +11,6 @@ use crate::cli::render::Render;
 use crate::cli::terminal;
 use crate::cli::terminal::Colour;
 use crate::cli::terminal::Terminal;
-use crate::cli::voice;
 use crate::client;
 use crate::doctor;
 use crate::doctor::Cluster;
@@ -26,7 +25,7 @@ use crate::proto::json::Json;
 /// data once, to compare it with the others. The exit code is 1 if something is broken, and 0 if there are only risks
 /// and notes.
 #[derive(Debug, Args)]
-#[command(override_usage = "doctor", next_help_heading = voice::OWN)]
+#[command(override_usage = "doctor")]
 pub struct Doctor {}
 
 impl Doctor {

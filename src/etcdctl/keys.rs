@@ -9,7 +9,6 @@ use crate::cli::parse;
 use crate::cli::render::Format;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
-use crate::cli::voice;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::get::key_range;
 use crate::proto::etcdserverpb::RangeRequest;
@@ -23,7 +22,7 @@ const PAGE: i64 = 10_000;
 ///
 /// A * at the end of the prefix is ignored. There are no other wildcards: filter the list with grep.
 #[derive(Debug, Args)]
-#[command(override_usage = "keys [prefix]", next_help_heading = voice::OWN)]
+#[command(override_usage = "keys [prefix]")]
 pub struct Keys {
     #[arg(value_name = "prefix")]
     words: Vec<OsString>,

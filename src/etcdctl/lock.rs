@@ -16,9 +16,9 @@ use crate::cli::progress;
 use crate::client::Error;
 use crate::client::QueueEntry;
 use crate::client::Session;
+use crate::etcdctl::child::exit_text;
+use crate::etcdctl::child::not_started;
 use crate::etcdctl::context::Context;
-use crate::etcdctl::watch::exit_text;
-use crate::etcdctl::watch::not_started;
 use crate::proto::etcdserverpb::RangeResponse;
 
 /// Acquires a named lock

@@ -3,44 +3,18 @@
 //! Each command has one file with its arguments, its logic and its output. [`crate::cli::parse`] parses the command
 //! line, and clap then fills in the arguments. A command gets a [`Context`] and uses no global state.
 
-mod alarm;
-mod auth;
+// The modules that commands share. `commands!` below declares the modules of the commands.
 mod backup_source;
-mod check;
-mod compaction;
+mod child;
 pub mod complete;
-mod console;
 pub(crate) mod context;
-mod defrag;
-mod del;
 mod diagnose;
-mod doctor;
 mod done;
-mod downgrade;
-mod du;
-mod elect;
-mod endpoint;
 pub(crate) mod flags;
-mod get;
-mod history;
 mod input;
-mod keys;
-mod lease;
-mod lock;
 mod long_call;
-mod make_mirror;
-mod member;
-mod move_leader;
-mod put;
-mod role;
 mod shell;
-mod snapshot;
-mod top;
-mod txn;
-mod user;
 mod v2;
-mod version;
-mod watch;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -82,75 +56,72 @@ pub struct Ctl {
     command: Command,
 }
 
+/// Declares the module of each row, and generates `Command`, its dispatch and `ALIASES`.
+///
+/// `cargo fmt` does not find modules that a macro declares, so `make format` passes their files to it.
 macro_rules! commands {
-    ($($command:ident in $module:ident: $group:ident,)*) => {
+    ($(mod $module:ident: $($command:ident),+ in $group:ident $([$($alias:literal = $words:literal),+])?;)*) => {
+        $(mod $module;)*
+
         #[derive(Debug, Subcommand)]
         enum Command {
-            $(#[command(display_order = Group::$group as usize)] $command($module::$command),)*
-            #[command(display_order = Group::Own as usize)]
+            $($(
+                #[command(display_order = Group::$group as usize, next_help_heading = Group::$group.own_heading())]
+                $command($module::$command),
+            )+)*
+            #[command(display_order = Group::Own as usize, next_help_heading = Group::Own.own_heading())]
             Shell(shell::Shell),
         }
 
         impl Command {
             async fn run_async(self, context: &mut Context) -> Result<(), Failure> {
                 match self {
-                    $(Command::$command(command) => command.run(context).await,)*
+                    $($(Command::$command(command) => command.run(context).await,)+)*
                     // The shell never gets here. `run` starts it outside the runtime, because it blocks on input and on
                     // child processes.
                     Command::Shell(_) => Ok(()),
                 }
             }
         }
+
+        /// Words that users know from other tools, the commands that `kv` runs for them, and their groups.
+        const ALIASES: &[(&str, &str, Group)] = &[$($($(($alias, $words, Group::$group),)+)?)*];
     };
 }
 
-// Each command with its module and its group in the help. "Did you mean" suggestions are listed in this order.
+// One row for each file: its module, its commands, their group in the help, and their aliases. `etcdctl` has neither
+// the group `Own` nor aliases. "Did you mean" suggestions are listed in this order.
 commands! {
-    Get in get: KeyValue,
-    Put in put: KeyValue,
-    Del in del: KeyValue,
-    Txn in txn: KeyValue,
-    Compaction in compaction: KeyValue,
-    Alarm in alarm: Maintenance,
-    Defrag in defrag: Maintenance,
-    Endpoint in endpoint: Maintenance,
-    MoveLeader in move_leader: Maintenance,
-    Watch in watch: KeyValue,
-    Version in version: Utility,
-    Lease in lease: KeyValue,
-    Member in member: Maintenance,
-    Snapshot in snapshot: Maintenance,
-    MakeMirror in make_mirror: Utility,
-    Lock in lock: Concurrency,
-    Elect in elect: Concurrency,
-    Auth in auth: Authentication,
-    User in user: Authentication,
-    Role in role: Authentication,
-    Check in check: Utility,
-    Downgrade in downgrade: Maintenance,
-    Doctor in doctor: Own,
-    Du in du: Own,
-    Keys in keys: Own,
-    History in history: Own,
-    Blame in history: Own,
-    Log in history: Own,
-    Undo in history: Own,
-    Top in top: Own,
-    Console in console: Own,
-    Completion in version: Utility,
-    Options in version: Utility,
-    Help in version: Utility,
+    mod get: Get in KeyValue;
+    mod put: Put in KeyValue ["set" = "put"];
+    mod del: Del in KeyValue;
+    mod txn: Txn in KeyValue;
+    mod compaction: Compaction in KeyValue;
+    mod alarm: Alarm in Maintenance;
+    mod defrag: Defrag in Maintenance;
+    mod endpoint: Endpoint in Maintenance ["status" = "endpoint status --cluster", "health" = "endpoint health --cluster"];
+    mod move_leader: MoveLeader in Maintenance;
+    mod watch: Watch in KeyValue;
+    mod version: Version in Utility;
+    mod lease: Lease in KeyValue ["ttl" = "lease timetolive"];
+    mod member: Member in Maintenance;
+    mod snapshot: Snapshot in Maintenance ["backup" = "snapshot save"];
+    mod make_mirror: MakeMirror in Utility;
+    mod lock: Lock in Concurrency;
+    mod elect: Elect in Concurrency;
+    mod auth: Auth in Authentication;
+    mod user: User in Authentication;
+    mod role: Role in Authentication;
+    mod check: Check in Utility;
+    mod downgrade: Downgrade in Maintenance;
+    mod doctor: Doctor in Own;
+    mod du: Du in Own;
+    mod keys: Keys in Own ["ls" = "keys"];
+    mod history: History, Blame, Log, Undo in Own;
+    mod top: Top in Own;
+    mod console: Console in Own;
+    mod usage: Completion, Options, Help in Utility;
 }
-
-/// Words that users know from other tools, and the commands that `kv` runs for them.
-const ALIASES: &[(&str, &str)] = &[
-    ("set", "put"),
-    ("ls", "keys"),
-    ("ttl", "lease timetolive"),
-    ("status", "endpoint status --cluster"),
-    ("health", "endpoint health --cluster"),
-    ("backup", "snapshot save"),
-];
 
 /// Runs the program; the first argument is its name.
 pub fn main(args: Vec<OsString>) -> ExitCode {
@@ -163,9 +134,12 @@ pub fn program(voice: Voice) -> clap::Command {
     if voice == Voice::Etcd {
         return Ctl::command();
     }
-    let aliases = ALIASES
+    // The help lists the aliases of whole commands first, then those of subcommands.
+    let mut aliases = ALIASES.to_vec();
+    aliases.sort_by_key(|&(_, command, group)| (command.contains(' '), group as usize));
+    let aliases = aliases
         .iter()
-        .map(|(alias, command)| format!("\n  {alias:11}  {command}"));
+        .map(|(alias, command, _)| format!("\n  {alias:11}  {command}"));
     let about = format!(
         "Command line client for kv and etcd. The word ctl is optional.\n\nAliases:{}",
         String::from_iter(aliases)
@@ -184,7 +158,7 @@ pub fn is_command(name: &str) -> bool {
     let program = Ctl::command();
     let mut commands = program.get_subcommands();
     commands.any(|command| command.get_name() == name && !command.is_hide_set())
-        || ALIASES.iter().any(|(alias, _)| *alias == name)
+        || ALIASES.iter().any(|(alias, ..)| *alias == name)
 }
 
 /// Replaces an alias with its command. Under etcd's names, there are no aliases.
@@ -192,7 +166,7 @@ fn expand_alias(root: &clap::Command, args: &[OsString]) -> Vec<OsString> {
     let mut args = args.to_vec();
     if Voice::of_program(root) == Voice::Own
         && let Some(at) = parse::first_word(&args[1..], &parse::flags(&[root])).map(|at| at + 1)
-        && let Some((_, command)) = ALIASES.iter().find(|(alias, _)| args[at] == *alias)
+        && let Some((_, command, _)) = ALIASES.iter().find(|(alias, ..)| args[at] == *alias)
     {
         args.splice(at..=at, command.split(' ').map(OsString::from));
     }

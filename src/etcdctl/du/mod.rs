@@ -19,7 +19,6 @@ use crate::cli::render::Page;
 use crate::cli::render::Render;
 use crate::cli::table;
 use crate::cli::terminal;
-use crate::cli::voice;
 use crate::cli::voice::Voice;
 use crate::client;
 use crate::client::Client;
@@ -58,7 +57,7 @@ const MIN_AGE_FOR_RATE: Duration = Duration::from_secs(5 * 60);
 /// It reads all keys at one revision. OLD VERSIONS are values that were overwritten or deleted: they use space until
 /// the next compaction. WRITES is the number of writes to the existing keys since they were created.
 #[derive(Debug, Args)]
-#[command(override_usage = "du [options] [prefix]", next_help_heading = voice::OWN)]
+#[command(override_usage = "du [options] [prefix]")]
 pub struct Du {
     #[arg(value_name = "prefix")]
     words: Vec<OsString>,

@@ -11,7 +11,6 @@ use super::print_record;
 use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::parse;
-use crate::cli::voice;
 use crate::client::history;
 use crate::client::history::Keys;
 use crate::etcdctl::context::Context;
@@ -26,7 +25,7 @@ const PAGE: i64 = 5000;
 ///
 /// This is also known after a compaction. For deleted keys, use `kv log --type=delete`.
 #[derive(Debug, Args)]
-#[command(override_usage = "blame [prefix]", next_help_heading = voice::OWN)]
+#[command(override_usage = "blame [prefix]")]
 pub struct Blame {
     #[arg(value_name = "prefix")]
     words: Vec<OsString>,

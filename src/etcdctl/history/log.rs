@@ -13,7 +13,6 @@ use super::print_record;
 use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::parse;
-use crate::cli::voice;
 use crate::client::Client;
 use crate::client::history;
 use crate::client::history::Action;
@@ -39,7 +38,7 @@ const MAX_LISTED_CHANGES: usize = 5;
 /// The newest change comes first. At a terminal, a change of many keys is one line; a pipe gets a line for each key.
 /// A time can be '10 minutes ago', 2h, 14:05, '2026-03-01 14:05', or in the format of RFC 3339.
 #[derive(Debug, Args)]
-#[command(override_usage = "log [options] [prefix]", next_help_heading = voice::OWN)]
+#[command(override_usage = "log [options] [prefix]")]
 pub struct Log {
     #[arg(value_name = "prefix")]
     words: Vec<OsString>,

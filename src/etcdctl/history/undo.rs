@@ -16,7 +16,6 @@ use crate::cli::failure::Failure;
 use crate::cli::parse;
 use crate::cli::progress;
 use crate::cli::terminal;
-use crate::cli::voice;
 use crate::client::Client;
 use crate::client::history;
 use crate::client::history::Effect;
@@ -47,7 +46,7 @@ const MAX_DIFFERENCES: usize = 3;
 /// They are one transaction, which fails if the keys have changed since the preview. More than 127 keys or 1.5 MB need
 /// several transactions.
 #[derive(Debug, Args)]
-#[command(override_usage = "undo [options] <key> [range_end]", next_help_heading = voice::OWN)]
+#[command(override_usage = "undo [options] <key> [range_end]")]
 pub struct Undo {
     #[arg(value_name = "key")]
     words: Vec<OsString>,

@@ -14,7 +14,6 @@ use crate::cli::failure::Failure;
 use crate::cli::parse;
 use crate::cli::terminal::Colour;
 use crate::cli::terminal::Terminal;
-use crate::cli::voice;
 use crate::client::history;
 use crate::client::history::Action;
 use crate::client::history::Version;
@@ -32,7 +31,7 @@ const PAGE: usize = 100;
 /// The newest version comes first. JSON, gzip and Kubernetes objects are decoded before they are compared. At a
 /// terminal, long differences are cut off; a pipe gets all of them.
 #[derive(Debug, Args)]
-#[command(override_usage = "history [options] <key>", next_help_heading = voice::OWN)]
+#[command(override_usage = "history [options] <key>")]
 pub struct History {
     #[arg(value_name = "key")]
     words: Vec<OsString>,

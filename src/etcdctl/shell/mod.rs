@@ -25,7 +25,6 @@ use crate::cli;
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
 use crate::cli::parse::Line;
-use crate::cli::voice;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::input;
 use complete::Completer;
@@ -39,7 +38,7 @@ const HISTORY_LINES: usize = 1000;
 ///
 /// Flags given here apply to every command. Without a terminal, it runs the lines of standard input.
 #[derive(Debug, Args)]
-#[command(override_usage = "shell", next_help_heading = voice::OWN)]
+#[command(override_usage = "shell")]
 pub struct Shell {}
 
 impl Shell {

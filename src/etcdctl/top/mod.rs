@@ -26,7 +26,6 @@ use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::table;
 use crate::cli::terminal::Terminal;
-use crate::cli::voice;
 use crate::client::Config;
 use crate::doctor::Cluster;
 use crate::doctor::logged_in;
@@ -51,7 +50,7 @@ type Login = (Config, Instant);
 /// It updates every second from the status API and /metrics, so it also works with etcd. Press `?` for help. Without a
 /// terminal, it prints the statistics once.
 #[derive(Debug, Args)]
-#[command(override_usage = "top [options]", next_help_heading = voice::OWN)]
+#[command(override_usage = "top [options]")]
 pub struct Top {
     /// Also watch all keys, and show the prefixes with the most changes
     #[arg(long)]
