@@ -3,7 +3,6 @@
 //! The values come from `/metrics`, which works for both etcd and kv. A separate thread scrapes them every second,
 //! because parsing the long text would delay the measured requests.
 
-use std::thread;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -14,6 +13,7 @@ use tokio::sync::oneshot;
 use crate::client::Config;
 use crate::client::Endpoint;
 use crate::client::Metrics;
+use crate::runtime::threads;
 
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -102,8 +102,8 @@ impl Meter {
         let (stop, stopped) = oneshot::channel();
         let (ready, is_ready) = oneshot::channel();
         let (result, members) = oneshot::channel();
-        thread::spawn(move || {
-            // If the runtime cannot be built, the load still runs, only without member metrics.
+        // If the thread or its runtime cannot start, the load still runs, only without member metrics.
+        let _ = threads::spawn("meter", move || {
             if let Ok(runtime) = Builder::new_current_thread().enable_all().build() {
                 let _ = result.send(runtime.block_on(watch(endpoints, ready, stopped)));
             }

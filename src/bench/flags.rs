@@ -1,10 +1,12 @@
 //! The flags that all loads share: endpoints, credentials, number of clients, and report format.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ArgAction;
 use clap::Args;
 use clap::ValueEnum;
+use parking_lot::Mutex;
 
 use super::pacer::Plan;
 use crate::cli::failure::Failure;
@@ -110,6 +112,10 @@ pub struct Global {
 
     #[arg(skip = Voice::Etcd)]
     pub voice: Voice,
+
+    /// The tasks that update the endpoints of the connections. The lock lets [`Global::connect`] add one.
+    #[arg(skip)]
+    syncs: Arc<Mutex<task::Set>>,
 }
 
 /// What a report looks like.
@@ -190,8 +196,8 @@ impl Global {
         for n in 0..self.conns.max(1) as usize {
             let client = Client::connect(self.config(n)?).await?;
             if !self.auto_sync_interval.is_zero() {
-                // The task that updates the endpoints runs until the process ends.
-                task::spawn(keep_in_sync(client.clone(), self.auto_sync_interval));
+                let sync = keep_in_sync(client.clone(), self.auto_sync_interval);
+                self.syncs.lock().spawn("sync endpoints", sync);
             }
             connections.push(client);
         }

@@ -9,7 +9,6 @@ use std::time::Instant;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::task::AbortHandle;
 
 use super::cost::Meter;
 use super::flags::Global;
@@ -26,6 +25,7 @@ use crate::cli::voice::Voice;
 use crate::client::Client;
 use crate::client::Error;
 use crate::runtime::task;
+use crate::runtime::task::Task;
 
 /// Maximum number of requests in flight in an open loop. Later ones wait, and the wait counts as latency.
 const MAX_IN_FLIGHT: usize = 1024;
@@ -111,7 +111,7 @@ pub struct Run {
     pub start: Instant,
     recorders: Vec<(String, Recorder)>,
     meter: Option<Meter>,
-    progress: Option<AbortHandle>,
+    progress: Option<Task>,
     forecast: Arc<Forecast>,
 }
 
@@ -154,7 +154,7 @@ impl Run {
         let writing = Progress::of(global).map(|it| it.write(start, named.clone(), shown));
         let run = Run {
             start,
-            progress: writing.map(|writing| task::spawn(writing).abort_handle()),
+            progress: writing.map(|writing| task::spawn("progress", writing)),
             forecast,
             recorders: named,
             meter,
@@ -179,7 +179,7 @@ impl Run {
     pub async fn end(self) -> Outcome {
         let elapsed = self.start.elapsed();
         if let Some(progress) = self.progress {
-            progress.abort();
+            drop(progress);
             Progress::clear();
         }
         let parts = self.recorders.iter();

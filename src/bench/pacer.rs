@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 use tokio::sync::mpsc;
 
 use crate::cli::failure::Failure;
+use crate::runtime::threads;
 
 /// The number and rate of the requests in a load.
 #[derive(Clone, Copy, Debug)]
@@ -96,7 +97,7 @@ fn keep_rate(plan: Plan) -> mpsc::UnboundedReceiver<Instant> {
     // The channel holds the due times of overdue requests. It is unbounded, because dropping one would hide a latency.
     let (sender, moments) = mpsc::unbounded_channel();
     let start = Instant::now();
-    thread::spawn(move || {
+    let started = threads::spawn("pacer", move || {
         // By default the kernel may extend each sleep by 50 µs. If disabling that fails, sleeps are only less precise.
         let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
         for n in 0..plan.total {
@@ -113,5 +114,6 @@ fn keep_rate(plan: Plan) -> mpsc::UnboundedReceiver<Instant> {
             }
         }
     });
+    started.expect("the system can start a thread");
     moments
 }

@@ -17,6 +17,7 @@ use crate::proto::etcdserverpb::HashKvRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::StatusRequest;
+use crate::runtime::task;
 use crate::text::format_duration;
 use crate::text::go;
 use crate::text::human_size;
@@ -67,7 +68,7 @@ impl Put {
         let value = random_bytes(self.val_size);
         let compactor = (!self.compact_interval.is_zero()).then(|| {
             let (interval, delta) = (self.compact_interval, self.compact_index_delta);
-            tokio::spawn(compact(clients[0].clone(), interval, delta))
+            task::spawn("compact", compact(clients[0].clone(), interval, delta))
         });
         let plan = global.plan(self.total, self.rate);
         let measured = load::run(global, "put", &clients, plan, |client, n| {
@@ -79,9 +80,7 @@ impl Put {
             async move { client.kv().put(request).await.map(drop) }
         });
         let mut outcome = measured.await?.with_blank_lines();
-        if let Some(compactor) = compactor {
-            compactor.abort();
-        }
+        drop(compactor);
         if self.check_hashkv {
             outcome.remarks = hash(global).await?;
         }

@@ -7,8 +7,6 @@ use std::collections::HashMap;
 use std::time::Duration;
 use std::time::Instant;
 
-use tokio::task::JoinSet;
-
 use super::flags::Global;
 use super::keys::KeySpace;
 use super::keys::key;
@@ -26,6 +24,7 @@ use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::mvccpb::Event;
+use crate::runtime::task;
 
 /// If a stream receives nothing for this long, its remaining events count as missing.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -297,9 +296,9 @@ impl FanOut {
 
 /// Reads all streams until each has received its expected events.
 async fn listen(streams: Vec<Stream>, start: Instant, received: &Recorder) -> Result<(), Failure> {
-    let mut readers = JoinSet::new();
+    let mut readers = task::Set::default();
     for stream in streams {
-        readers.spawn(stream.read(start, received.clone()));
+        readers.spawn("read events", stream.read(start, received.clone()));
     }
     while let Some(reader) = readers.join_next().await {
         reader.map_err(Failure::error)?;

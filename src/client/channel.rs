@@ -8,6 +8,7 @@ mod probe;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -32,6 +33,7 @@ use crate::client::ranking::Ranking;
 use crate::error::Unlisted;
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::runtime::task;
+use crate::runtime::task::Task;
 
 pub(super) use self::calls::CallOptions;
 pub(super) use self::calls::Method;
@@ -53,6 +55,8 @@ pub(super) struct Channel {
     token: RwLock<Option<MetadataValue<Ascii>>>,
     refused_limit: Option<Duration>,
     pub(super) probe_token: ProbeToken,
+    /// The task that ranks the endpoints, if the configuration enables ranking.
+    prober: OnceLock<Task>,
 }
 
 impl Channel {
@@ -95,6 +99,7 @@ impl Channel {
             token: RwLock::new(token),
             refused_limit: config.refused_limit,
             probe_token: ProbeToken::default(),
+            prober: OnceLock::new(),
         })
     }
 
@@ -102,8 +107,10 @@ impl Channel {
     pub(super) fn share(self) -> Arc<Channel> {
         let channel = Arc::new(self);
         if channel.config.ranks_endpoints {
-            // The probing task ends when the channel is dropped.
-            task::spawn(probe::run(Arc::downgrade(&channel)));
+            let probe = probe::run(Arc::downgrade(&channel));
+            channel
+                .prober
+                .get_or_init(|| task::spawn("probe endpoints", probe));
         }
         channel
     }

@@ -6,7 +6,6 @@ use futures_util::Stream;
 use futures_util::TryFutureExt;
 use futures_util::stream::BoxStream;
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
@@ -30,6 +29,7 @@ use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::proto::etcdserverpb::LeaseTimeToLiveResponse;
 use crate::rpc;
 use crate::runtime::task;
+use crate::runtime::task::Task;
 
 const GRANT: Method<LeaseGrantRequest, LeaseGrantResponse> = Method::of(rpc::Method::LeaseGrant);
 const REVOKE: Method<LeaseRevokeRequest, LeaseRevokeResponse> =
@@ -128,15 +128,17 @@ impl Lease {
             expires: Instant::now() + self.0.dial_timeout + Duration::from_secs(1),
             answers: sender,
         };
-        let task = task::spawn(renewer.run()).abort_handle();
-        KeepAlive { answers, task }
+        KeepAlive {
+            answers,
+            _task: task::spawn("keep lease alive", renewer.run()),
+        }
     }
 }
 
 /// A lease that is being kept alive.
 pub struct KeepAlive {
     answers: mpsc::Receiver<LeaseKeepAliveResponse>,
-    task: AbortHandle,
+    _task: Task,
 }
 
 impl KeepAlive {
@@ -145,12 +147,6 @@ impl KeepAlive {
     /// The renewals continue even if this method is never called.
     pub async fn next(&mut self) -> Option<LeaseKeepAliveResponse> {
         self.answers.recv().await
-    }
-}
-
-impl Drop for KeepAlive {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -16,6 +15,7 @@ use crate::client::endpoint::Endpoint;
 use crate::client::endpoint::Keepalive;
 use crate::client::ranking::Ranking;
 use crate::runtime::task;
+use crate::runtime::task::Task;
 
 /// Timeout for one dial.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -36,7 +36,7 @@ const JITTER: (f64, f64) = (0.8, 1.2);
 pub(super) struct Node {
     pub(super) endpoint: Endpoint,
     slot: Arc<Slot>,
-    task: AbortHandle,
+    _task: Task,
 }
 
 impl Node {
@@ -56,7 +56,7 @@ impl Node {
         Arc::new(Node {
             endpoint,
             slot,
-            task: task::spawn(task).abort_handle(),
+            _task: task::spawn("keep connected", task),
         })
     }
 
@@ -88,12 +88,6 @@ impl Node {
     /// Why the last connection broke or could not be opened; empty before that.
     pub(super) fn problem(&self) -> String {
         self.slot.problem.lock().clone()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 

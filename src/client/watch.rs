@@ -42,7 +42,10 @@ impl Watch {
         let (control, requests) = mpsc::unbounded_channel();
         // The stream's task ends when the `Watch` and all its watchers are dropped, or on an error that a retry cannot
         // fix.
-        task::spawn(Session::new(client.clone()).run(requests));
+        task::detach(
+            "client watch stream",
+            Session::new(client.clone()).run(requests),
+        );
         Watch {
             control,
             watchers: Arc::default(),

@@ -30,7 +30,6 @@ use http::StatusCode;
 use http::header;
 use http_body_util::BodyExt;
 use tokio::sync::Semaphore;
-use tokio_util::task::AbortOnDropHandle;
 use tokio_util::task::LocalPoolHandle;
 
 use self::call::Call;
@@ -45,6 +44,8 @@ use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
+use crate::runtime::task;
+use crate::runtime::task::Task;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -97,6 +98,7 @@ pub struct Console {
     logins: Semaphore,
     /// The thread that runs all calls, so that they use at most one CPU and never delay a member's other threads.
     thread: LocalPoolHandle,
+    background: Vec<Task>,
 }
 
 impl Console {
@@ -109,12 +111,14 @@ impl Console {
             waiting_calls: Semaphore::new(MAX_CALLS),
             logins: Semaphore::new(MAX_CALLS),
             thread: LocalPoolHandle::new(1),
+            background: Vec::new(),
         }
     }
 
-    /// Runs a background task on the console's thread.
-    pub fn spawn(&self, task: impl Future<Output: Send + 'static> + Send + 'static) {
-        self.thread.spawn_pinned(|| task);
+    /// Runs a background task on the console's thread, until the console is dropped.
+    pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let task = task::spawn_in_pool(name, &self.thread, || task);
+        self.background.push(task);
     }
 
     /// Returns true if [`Console::answer`] serves this path.
@@ -246,7 +250,7 @@ impl Console {
             };
             call.run(&name).await.map(|json| json.to_string())
         };
-        let json = AbortOnDropHandle::new(self.thread.spawn_pinned(run)).await;
+        let json = task::spawn_in_pool("console call", &self.thread, run).await;
         let json = json.map_err(|error| Error::new(Code::Failed, error))??;
         memory.resize(json.len())?;
         Ok(memory.unsent(json.len()).attach(json.into()))

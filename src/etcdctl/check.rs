@@ -10,7 +10,6 @@ use clap::Subcommand;
 use indicatif::ProgressBar;
 use indicatif::ProgressStyle;
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
 
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
@@ -26,6 +25,7 @@ use crate::proto::etcdserverpb::DefragmentRequest;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeRequest;
+use crate::runtime::task;
 use crate::text::go;
 
 /// How long the performance check writes.
@@ -387,11 +387,11 @@ impl TestPrefix {
     ) -> Outcome {
         let start = Instant::now();
         let (due, next) = (Arc::new(due), Arc::new(Mutex::new(0..total)));
-        let mut workers = JoinSet::new();
+        let mut workers = task::Set::default();
         for _ in 0..clients {
             let (kv, prefix) = (self.client.kv(), self.prefix.clone());
             let (due, next) = (due.clone(), next.clone());
-            workers.spawn(async move {
+            workers.spawn("write load", async move {
                 let mut outcome = Outcome::default();
                 loop {
                     let Some(number) = next.lock().await.next() else {

@@ -6,7 +6,6 @@ use std::time::Instant;
 
 use clap::Args;
 use clap::Subcommand;
-use tokio::task::JoinSet;
 
 use crate::cli;
 use crate::cli::failure::Exit;
@@ -30,6 +29,7 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::StatusResponse;
 use crate::proto::json::Json;
+use crate::runtime::task;
 use crate::text::format_duration;
 use crate::text::go;
 use crate::text::human_size;
@@ -105,10 +105,10 @@ pub async fn endpoints(cluster: bool, context: &mut Context) -> Result<Vec<Strin
 
 /// Probes all endpoints concurrently, and reports them in the order in which they answer.
 async fn health(endpoints: Vec<String>, context: &mut Context) -> Result<(), Failure> {
-    let mut probes = JoinSet::new();
+    let mut probes = task::Set::default();
     for endpoint in endpoints {
         let config = context.config_of(&endpoint)?;
-        probes.spawn(probe(endpoint, config));
+        probes.spawn("check health", probe(endpoint, config));
     }
     let reports = Health(probes.join_all().await);
     context.print(&reports)?;

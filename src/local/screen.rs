@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 
 use crate::cli::terminal;
 use crate::cli::terminal::Terminal;
+use crate::runtime::task;
+use crate::runtime::task::Task;
 
 /// Capacity of the output queue.
 const QUEUED_LINES: usize = 1024;
@@ -22,7 +23,7 @@ const COLOURS: [u8; 5] = [36, 35, 32, 34, 33];
 
 pub struct Screen {
     lines: mpsc::Sender<String>,
-    writer: JoinHandle<()>,
+    writer: Task,
     terminal: bool,
     colours: bool,
 }
@@ -30,7 +31,7 @@ pub struct Screen {
 impl Screen {
     pub fn open() -> Screen {
         let (lines, mut queue) = mpsc::channel::<String>(QUEUED_LINES);
-        let writer = tokio::spawn(async move {
+        let writer = task::spawn("screen", async move {
             let mut out = tokio::io::stdout();
             while let Some(line) = queue.recv().await {
                 // Ignore write errors, so that the cluster keeps running if standard output is closed.

@@ -40,6 +40,8 @@ use crate::local::log_line::LogLine;
 use crate::local::process;
 use crate::local::screen::Screen;
 use crate::local::status;
+use crate::runtime::task;
+use crate::runtime::task::Task;
 use crate::telemetry::Level;
 
 /// Capacity of the event queue.
@@ -92,6 +94,8 @@ struct Process {
     log: File,
     /// The last warning, if `--log-level` hid it. It is shown as the likely reason if the process then exits.
     unshown: Option<String>,
+    /// The task that turns the output and the exit of the process into events.
+    follower: Option<Task>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -116,6 +120,8 @@ struct Cluster {
     log_level: Level,
     screen: Screen,
     events: mpsc::Sender<Event>,
+    /// The tasks that turn control requests and signals into events.
+    listeners: task::Set,
 }
 
 impl Up {
@@ -152,6 +158,7 @@ impl Up {
                 child: None,
                 log: File::create(home.log(member))?,
                 unshown: None,
+                follower: None,
             })
         };
         let processes: io::Result<Vec<Process>> = members.iter().map(process).collect();
@@ -171,31 +178,33 @@ impl Up {
             home,
             members,
             events,
+            listeners: task::Set::default(),
         })
     }
 }
 
 impl Cluster {
     /// Starts the tasks that turn control requests and signals into events.
-    fn listen(&self) -> io::Result<()> {
+    fn listen(&mut self) -> io::Result<()> {
         let listener = control::listen(&self.home.dir)?;
         let events = self.events.clone();
-        tokio::spawn(async move {
+        self.listeners.spawn("control socket", async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let events = events.clone();
-                tokio::spawn(control::answer(stream, async move |request| {
+                let answer = control::answer(stream, async move |request| {
                     let (reply, answer) = oneshot::channel();
                     let _ = events.send(Event::Control(request, reply)).await;
                     answer
                         .await
                         .unwrap_or_else(|_| Err("the cluster has stopped".into()))
-                }));
+                });
+                task::detach("control request", answer);
             }
         });
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         let events = self.events.clone();
-        tokio::spawn(async move {
+        self.listeners.spawn("signals", async move {
             loop {
                 tokio::select! {
                     _ = interrupt.recv() => {}
@@ -415,7 +424,8 @@ Press Ctrl-C to stop the cluster.
         process.state = State::Starting;
         process.unshown = None;
         process.child = Some(child);
-        tokio::spawn(follow(at, output, member.clone(), self.events.clone()));
+        let follow = follow(at, output, member.clone(), self.events.clone());
+        process.follower = Some(task::spawn("follow member", follow));
         self.print_for(at, &format!("started, pid {pid}"));
         Ok(())
     }

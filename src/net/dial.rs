@@ -186,7 +186,7 @@ impl Dialer {
         let stream = TokioIo::new(stream);
         let (mut sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
         // The connection's task ends when the response is finished or dropped, or the connection is upgraded.
-        task::spawn(connection.with_upgrades());
+        task::detach("HTTP request", connection.with_upgrades());
         sender.send_request(request).await.map_err(io::Error::other)
     }
 }

@@ -33,7 +33,6 @@ use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tracing::debug;
 use tracing::warn;
 
@@ -49,7 +48,7 @@ use super::stream::FIRST_BYTES;
 use super::stream::Stream;
 use super::url::Url;
 use crate::error::os_text;
-use crate::runtime::task::boxed;
+use crate::runtime::task::Tracker;
 
 /// The listen backlog, at Linux's default maximum, because all clients may reconnect at once.
 const BACKLOG: i32 = 4096;
@@ -230,7 +229,7 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
     stop: CancellationToken,
     run: impl Fn(Connection<S>, Accepted) -> F,
 ) -> io::Result<()> {
-    let connections = TaskTracker::new();
+    let connections = Tracker::default();
     let (tls, is_plain) = (
         settings.tls.clone().filter(|_| bound.is_secure),
         bound.is_plain,
@@ -245,14 +244,13 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
             stop: stop.clone(),
         };
         let task = run(connection, socket);
-        connections.spawn(boxed(async move {
+        connections.spawn("connection", async move {
             task.await;
             drop(permit);
-        }));
+        });
     };
     let result = accept(bound.socket, settings.is_essential, &stop, start).await;
-    connections.close();
-    connections.wait().await;
+    connections.finish().await;
     result
 }
 

@@ -33,7 +33,6 @@ use super::listen;
 use super::listen::Accepted;
 use super::unread::RequestBody;
 use crate::runtime::task;
-use crate::runtime::task::boxed;
 use crate::runtime::threads::run_on;
 
 /// How long a connection waits for its thread. Kubernetes gives a probe one second by default.
@@ -76,13 +75,13 @@ impl Pool {
             // The pool thread and the accepting thread share this slot. The first one to take the connection serves it.
             let slot = Arc::new(Mutex::new(Some((connection, socket))));
             let (offered, (running, mut ended)) = (slot.clone(), oneshot::channel::<()>());
-            thread.spawn(boxed(async move {
+            task::detach_on("pooled connection", &thread, async move {
                 let taken = offered.lock().take();
                 if let Some((connection, socket)) = taken {
                     listen::run(connection, socket).await;
                 }
                 drop(running);
-            }));
+            });
             if tokio::time::timeout(HAND_OVER_TIMEOUT, &mut ended)
                 .await
                 .is_ok()
@@ -166,7 +165,7 @@ type Piped<B> = StreamBody<ReceiverStream<Result<Frame<<B as Body>::Data>, Failu
 /// Polls `body` on the calling thread, because the body of a stream does its work when it is polled.
 fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(body: B) -> Piped<B> {
     let (frames, received) = mpsc::channel(1);
-    task::spawn(async move {
+    task::detach("response body", async move {
         let mut body = pin!(body.map_err(Into::into));
         while let Ok(capacity) = frames.reserve().await {
             let frame = tokio::select! {

@@ -109,7 +109,7 @@ impl Streamed {
         });
         let watched = Arc::downgrade(&streamed);
         // The task that checks for a stalled client ends when the response is finished or dropped.
-        task::spawn(async move {
+        task::detach("stalled client check", async move {
             let mut seen = usize::MAX;
             while let Some(streamed) = watched.upgrade() {
                 let polls = streamed.polls.load(Ordering::Relaxed);

@@ -61,14 +61,14 @@ pub async fn run(gateway: Gateway, records: Vec<SrvRecord>) -> Result<(), String
     super::start::greet(listen, &endpoints);
     notify_init();
     let endpoints = Arc::new(Endpoints::new(endpoints, records, gateway.retry_delay));
-    // The retry task runs until the process ends.
-    task::spawn(endpoints.clone().retry_inactive());
+    let _retry = task::spawn("retry endpoints", endpoints.clone().retry_inactive());
     loop {
         match listener.accept().await {
             Ok((client, _)) => {
                 let endpoints = endpoints.clone();
                 // The forwarding task ends when the client's connection closes.
-                task::spawn(async move { endpoints.serve(client).await });
+                let serve = async move { endpoints.serve(client).await };
+                task::detach("gateway connection", serve);
             }
             Err(error) => {
                 warn!(error = %os_text(&error), "failed to accept a connection");

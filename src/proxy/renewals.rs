@@ -97,7 +97,7 @@ impl Renewals {
         let (sender, pieces) = mpsc::channel(MAX_QUEUED_RESPONSES);
         let renewals = self.clone();
         // The task that answers the renewals ends with the client's stream, or when the proxy stops.
-        task::spawn(async move {
+        task::detach("proxied renewals", async move {
             let ended = tokio::select! {
                 ended = renewals.serve(&caller, requests, &sender) => ended,
                 () = stop.cancelled() => Err(ApiError::Stopped.into()),
@@ -174,7 +174,7 @@ impl Renewals {
             _ticket: ticket,
         };
         // The stream's task ends after `IDLE_TIMEOUT` without renewals, or when all senders are dropped.
-        task::spawn(upstream.run());
+        task::detach("shared renewals", upstream.run());
         sender
     }
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use tracing::warn;
@@ -158,7 +157,7 @@ async fn discover(
 async fn run(mut start: Start) -> Result<ShutdownCause, String> {
     discover(&start.discovery, &mut start.endpoints).await?;
     net::memory::set_limit(start.memory_limit);
-    task::spawn(net::memory::enforce(|_| 0));
+    let _memory = task::spawn("memory", net::memory::enforce(|_| 0));
     let mut signals = Signals::new().map_err(|error| error.to_string())?;
     let tls = acceptor(&start)?;
     let scheme = if tls.is_some() { "https" } else { "http" };
@@ -181,18 +180,19 @@ async fn run(mut start: Start) -> Result<ShutdownCause, String> {
         http2: true,
         tls,
     };
-    let mut listeners = JoinSet::new();
-    listeners.spawn(net::serve(
-        bound,
-        front.clone(),
-        settings.clone(),
-        stop.clone(),
-    ));
+    let mut listeners = task::Set::default();
+    listeners.spawn(
+        "client listener",
+        net::serve(bound, front.clone(), settings.clone(), stop.clone()),
+    );
     if !start.metrics_addr.is_empty() {
         let bound = bind(&start.metrics_addr)?;
         info!(address = bound.address, "gRPC proxy listening for metrics");
         let service = Arc::new(MetricsService(front.clone()));
-        listeners.spawn(net::serve(bound, service, settings, stop.clone()));
+        listeners.spawn(
+            "metrics listener",
+            net::serve(bound, service, settings, stop.clone()),
+        );
     }
     info!("started gRPC proxy");
     greet(&start.listen_addr, &start.endpoints);

@@ -15,12 +15,13 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use crate::runtime::task;
 use crate::runtime::task::Boxed;
 use crate::runtime::task::boxed;
+use crate::runtime::task::for_openraft;
 use crate::runtime::threads::Threads;
 use crate::runtime::threads::run_on;
 
@@ -96,12 +97,12 @@ pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) 
     match CURRENT.try_with(Arc::clone) {
         Ok(placement) if placement.has_applier.swap(true, Ordering::Relaxed) => {
             match placement.is_isolated() {
-                true => placement.threads.consensus.spawn(task),
-                false => task::spawn(placement.run_movable(task)),
+                true => for_openraft(&placement.threads.consensus, task),
+                false => for_openraft(&Handle::current(), boxed(placement.run_movable(task))),
             }
         }
         // Stay on this thread: the task either applies entries, or its parent already runs on its final thread.
-        _ => tokio::spawn(task),
+        _ => for_openraft(&Handle::current(), task),
     }
 }
 

@@ -24,7 +24,6 @@ use prost::DecodeError;
 use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::Sleep;
-use tokio_util::task::AbortOnDropHandle;
 use tonic::Code;
 use tonic::Status;
 
@@ -339,7 +338,7 @@ pub fn unpack_compressed(
     }
     let mut charge = remote.memory.charge(Kind::Requests);
     // Spawn a task: a stream may stop polling this future, which would then hold a permit without using it.
-    let unpacked = AbortOnDropHandle::new(spawn(async move {
+    let unpacked = spawn("decompress", async move {
         charge.resize(frame.len())?;
         let turn = UNPACKING.acquire().await;
         let message = blocking(move || {
@@ -350,7 +349,7 @@ pub fn unpack_compressed(
         let message = message.await?;
         charge.resize(message.len())?;
         Ok::<_, Status>((message, charge))
-    }));
+    });
     boxed(async move {
         let unpacked = unpacked.await;
         let (message, _charge) = unpacked.unwrap_or_else(|_| Err(ApiError::Stopped.into()))?;

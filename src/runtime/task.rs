@@ -1,14 +1,29 @@
-//! Spawns boxed tasks, to keep the binary small.
+//! Spawns tasks. Each task has a name, for the report of a panic, and an owner that stops it.
 //!
-//! tokio instantiates the code of a task once for each of its schedulers, and moves the future several times while
-//! spawning it. A boxed future is compiled once and is not moved. Without boxing, these copies were a third of the
+//! | spawned with | owner | the task ends |
+//! |---|---|---|
+//! | [`spawn`] | the holder of its [`Task`] | when the `Task` is dropped |
+//! | [`Set::spawn`] | the holder of the set | when the set is dropped |
+//! | [`Tracker::spawn`] | the holder of the tracker, which waits for it | when the owner signals it, so that it can clean up |
+//! | [`detach`] | the one connection, call or stream that it serves | with that connection, call or stream |
+//!
+//! Other modules do not call tokio's functions for spawning. `tests/it/layers.rs` enforces that.
+//!
+//! All tasks are boxed, to keep the binary small. tokio instantiates the code of a task once for each of its
+//! schedulers, and moves the future several times while spawning it. Without boxing, these copies were a third of the
 //! binary, most of which is in memory while a server runs.
 
 use std::future::Future;
 use std::pin::Pin;
 
+use tokio::runtime::Handle;
 use tokio::runtime::Runtime;
+use tokio::task::JoinError;
 use tokio::task::JoinHandle;
+use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
+use tokio_util::task::LocalPoolHandle;
+use tokio_util::task::TaskTracker;
 
 pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
@@ -20,8 +35,7 @@ tokio::task_local! {
     static NAME: &'static str;
 }
 
-/// Boxes a background task, and gives it a name for the report of a panic.
-pub fn named<T>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> Boxed<T> {
+fn named<T>(name: &'static str, task: impl Future<Output = T> + Send + 'static) -> Boxed<T> {
     boxed(NAME.scope(name, task))
 }
 
@@ -36,9 +50,115 @@ pub fn run<T>(runtime: &Runtime, task: impl Future<Output = T>) -> T {
     runtime.block_on(task)
 }
 
-/// Like `tokio::spawn`, but boxes the task.
-pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
-    tokio::spawn(boxed(task))
+/// Owns a running task, and cancels it when dropped. Awaiting it returns the task's result.
+pub type Task<T = ()> = AbortOnDropHandle<T>;
+
+/// Spawns a task on the current thread.
+pub fn spawn<T: Send + 'static>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'static,
+) -> Task<T> {
+    spawn_on(name, &Handle::current(), task)
+}
+
+/// Like [`spawn`], on the runtime of `thread`.
+pub fn spawn_on<T: Send + 'static>(
+    name: &'static str,
+    thread: &Handle,
+    task: impl Future<Output = T> + Send + 'static,
+) -> Task<T> {
+    Task::new(thread.spawn(named(name, task)))
+}
+
+/// Like [`spawn`], for a future that cannot move between threads. `create` creates it on a thread of `pool`.
+pub fn spawn_in_pool<F: Future<Output: Send + 'static> + 'static>(
+    name: &'static str,
+    pool: &LocalPoolHandle,
+    create: impl FnOnce() -> F + Send + 'static,
+) -> Task<F::Output> {
+    Task::new(pool.spawn_pinned(move || NAME.scope(name, create())))
+}
+
+/// Spawns a task that serves one connection, call or stream, and ends with it. `docs/architecture.md` has to list it.
+pub fn detach<T: Send + 'static>(
+    name: &'static str,
+    task: impl Future<Output = T> + Send + 'static,
+) {
+    detach_on(name, &Handle::current(), task);
+}
+
+/// Like [`detach`], on the runtime of `thread`.
+pub fn detach_on<T: Send + 'static>(
+    name: &'static str,
+    thread: &Handle,
+    task: impl Future<Output = T> + Send + 'static,
+) {
+    thread.spawn(named(name, task));
+}
+
+/// Tasks whose owner collects their results. Dropping the set cancels them.
+pub struct Set<T = ()>(JoinSet<T>);
+
+impl<T> Default for Set<T> {
+    fn default() -> Set<T> {
+        Set(JoinSet::new())
+    }
+}
+
+impl<T: Send + 'static> Set<T> {
+    pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = T> + Send + 'static) {
+        self.0.spawn(named(name, task));
+    }
+
+    /// The number of tasks whose results have not been collected.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Waits until any task ends. Returns `None` if the set is empty.
+    pub async fn join_next(&mut self) -> Option<Result<T, JoinError>> {
+        self.0.join_next().await
+    }
+
+    /// Returns the results of all tasks, in the order in which they end.
+    pub async fn join_all(self) -> Vec<T> {
+        self.0.join_all().await
+    }
+
+    /// Cancels all tasks, and waits until they have ended.
+    pub async fn shutdown(&mut self) {
+        self.0.shutdown().await;
+    }
+}
+
+/// Tasks that are never cancelled: their owner signals them to end, and then waits. Clones share the same tasks.
+#[derive(Clone, Default)]
+pub struct Tracker(TaskTracker);
+
+impl Tracker {
+    pub fn spawn<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        self.0.spawn(named(name, task))
+    }
+
+    /// The number of running tasks.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Waits until all tasks have ended.
+    pub async fn finish(&self) {
+        self.0.close();
+        self.0.wait().await;
+    }
+}
+
+/// Spawns a task that openraft owns and stops itself.
+pub fn for_openraft<T: Send + 'static>(thread: &Handle, task: Boxed<T>) -> JoinHandle<T> {
+    thread.spawn(task)
 }
 
 /// The executor on which hyper spawns a task for each request.
@@ -47,6 +167,27 @@ pub struct Executor;
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, task: F) {
-        spawn(task);
+        tokio::spawn(boxed(task));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_task_has_its_name_and_ends_with_its_owner() {
+        let (report, reported) = oneshot::channel();
+        let (held, released) = oneshot::channel::<()>();
+        let task = spawn("example", async move {
+            let _held = held;
+            report.send(name()).expect("the test waits");
+            std::future::pending::<()>().await;
+        });
+        assert_eq!(reported.await, Ok(Some("example")));
+        drop(task);
+        assert!(released.await.is_err());
     }
 }

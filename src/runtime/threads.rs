@@ -115,11 +115,17 @@ pub fn runtime() -> io::Result<Runtime> {
 fn start(name: String) -> io::Result<Handle> {
     let runtime = runtime()?;
     let handle = runtime.handle().clone();
-    thread::Builder::new().name(name).spawn(move || {
+    spawn(&name, move || {
         seed_random_numbers();
         task::run(&runtime, std::future::pending::<()>());
     })?;
     Ok(handle)
+}
+
+/// Starts a thread. It ends when `work` returns, or with the process.
+pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let thread = thread::Builder::new().name(name.into());
+    thread.spawn(work).map(drop)
 }
 
 /// Seeds the random numbers of this thread from the operating system. By default their seed is the time since boot, so

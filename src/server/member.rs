@@ -11,7 +11,6 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use super::config::Config;
@@ -34,6 +33,7 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Identity;
 use crate::raft::Node;
 use crate::runtime::blocking::blocking;
+use crate::runtime::task::Tracker;
 
 /// Limit on concurrent hash computations, applied separately to clients and to peers. More would starve other work of
 /// CPU time.
@@ -53,9 +53,9 @@ pub struct Member {
     /// Cancelled at shutdown to close client connections.
     pub stop: CancellationToken,
     /// Tasks that serve a client stream or clean up after one. At shutdown, they end before the background tasks.
-    pub streams: TaskTracker,
+    pub streams: Tracker,
     /// Tasks that serve connections from other members. They end when the Raft node stops.
-    pub peer_connections: TaskTracker,
+    pub peer_connections: Tracker,
     /// Peak database size in bytes since the last defragmentation. In etcd, compaction alone does not shrink the
     /// database, and operators expect the same here.
     pub allocated: AtomicU64,

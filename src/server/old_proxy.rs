@@ -26,7 +26,6 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use serde_json::Value;
 use serde_json::json;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::info;
@@ -136,7 +135,7 @@ pub async fn run(
     });
     let bound = Bound::bind_all(&config.listen_client, config.reuse_port);
     let stop = CancellationToken::new();
-    let mut listeners = JoinSet::new();
+    let mut listeners = task::Set::default();
     for bound in bound.map_err(Fault::no_resource)? {
         info!(
             address = bound.address,
@@ -147,7 +146,7 @@ pub async fn run(
             ..settings(config, true, false)
         };
         let serve = net::serve(bound, proxy.clone(), settings, stop.clone());
-        listeners.spawn(task::boxed(serve));
+        listeners.spawn("client listener", serve);
     }
     notify_init();
     let refresh = refresh(&proxy, &tls.dialer, peers, &file);
@@ -420,7 +419,7 @@ mod tests {
     async fn lost() -> Url {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
-        task::spawn(async move {
+        tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 stream.readable().await.ok();
             }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tracing::error;
 use tracing::info;
 use tracing::warn;
@@ -45,6 +44,7 @@ use crate::net::Settings;
 use crate::net::Url;
 use crate::raft::Node;
 use crate::runtime::systemd::notify_init;
+use crate::runtime::task::Tracker;
 use crate::telemetry::raw;
 
 /// At shutdown, how long peer connections may take to end.
@@ -105,8 +105,8 @@ impl Running {
             services: Services::new(&node),
             is_open: AtomicBool::new(false),
             stop: CancellationToken::new(),
-            streams: TaskTracker::new(),
-            peer_connections: TaskTracker::new(),
+            streams: Tracker::default(),
+            peer_connections: Tracker::default(),
             allocated: AtomicU64::new(0),
             allocated_by: AtomicU64::new(0),
             postponed: Default::default(),
@@ -174,7 +174,7 @@ impl Running {
                 self.peers_stop.clone(),
             );
             let thread = &self.member.node.threads().consensus;
-            self.peers.spawn_on(thread, "peer listener", io_task(serve));
+            self.peers.spawn_on("peer listener", thread, io_task(serve));
         }
     }
 
@@ -194,7 +194,7 @@ impl Running {
             );
             let thread = &self.member.node.threads().monitor;
             self.clients
-                .spawn_on(thread, "metrics listener", io_task(serve));
+                .spawn_on("metrics listener", thread, io_task(serve));
         }
     }
 
@@ -290,7 +290,7 @@ impl Running {
                     self.member.stop.clone(),
                 );
                 self.clients
-                    .spawn_on(&threads.monitor, "client listener", io_task(serve));
+                    .spawn_on("client listener", &threads.monitor, io_task(serve));
             }
         }
         notify_init();
@@ -367,10 +367,9 @@ impl Running {
 }
 
 /// Waits up to `limit` for the tasks in `streams`.
-async fn finish(streams: &TaskTracker, limit: Duration) {
-    streams.close();
-    if tokio::time::timeout(limit, streams.wait()).await.is_err() {
-        let left = streams.len();
+async fn finish(streams: &Tracker, limit: Duration) {
+    if tokio::time::timeout(limit, streams.finish()).await.is_err() {
+        let left = streams.count();
         warn!(
             tasks = left,
             "shutdown timeout: closing streams that are still open"

@@ -124,7 +124,8 @@ fn exit_on_signal_if_stalled(threads: &Threads) -> Result<Arc<OnceLock<Node>>, F
     let mut signals = Signals::new().map_err(Fault::no_resource)?;
     let watched = Arc::new(OnceLock::<Node>::new());
     let node = watched.clone();
-    task::spawn(async move {
+    // This task has no owner, because it must outlive everything whose shutdown can hang.
+    task::detach("shutdown deadline", async move {
         let ending = signals.next().await;
         tokio::time::sleep(SHUTDOWN_GRACE).await;
         let reason = match node.get() {

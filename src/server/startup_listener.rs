@@ -6,9 +6,7 @@ use std::sync::Arc;
 use http::Request;
 use http::Response;
 use http::StatusCode;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::body::Body;
 use super::dial;
@@ -21,10 +19,12 @@ use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::Settings;
 use crate::raft::Newcomer;
+use crate::runtime::task;
+use crate::runtime::task::Tracker;
 
 /// A temporary listener. Its sockets stay bound after it is closed.
 pub struct StartupListener {
-    listeners: JoinSet<io::Result<()>>,
+    listeners: task::Set<io::Result<()>>,
     stop: CancellationToken,
 }
 
@@ -37,7 +37,7 @@ impl StartupListener {
     ) -> io::Result<StartupListener> {
         let service = Peers {
             newcomer: newcomer.clone(),
-            peer_connections: TaskTracker::new(),
+            peer_connections: Tracker::default(),
         };
         StartupListener::open(service, sockets, settings)
     }
@@ -54,11 +54,11 @@ impl StartupListener {
     ) -> io::Result<StartupListener> {
         let stop = CancellationToken::new();
         let service = Arc::new(service);
-        let mut listeners = JoinSet::new();
+        let mut listeners = task::Set::default();
         for bound in sockets {
             let bound = bound.try_clone()?;
             let serve = net::serve(bound, service.clone(), settings.clone(), stop.clone());
-            listeners.spawn(serve);
+            listeners.spawn("startup listener", serve);
         }
         Ok(StartupListener { listeners, stop })
     }
@@ -78,7 +78,7 @@ impl Drop for StartupListener {
 
 struct Peers {
     newcomer: Arc<Newcomer>,
-    peer_connections: TaskTracker,
+    peer_connections: Tracker,
 }
 
 impl net::Service for Peers {

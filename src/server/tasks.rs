@@ -4,17 +4,16 @@ use std::future::Future;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
 use tracing::error;
 use tracing::warn;
 
 use crate::error::Fault;
-use crate::runtime::task::named;
+use crate::runtime::task;
 
 /// Tasks that are shut down together.
 #[derive(Default)]
 pub struct Tasks {
-    running: JoinSet<(&'static str, Result<(), Fault>)>,
+    running: task::Set<(&'static str, Result<(), Fault>)>,
 }
 
 impl Tasks {
@@ -23,15 +22,14 @@ impl Tasks {
         name: &'static str,
         task: impl Future<Output = Result<(), Fault>> + Send + 'static,
     ) {
-        self.running
-            .spawn(named(name, async move { (name, task.await) }));
+        self.running.spawn(name, async move { (name, task.await) });
     }
 
     /// Like [`Tasks::spawn`], on the runtime of `thread`.
     pub fn spawn_on(
         &mut self,
-        thread: &Handle,
         name: &'static str,
+        thread: &Handle,
         task: impl Future<Output = Result<(), Fault>> + Send + 'static,
     ) {
         let _on_thread = thread.enter();
@@ -60,7 +58,7 @@ impl Tasks {
             }
         };
         if tokio::time::timeout(limit, all).await.is_err() {
-            let left = self.running.len();
+            let left = self.running.count();
             warn!(
                 tasks = left,
                 "shutdown timeout: cancelling tasks that are still running"

@@ -1,5 +1,5 @@
 //! Checks of the source tree: modules import only lower layers, core modules are deterministic, all refusals
-//! are in the catalogue, no to-do markers remain, and tests do not sleep.
+//! are in the catalogue, tasks have names and owners, no to-do markers remain, and tests do not sleep.
 
 use std::fs;
 use std::path::Path;
@@ -174,6 +174,87 @@ fn grpc_services_do_not_lock_the_store() {
         let locks = text.contains(".machine()") || text.contains(".machine_mut()");
         assert!(!locks, "{}", path.display());
     }
+}
+
+/// Returns the first argument of each call of a function whose name starts with `prefix`.
+fn first_arguments<'a>(code: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    code.match_indices(prefix).filter_map(|(at, _)| {
+        let (before, call) = code.split_at(at);
+        let (function, arguments) = call.split_once('(')?;
+        let is_call = before.ends_with([' ', '.', ':', '('])
+            && !before.ends_with("fn ")
+            && function.chars().all(|c| c.is_ascii_lowercase() || c == '_');
+        let first = arguments.split([',', ')']).next();
+        first.filter(|_| is_call).map(str::trim)
+    })
+}
+
+/// Returns what in `code` bypasses `runtime/task.rs`. Its functions take a name first, and those of tokio and `std` do
+/// not.
+fn unnamed_spawns(code: &str) -> Vec<&str> {
+    let is_name = |argument: &&str| argument.starts_with('"') || *argument == "name";
+    let types = ["JoinSet", "TaskTracker"].into_iter();
+    let calls = first_arguments(code, "spawn").filter(|argument| !is_name(argument));
+    types.filter(|it| code.contains(it)).chain(calls).collect()
+}
+
+#[test]
+fn unnamed_spawns_are_detected() {
+    let cases = [
+        (" tokio::spawn(work)", true),
+        (" handle.spawn(async {})", true),
+        (" thread::spawn(move || {})", true),
+        (" spawn_blocking(work)", true),
+        (" JoinSet::new()", true),
+        (" task::spawn(\n\"a\", work)", false),
+        (" tasks.spawn_on(name, thread, work)", false),
+        (" fn spawn(&self)", false),
+    ];
+    for (code, is_unnamed) in cases {
+        assert_eq!(!unnamed_spawns(code).is_empty(), is_unnamed, "{code}");
+    }
+}
+
+/// A task that tokio spawns directly has no name in the report of a panic, and keeps running if its handle is dropped.
+#[test]
+fn tasks_have_names_and_detached_tasks_are_documented() {
+    // The calls that start no task of kv, as a file and the call's first argument.
+    let exempt = [
+        ("src/local/process.rs", ""),              // a child process
+        ("src/local/up.rs", "&self.program"),      // a child process
+        ("src/raft/runtime.rs", "future"),         // a task of openraft
+        ("src/storage/prefetch.rs", "move ||"),    // a scoped thread
+        ("src/telemetry/rotation.rs", "clean_up"), // a thread, in the same layer as `runtime/`
+    ];
+    let documented = fs::read_to_string("docs/architecture.md").expect("readable document");
+    let mut found = Vec::new();
+    for path in rust_files(Path::new("src")) {
+        let is_test = path.iter().any(|it| it == "tests" || it == "tests.rs");
+        if is_test || module(&path) == "runtime" {
+            continue;
+        }
+        let text = fs::read_to_string(&path).expect("readable source");
+        let code = text.split("mod tests {").next().unwrap_or_default();
+        for call in unnamed_spawns(code) {
+            let is_exempt =
+                |(file, start): &(&str, &str)| path == Path::new(file) && call.starts_with(start);
+            if !exempt.iter().any(is_exempt) {
+                found.push(format!(
+                    "{}: use runtime/task.rs for `{call}`",
+                    path.display()
+                ));
+            }
+        }
+        for name in first_arguments(code, "detach").filter(|it| it.starts_with('"')) {
+            if !documented.contains(&name.replace('"', "`")) {
+                found.push(format!(
+                    "{}: list {name} in docs/architecture.md",
+                    path.display()
+                ));
+            }
+        }
+    }
+    assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
 /// Returns true if `line` chooses a gRPC code or writes the text of a refusal. `has_status` is true if `Status` is

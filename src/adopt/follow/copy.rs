@@ -23,6 +23,8 @@ use crate::mvcc::record::Record;
 use crate::proto::kvpb::FollowRecord;
 use crate::proto::kvpb::FollowUsers;
 use crate::proto::mvccpb::KeyValue;
+use crate::runtime::blocking::blocking;
+use crate::runtime::task;
 use crate::storage::Batch;
 use crate::storage::Engine;
 use crate::storage::Table;
@@ -60,7 +62,7 @@ impl Snapshot {
             is_complete: false,
         };
         snapshot.save(source).await?;
-        tokio::task::spawn_blocking(move || {
+        let reader = blocking(move || {
             let read = || {
                 let text = |failure: cli::failure::Failure| failure.message.unwrap_or_default();
                 let database = Database::open(&path, Duration::ZERO).map_err(text)?;
@@ -73,6 +75,8 @@ impl Snapshot {
             };
             sender.blocking_send(read()).ok();
         });
+        // The reader ends at the end of the file, or when `snapshot` is dropped.
+        task::detach("snapshot reader", reader);
         let head = snapshot.head().await?;
         Ok((snapshot, head))
     }

@@ -197,29 +197,35 @@ pub async fn compact(target: &Side, revision: i64) -> Result<()> {
     }
 }
 
-/// Renews all leases of a cluster until the process ends, also while the source is down. It uses all endpoints at
+/// Renews all leases of a cluster until it is dropped, also while the source is down. It uses all endpoints at
 /// the same time, because waiting for a member that hangs takes longer than a short TTL.
 pub struct Renewer {
     /// The number of calls of [`Renewer::wait`]. An increase starts the next round of renewals at once.
     requested: watch::Sender<u64>,
     /// The number of calls of [`Renewer::wait`] that were made before the start of the last complete round of renewals.
     renewed: watch::Receiver<u64>,
+    _tasks: task::Set,
 }
 
 impl Renewer {
     pub fn start(config: &Config) -> Renewer {
         let (requested, (done, renewed)) = (watch::Sender::new(0), watch::channel(0));
+        let mut tasks = task::Set::default();
         for endpoint in &config.endpoints {
             let (config, mut requested, done) =
                 (config.only(endpoint), requested.subscribe(), done.clone());
-            task::spawn(async move {
+            tasks.spawn("renew leases", async move {
                 loop {
                     renew(&config, &mut requested, &done).await;
                     tokio::time::sleep(RENEWAL_PAUSE).await;
                 }
             });
         }
-        Renewer { requested, renewed }
+        Renewer {
+            requested,
+            renewed,
+            _tasks: tasks,
+        }
     }
 
     /// Waits until each lease has been renewed after this call. A lease that expired while a CORRUPT alarm blocked

@@ -31,6 +31,9 @@ use crate::doctor::Cluster;
 use crate::doctor::logged_in;
 use crate::etcdctl::context::Context;
 use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::runtime::task;
+use crate::runtime::task::Task;
+use crate::runtime::threads;
 use crate::text::table::Grid;
 
 /// Number of prefixes and clients shown in non-interactive mode, where the user cannot scroll.
@@ -61,12 +64,13 @@ impl Top {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let config = context.settings()?.config.clone();
         let changes = Changes::default();
-        if self.keys {
-            watch(&changes, context).await?;
-        }
+        let counter = match self.keys {
+            true => Some(watch(&changes, context).await?),
+            false => None,
+        };
         match Terminal::output() {
             Some(terminal) if io::stdin().is_terminal() => {
-                self.follow(terminal, config, changes, context).await
+                Top::follow(terminal, config, changes, counter, context).await
             }
             _ => {
                 let cluster = Cluster::sample(&logged_in(&config).await).await;
@@ -85,23 +89,22 @@ impl Top {
 
     /// Runs the interactive view. Redraws it every second and after each key press.
     async fn follow(
-        &self,
         terminal: Terminal,
         config: Config,
         changes: Changes,
+        mut counter: Option<Task>,
         context: &mut Context,
     ) -> Result<(), Failure> {
         let mut view = View::default();
-        let mut watches = self.keys;
         let (mut cluster, mut keys) = (Cluster::default(), Grid::default());
         let _screen = Screen::open().map_err(Failure::error)?;
-        let mut typed = read_keys();
+        let mut typed = read_keys().map_err(Failure::error)?;
         let mut poll = Box::pin(poll(&config, None));
         loop {
-            if view.list == List::Keys && !watches {
+            if view.list == List::Keys && counter.is_none() {
                 // If no member answers, the next iteration tries again.
                 let begun = tokio::time::timeout(RETRY_INTERVAL, watch(&changes, context)).await;
-                watches = matches!(begun, Ok(Ok(())));
+                counter = begun.ok().and_then(Result::ok);
             }
             let grid = match view.list {
                 List::Members => members(&cluster),
@@ -141,17 +144,16 @@ async fn poll(config: &Config, login: Option<Login>) -> (Cluster, Option<Login>)
     (cluster, all_answered.then_some(login))
 }
 
-/// Counts the changes of all keys from now on.
-async fn watch(changes: &Changes, context: &mut Context) -> Result<(), Failure> {
+/// Counts the changes of all keys from now on, until the returned task is dropped.
+async fn watch(changes: &Changes, context: &mut Context) -> Result<Task, Failure> {
     let watch = context.client_without_timeout().await?.watch();
     let all = WatchCreateRequest {
         key: vec![0],
         range_end: vec![0],
         ..Default::default()
     };
-    // The counting task ends when the watch ends.
-    tokio::spawn(changes.clone().count(watch.create(all).await?));
-    Ok(())
+    let count = changes.clone().count(watch.create(all).await?);
+    Ok(task::spawn("count changes", count))
 }
 
 /// Switches the terminal to the alternate screen and raw mode until dropped.
@@ -175,10 +177,10 @@ impl Drop for Screen {
 }
 
 /// Reads key presses on a separate thread until the receiver is dropped.
-fn read_keys() -> mpsc::UnboundedReceiver<Key> {
+fn read_keys() -> io::Result<mpsc::UnboundedReceiver<Key>> {
     // The channel for key presses can be unbounded, because a user types slowly.
     let (sender, receiver) = mpsc::unbounded_channel();
-    std::thread::spawn(move || {
+    threads::spawn("input", move || {
         let mut input = io::stdin();
         while !sender.is_closed() {
             match Key::read(&mut input) {
@@ -188,8 +190,8 @@ fn read_keys() -> mpsc::UnboundedReceiver<Key> {
                 Err(_) => return,
             }
         }
-    });
-    receiver
+    })?;
+    Ok(receiver)
 }
 
 /// Adds escape codes that overwrite the screen in place. Clearing it first would flicker.

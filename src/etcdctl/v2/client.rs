@@ -395,7 +395,6 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::runtime::task;
 
     const CLOSED_PORT: &str = "http://127.0.0.1:1";
     const INTERNAL_ERROR: &str = "HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n";
@@ -409,7 +408,7 @@ mod tests {
     /// Starts a fake member that sends `answer` to every request and closes the connection.
     async fn member(answer: &'static str) -> String {
         let (listener, url) = listen().await;
-        task::spawn(async move {
+        tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let mut request = [0; 1000];
                 let length = stream.read(&mut request).await.expect("a request");

@@ -1,13 +1,13 @@
 //! `watch --interactive`: starts a watch for each line of standard input.
 
 use std::ffi::OsString;
+use std::io;
 use std::os::unix::ffi::OsStringExt;
 
 use clap::CommandFactory;
 use clap::FromArgMatches;
 use clap::Parser;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 
 use super::Variables;
 use super::Watch;
@@ -18,6 +18,8 @@ use crate::cli::parse;
 use crate::etcdctl::context::Context;
 use crate::etcdctl::input;
 use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::runtime::task;
+use crate::runtime::threads;
 
 /// A line of interactive input.
 #[derive(Debug, Parser)]
@@ -35,8 +37,8 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
         .with_required_leader()
         .watch();
     let printer = Printer::new(context)?;
-    let mut lines = lines(context);
-    let mut watches = JoinSet::new();
+    let mut lines = lines(context).map_err(Failure::error)?;
+    let mut watches = task::Set::default();
     loop {
         let line = tokio::select! {
             line = lines.recv() => line,
@@ -54,7 +56,9 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
             Instruction::Watch(request, command) => {
                 let watcher = stream.start(request)?;
                 let printer = printer.clone();
-                watches.spawn(async move { printer.follow(watcher, command).await });
+                watches.spawn("print events", async move {
+                    printer.follow(watcher, command).await
+                });
             }
             Instruction::Progress => stream.request_progress(),
             Instruction::Invalid(text) => cli::remark(text),
@@ -63,17 +67,17 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
 }
 
 /// Reads lines of standard input on a separate thread, because a blocking read cannot be cancelled.
-fn lines(context: &mut Context) -> mpsc::Receiver<Vec<u8>> {
+fn lines(context: &mut Context) -> io::Result<mpsc::Receiver<Vec<u8>>> {
     let (sender, receiver) = mpsc::channel(1);
     let mut input = context.input();
-    std::thread::spawn(move || {
+    threads::spawn("input", move || {
         while let Ok(line) = input::line(&mut input) {
             if sender.blocking_send(line).is_err() {
                 return;
             }
         }
-    });
-    receiver
+    })?;
+    Ok(receiver)
 }
 
 enum Instruction {

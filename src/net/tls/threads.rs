@@ -11,9 +11,8 @@ use std::thread;
 use tokio::runtime::Builder;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
-use tokio_util::task::AbortOnDropHandle;
 
-use crate::runtime::task::boxed;
+use crate::runtime::task;
 
 /// The niceness of the handshake threads, so that threads with established connections have priority.
 const NICENESS: i32 = 5;
@@ -41,7 +40,7 @@ pub async fn run<T: Send + 'static>(
         let text = format!("cannot start the threads for TLS handshakes: {error}");
         io::Error::new(error.kind(), text)
     })?;
-    let running = AbortOnDropHandle::new(threads.spawn(boxed(handshake)));
+    let running = task::spawn_on("TLS handshake", threads.handle(), handshake);
     running.await.map_err(io::Error::other)?
 }
 

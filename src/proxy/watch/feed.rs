@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::Weak;
 
 use parking_lot::Mutex;
@@ -22,6 +23,7 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::runtime::task;
+use crate::runtime::task::Task;
 
 /// Maximum number and size of responses that wait to be routed to their feeds. Routing never blocks, so few are enough.
 const MAX_UNROUTED: usize = 64;
@@ -38,6 +40,8 @@ pub struct Upstream {
     feeds: Mutex<HashMap<i64, Weak<Feed>>>,
     /// The client streams that wait for a progress response, in the order of their requests.
     progress_waiters: Mutex<VecDeque<Weak<Notifier>>>,
+    /// The task that passes the responses to their feeds.
+    router: OnceLock<Task>,
     _ticket: Arc<()>,
 }
 
@@ -49,10 +53,13 @@ impl Upstream {
             output,
             feeds: Mutex::default(),
             progress_waiters: Mutex::default(),
+            router: OnceLock::new(),
             _ticket: ticket,
         });
-        // The routing task ends when the stream to the cluster is dropped.
-        task::spawn(route(Arc::downgrade(&upstream), responses));
+        let route = route(Arc::downgrade(&upstream), responses);
+        upstream
+            .router
+            .get_or_init(|| task::spawn("route events", route));
         upstream
     }
 

@@ -59,7 +59,7 @@ pub fn call(
         share_at: Instant::now() + MIN_SHARE_PAUSE,
     };
     // The serving task ends with the client's watch stream, or when the proxy stops.
-    task::spawn(stream.run(stop, leaderless));
+    task::detach("proxied watch", stream.run(stop, leaderless));
     body::stream(pieces, open)
 }
 

@@ -23,6 +23,7 @@ mod watches;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 
 use openraft::Raft;
@@ -86,6 +87,7 @@ use crate::lease::LeaseId;
 use crate::proto::kvpb::Introduction;
 use crate::runtime::blocking::blocking;
 use crate::runtime::clock::Clock;
+use crate::runtime::task::Task;
 use crate::runtime::threads::Threads;
 use crate::storage::disk::DirLock;
 use crate::storage::free_space::FreeSpace;
@@ -127,6 +129,8 @@ struct Inner {
     /// The last term in which this member began a leadership transfer.
     handed_over_in: AtomicU64,
     progress: watch::Sender<stalls::Progress>,
+    /// The task that updates `progress`. It is not in `tasks`, because it has to detect a shutdown that hangs.
+    stall_checks: OnceLock<Task>,
     free_space: Arc<FreeSpace>,
     /// The members that have an alarm for a full disk.
     without_space: RwLock<Vec<u64>>,
@@ -270,6 +274,7 @@ impl Node {
             removed: CancellationToken::new(),
             handed_over_in: AtomicU64::new(0),
             progress: watch::Sender::default(),
+            stall_checks: OnceLock::new(),
             free_space: opened.free_space,
             without_space: RwLock::default(),
             missed: AtomicU64::new(0),
@@ -286,7 +291,7 @@ impl Node {
             node.set_given_up(!is_forced);
         }
         node.run(opened.plan, &placement).await?;
-        node.spawn_tasks(components, receivers);
+        node.start_tasks(components, receivers);
         if is_forced {
             // Wait until the membership of `--force-new-cluster` is applied. Only then are the former members rejected.
             // Before that, a former leader could append further entries.
@@ -335,7 +340,7 @@ impl Node {
         Ok(())
     }
 
-    fn spawn_tasks(&self, components: Components, receivers: QueueReceivers) {
+    fn start_tasks(&self, components: Components, receivers: QueueReceivers) {
         let inner = &self.0;
         let proposer = Proposer {
             raft: inner.raft.clone(),

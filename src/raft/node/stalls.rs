@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
 use tracing::error;
 use tracing::info;
 use tracing::warn;
@@ -18,6 +17,7 @@ use super::Node;
 use crate::metrics;
 use crate::runtime::clock::Uptime;
 use crate::runtime::task;
+use crate::runtime::task::Task;
 
 /// The interval between two checks. Waiting time is counted in checks, so that a pause of the whole process does not
 /// count as a stall.
@@ -78,15 +78,16 @@ struct Watchdog {
     apply: Wait,
     engine: Wait,
     /// An empty task for each thread. A thread responds if it has run its task.
-    probes: Vec<JoinHandle<()>>,
+    probes: Vec<Task>,
 }
 
 impl Watchdog {
     fn check(&mut self, node: &Node) -> Progress {
-        let is_responding = self.probes.iter().all(JoinHandle::is_finished);
+        let is_responding = self.probes.iter().all(Task::is_finished);
         if is_responding {
             let threads = node.threads().serving().chain([&node.threads().consensus]);
-            self.probes = threads.map(|it| it.spawn(task::boxed(async {}))).collect();
+            let probe = |thread| task::spawn_on("probe thread", thread, async {});
+            self.probes = threads.map(probe).collect();
         }
         // A shutdown leaves unapplied entries for the next start. They do not count as a stall.
         let is_running = !node.0.tasks.stop.is_cancelled();
@@ -114,16 +115,16 @@ impl Node {
     /// Starts the periodic stall checks. They end when the node is dropped.
     pub(super) fn watch_stalls(&self) {
         let node = Arc::downgrade(&self.0);
-        self.threads()
-            .monitor
-            .spawn(task::named("stalls", async move {
-                let mut watchdog = Watchdog::default();
-                while let Some(node) = node.upgrade().map(Node) {
-                    node.report(watchdog.check(&node));
-                    drop(node);
-                    tokio::time::sleep(CHECK_INTERVAL).await;
-                }
-            }));
+        let check = async move {
+            let mut watchdog = Watchdog::default();
+            while let Some(node) = node.upgrade().map(Node) {
+                node.report(watchdog.check(&node));
+                drop(node);
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        let start = || task::spawn_on("stalls", &self.threads().monitor, check);
+        self.0.stall_checks.get_or_init(start);
     }
 
     fn report(&self, now: Progress) {

@@ -61,7 +61,6 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::mvccpb::KeyValue;
 use crate::raft::response_memory;
-use crate::runtime::task;
 
 /// TTL in seconds of the lease that is granted if the client has none. It is renewed while the call waits.
 const TTL: i64 = 60;
@@ -160,7 +159,7 @@ pub async fn acquire(
     let cancelled = CancellationToken::new();
     let _guard = cancelled.clone().drop_guard();
     // Run in a separate task, so that writes and clean-up finish even if the call is cancelled or the member stops.
-    session.member.streams.spawn(task::boxed(async move {
+    session.member.streams.spawn("lock", async move {
         let _charge = charge;
         let owns_lease = lease == 0;
         let lease = match client.lease(lease).await {
@@ -181,7 +180,7 @@ pub async fn acquire(
             let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: lease });
             let _ = client.0.clean_up(revoke).await;
         }
-    }));
+    });
     acquired
         .await
         .unwrap_or_else(|_| Err(ApiError::Stopped.into()))

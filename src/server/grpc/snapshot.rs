@@ -10,7 +10,6 @@ use bytes::BytesMut;
 use futures_util::Stream;
 use futures_util::stream;
 use parking_lot::Mutex;
-use tokio_util::task::AbortOnDropHandle;
 use tracing::info;
 
 use super::Result;
@@ -23,6 +22,7 @@ use crate::proto::etcdserverpb::SnapshotResponse;
 use crate::rpc::Encoded;
 use crate::rpc::message;
 use crate::runtime::blocking::blocking;
+use crate::runtime::task::Task;
 use crate::runtime::task::spawn;
 use crate::server::session::Session;
 use crate::storage::View;
@@ -66,7 +66,7 @@ pub async fn snapshot(
     );
     let sender = Sender {
         session,
-        _idle_timer: AbortOnDropHandle::new(spawn(give_up_idle(export.clone()))),
+        _idle_timer: spawn("snapshot idle timer", give_up_idle(export.clone())),
         export,
         gathered: BytesMut::new(),
         drained: false,
@@ -115,7 +115,7 @@ struct Sender {
     session: Session,
     /// Shared with the idle timer, and with the blocking threads that read the export.
     export: Arc<Mutex<Export>>,
-    _idle_timer: AbortOnDropHandle<()>,
+    _idle_timer: Task,
     gathered: BytesMut,
     /// True if the export has returned all of its bytes.
     drained: bool,

@@ -42,7 +42,6 @@ use crate::raft::Node;
 use crate::rpc::Inbound;
 use crate::rpc::reduce_filters;
 use crate::rpc::request_bytes;
-use crate::runtime::task::boxed;
 
 /// Responses that are ready are batched up to this many bytes.
 const TOGETHER_BYTES: usize = 32 << 10;
@@ -73,7 +72,7 @@ pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messa
         ticker: None,
     };
     let arrivals = Arrivals::new(inbound, &member.node, opened);
-    member.streams.spawn(boxed(watching.follow(arrivals)));
+    member.streams.spawn("watch", watching.follow(arrivals));
     Ok(Sent(responses, account).boxed_unsync())
 }
 

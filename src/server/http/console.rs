@@ -67,9 +67,12 @@ pub fn start(member: &Arc<Member>, grpc: &Arc<Grpc>) -> Option<Console> {
             ..tls::Options::default()
         }),
     };
-    let console = Console::new(host.clone(), config.console_write);
+    let mut console = Console::new(host.clone(), config.console_write);
     let record = host.record(console.charts.clone());
-    console.spawn(member.stop.clone().run_until_cancelled_owned(record));
+    let record = member.stop.clone().run_until_cancelled_owned(record);
+    console.spawn("charts", async {
+        record.await;
+    });
     Some(console)
 }
 
@@ -98,12 +101,8 @@ impl Host {
             let member = &service.host.member;
             let settings = settings(&member.config, !http2, http2);
             // The task ends when the client closes the connection.
-            thread.spawn(task::boxed(net::serve_stream(
-                far,
-                service.clone(),
-                settings,
-                member.stop.clone(),
-            )));
+            let serve = net::serve_stream(far, service.clone(), settings, member.stop.clone());
+            task::detach_on("console connection", &thread, serve);
             near
         };
         client::Config {

@@ -17,7 +17,6 @@ use hyper_util::rt::TokioIo;
 use prost::Message;
 use serde_json::Value;
 use serde_json::json;
-use tokio_util::task::TaskTracker;
 use tracing::debug;
 use tracing::warn;
 
@@ -40,6 +39,7 @@ use crate::raft::Identity;
 use crate::raft::Node;
 use crate::raft::Wire;
 use crate::rpc::Method;
+use crate::runtime::task::Tracker;
 use crate::runtime::threads::run_on;
 use crate::server::body::Body;
 use crate::server::dial;
@@ -191,7 +191,7 @@ pub fn read_id(request: &Request<RequestBody>, name: HeaderName) -> Option<u64> 
 /// have been replaced by new members at the same addresses.
 fn accept_peer(
     node: &Node,
-    peer_connections: &TaskTracker,
+    peer_connections: &Tracker,
     request: Request<RequestBody>,
 ) -> Response<Body> {
     let own = node.identity();
@@ -215,7 +215,7 @@ fn accept_peer(
 pub fn wire<S>(
     own: Identity,
     mut request: Request<RequestBody>,
-    peer_connections: &TaskTracker,
+    peer_connections: &Tracker,
     is_removed: impl FnOnce(u64) -> bool,
     serve: impl FnOnce(u64, Box<dyn Wire>) -> S + Send + 'static,
 ) -> Response<Body>
@@ -247,7 +247,7 @@ where
         );
     }
     let upgrade = hyper::upgrade::on(&mut request);
-    peer_connections.spawn(async move {
+    peer_connections.spawn("peer connection", async move {
         let served = match upgrade.await {
             Ok(upgraded) => serve(from, Box::new(TokioIo::new(upgraded))).await,
             Err(error) => Err(io::Error::other(error)),
@@ -381,7 +381,7 @@ mod tests {
             member_id: 2,
         };
         let url = listen(move |request| {
-            let peer_connections = TaskTracker::new();
+            let peer_connections = Tracker::default();
             wire(
                 own,
                 request,
@@ -426,7 +426,7 @@ mod tests {
 
             let there = node.clone();
             let url =
-                listen(move |request| accept_peer(&there, &TaskTracker::new(), request)).await;
+                listen(move |request| accept_peer(&there, &Tracker::default(), request)).await;
             let dialer = PeerDialer::default();
             dialer.learn(3, &[url]);
             for (id, is_reached) in [(77, true), (78, false)] {

@@ -27,6 +27,7 @@ use crate::error::Detailed;
 use crate::error::Error;
 use crate::error::Unlisted;
 use crate::net::client_key;
+use crate::runtime;
 use crate::runtime::blocking::SimScheduler;
 
 /// Maximum number of jobs that wait for a thread. Most logins wait before this queue, for a permit of their address
@@ -221,10 +222,7 @@ fn start() -> SyncSender<Job> {
                 job();
             }
         };
-        thread::Builder::new()
-            .name("passwords".into())
-            .spawn(work)
-            .ok();
+        runtime::threads::spawn("passwords", work).ok();
     }
     queue
 }

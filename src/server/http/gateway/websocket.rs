@@ -44,7 +44,6 @@ use crate::net::RequestBody;
 use crate::net::client_key;
 use crate::net::memory::CONNECTIONS;
 use crate::net::memory::Kind;
-use crate::runtime::task::boxed;
 use crate::server::body::Body;
 
 /// RFC 6455 has the server append this to the client's key.
@@ -109,7 +108,7 @@ pub fn accept(
     }
     parts.method = http::Method::POST;
     let (owner, stop) = (gateway.clone(), gateway.member.stop.clone());
-    gateway.member.streams.spawn(boxed(async move {
+    gateway.member.streams.spawn("websocket", async move {
         let serve = async {
             match upgrade.await {
                 Ok(socket) => serve(&owner, &path, parts, TokioIo::new(socket), &remote).await,
@@ -123,7 +122,7 @@ pub fn accept(
             () = stop.cancelled() => {}
         }
         drop(place);
-    }));
+    });
     accepted(&key, with_token)
 }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use super::READERS;
 use crate::error::Fault;
+use crate::runtime::threads;
 
 /// A read is stuck if 12 checks, 5 seconds apart, find its thread running. Checks are counted instead of time, so a
 /// suspended process causes no false alarm. A read that is blocked on a hanging disk does not count as running.
@@ -52,9 +53,8 @@ impl Watchdog {
                 thread::sleep(CHECK_INTERVAL);
             }
         };
-        let thread = thread::Builder::new().name("sled-watch".into());
         // The thread exits when the engine is dropped.
-        if let Err(error) = thread.spawn(check) {
+        if let Err(error) = threads::spawn("sled-watch", check) {
             tracing::warn!(%error, "cannot start the thread that detects endless reads in sled");
         }
         watchdog
