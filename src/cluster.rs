@@ -4,6 +4,11 @@
 //! publishes its own name and client URLs. The ID of a removed member cannot be added again. The only exception is
 //! `--force-new-cluster` on a member whose own removal is in its log but not yet applied. IDs are computed exactly as
 //! in etcd, so that the same flags give the same IDs.
+//!
+//! Invariants:
+//! - The members are exactly the nodes of the last applied membership.
+//! - An ID is never both a member and removed, and only a member has a start number.
+//! - The incarnation is 0 only while it is unknown.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -244,8 +249,15 @@ impl Cluster {
             member.is_learner = !votes(node.id) && !node.joins;
             self.put_member(batch, member);
         }
-        debug_assert_eq!(self.members.len(), membership.nodes.len());
-        debug_assert!(self.removed.iter().all(|id| self.member(*id).is_none()));
+        debug_assert_eq!(
+            self.members.len(),
+            membership.nodes.len(),
+            "the members are the nodes of the membership"
+        );
+        debug_assert!(
+            self.removed.iter().all(|id| self.member(*id).is_none()),
+            "an ID is never both a member and removed"
+        );
     }
 
     /// Stores the attributes that a member has published. Ignores an unknown member.

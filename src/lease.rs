@@ -3,6 +3,12 @@
 //! Leases, their TTLs, their checkpoints and their keys follow from the log, and are the same on all members.
 //! Deadlines exist only on the leader, between [`Lessor::promote`] and [`Lessor::demote`]. On other members, a lease
 //! never expires. An expired lease exists until the command that revokes it is applied.
+//!
+//! Invariants:
+//! - A key is attached to at most one lease, which exists and counts it.
+//! - On the leader, each lease has exactly one deadline. On other members, no lease has one.
+//!
+//! Debug builds check them at each change, and [`Lessor::validate`] checks all leases at once.
 
 mod table;
 
@@ -237,6 +243,11 @@ impl Lessor {
         self.unschedule(id);
         self.take_keys(id);
         self.leases.remove(id).ok_or(ApiError::LeaseNotFound)?;
+        debug_assert_eq!(
+            self.deadlines.len(),
+            if self.primary { self.len() } else { 0 },
+            "each lease has one deadline on the leader, and none on other members"
+        );
         metrics::LEASES_REVOKED.inc();
         batch.delete(Table::Leases, id.table_key().to_vec());
         Ok(())
@@ -269,6 +280,11 @@ impl Lessor {
             lease.keys += 1;
             self.holders.insert(key.clone(), id);
             self.keys.insert((id, key));
+            debug_assert_eq!(
+                self.keys.len(),
+                self.holders.len(),
+                "a key has at most one lease"
+            );
         }
     }
 
@@ -278,7 +294,8 @@ impl Lessor {
             && let Some(lease) = self.leases.get_mut(id)
         {
             lease.keys -= 1;
-            self.keys.remove(&(id, key));
+            let was_listed = self.keys.remove(&(id, key));
+            debug_assert!(was_listed, "an attached key is listed under its lease");
         }
     }
 
@@ -287,6 +304,7 @@ impl Lessor {
         let count = std::mem::take(&mut self.leases.get_mut(id)?.keys);
         let attached = self.keys.extract_if((id, Key::default()).., |_| true);
         let keys: Vec<Key> = attached.take(count).map(|(_, key)| key).collect();
+        debug_assert_eq!(keys.len(), count, "a lease counts its keys");
         for key in &keys {
             self.holders.remove(key);
         }
@@ -506,6 +524,7 @@ impl Lessor {
     }
 
     fn schedule(&mut self, id: LeaseId, now: Uptime, left: Duration) {
+        debug_assert!(self.primary, "only the leader has deadlines");
         let Some(lease) = self.leases.get_mut(id) else {
             return;
         };

@@ -4,8 +4,13 @@
 //! every request is allowed. While it is on, a request is checked against the current state. A revoked permission
 //! therefore applies to all later log entries.
 //!
-//! A user has the permissions of all its roles together. The role `root` has all permissions. While
-//! authentication is on, neither the user `root` nor the role `root` can be deleted.
+//! A user has the permissions of all its roles together. The role `root` has all permissions.
+//!
+//! Invariants:
+//! - While authentication is on, neither the user `root` nor the role `root` can be deleted.
+//! - The roles of a user are sorted and distinct. No user keeps a deleted role.
+//! - The counted size includes every user and role.
+//! - Every token is queued for expiry, and the number of tokens is bounded.
 
 mod rights;
 mod roles;
@@ -261,7 +266,10 @@ impl Auth {
             "root cannot be deleted while authentication is on"
         );
         let now = record.as_ref().map_or(0, Vec::len);
-        debug_assert!(before <= self.bytes, "{before} bytes of {}", self.bytes);
+        debug_assert!(
+            before <= self.bytes,
+            "the counted size includes every record"
+        );
         self.bytes = self.bytes + now - before;
         match record {
             Some(record) => batch.put(table, name.as_bytes().to_vec(), record),

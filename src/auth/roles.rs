@@ -42,6 +42,10 @@ impl Auth {
         for (user, before) in self.take_role(name) {
             self.write(batch, Table::Users, &user, before);
         }
+        debug_assert!(
+            self.users.values().all(|user| !user.has_role(name)),
+            "no user keeps a deleted role"
+        );
         self.advance(batch);
         Ok(())
     }

@@ -103,6 +103,10 @@ impl Machine {
             Step::Users(users) => self.auth.replace(batch, users)?,
             Step::Open(_) => {
                 self.replace_fences(batch, &fences, None)?;
+                debug_assert!(
+                    !self.cluster.has_alarm(AlarmType::Corrupt),
+                    "an open copy accepts writes"
+                );
                 // Renew all leases, because clients have so far sent their renewals to the source cluster.
                 self.lessor.renew_all(batch, now);
             }
@@ -146,6 +150,10 @@ impl Machine {
                 self.lessor
                     .set(batch, LeaseId(kv.lease), PROVISIONAL_TTL, now);
             }
+            debug_assert!(
+                kv.lease == 0 || self.lessor.exists(LeaseId(kv.lease)),
+                "the lease of a copied key exists"
+            );
         }
         Ok(())
     }

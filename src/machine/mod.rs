@@ -4,8 +4,13 @@
 //! the caller has to write, publish and reply, in this order. The applied index, the membership and a running hash of
 //! the state are in the same batch as the changes, so they are always consistent with the data.
 //!
-//! Entries are applied without gaps. A rejected command changes nothing. The revision advances if and only if a command
-//! has events, unless the command copies another cluster (`follow.rs`).
+//! Invariants:
+//! - Entries are applied without gaps, and their terms never decrease.
+//! - A rejected command changes nothing and reads nothing.
+//! - The revision advances if and only if a command has events, unless the command copies another cluster (`follow.rs`).
+//!   It advances by one, except that each expired lease takes its own revision.
+//! - Every key that is attached to a lease exists.
+//! - An entry writes only replicated tables, so its hash is the same on all members.
 
 mod access;
 pub mod command;
@@ -225,6 +230,10 @@ impl Machine {
         mut values: Option<Values>,
     ) -> Result<Effect, Fault> {
         self.step(context);
+        debug_assert!(
+            self.store.events_so_far().is_empty(),
+            "no events of an earlier entry remain"
+        );
         let mut refused = values
             .as_mut()
             .map(Values::take_refused)
@@ -242,6 +251,10 @@ impl Machine {
             let values = refused.remove(&at).map_or(Ok(values.as_ref()), Err);
             outcomes.push(self.apply_one(&mut batch, context, proposal, values)?);
         }
+        debug_assert!(
+            refused.is_empty(),
+            "the values were collected for this entry"
+        );
         self.store.end_entry();
         let writes = self.seal(batch, context);
         Ok(Effect { writes, outcomes })
@@ -303,6 +316,10 @@ impl Machine {
     }
 
     fn seal(&mut self, writes: Batch, context: Context) -> Batch {
+        debug_assert!(
+            writes.writes.iter().all(|it| it.table() != Table::Storage),
+            "an entry writes only replicated tables"
+        );
         self.applied = Some(log_id(context));
         self.small.apply(&writes);
         match self.cluster.is_imported() {
@@ -380,6 +397,11 @@ impl Machine {
                     .is_none_or(|last| last.revision() == self.store.revision()),
             "the last event of a command has the store's revision"
         );
+        debug_assert!(
+            matches!(command, Command::Follow(_) | Command::LeaseExpire(_))
+                || self.store.revision() <= revision_before + 1,
+            "a command takes at most one revision"
+        );
         // A lease revocation has already detached its keys.
         if !matches!(command, Command::LeaseRevoke(_) | Command::LeaseExpire(_)) {
             self.follow(&events);
@@ -387,10 +409,15 @@ impl Machine {
         // Report an exceeded quota only if the command succeeded. Its success shows that there is no NOSPACE alarm yet.
         let out_of_space =
             reply.is_ok() && self.is_over_quota(command::cost(command), context.size);
+        let ranges = self.store.take_ranges();
+        debug_assert!(
+            reply.is_ok() || ranges.is_empty(),
+            "a rejected command reads nothing"
+        );
         Ok(Outcome {
             events,
             reply,
-            ranges: self.store.take_ranges(),
+            ranges,
             revision: self.store.revision(),
             out_of_space,
         })
@@ -550,8 +577,10 @@ impl Machine {
     fn revoke(&mut self, batch: &mut Batch, id: LeaseId, origin: &Origin) -> Result<(), ApiError> {
         let keys = self.lessor.take_keys(id).ok_or(ApiError::LeaseNotFound)?;
         let lease = id.0;
-        self.store
+        let deleted = self
+            .store
             .delete_keys(batch, &keys, Source { origin, lease });
+        debug_assert_eq!(deleted, keys.len(), "every key of a lease exists");
         self.lessor.revoke(batch, id)?;
         Ok(())
     }

@@ -89,6 +89,14 @@ impl Cache {
         encode_varint(lease as u64, chunk);
         encode_varint(value.len() as u64, chunk);
         chunk.extend_from_slice(value);
+        debug_assert!(
+            chunk.len() <= 1 << self.chunk_bits,
+            "every offset in a chunk fits into a handle"
+        );
+        debug_assert!(
+            self.get(handle) == Some((lease, value)),
+            "a new handle leads to its value"
+        );
         handle
     }
 
@@ -234,6 +242,15 @@ impl ReadCache {
         kept.shrink(self.budget - size);
         kept.revisions.push(at);
         kept.bytes += size;
+        debug_assert!(
+            kept.bytes <= self.budget,
+            "the cache stays within its budget"
+        );
+        debug_assert_eq!(
+            kept.kvs.len(),
+            kept.revisions.len(),
+            "every cached record can be evicted"
+        );
     }
 }
 

@@ -248,6 +248,11 @@ impl Store {
         if revision > self.revision {
             return Err(ApiError::FutureRev.into());
         }
+        let newest = self.compactor.jobs.back();
+        debug_assert!(
+            newest.is_none_or(|job| job.revision == self.compacted()),
+            "each compaction continues where the previous one ends"
+        );
         begin_at(batch, revision);
         self.compactor.jobs.push_back(Job {
             revision,
@@ -327,6 +332,10 @@ impl Store {
             };
             self.drop_record(&mut batch, at);
         }
+        debug_assert!(
+            batch.writes.len() <= records,
+            "a slice deletes no more records than its caller allows"
+        );
         let settled = self.compactor.pending_deletes.is_empty();
         if settled && self.compactor.reclaimed >= job.revision {
             self.compactor.finish(job);
@@ -351,6 +360,10 @@ impl Store {
             target <= self.compactor.reclaimed || self.index.compact(target, leaves, &mut freed);
         let compactor = &mut self.compactor;
         for Freed { at, tombstone } in freed {
+            debug_assert!(
+                at.main <= target,
+                "a compaction frees no version after its revision"
+            );
             match tombstone && !compactor.is_released(at) {
                 true => drop(compactor.held.insert(at)),
                 false => compactor.pending_deletes.add(at),

@@ -79,6 +79,10 @@ impl Checksums {
 
     pub fn add(&mut self, at: Revision, is_tombstone: bool, record: &[u8]) {
         let encoded = record::encoded(record).expect("it was just made");
+        debug_assert!(
+            self.blocks.keys().next_back() <= Some(&(at.main >> BLOCK_BITS)),
+            "records are hashed in revision order"
+        );
         let block = self.blocks.entry(at.main >> BLOCK_BITS).or_default();
         block.hash = record::hash(block.hash, at, is_tombstone, encoded);
         block.bytes += record::ETCD_KEY_BYTES + usize::from(is_tombstone) + encoded.len();

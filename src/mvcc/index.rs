@@ -174,6 +174,10 @@ impl<const N: usize> Index<N> {
             change,
             compacted: self.compacted,
         })?;
+        debug_assert!(
+            self.live > 0 || outcome.delta >= 0,
+            "only a counted key can be deleted"
+        );
         self.live = self.live.wrapping_add_signed(outcome.delta.into());
         if outcome.is_new_key {
             self.key_bytes += key_bytes(key.len());

@@ -10,6 +10,10 @@
 //! - All checks come before the first change, so a rejected request changes nothing.
 //! - What is visible at a revision never changes, until a compaction passes it.
 //! - A version in the index has its record in the tables; a missing one is damage, not absence.
+//! - Records are written in revision order, and always above the last compaction.
+//! - A compaction frees no version after its revision, and deletes records in revision order.
+//! - A read returns only keys that are live at its revision, and no more than it has counted or may return.
+//! - The caches return exactly what was stored in them, and stay within their budgets.
 
 mod append;
 pub mod audit;

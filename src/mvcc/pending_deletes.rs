@@ -28,6 +28,7 @@ impl PendingDeletes {
 
     /// Adds a record, which can be popped after the next [`PendingDeletes::seal`].
     pub fn add(&mut self, at: Revision) {
+        debug_assert!(!self.is_sealed(), "no record is added during the merge");
         match self.runs.last_mut() {
             Some(run) if run.len() < REVISIONS_PER_RUN => run.push(at),
             _ => {
@@ -61,7 +62,12 @@ impl PendingDeletes {
     pub fn pop(&mut self) -> Option<Revision> {
         let Reverse((at, number)) = self.next.pop()?;
         let run = &mut self.runs[number];
-        run.pop();
+        let last = run.pop();
+        debug_assert_eq!(last, Some(at), "the heap has the last revision of each run");
+        debug_assert!(
+            run.last().is_none_or(|next| *next >= at),
+            "records are deleted in revision order"
+        );
         match run.last() {
             Some(next) => self.next.push(Reverse((*next, number))),
             None => *run = Vec::new(),

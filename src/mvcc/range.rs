@@ -281,7 +281,14 @@ impl RangeScan {
             None => store.index.walk(&range, revision, &mut visit),
             Some(before) => store.index.walk_before(&range, before, &mut visit),
         }
-        debug_assert!(self.keys() - keys <= STEP_KEYS);
+        debug_assert!(
+            self.keys() - keys <= STEP_KEYS,
+            "a step holds the lock for a bounded time"
+        );
+        debug_assert!(
+            self.keys() <= most,
+            "a scan finds no more keys than it needs"
+        );
         if keys == 0 && next.is_some() && self.sort.is_none() {
             self.page.expect(all.min(self.fetch));
         }
@@ -291,6 +298,10 @@ impl RangeScan {
     }
 
     fn found(&mut self, cache: &Cache, key: &[u8], version: Version, handle: Handle) {
+        debug_assert!(
+            !version.is_tombstone() && version.modified.main <= self.revision,
+            "a range returns only versions that are live at its revision"
+        );
         if self.bounds.as_ref().is_some_and(|b| !b.admit(&version)) {
             return;
         }
@@ -394,6 +405,14 @@ impl RangeScan {
             let status = message::too_long(self.longest + 1);
             return Err(Error::Status(Box::new(status)));
         }
+        debug_assert!(
+            page.len() <= self.limit,
+            "a response stays within its limit"
+        );
+        debug_assert!(
+            page.len() as u64 <= count,
+            "the count includes all returned keys"
+        );
         Ok(Found {
             page,
             current: self.current,

@@ -300,6 +300,11 @@ impl Store {
     }
 
     pub(super) fn commit(&mut self, change: Change) {
+        debug_assert_eq!(
+            change.next.main,
+            self.revision + 1,
+            "transactions do not overlap"
+        );
         self.revision = change.next.current();
     }
 
@@ -432,6 +437,21 @@ impl Store {
     }
 
     pub(super) fn log(&mut self, batch: &mut Batch, at: Revision, bytes: Bytes, event: Event) {
+        debug_assert!(
+            at.main > self.compacted(),
+            "a new record is above the last compaction"
+        );
+        debug_assert_eq!(
+            event.revision(),
+            at.main,
+            "an event has the revision of its record"
+        );
+        debug_assert!(
+            self.events
+                .last()
+                .is_none_or(|last| last.revision() <= at.main),
+            "events are in revision order"
+        );
         let key = Bytes::copy_from_slice(&record::key(at));
         self.sizes.add(at, key.len() + bytes.len());
         self.checksums.add(at, event.kv.version == 0, &bytes);

@@ -164,6 +164,10 @@ impl Chunks {
             ControlFlow::Continue(())
         };
         store.index.walk(&range, self.revision, &mut visit);
+        debug_assert!(
+            self.found.len() - before <= STEP_KEYS,
+            "a step holds the lock for a bounded time"
+        );
         self.remaining -= self.found.len() - before;
         self.hold(store)?;
         let more = self.next.is_some() && self.remaining > 0 && self.wants_more();
@@ -248,6 +252,10 @@ impl Chunks {
         // If all found keys were sent, `found` is empty now.
         self.sent = end.min(self.found.len());
         self.all_keys += end - begin;
+        debug_assert!(
+            self.all_keys as i64 <= self.count,
+            "the count includes all sent keys"
+        );
         self.all_bytes += size;
         if end < aim {
             self.chunk_keys = end - begin;

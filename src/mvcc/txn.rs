@@ -432,10 +432,16 @@ impl Store {
         values: Option<&Values>,
     ) -> Result<TxnResponse, ApiError> {
         let path = self.decide(request, self.revision, leases, values)?;
+        let (revision, writes) = (self.revision, batch.writes.len());
         let mut change = self.begin(origin);
         let mut response = self.change(batch, &mut change, request, &path, values);
         metrics::TXNS.inc_by(u64::from(response.responses.len() > 1));
         self.commit(change);
+        debug_assert_eq!(
+            self.revision - revision,
+            i64::from(batch.writes.len() > writes),
+            "a transaction takes one revision if it writes, and otherwise none"
+        );
         response.header = header(self.revision());
         Ok(response)
     }
@@ -554,8 +560,13 @@ impl Store {
         let responses = branch(request, path.succeeded).iter().map(|op| ResponseOp {
             response: Some(run(op)),
         });
+        let responses = responses.collect();
+        debug_assert!(
+            nested.next().is_none(),
+            "every nested transaction that was checked has run"
+        );
         TxnResponse {
-            responses: responses.collect(),
+            responses,
             // Nested transactions have empty headers. The outermost header is filled in at the end.
             header: Some(ResponseHeader::default()),
             succeeded: path.succeeded,

@@ -87,6 +87,10 @@ impl History {
             self.bytes -= oldest.event.encoded_len();
             gone.push(oldest.index());
         }
+        debug_assert!(
+            !self.changes.is_empty(),
+            "the newest event is never evicted"
+        );
         gone
     }
 

@@ -3,6 +3,12 @@
 //! The store is independent of the v3 keys. It is held in memory and persisted in [`Table::V2`], in the same batch as
 //! the log entry that changed it. So every member has the same tree, index and history.
 //!
+//! Invariants:
+//! - A write takes the next index, and adds one event. A rejected write changes nothing.
+//! - The history is in index order, and always has the newest event, from which a restart reads the index.
+//! - The root always exists, and no node remains below a removed directory.
+//! - A node is in the list of deadlines if and only if it has a TTL.
+//!
 //! | | |
 //! |---|---|
 //! | [`store`] | the tree and its operations |

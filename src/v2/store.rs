@@ -391,11 +391,16 @@ impl Store {
         previous: Arc<V2Node>,
         now_ms: i64,
     ) -> Arc<V2Event> {
+        debug_assert!(node_path != NodePath::new("/"), "the root is never removed");
         let below: Vec<NodePath> = self.all_below(&node_path).cloned().collect();
         for node_path in below.iter().chain([&node_path]) {
             batch.delete(Table::V2, node_key(node_path));
             self.remove_node(node_path);
         }
+        debug_assert!(
+            self.all_below(&node_path).next().is_none(),
+            "no node remains below a removed directory"
+        );
         let event = V2Event {
             action: action as i32,
             path: node_path.to_string(),
@@ -440,8 +445,10 @@ impl Store {
     fn insert_node(&mut self, node_path: NodePath, node: V2Node) {
         let before = self.nodes.get(&node_path).filter(|it| it.expires_ms != 0);
         if let Some(before) = before {
-            self.deadlines
+            let was_listed = self
+                .deadlines
                 .remove(&(before.expires_ms, node_path.clone()));
+            debug_assert!(was_listed, "a node with a TTL has a deadline");
         }
         if node.expires_ms != 0 {
             self.deadlines.insert((node.expires_ms, node_path.clone()));
@@ -454,7 +461,8 @@ impl Store {
             return;
         };
         if node.expires_ms != 0 {
-            self.deadlines.remove(&(node.expires_ms, node_path.clone()));
+            let was_listed = self.deadlines.remove(&(node.expires_ms, node_path.clone()));
+            debug_assert!(was_listed, "a node with a TTL has a deadline");
         }
         self.nodes.remove(node_path);
     }

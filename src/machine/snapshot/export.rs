@@ -346,6 +346,11 @@ impl Export {
             return;
         }
         let mut payload = std::mem::take(&mut self.open);
+        debug_assert_eq!(
+            self.layout.open,
+            FRAME_HEADER_BYTES + payload.len(),
+            "a frame is as long as the layout calculates"
+        );
         self.checksum = crc32c::crc32c_append(self.checksum, &payload[1..]);
         self.write_frame(out, &payload);
         self.layout.close();
@@ -363,6 +368,11 @@ impl Export {
         // Pad with zeros to the announced length. The stream can be shorter than measured: a record that compaction
         // reclaimed just before the export began may be deleted after it was measured.
         let end = self.sent + out.len() as u64;
+        debug_assert_eq!(
+            end,
+            self.layout.closed + (FRAME_HEADER_BYTES + TRAILER_BYTES) as u64,
+            "the stream is as long as the layout calculates"
+        );
         let padded = self
             .total
             .unwrap_or(0)
