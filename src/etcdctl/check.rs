@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -9,7 +11,6 @@ use clap::Args;
 use clap::Subcommand;
 use indicatif::ProgressBar;
 use indicatif::ProgressStyle;
-use tokio::sync::Mutex;
 
 use crate::cli::failure::Exit;
 use crate::cli::failure::Failure;
@@ -386,7 +387,7 @@ impl TestPrefix {
         due: impl Fn(u64) -> Option<Instant> + Send + Sync + 'static,
     ) -> Outcome {
         let start = Instant::now();
-        let (due, next) = (Arc::new(due), Arc::new(Mutex::new(0..total)));
+        let (due, next) = (Arc::new(due), Arc::new(AtomicU64::new(0)));
         let mut workers = task::Set::default();
         for _ in 0..clients {
             let (kv, prefix) = (self.client.kv(), self.prefix.clone());
@@ -394,9 +395,10 @@ impl TestPrefix {
             workers.spawn("write load", async move {
                 let mut outcome = Outcome::default();
                 loop {
-                    let Some(number) = next.lock().await.next() else {
+                    let number = next.fetch_add(1, Ordering::Relaxed);
+                    if number >= total {
                         return outcome;
-                    };
+                    }
                     if let Some(moment) = due(number) {
                         tokio::time::sleep_until(moment.into()).await;
                     }

@@ -126,6 +126,7 @@ impl net::Service for Site {
 struct Operator {
     token: String,
     config: Config,
+    /// The client that all calls share. The lock lets only one call replace it after a disconnection.
     client: Mutex<Client>,
 }
 

@@ -45,7 +45,7 @@ thread_local! {
     static SPARE: Cell<Packet> = const { Cell::new(Packet::new()) };
 }
 
-/// A stream that buffers all writes. Its [`Sender`] sends them.
+/// A stream that buffers all writes. Its [`Sender`] sends them. The lock guards the buffer and the socket, which both use.
 pub struct Outgoing<IO>(Arc<Mutex<Buffered<IO>>>);
 
 /// Polls the connection that writes to an [`Outgoing`], and sends what it wrote.

@@ -21,7 +21,8 @@ use crate::storage::View;
 
 pub struct EngineSlot {
     path: PathBuf,
-    /// `None` once the engine is closed, or after a failed replacement.
+    /// Each call holds the read lock, and a replacement the write lock. `None` once the engine is closed, or after a
+    /// failed replacement.
     current: RwLock<Option<OpenEngine>>,
 }
 
