@@ -12,20 +12,35 @@ use super::KeyRange;
 pub struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl KeyRanges {
-    pub fn add(&mut self, mut range: KeyRange) {
+    /// Adds a range. Bounds that stay in the set are not copied, because they can be as long as a request.
+    pub fn add(&mut self, range: KeyRange) {
         if range.is_empty() {
             return;
         }
-        // Merge all ranges that overlap or touch the new range, starting with the last one.
-        while let Some((start, end)) = self.last_before(&range.end)
-            && end.as_ref().is_none_or(|end| *end >= range.start)
+        let KeyRange { start, mut end } = range;
+        // Absorb the ranges that start inside the new range or at its end.
+        let after = (Bound::Excluded(&start[..]), Bound::Unbounded);
+        while let Some((next, _)) = self.0.range::<[u8], _>(after).next()
+            && end.as_ref().is_none_or(|end| next <= end)
         {
-            let start = start.clone();
-            let end = self.0.remove(&start).flatten();
-            range.end = range.end.zip(end).map(|(one, other)| one.max(other));
-            range.start = range.start.min(start);
+            let next = next.clone();
+            let next_end = self.0.remove(&next).flatten();
+            if is_later(&next_end, &end) {
+                end = next_end;
+                break;
+            }
         }
-        self.0.insert(range.start, range.end);
+        // If an earlier range reaches the new range, extend it in place.
+        let until = (Bound::Unbounded, Bound::Included(&start[..]));
+        if let Some((_, own)) = self.0.range_mut::<[u8], _>(until).next_back()
+            && own.as_ref().is_none_or(|own| *own >= start)
+        {
+            if is_later(&end, own) {
+                *own = end;
+            }
+            return;
+        }
+        self.0.insert(start, end);
     }
 
     /// Adds all ranges of `other`. The smaller set is inserted into the larger one.
@@ -35,13 +50,6 @@ impl KeyRanges {
         }
         for (start, end) in other.0 {
             self.add(KeyRange { start, end });
-        }
-    }
-
-    fn last_before(&self, end: &Option<Vec<u8>>) -> Option<(&Vec<u8>, &Option<Vec<u8>>)> {
-        match end {
-            Some(end) => self.0.range::<Vec<u8>, _>(..=end).next_back(),
-            None => self.0.last_key_value(),
         }
     }
 
@@ -72,6 +80,15 @@ impl KeyRanges {
         }
         let mut ranges = self.0.iter();
         ranges.any(|(start, end)| first_within(keys, start, end).is_some())
+    }
+}
+
+/// Returns true if a range that ends at `end` reaches further than one that ends at `other`. `None` means no end.
+fn is_later(end: &Option<Vec<u8>>, other: &Option<Vec<u8>>) -> bool {
+    match (end, other) {
+        (_, None) => false,
+        (None, Some(_)) => true,
+        (Some(end), Some(other)) => end > other,
     }
 }
 
@@ -141,5 +158,23 @@ mod tests {
             let range = KeyRange::new(key, end);
             assert_eq!(ranges.covers(&range), *covered, "{range:?} in {held:?}");
         }
+    }
+
+    #[test]
+    fn merging_does_not_copy_the_bounds_that_stay() {
+        let range = KeyRange::new(&[b'a'; 1000], &[b'c'; 1000]);
+        let addresses = |start: &[u8], end: &Option<Vec<u8>>| {
+            (start.as_ptr(), end.as_ref().map(|end| end.as_ptr()))
+        };
+        let before = addresses(&range.start, &range.end);
+        let mut ranges = KeyRanges::default();
+        ranges.add(range);
+        ranges.add(KeyRange::new(b"b", b"c"));
+        let (start, end) = ranges.0.first_key_value().expect("one range");
+        assert_eq!(addresses(start, end), before);
+        ranges.add(KeyRange::new(b"a", b"b"));
+        let (start, end) = ranges.0.first_key_value().expect("one range");
+        assert_eq!((ranges.0.len(), &start[..]), (1, &b"a"[..]));
+        assert_eq!(addresses(start, end).1, before.1);
     }
 }
