@@ -93,7 +93,7 @@ impl<const N: usize> Builder<N> {
         self.before.clear();
         self.before
             .extend_from_slice(self.keys.last().unwrap_or_default());
-        let leaf = Leaf::of(&self.keys, entries);
+        let leaf = Leaf::of(&mut self.keys, entries);
         self.keys.clear();
         self.row.push((separator, Node::Leaf(Box::new(leaf))));
     }

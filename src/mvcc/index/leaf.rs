@@ -5,6 +5,8 @@
 //! removed, so it has no holes.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::mem;
 
 use super::bytes;
 use super::entry::Entry;
@@ -44,11 +46,14 @@ pub(super) struct Leaf<const N: usize> {
     entries: Vec<Entry>,
 }
 
-/// Full keys in one buffer, used while a leaf is built or rebuilt.
+/// Full keys, used while a leaf is built or rebuilt.
 #[derive(Default)]
 pub(super) struct Keys {
     heap: Vec<u8>,
     ends: Vec<usize>,
+    /// The keys that are longer than `INLINE_KEY`, by index. They take no bytes in `heap`. They are moved and never
+    /// copied, because a key can be as long as a request.
+    long: BTreeMap<usize, Box<[u8]>>,
 }
 
 impl Keys {
@@ -64,6 +69,7 @@ impl Keys {
     pub(super) fn clear(&mut self) {
         self.heap.clear();
         self.ends.clear();
+        self.long.clear();
     }
 
     /// Preallocates for the keys of a leaf and one more short key.
@@ -72,17 +78,35 @@ impl Keys {
         Keys {
             heap: Vec::with_capacity(leaf.heap.len() + prefixes),
             ends: Vec::with_capacity(leaf.len() + 1),
+            long: BTreeMap::new(),
         }
     }
 
     pub(super) fn push(&mut self, key: &[u8]) {
-        self.heap.extend_from_slice(key);
+        match key.len() > INLINE_KEY {
+            true => self.push_long(key.into()),
+            false => self.push_inline(&[], key),
+        }
+    }
+
+    fn push_inline(&mut self, prefix: &[u8], suffix: &[u8]) {
+        self.heap.extend_from_slice(prefix);
+        self.heap.extend_from_slice(suffix);
+        self.ends.push(self.heap.len());
+    }
+
+    fn push_long(&mut self, key: Box<[u8]>) {
+        self.long.insert(self.ends.len(), key);
         self.ends.push(self.heap.len());
     }
 
     pub(super) fn get(&self, index: usize) -> &[u8] {
         let start = index.checked_sub(1).map_or(0, |i| self.ends[i]);
-        &self.heap[start..self.ends[index]]
+        let inline = &self.heap[start..self.ends[index]];
+        match inline.is_empty() {
+            true => self.long.get(&index).map_or(inline, |key| &key[..]),
+            false => inline,
+        }
     }
 }
 
@@ -104,8 +128,8 @@ impl<const N: usize> Leaf<N> {
         }
     }
 
-    /// A leaf of the given keys, which are in order, and their entries.
-    pub(super) fn of(keys: &Keys, entries: Vec<Entry>) -> Leaf<N> {
+    /// A leaf of the given keys, which are in order, and their entries. Takes the long keys out of `keys`.
+    pub(super) fn of(keys: &mut Keys, entries: Vec<Entry>) -> Leaf<N> {
         assert!(entries.len() == keys.len() && keys.len() <= N);
         let mut leaf = Leaf::new();
         for (index, entry) in entries.iter().enumerate() {
@@ -148,23 +172,34 @@ impl<const N: usize> Leaf<N> {
         }
     }
 
-    /// Writes key `index` into `buffer`.
-    pub(super) fn copy_key(&self, index: usize, buffer: &mut Vec<u8>) {
+    /// Returns key `index`. A short key is assembled in `buffer`, and a long key is not copied.
+    #[inline]
+    pub(super) fn key<'a>(&'a self, index: usize, buffer: &'a mut Vec<u8>) -> &'a [u8] {
+        let SuffixLocation { at, len } = self.suffixes[index];
+        if len == LONG {
+            return &self.long[usize::from(at)];
+        }
         buffer.clear();
         buffer.extend_from_slice(self.prefix());
         buffer.extend_from_slice(self.suffix(index));
+        buffer
     }
 
-    fn key(&self, index: usize) -> Vec<u8> {
-        [self.prefix(), self.suffix(index)].concat()
-    }
-
-    fn keys(&self) -> Keys {
-        let mut keys = Keys::for_keys_of(self);
-        for index in 0..self.len() {
-            keys.heap.extend_from_slice(self.prefix());
-            keys.push(self.suffix(index));
+    /// Moves the keys at `indexes` to the end of `keys`. The leaf is unusable until [`Leaf::lay_out`] is called.
+    fn move_keys(&mut self, indexes: impl Iterator<Item = usize>, keys: &mut Keys) {
+        for index in indexes {
+            let SuffixLocation { at, len } = self.suffixes[index];
+            match len {
+                LONG => keys.push_long(mem::take(&mut self.long[usize::from(at)])),
+                _ => keys.push_inline(self.prefix(), self.suffix(index)),
+            }
         }
+    }
+
+    /// Moves all keys out of the leaf, see [`Leaf::move_keys`].
+    fn take_keys(&mut self) -> Keys {
+        let mut keys = Keys::for_keys_of(self);
+        self.move_keys(0..self.len(), &mut keys);
         keys
     }
 
@@ -237,7 +272,9 @@ impl<const N: usize> Leaf<N> {
             true => self.insert_with_room(index, key, entry),
             false => right.insert_with_room(index - cut, key, entry),
         }
-        let separator = bytes::separator(&self.key(self.len() - 1), &right.key(0));
+        let (mut low, mut high) = (Vec::new(), Vec::new());
+        let last = self.key(self.len() - 1, &mut low);
+        let separator = bytes::separator(last, right.key(0, &mut high));
         Some((separator, right))
     }
 
@@ -255,14 +292,11 @@ impl<const N: usize> Leaf<N> {
             }
             _ => {
                 let mut keys = Keys::for_keys_of(self);
-                let (old, mut place) = (self.keys(), 0..self.len());
-                for before in place.by_ref().take(index) {
-                    keys.push(old.get(before));
-                }
+                self.move_keys(0..index, &mut keys);
                 keys.push(key);
-                place.for_each(|after| keys.push(old.get(after)));
+                self.move_keys(index..self.len(), &mut keys);
                 self.entries.insert(index, entry);
-                self.lay_out(&keys, 0);
+                self.lay_out(&mut keys, 0);
             }
         }
     }
@@ -276,18 +310,13 @@ impl<const N: usize> Leaf<N> {
     }
 
     fn store(&mut self, index: usize, key: &[u8]) {
-        let suffix = &key[usize::from(self.prefix_len)..];
-        self.heads[index] = u32::from_be_bytes(bytes::head(suffix));
-        let at = match key.len() > INLINE_KEY {
-            true => self.long.len(),
-            false => self.heap.len(),
-        };
-        let at = u16::try_from(at).expect("64 keys of 512 bytes fit in 64 KiB");
         if key.len() > INLINE_KEY {
-            self.suffixes[index] = SuffixLocation { at, len: LONG };
-            self.long.push(key.into());
+            self.store_long(index, key.into());
             return;
         }
+        let suffix = &key[usize::from(self.prefix_len)..];
+        self.heads[index] = u32::from_be_bytes(bytes::head(suffix));
+        let at = u16::try_from(self.heap.len()).expect("64 keys of 512 bytes fit in 64 KiB");
         let len = suffix.len() as u16;
         self.suffixes[index] = SuffixLocation { at, len };
         if self.heap.capacity() - self.heap.len() < suffix.len() {
@@ -296,15 +325,23 @@ impl<const N: usize> Leaf<N> {
         self.heap.extend_from_slice(suffix);
     }
 
-    /// Rebuilds this leaf's key storage from `keys`, starting at index `first`.
-    fn lay_out(&mut self, keys: &Keys, first: usize) {
+    fn store_long(&mut self, index: usize, key: Box<[u8]>) {
+        let suffix = &key[usize::from(self.prefix_len)..];
+        self.heads[index] = u32::from_be_bytes(bytes::head(suffix));
+        let at = self.long.len() as u16;
+        self.suffixes[index] = SuffixLocation { at, len: LONG };
+        self.long.push(key);
+    }
+
+    /// Rebuilds this leaf's key storage from `keys`, starting at index `first`. Takes the long keys that it stores.
+    fn lay_out(&mut self, keys: &mut Keys, first: usize) {
         self.heap.clear();
         self.long.clear();
         let Some(last) = self.len().checked_sub(1) else {
             return;
         };
         let (lowest, highest) = (keys.get(first), keys.get(first + last));
-        let shared = bytes::shared(lowest, highest).min(PREFIX);
+        let shared = bytes::shared(&lowest[..lowest.len().min(PREFIX)], highest);
         self.prefix[..shared].copy_from_slice(&lowest[..shared]);
         self.prefix_len = shared as u8;
         let inline = (0..=last).map(|index| keys.get(first + index).len());
@@ -313,7 +350,10 @@ impl<const N: usize> Leaf<N> {
         self.heap.shrink_to(size);
         self.heap.reserve_exact(size);
         for index in 0..=last {
-            self.store(index, keys.get(first + index));
+            match keys.long.remove(&(first + index)) {
+                Some(key) => self.store_long(index, key),
+                None => self.store(index, keys.get(first + index)),
+            }
         }
     }
 
@@ -322,30 +362,28 @@ impl<const N: usize> Leaf<N> {
         if cut == self.len() {
             return right;
         }
-        let keys = self.keys();
+        let mut keys = self.take_keys();
         right.entries = self.entries.split_off(cut);
         right.live = self.live >> cut;
-        right.lay_out(&keys, cut);
+        right.lay_out(&mut keys, cut);
         self.live &= (1 << cut) - 1;
         self.entries.shrink_to_fit();
-        self.lay_out(&keys, 0);
+        self.lay_out(&mut keys, 0);
         right
     }
 
     /// Merges the right sibling into this leaf. All keys must fit.
     pub(super) fn absorb(&mut self, mut right: Leaf<N>) {
         assert!(self.len() + right.len() <= N, "two leaves that do not fit");
-        let mut keys = self.keys();
-        for index in 0..right.len() {
-            keys.push(&right.key(index));
-        }
+        let mut keys = self.take_keys();
+        right.move_keys(0..right.len(), &mut keys);
         if right.len() > 0 {
             self.live |= right.live << self.len();
         }
         self.entries.reserve_exact(right.len());
         self.entries.append(&mut right.entries);
         self.appends = 0;
-        self.lay_out(&keys, 0);
+        self.lay_out(&mut keys, 0);
     }
 
     /// Removes the keys for which `gone` returns true. `gone` may modify the entries. Returns the
@@ -364,18 +402,17 @@ impl<const N: usize> Leaf<N> {
             .map(|index| key_bytes(self.prefix().len() + self.suffix(index).len()))
             .sum();
         let (mut keys, mut live) = (Keys::for_keys_of(self), 0u64);
-        for index in (0..self.len()).filter(stays) {
-            live |= (self.live >> index & 1) << keys.ends.len();
-            keys.heap.extend_from_slice(self.prefix());
-            keys.push(self.suffix(index));
+        for (to, index) in (0..self.len()).filter(stays).enumerate() {
+            live |= (self.live >> index & 1) << to;
         }
+        self.move_keys((0..self.len()).filter(stays), &mut keys);
         let mut index = 0..self.len();
         self.entries
             .retain(|_| index.next().is_some_and(|index| stays(&index)));
         self.entries
             .shrink_to(self.entries.len().next_multiple_of(8));
         self.live = live;
-        self.lay_out(&keys, 0);
+        self.lay_out(&mut keys, 0);
         freed
     }
 }
@@ -392,7 +429,8 @@ impl<const N: usize> Leaf<N> {
 
     /// Panics unless the keys are sorted, searchable and within the bounds, and the live bits are correct.
     pub(super) fn check(&self, low: Option<&[u8]>, high: Option<&[u8]>) {
-        let keys: Vec<_> = (0..self.len()).map(|index| self.key(index)).collect();
+        let key = |index: usize| self.key(index, &mut Vec::new()).to_vec();
+        let keys: Vec<_> = (0..self.len()).map(key).collect();
         assert!(keys.is_sorted_by(|a, b| a < b), "leaf out of order");
         assert!(keys.iter().all(|key| low.is_none_or(|low| &key[..] >= low)));
         assert!(

@@ -202,7 +202,7 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// Visits the keys of `span` that were live at `revision`. Each key is assembled in `buffer`.
+    /// Visits the keys of `span` that were live at `revision`. Short keys are assembled in `buffer`.
     pub(super) fn walk(
         &self,
         span: Span<'_>,
@@ -216,8 +216,7 @@ impl<const N: usize> Node<N> {
                 let (low, high) = leaf_range(leaf, span);
                 for index in low..high {
                     if let Some((version, value)) = leaf.entries()[index].at(revision) {
-                        leaf.copy_key(index, buffer);
-                        visit(buffer, version, value)?;
+                        visit(leaf.key(index, buffer), version, value)?;
                     }
                 }
             }
@@ -244,8 +243,8 @@ impl<const N: usize> Node<N> {
             Node::Leaf(leaf) => {
                 let (low, high) = leaf_range(leaf, span);
                 for index in low..high {
-                    leaf.copy_key(index, buffer);
-                    visit(buffer, leaf.entries()[index].versions(revision))?;
+                    let key = leaf.key(index, buffer);
+                    visit(key, leaf.entries()[index].versions(revision))?;
                 }
             }
             Node::Inner(inner) => {
@@ -576,7 +575,7 @@ impl<const N: usize> Inner<N> {
 
     fn absorb(&mut self, separator: &[u8], mut right: Inner<N>) {
         let (len, more) = (self.children.len(), right.children.len());
-        self.separators.append(separator, &right.separators);
+        self.separators.append(separator, right.separators);
         self.live[len..len + more].copy_from_slice(&right.live[..more]);
         self.newest[len..len + more].copy_from_slice(&right.newest[..more]);
         self.garbage[len..len + more].copy_from_slice(&right.garbage[..more]);

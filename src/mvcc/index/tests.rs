@@ -725,3 +725,38 @@ fn reads(cluster: &mut Cluster, when: &str, revision: i64) {
         assert!(bytes > 0 || seen == 0);
     });
 }
+
+#[test]
+fn a_long_key_is_not_copied_by_reads_splits_or_merges() {
+    let long = [b'b'; 2000];
+    let addresses = |index: &Index<4>| {
+        let mut found = Vec::new();
+        index.walk(&KeyRange::new(&long, b""), i64::MAX, &mut |key, _, _| {
+            found.push(key.as_ptr());
+            ControlFlow::Continue(())
+        });
+        index.export(&long, i64::MAX, &mut |key, _| {
+            found.push(key.as_ptr());
+            ControlFlow::Break(())
+        });
+        found
+    };
+    let mut index = Index::<4>::with_nodes();
+    index.put(&long, at(2), Handle::BARE);
+    let before = addresses(&index);
+    assert_eq!(before, [before[0]; 2]);
+    // Each key is inserted next to the long key, so that its leaf splits many times.
+    let keys = (0..40u8).flat_map(|number| [[b'a', number], [b'c', 40 - number]]);
+    for key in keys.clone() {
+        index.put(&key, at(3), Handle::BARE);
+        assert_eq!(addresses(&index), before);
+    }
+    for key in keys {
+        index.delete(&key, at(4));
+    }
+    while !index.compact(5, 1, &mut Vec::new()) {
+        assert_eq!(addresses(&index), before);
+    }
+    assert_eq!((index.live(), addresses(&index)), (1, before));
+    index.check(5);
+}
