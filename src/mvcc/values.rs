@@ -8,6 +8,7 @@ use std::collections::hash_map::Entry;
 use std::mem;
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use foldhash::fast::FixedState;
 
 use super::Pin;
@@ -32,7 +33,7 @@ pub struct Values {
     pub(super) revision: i64,
     pub(super) pin: Pin,
     /// The values, by revision. A fixed hash seed is safe: the store assigns the revisions, so clients cannot cause
-    /// collisions.
+    /// collisions. The keys are left empty, because `MAX_BYTES` does not count them.
     kvs: HashMap<Revision, KeyValue, FixedState>,
     /// Commands that depend on values which are not in memory yet, each with all versions on which it depends.
     incomplete: Vec<(usize, Vec<Revision>)>,
@@ -64,16 +65,19 @@ impl Values {
     /// is a `(key, range_end)`, as in a request.
     pub fn add(&mut self, store: &Store, command: usize, ranges: &[(&[u8], &[u8])]) {
         let (mut versions, mut bytes, mut is_complete) = (Vec::new(), 0, true);
+        let has_limits = self.has_limits;
+        let is_over =
+            |values: usize, bytes: usize| has_limits && (values > MAX_VALUES || bytes > MAX_BYTES);
         for (key, range_end) in ranges {
             let range = KeyRange::new(key, range_end);
-            let mut visit = |key: &[u8], version: Version, handle| {
+            let mut visit = |_: &[u8], version: Version, handle| {
                 let at = version.modified;
                 versions.push(at);
                 let kv = match self.kvs.entry(at) {
                     Entry::Occupied(known) => Some(known.into_mut()),
                     Entry::Vacant(vacant) => {
-                        let cached = store.cached(key, version, handle);
-                        let cached = cached.or_else(|| store.cache.loaded(at));
+                        let cached = store.cached(&[], version, handle);
+                        let cached = cached.or_else(|| store.cache.loaded(at).map(without_key));
                         cached.map(|kv| vacant.insert(kv))
                     }
                 };
@@ -81,16 +85,18 @@ impl Values {
                     Some(kv) => bytes += kv.value.len(),
                     None => is_complete = false,
                 }
-                match self.has_limits && (versions.len() > MAX_VALUES || bytes > MAX_BYTES) {
+                match is_over(versions.len(), bytes) {
                     true => ControlFlow::Break(()),
                     false => ControlFlow::Continue(()),
                 }
             };
             store.index.walk(&range, store.revision(), &mut visit);
+            if is_over(versions.len(), bytes) {
+                self.refused.insert(command, ApiError::TooManyOps.into());
+                return;
+            }
         }
-        if self.has_limits && (versions.len() > MAX_VALUES || bytes > MAX_BYTES) {
-            self.refused.insert(command, ApiError::TooManyOps.into());
-        } else if !is_complete {
+        if !is_complete {
             self.incomplete.push((command, versions));
         }
     }
@@ -112,7 +118,7 @@ impl Values {
             let kv = match self.kvs.entry(*at) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(vacant) => {
-                    let kv = self.reader.load_kv(view, *at);
+                    let kv = self.reader.load_kv(view, *at).map(without_key);
                     vacant.insert(kv.map_err(|fault| Pin::explain(Some(&self.pin), fault))?)
                 }
             };
@@ -122,6 +128,15 @@ impl Values {
             }
         }
         Ok(())
+    }
+}
+
+/// Drops the key of a loaded version. Copies the value, because a slice would keep the whole record alive.
+fn without_key(kv: KeyValue) -> KeyValue {
+    KeyValue {
+        key: Bytes::new(),
+        value: Bytes::copy_from_slice(&kv.value),
+        ..kv
     }
 }
 
@@ -142,6 +157,9 @@ impl Store {
             };
             let range = KeyRange::new(key, range_end);
             self.index.walk(&range, self.revision(), &mut visit);
+            if visited > MAX_VALUES {
+                break;
+            }
         }
         let mut values = self.values(&[]);
         // A command that needs more than `MAX_VALUES` values is rejected, so nothing is loaded for it.
@@ -166,7 +184,8 @@ impl Store {
         values
     }
 
-    /// Returns the version that was written at `at`: one of `values`, or a change of the same log entry.
+    /// Returns the version that was written at `at`: one of `values`, or a change of the same log entry. Its key
+    /// may be empty.
     pub(super) fn value<'a>(&'a self, values: Option<&'a Values>, at: Revision) -> &'a KeyValue {
         let loaded = values.and_then(|values| values.kvs.get(&at));
         loaded.unwrap_or_else(|| {
@@ -224,5 +243,29 @@ mod tests {
         bench.damage(2);
         let refused = values.load(&bench.tables).take_refused();
         assert_eq!(refused.into_keys().collect::<Vec<_>>(), [0, 2]);
+    }
+
+    #[test]
+    fn values_keep_neither_keys_nor_records() {
+        let all: &[(&[u8], &[u8])] = &[(b"", &[0])];
+        let mut bench = Bench::caching(1 << 20, 1);
+        let written = bench.store.values(all);
+        bench.store = Store::restore(&bench.tables, 1 << 20).expect("no damage");
+        let loaded = bench.store.values(all).load(&bench.tables);
+        let reread = bench.store.values(all);
+        for values in [written, loaded, reread] {
+            let kv = values.kvs.values().next().expect("one value");
+            assert!(kv.key.is_empty() && kv.value.is_unique());
+            assert_eq!(kv.value, "old");
+        }
+    }
+
+    #[test]
+    fn no_more_values_are_collected_beyond_the_limit() {
+        let bench = Bench::caching(1 << 20, 2);
+        let mut ranges = vec![(&b"000000"[..], &b""[..]); MAX_VALUES + 1];
+        ranges.push((&b"000001"[..], &b""[..]));
+        let values = bench.store.values(&ranges);
+        assert_eq!((values.refused.len(), values.kvs.len()), (1, 1));
     }
 }
