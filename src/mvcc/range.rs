@@ -37,9 +37,9 @@ use crate::storage::View;
 pub(super) const STEP_KEYS: usize = 512;
 pub(super) const STEP_BYTES: usize = 1 << 20;
 
-/// The maximum number of bytes of single values that one log entry copies for its responses while the store is locked.
-/// Values are copied because the cache cannot find them once they are overwritten. Further values are loaded after the
-/// entry is applied.
+/// The maximum number of bytes of single values that a log entry or a read-only transaction copies for its responses
+/// while the store is locked. Values are copied because the cache cannot find them once they are overwritten. Further
+/// values are loaded without the lock.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
 /// Sorting this many keys takes less time than loading one value.
@@ -168,14 +168,16 @@ impl RangeScan {
     /// Starts a Range on `store`. `request` has passed [`check`]. The requested data stays readable from now on,
     /// whatever is written or compacted before the next step.
     pub fn start(store: &Store, request: &RangeRequest) -> Result<RangeScan, ApiError> {
-        RangeScan::start_before(store, request, Revision::after(store.revision()))
+        RangeScan::start_before(store, request, Revision::after(store.revision()), 0)
     }
 
-    /// Like [`RangeScan::start`], in a transaction whose next change is `next`.
+    /// Like [`RangeScan::start`], in a transaction whose next change is `next`. Earlier ranges have copied `copied`
+    /// bytes under the same lock.
     pub(super) fn start_before(
         store: &Store,
         request: &RangeRequest,
         next: Revision,
+        copied: usize,
     ) -> Result<RangeScan, ApiError> {
         let current = next.current();
         let revision = store.revision_at(request.revision, current)?;
@@ -205,9 +207,7 @@ impl RangeScan {
             sort,
             wanted: match sort {
                 _ if request.keys_only && !by_value => CopyValues::Lease,
-                _ if request.range_end.is_empty() && store.copied >= MAX_COPIED_BYTES => {
-                    CopyValues::Last
-                }
+                _ if request.range_end.is_empty() && copied >= MAX_COPIED_BYTES => CopyValues::Last,
                 Some(_) if !by_value && limit < usize::MAX => CopyValues::Last,
                 _ => CopyValues::AsFound,
             },

@@ -84,7 +84,7 @@ pub struct Store {
     /// The ranges that the response to the last command needs. See [`Store::take_ranges`].
     ranges: Vec<RangeScan>,
     /// Bytes that were copied for the responses to this log entry.
-    pub(super) copied: usize,
+    copied: usize,
 }
 
 /// A running transaction. It gets the next revision with its first change.
@@ -286,7 +286,7 @@ impl Store {
 
     /// Starts a range that only the response needs. Unless it is a single key, nothing is read yet.
     pub(super) fn read_later(&mut self, change: &Change, request: &RangeRequest) {
-        let scan = RangeScan::start_before(self, request, change.next);
+        let scan = RangeScan::start_before(self, request, change.next, self.copied);
         let scan = scan.expect("its revision was checked before the first change");
         self.copied += scan.bytes();
         self.ranges.push(scan);

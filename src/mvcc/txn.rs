@@ -485,16 +485,14 @@ impl Store {
         }
         let revision = values.revision;
         let path = self.decide(request, revision, &|_| false, Some(&values))?;
-        let (mut ranges, mut responses) = (Vec::new(), Vec::new());
+        let (mut ranges, mut responses, mut copied) = (Vec::new(), Vec::new(), 0);
         for op in branch(request, path.succeeded) {
             let Some(Request::RequestRange(range)) = &op.request else {
                 return Err(ApiError::KeyNotFound.into());
             };
-            ranges.push(RangeScan::start_before(
-                self,
-                range,
-                Revision::after(revision),
-            )?);
+            let scan = RangeScan::start_before(self, range, Revision::after(revision), copied)?;
+            copied += scan.bytes();
+            ranges.push(scan);
             responses.push(ResponseOp {
                 response: Some(Response::ResponseRange(RangeResponse::default())),
             });

@@ -412,3 +412,22 @@ fn the_check_for_duplicate_keys_is_not_quadratic() {
     let request = nested(groups.collect(), 50);
     assert_eq!(check(&request, 1000), Ok(()));
 }
+
+#[test]
+fn a_read_only_transaction_copies_few_values_under_the_lock() {
+    let mut bench = Bench::caching(32 << 20, 0);
+    bench.put(0..1, &[7; 1 << 19]);
+    let range = operation(Request::RequestRange(RangeRequest {
+        key: b"000000".to_vec(),
+        ..Default::default()
+    }));
+    let values = bench.store.values(&[]);
+    let begun = bench.store.read_txn(&txn(vec![range; 8]), values);
+    let (_, ranges) = begun.expect("allowed").expect("the same store");
+    let copied = ranges.iter().map(RangeScan::bytes).sum::<usize>();
+    assert!((1 << 19..1 << 21).contains(&copied), "{copied} bytes");
+    for range in ranges {
+        let found = range.finish(&bench.tables).expect("readable");
+        assert_eq!(found.into_response().kvs[0].value.len(), 1 << 19);
+    }
+}
