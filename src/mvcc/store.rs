@@ -19,6 +19,7 @@ use super::index::Version;
 use super::origin::Source;
 use super::pin::Pin;
 use super::range::RangeScan;
+use super::range::STEP_BYTES;
 use super::range::header;
 use super::record;
 use super::record::Encoder;
@@ -402,13 +403,14 @@ impl Store {
     ) -> usize {
         // The keys of one step are concatenated in `keys`.
         let (mut keys, mut spans, mut deleted) = (Vec::new(), Vec::new(), 0);
+        let is_full = |keys: usize, bytes: usize| keys == DELETE_STEP_KEYS || bytes >= STEP_BYTES;
         loop {
             let mut collect = |key: &[u8], _, _| {
                 spans.push(keys.len()..keys.len() + key.len());
                 keys.extend_from_slice(key);
-                match spans.len() {
-                    DELETE_STEP_KEYS => ControlFlow::Break(()),
-                    _ => ControlFlow::Continue(()),
+                match is_full(spans.len(), keys.len()) {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
                 }
             };
             self.index.walk(&range, change.next.current(), &mut collect);
@@ -417,7 +419,7 @@ impl Store {
                 assert!(was_live, "a key that was just found is live");
             }
             deleted += spans.len();
-            let Some(last) = spans.get(DELETE_STEP_KEYS - 1) else {
+            let Some(last) = spans.last().filter(|_| is_full(spans.len(), keys.len())) else {
                 return deleted;
             };
             range.start = keys[last.clone()].to_vec();
