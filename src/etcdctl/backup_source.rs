@@ -31,7 +31,7 @@ struct Candidate {
 
 /// Returns the best of the configured endpoints.
 pub async fn choose(context: &mut Context) -> Result<String, Failure> {
-    let config = context.settings()?.config.clone();
+    let config = context.endpoints_config().await?;
     let probes = config.endpoints.iter().map(|it| probe(it, &config));
     let (mut candidates, mut errors) = (Vec::new(), String::new());
     for (endpoint, probed) in config.endpoints.iter().zip(join_all(probes).await) {

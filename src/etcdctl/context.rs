@@ -149,6 +149,14 @@ impl Context {
         connect(config).await
     }
 
+    /// Returns the configuration for commands that contact each endpoint. In these, etcdctl ignores `--discovery-srv`.
+    pub async fn endpoints_config(&mut self) -> Result<Config, Failure> {
+        match self.voice {
+            Voice::Etcd => Ok(self.settings()?.config.clone()),
+            Voice::Own => self.client_config().await,
+        }
+    }
+
     /// Returns the client configuration. With `--discovery-srv`, the endpoints come from DNS.
     pub async fn client_config(&mut self) -> Result<Config, Failure> {
         let settings = self.settings()?.clone();
@@ -164,6 +172,11 @@ impl Context {
             }
             if !found.is_empty() {
                 config.endpoints = found;
+            }
+            // Keep the endpoints, because they decide which others get the credentials: see `config_of`.
+            if let (Voice::Own, Some(settings)) = (self.voice, &mut self.settings) {
+                settings.config.endpoints.clone_from(&config.endpoints);
+                settings.globals.discovery_srv.clear();
             }
         }
         Ok(config)

@@ -30,7 +30,7 @@ pub struct Doctor {}
 
 impl Doctor {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let config = context.settings()?.config.clone();
+        let config = context.endpoints_config().await?;
         if config.endpoints.is_empty() {
             let reason = "etcdclient: no available endpoints".into();
             return Err(client::Error::Setup(reason).into());

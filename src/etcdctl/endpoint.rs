@@ -88,7 +88,7 @@ impl Endpoint {
 /// Returns the configured endpoints, or the client URLs of all members if `cluster` is true.
 pub async fn endpoints(cluster: bool, context: &mut Context) -> Result<Vec<String>, Failure> {
     if !cluster {
-        return Ok(context.settings()?.config.endpoints.clone());
+        return Ok(context.endpoints_config().await?.endpoints);
     }
     let client = context.client().await?.cluster();
     // At a terminal, `kv status` must also work without a quorum, which is when an operator needs it most.

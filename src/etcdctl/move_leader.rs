@@ -35,7 +35,7 @@ impl MoveLeader {
             return Err(Failure::args("move-leader command needs 1 argument"));
         };
         let target_id = member_id(context, target, |why| why).await?;
-        let config = context.settings()?.config.clone();
+        let config = context.endpoints_config().await?;
         let mut endpoints = config.endpoints.clone();
         if context.voice == Voice::Own {
             // Only the leader accepts the request. It need not be in `--endpoints`, and other members may be down.

@@ -96,7 +96,7 @@ impl Snapshot {
 
 /// Downloads a snapshot to `path`. Returns the server's storage version.
 async fn save(path: &Path, for_etcd: bool, context: &mut Context) -> Result<String, Failure> {
-    let mut endpoints = context.settings()?.config.endpoints.clone();
+    let mut endpoints = context.endpoints_config().await?.endpoints;
     match (context.voice, &endpoints[..]) {
         (Voice::Etcd, _) | (_, []) => {}
         (Voice::Own, [only]) => backup_source::check(only, &context.settings()?.config).await,

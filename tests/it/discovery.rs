@@ -117,6 +117,18 @@ fn members_and_clients_use_srv_records() {
         .expect("kv ctl runs");
     let complaint = String::from_utf8_lossy(&put.stderr);
     assert_eq!(put.stdout, b"OK\n", "{complaint}");
+
+    // A command for each endpoint must not fall back to 127.0.0.1:2379, where any local user can listen.
+    let health = Command::new(binary())
+        .env(name, value)
+        .args(["endpoint", "health", "--discovery-srv", DOMAIN])
+        .output()
+        .expect("kv runs");
+    let report = String::from_utf8([health.stdout, health.stderr].concat()).unwrap();
+    assert!(
+        report.contains("is healthy") && !report.contains(":2379 "),
+        "{report}"
+    );
 }
 
 /// The certificates name only the domain, not a host. No flag names a CA, so the system's roots are used.

@@ -62,7 +62,7 @@ pub struct Top {
 
 impl Top {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
-        let config = context.settings()?.config.clone();
+        let config = context.endpoints_config().await?;
         let changes = Changes::default();
         let counter = match self.keys {
             true => Some(watch(&changes, context).await?),
