@@ -37,6 +37,13 @@ impl Config {
         }
     }
 
+    /// Returns true if all endpoints are on this machine.
+    pub fn is_local(&self) -> bool {
+        self.endpoints
+            .iter()
+            .all(|it| is_local(&Address::read(it).1))
+    }
+
     /// As in etcd, the first endpoint decides whether a client uses TLS for all of them.
     pub(super) fn uses_tls(&self) -> bool {
         let scheme = self.endpoints.first().and_then(|it| Address::read(it).0);

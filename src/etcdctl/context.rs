@@ -199,6 +199,14 @@ impl Context {
         Ok(())
     }
 
+    /// Lets the members of a cluster on this machine get the credentials, so that `--cluster` works as in etcdctl.
+    pub fn trust_if_local(&mut self, urls: &[String]) {
+        let config = self.settings.as_mut().map(|it| &mut it.config);
+        if let Some(config) = config.filter(|it| it.is_local()) {
+            config.trusted_urls = urls.to_vec();
+        }
+    }
+
     /// Returns the configuration for a single endpoint. etcdctl sends the credentials to any endpoint.
     pub fn config_of(&mut self, endpoint: &str) -> Result<Config, Failure> {
         let mut config = self.settings()?.config.clone();

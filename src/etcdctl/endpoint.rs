@@ -100,7 +100,9 @@ pub async fn endpoints(cluster: bool, context: &mut Context) -> Result<Vec<Strin
         ))
     })?;
     let members = members.members.into_iter();
-    Ok(members.flat_map(|member| member.client_ur_ls).collect())
+    let urls: Vec<_> = members.flat_map(|member| member.client_ur_ls).collect();
+    context.trust_if_local(&urls);
+    Ok(urls)
 }
 
 /// Probes all endpoints concurrently, and reports them in the order in which they answer.

@@ -97,3 +97,28 @@ fn only_etcdctl_sends_a_password_without_the_tls_of_the_first_endpoint() {
         );
     }
 }
+
+#[test]
+fn cluster_flag_reaches_the_members_of_a_local_cluster_with_a_password() {
+    let dir = TempDir::new("trust-local");
+    let advertised = format!("http://127.0.0.1:{}", free_port());
+    let mut server = Server::prepare(dir.path(), &["--bcrypt-cost=4"]);
+    let named = server.client_url();
+    server.add_flag(format!("--listen-client-urls={named},{advertised}"));
+    server.add_flag(format!("--advertise-client-urls={advertised}"));
+    server.restart();
+    for words in [
+        "user add root:pw",
+        "user grant-role root root",
+        "auth enable",
+        "endpoint status --cluster --user=root:pw",
+    ] {
+        let mut command = Command::new(binary());
+        command
+            .args(words.split(' '))
+            .arg(format!("--endpoints={named}"));
+        command.args(["--command-timeout=60s", "--dial-timeout=60s"]);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{words}: {output:?}");
+    }
+}
