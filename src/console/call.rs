@@ -50,6 +50,8 @@ pub struct Params {
     /// For an undo: the single revision to undo.
     pub revert: Option<i64>,
     pub without_lease: Option<bool>,
+    /// For an undo: identifies the plan of the preview.
+    pub fingerprint: Option<String>,
     pub user: Option<String>,
     pub password: Option<String>,
     /// A member, a lease or an undo, in hexadecimal: JavaScript's numbers have only 53 bits.

@@ -1,6 +1,9 @@
 //! The calls that show past and live changes, and undo them. [`crate::client::history`] does the work.
 
 use std::collections::VecDeque;
+use std::hash::DefaultHasher;
+use std::hash::Hash;
+use std::hash::Hasher;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -240,6 +243,7 @@ pub async fn plan_undo(call: &Call) -> Result<Value> {
     Ok(json!({
         "to": plan.to,
         "revision": plan.at,
+        "fingerprint": fingerprint(&plan),
         "count": plan.steps.len(),
         "creates": count(&plan.steps, Effect::Create),
         "updates": count(&plan.steps, Effect::Update),
@@ -253,14 +257,28 @@ pub async fn plan_undo(call: &Call) -> Result<Value> {
     }))
 }
 
-/// Computes the previewed plan again, and applies it. It fails if the keys have changed since the preview.
+/// Identifies what a plan does. Two plans for the same revision differ if a lease has ended in between.
+fn fingerprint(plan: &Plan) -> String {
+    let mut hasher = DefaultHasher::new();
+    for step in &plan.steps {
+        (&step.key, step.effect as u8, step.lease).hash(&mut hasher);
+    }
+    format!("{:x}", hasher.finish())
+}
+
+/// Computes the previewed plan again, and applies it. It fails if keys or leases have changed since the preview.
 pub async fn apply_undo(call: &Call) -> Result<Value> {
     let params = &call.params;
     let at = required(params.revision.filter(|at| *at > 0), "revision")?;
     // An age such as "10 minutes ago" would now mean another revision than in the preview.
     let is_fixed = params.revert.is_some() || matches!(params.to, Some(Point::Revision(_)));
     required(is_fixed.then_some(()), "to")?;
+    let previewed = required(params.fingerprint.as_ref(), "fingerprint")?;
     let (plan, _memory) = plan(call, at).await?;
+    if fingerprint(&plan) != *previewed {
+        let message = "a lease has ended since the preview; no key was written";
+        return Err(Error::new(Code::Conflict, message));
+    }
     let mut applied = 0;
     let report = |done, _| {
         applied = done;

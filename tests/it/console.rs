@@ -119,6 +119,15 @@ impl Browser {
         }
     }
 
+    /// Plans an undo, and adds what is needed to apply that plan.
+    fn preview(&self, undo: &mut Value) -> Value {
+        let plan = self.ok("undo/plan", undo.clone());
+        for field in ["revision", "fingerprint"] {
+            undo[field] = plan[field].clone();
+        }
+        plan
+    }
+
     fn create(&self, key: &str, text: &str) -> Value {
         self.ok(
             "put",
@@ -565,6 +574,22 @@ fn folders_have_exact_counts_for_every_page_size() {
 }
 
 #[test]
+fn undo_fails_if_a_lease_has_ended_since_the_preview() {
+    let dir = TempDir::new("console");
+    let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
+    let local = Local::start(&server, &["--write"]);
+    let granted = run(&server, "lease grant 1000");
+    let lease = granted.split(' ').nth(1).expect("an ID");
+    run(&server, &format!("put /lock held --lease={lease}"));
+    run(&server, "del /lock");
+    let mut undo = json!({ "prefix": "/", "revert": 3, "without_lease": true });
+    assert_eq!(local.1.preview(&mut undo)["creates"], 1);
+    run(&server, &format!("lease revoke {lease}"));
+    local.1.fails("conflict", "undo/apply", undo);
+    assert_eq!(run(&server, "get /lock"), "");
+}
+
+#[test]
 fn a_deletion_is_found_in_the_log_and_undone() {
     let dir = TempDir::new("console");
     let server = Server::start(dir.path(), &["--unsafe-no-fsync"]);
@@ -583,11 +608,10 @@ fn a_deletion_is_found_in_the_log_and_undone() {
     assert_eq!(browser.all("log", json!({}), "commits").len(), 61);
 
     let mut undo = json!({ "prefix": "/a/", "revert": 62 });
-    undo["revision"] = browser.ok("undo/plan", undo.clone())["revision"].clone();
+    browser.preview(&mut undo);
     browser.create("/a/7", "new");
     browser.fails("conflict", "undo/apply", undo.clone());
-    let plan = browser.ok("undo/plan", undo.clone());
-    undo["revision"] = plan["revision"].clone();
+    let plan = browser.preview(&mut undo);
     assert_eq!(
         pick(&[plan], &["creates", "skipped_count"]),
         json!([[59, 1]])

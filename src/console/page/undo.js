@@ -53,7 +53,8 @@ function Attempt({ target, retry }) {
   const { data: plan, error } = useCall("undo/plan", target);
   const [id] = useState(() => crypto.getRandomValues(new BigUint64Array(1))[0].toString(16));
   const apply = useAction(async () => {
-    const { applied } = await call("undo/apply", { ...target, id, to: plan.to, revision: plan.revision });
+    const { to, revision, fingerprint } = plan;
+    const { applied } = await call("undo/apply", { ...target, id, to, revision, fingerprint });
     finish(`Changed ${count(applied, "key")}`);
   });
   const scope = target.key == null ? html`<${Scope} prefix=${target.prefix} />` : html`<code>${target.key}</code>`;
