@@ -103,7 +103,9 @@ impl Tail {
                 break;
             }
             size += change.bytes();
-            events.extend(change.events.iter().cloned());
+            // A change can start before `from`: an expiry of several leases has one revision for each.
+            let later = change.events.iter().filter(|it| it.revision() >= from);
+            events.extend(later.cloned());
             next = change.revision + 1;
         }
         (next > from).then_some((events, next))

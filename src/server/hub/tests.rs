@@ -12,12 +12,15 @@ use super::super::data::Joined;
 use super::previous::Loaded;
 use super::*;
 use crate::auth::Caller;
+use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::mvcc::record;
 use crate::proto::etcdserverpb::CompactionRequest;
 use crate::proto::etcdserverpb::DeleteRangeRequest;
+use crate::proto::etcdserverpb::LeaseGrantRequest;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::WatchResponse;
+use crate::proto::kvpb::LeaseExpireRequest;
 use crate::proto::mvccpb::KeyValue;
 use crate::raft::Held;
 use crate::runtime::blocking::blocking;
@@ -340,6 +343,49 @@ async fn previous_values_are_loaded_in_slices() {
             task.step().await.expect("the store is readable");
         }
         assert!(!task.read_back().await.expect("the store is readable"));
+    })
+    .await;
+}
+
+/// The expiry is one change in the history, with one revision for each lease.
+#[tokio::test]
+async fn catching_up_advances_through_one_expiry_of_many_leases() {
+    const LEASES: i64 = 4;
+    with_member("expiry-slices", async |node, _| {
+        let mut expiry = LeaseExpireRequest::default();
+        for id in 1..=LEASES {
+            let grant = Command::LeaseGrant(LeaseGrantRequest { id, ttl: 1000 });
+            let put = Command::Put(PutRequest {
+                key: format!("k{id}").into_bytes(),
+                value: vec![7; SMALL_SLICE_BYTES],
+                lease: id,
+                ..PutRequest::default()
+            });
+            for command in [grant, put] {
+                node.propose(command, Caller::default())
+                    .await
+                    .expect("stored");
+            }
+            expiry.leases.push(id);
+            expiry
+                .generations
+                .extend(node.machine().lessor.generation(LeaseId(id)));
+        }
+        let now = node.machine().store.revision();
+        let expired = node.propose_in(node.term(), Command::LeaseExpire(expiry));
+        expired.await.expect("applied");
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        task.slice_bytes = SMALL_SLICE_BYTES;
+        let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
+        let created = watch.create(in_full(now + 1), Ok(Who::Anonymous), now);
+        created.await.expect("a hub");
+        let mut events = 0;
+        for _ in 0..2 * LEASES {
+            while task.step().await.expect("the store is readable") {}
+            events += responses(&stream).map(|it| it.events.len()).sum::<usize>();
+            task.read_back().await.expect("the store is readable");
+        }
+        assert_eq!(events, LEASES as usize);
     })
     .await;
 }
