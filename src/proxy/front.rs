@@ -213,9 +213,13 @@ impl Front {
             Method::Txn => txn::decoded_bytes(usize::MAX, &message).unwrap_or_default(),
             _ => 0,
         };
+        let unpacked = match encoding {
+            Encoding::Identity => 0,
+            Encoding::Gzip => message.len(),
+        };
         let _decoded = remote
             .memory
-            .try_charge(Kind::Requests, message.len() + decoded)?;
+            .try_charge(Kind::Requests, unpacked + decoded)?;
         let client = Caller::of(headers).client(client);
         let frame = namespaced::answer(&client, method, &message, encoding).await?;
         body::reply(method, frame, encoding, remote)
