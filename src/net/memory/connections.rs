@@ -24,11 +24,9 @@ const MIN_ADMISSIONS: usize = 16;
 /// A connection is accepted after this time in any case, because the task that measures the process can be blocked.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A client that has waited this often, about a second in total, is rejected whenever it would have to wait.
-const MAX_WAITS: usize = 10;
-
-/// The waits of at most this many clients are counted. Then the counts start again.
-const MAX_WAITING_CLIENTS: usize = 1000;
+/// A client with this many penalty points is rejected instead of delayed. It gets two points when it finds no admission,
+/// and loses one with each measurement. So a client that is delayed all the time is rejected after a second.
+const MAX_PENALTY: usize = 10;
 
 pub static CONNECTIONS: Connections = Connections::new();
 
@@ -39,8 +37,8 @@ pub struct Connections {
     admitted: AtomicUsize,
     /// Above this size, connections are closed. It is raised if closing them has not made the process small enough.
     tolerated: AtomicUsize,
-    /// How often each client has waited for an admission, since the last measurement with admissions left over.
-    waits: Mutex<BTreeMap<String, usize>>,
+    /// The penalty points of the clients that have any: see [`MAX_PENALTY`].
+    penalties: Mutex<BTreeMap<String, usize>>,
     next_number: AtomicU64,
     /// The open connections by client and number. Dropping a sender closes its connection.
     open: Mutex<BTreeMap<String, BTreeMap<u64, oneshot::Sender<()>>>>,
@@ -52,7 +50,7 @@ impl Connections {
             admissions: Semaphore::const_new(Semaphore::MAX_PERMITS),
             admitted: AtomicUsize::new(0),
             tolerated: AtomicUsize::new(0),
-            waits: Mutex::new(BTreeMap::new()),
+            penalties: Mutex::new(BTreeMap::new()),
             next_number: AtomicU64::new(0),
             open: Mutex::new(BTreeMap::new()),
         }
@@ -62,12 +60,13 @@ impl Connections {
     /// `None` instead of waiting for a client that has waited too often, because other clients would wait behind it.
     pub async fn admit(&self, client: &str) -> Option<Admission<'_>> {
         if self.admissions.available_permits() == 0 {
-            let mut waits = self.waits.lock();
-            let own = waits.entry(client.into()).or_default();
-            if *own == MAX_WAITS {
+            let mut penalties = self.penalties.lock();
+            let points = penalties.entry(client.into()).or_default();
+            let is_rejected = *points >= MAX_PENALTY;
+            *points = (*points + 2).min(2 * MAX_PENALTY);
+            if is_rejected {
                 return None;
             }
-            *own += 1;
         }
         let permit = tokio::time::timeout(ADMISSION_TIMEOUT, self.admissions.acquire());
         if let Ok(Ok(permit)) = permit.await {
@@ -95,14 +94,14 @@ impl Connections {
         // A connection that waits for its thread has not allocated its buffers yet.
         let waiting = (self.admitted.load(Ordering::Relaxed)).saturating_sub(count);
         let fitting = (max_size.saturating_sub(size) / BUSY_BYTES).max(MIN_ADMISSIONS);
-        let unused = self.admissions.forget_permits(usize::MAX);
+        self.admissions.forget_permits(usize::MAX);
         self.admissions
             .add_permits(fitting.saturating_sub(waiting).max(1));
 
-        let mut waits = self.waits.lock();
-        if unused > 0 || waits.len() > MAX_WAITING_CLIENTS {
-            waits.clear();
-        }
+        self.penalties.lock().retain(|_, points| {
+            *points -= 1;
+            *points > 0
+        });
 
         // As many connections stay as fit into the fifth of the limit that the budget leaves for buffers.
         let kept = limit / 5 / BUSY_BYTES;
@@ -227,11 +226,15 @@ mod tests {
             (0..MIN_ADMISSIONS).for_each(|_| assert!(admit("flood").flatten().is_some()));
             admit("flood").is_some_and(|admission| admission.is_none())
         };
-        (0..MAX_WAITS).for_each(|_| assert!(!is_rejected_after_a_burst()));
-        assert!(is_rejected_after_a_burst());
-        assert!(admit("operator").is_none(), "the operator waits");
-        connections.enforce(LIMIT, LIMIT);
-        assert!(!is_rejected_after_a_burst(), "the flood has paused");
+        (0..MAX_PENALTY).for_each(|_| assert!(!is_rejected_after_a_burst()));
+        for _ in 0..5 * MAX_PENALTY {
+            assert!(is_rejected_after_a_burst() && is_rejected_after_a_burst());
+            assert!(admit("operator").is_none(), "the operator only waits");
+        }
+        for _ in 0..2 * MAX_PENALTY {
+            connections.enforce(LIMIT, LIMIT);
+        }
+        assert!(connections.penalties.lock().is_empty());
     }
 
     #[tokio::test]
