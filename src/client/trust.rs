@@ -39,9 +39,13 @@ impl Config {
 
     /// Returns true if all endpoints are on this machine.
     pub fn is_local(&self) -> bool {
-        self.endpoints
-            .iter()
-            .all(|it| is_local(&Address::read(it).1))
+        self.endpoints.iter().all(|endpoint| {
+            let address = Address::read(endpoint).1;
+            // `is_local` also accepts names that only contain "localhost". That is safe only for distrust.
+            let host = address.host();
+            is_local(&address)
+                && (host == "localhost" || !host.to_lowercase().contains("localhost"))
+        })
     }
 
     /// As in etcd, the first endpoint decides whether a client uses TLS for all of them.

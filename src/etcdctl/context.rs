@@ -172,6 +172,12 @@ impl Context {
             }
             if !found.is_empty() {
                 config.endpoints = found;
+            } else if self.voice == Voice::Own && config.user.is_some() && !self.is_set("endpoints")
+            {
+                // The default endpoint would get the password, and any local user can listen there.
+                return Err(Failure::error(format!(
+                    "the SRV records of {domain} name no usable endpoint; check them, or use --endpoints"
+                )));
             }
             // Keep the endpoints, because they decide which others get the credentials: see `config_of`.
             if let (Voice::Own, Some(settings)) = (self.voice, &mut self.settings) {
