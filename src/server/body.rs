@@ -28,7 +28,7 @@ pub enum Body {
     Stream(UnsyncBoxBody<Data, Status>),
 }
 
-/// The next frame of a successful unary call.
+/// The frame that the response to a successful unary call sends next: the message, then the trailers.
 pub enum Unary {
     Message(Data),
     Trailers,
@@ -60,7 +60,8 @@ impl Body {
         Body::Text(None)
     }
 
-    /// Charges the body to a connection until the client has read it. gRPC calls charge their responses themselves.
+    /// Charges the body to the memory budget of a connection until the client has read it. Not used for gRPC responses,
+    /// which their calls charge.
     pub fn charged(self, account: &Arc<Account>) -> Body {
         self.charged_as(account, Kind::Responses)
     }

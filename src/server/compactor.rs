@@ -37,7 +37,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 /// Retry interval for deleting compacted records while a reader still needs old revisions.
 const HELD_RETRY: Duration = Duration::from_millis(50);
-/// Longest wait before a slice of deletions, if the storage engine is behind with its writes.
+/// Longest time that a batch of deletions waits for the storage engine to catch up with its writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
 /// Disk space needed to delete one record: the storage engine copies the record's page before it frees the old one.
 const PAGE_BYTES: u64 = 8 << 10;
@@ -233,12 +233,13 @@ pub async fn compact(member: &Member, revision: i64) -> Result<(), Error> {
     }
 }
 
-/// Limits how fast compacted records are deleted. By default, slices have no extra size limit and no pause.
+/// Limits how fast compacted records are deleted. They are deleted in batches ("slices"). By default, a batch has no
+/// extra size limit, and there is no pause between batches.
 #[derive(Clone, Copy)]
 pub struct ReclaimLimits {
-    /// Maximum number of records dropped in one slice.
+    /// Maximum number of compacted records that are deleted in one batch.
     records: usize,
-    /// Pause between two slices.
+    /// The pause between two batches of deletions of compacted records.
     pause: Duration,
 }
 
@@ -335,7 +336,7 @@ async fn wait_for_engine(node: &Node) {
     }
 }
 
-/// Deletes one slice of compacted records. Holds the state machine's lock, to stay in order with other writes.
+/// Deletes one batch of compacted records. Holds the state machine's lock, to stay in order with other writes.
 fn reclaim_slice(node: &Node, records: usize) -> (Progress, i64) {
     let mut machine = node.machine_mut();
     let held = Instant::now();

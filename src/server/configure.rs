@@ -108,8 +108,8 @@ fn use_default_host(typed: &mut FlagValues) {
     }
 }
 
-/// At a terminal, a flag overrides its variable, because the user has just typed it and sees the warning. In a service
-/// or a script, both come from files, and the conflict is an error as in etcd.
+/// Sets flags from environment variables. If both a flag and its variable are set, the flag wins at a terminal: the
+/// user has just typed it and sees the warning. In a service or a script, the conflict is an error as in etcd.
 fn from_environment(
     mut typed: FlagValues,
     mut environment: Vec<(String, String)>,

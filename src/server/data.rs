@@ -15,8 +15,8 @@ use crate::net::memory::SMALL_BYTES;
 /// Pieces of this size or larger are shared. Copying a smaller piece is cheaper than tracking it separately.
 const SHARED_BYTES: usize = 512;
 
-/// Response bytes that are not contiguous: parts of the copy buffer `own`, alternating with pieces that are shared with
-/// other responses.
+/// The bytes of a response, in several buffers. Small pieces are copied into the buffer `own`. Large pieces are shared
+/// with other responses, and are sent between the copied pieces.
 #[derive(Default)]
 pub struct Data {
     own: Bytes,
@@ -24,7 +24,7 @@ pub struct Data {
     gap: usize,
     next: Bytes,
     later: vec::IntoIter<Piece>,
-    /// Total number of bytes that remain.
+    /// The number of bytes of the response that have not been read yet.
     left: usize,
     /// The memory charge for these bytes. Released when the last byte is written to the socket.
     charge: Option<Charge>,
@@ -117,8 +117,9 @@ impl Buf for Data {
 pub struct Joined {
     own: Vec<u8>,
     pieces: Vec<Piece>,
-    /// Number of copied bytes before the last shared piece. `shared` is the total size of the shared pieces.
+    /// The number of copied bytes that come before the last shared piece.
     before: usize,
+    /// The total size of the shared pieces, in bytes.
     shared: usize,
 }
 

@@ -284,7 +284,8 @@ fn read_as_before(kind: Kind, value: &Json) -> Option<Json> {
     }
 }
 
-/// Sets a flag. `place` is the Go struct field that a type error names.
+/// Sets a flag to a value from the file. `place` is the name of etcd's Go struct field, for the message of a type
+/// error.
 fn set(
     typed: &mut FlagValues,
     flag: FoundFlag,

@@ -19,13 +19,15 @@ use crate::net::memory::BUDGET;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::text;
 
-/// How often the member checks for a shortage. The last quarter of the quota must last for this time.
+/// How often the member checks whether the store is short of space or memory. It is short, so that writes cannot fill
+/// the last quarter of the quota between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The pause after a failed compaction, so that an alarm or a missing leader does not fill the log.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
-/// Returns the revision to compact at instead of `requested`. Returns `None` if all history has to remain.
+/// Returns the revision to compact at instead of `requested`, so that the changes of the `--keep-history` period
+/// remain. Returns `None` if nothing can be compacted yet.
 pub async fn limit(member: &Member, requested: i64) -> Result<Option<i64>, Error> {
     let (node, period) = (&member.node, member.config.keep_history);
     if period.is_zero() {
@@ -66,7 +68,8 @@ pub async fn limit(member: &Member, requested: i64) -> Result<Option<i64>, Error
     Ok(Some(allowed).filter(|allowed| *allowed > moment.oldest))
 }
 
-/// Continues the postponed compaction ten times per period, and at once in a shortage. Never returns.
+/// Continues a compaction that `--keep-history` has postponed: ten times per `--keep-history` period, and at once if
+/// the store is short of space or memory. Never returns.
 pub async fn continue_postponed(member: &Member) {
     let period = member.config.keep_history;
     if period.is_zero() {
@@ -90,9 +93,9 @@ pub async fn continue_postponed(member: &Member) {
     }
 }
 
-/// Names the resource that the store is short of, and the remedy.
-///
-/// The size of the process is no criterion: any client can raise it with connections, and could then remove the history.
+/// If the store is short of space or memory, returns a text that names the resource and the remedy. The memory size of
+/// the process is not checked: any client could raise it by opening connections, and so cause the history to be
+/// removed.
 fn shortage(member: &Member) -> Option<&'static str> {
     let node = &member.node;
     let quota = command::quota(member.config.quota);

@@ -48,7 +48,7 @@ pub struct Member {
     pub traces: Option<Traces>,
     pub logins: Logins,
     pub services: Services,
-    /// Set once the member serves clients.
+    /// True once the member has started to serve clients.
     pub is_open: AtomicBool,
     /// Cancelled at shutdown to close client connections.
     pub stop: CancellationToken,

@@ -59,7 +59,7 @@ use crate::runtime::task;
 
 /// Timeout for fetching the member list, and for requests to finish at shutdown. Both are normally almost immediate.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Refresh interval while no client URL is known. It is also the minimum refresh interval.
+/// The minimum interval between two refreshes of the member list. It also applies while no client URL is known.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const FORWARDED: HeaderName = HeaderName::from_static("x-forwarded-for");
 

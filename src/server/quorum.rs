@@ -42,7 +42,7 @@ pub async fn watch(member: Arc<Member>, stop: CancellationToken) {
     }
 }
 
-/// The time without a leader so far, and its value at the last warning.
+/// Tracks how long the cluster has had no leader, and when the last warning about it was logged.
 #[derive(Default)]
 struct Leaderless {
     since: Duration,

@@ -38,8 +38,8 @@ const WAIT_FOR_SPACE: &str = "_KV_WAIT_FOR_SPACE";
 /// How often the free disk space is measured while startup waits for it.
 const SPACE_POLL: Duration = Duration::from_secs(5);
 
-/// The data needed to repair this member. Not set with `--force-new-cluster`: a repair restarts the process with that
-/// flag, which would remove all members that have joined since.
+/// The data needed to repair this member. It is not set with `--force-new-cluster`: a repair restarts the process with
+/// that flag, which would remove all members that have joined since.
 static MEMBER: OnceLock<Member> = OnceLock::new();
 
 struct Member {
@@ -49,7 +49,7 @@ struct Member {
     directories: Directories,
 }
 
-/// Set by the first thread that reports damage.
+/// True once a thread has reported damaged data, so that other threads do not report it again.
 static DAMAGE_REPORTED: AtomicBool = AtomicBool::new(false);
 
 pub fn of(config: &Config) -> Repair {

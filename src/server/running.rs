@@ -135,7 +135,8 @@ impl Running {
     fn start_background_tasks(&mut self, hub: HubTask) {
         let (member, stop) = (&self.member, &self.background_stop);
         self.background.spawn("hub", hub.run(stop.clone()));
-        // Expiry stops together with the renewals of clients, not after the last connection has closed.
+        // Stop lease expiry as soon as the shutdown stops lease renewals. Otherwise leases could expire while the
+        // client connections are closing.
         let leases = leases::run(member.clone(), member.stop.clone());
         let compactor = compactor::run(member.clone(), stop.clone());
         let corruption = corruption::run(member.clone(), stop.clone());

@@ -58,16 +58,18 @@ use crate::storage::disk::RealDisk;
 use crate::telemetry;
 use crate::telemetry::raw;
 
-/// While another process has locked the data directory: the retry interval, and the interval between warnings.
+/// How often startup tries again to lock a data directory that another process has locked.
 const LOCK_RETRY: Duration = Duration::from_millis(100);
+/// The interval between warnings while another process has locked the data directory.
 const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// A file descriptor limit at or below this leaves none for connections, so the server does not start.
 const RESERVED_FILES: u64 = 150;
 
-/// How long a stalled member may try to shut down cleanly.
+/// After a signal, the time that a stalled member gets to shut down cleanly before the process exits.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
-/// Additional time for a clean shutdown if the member is not stalled. systemd kills the process after 90 s.
+/// The time for a clean shutdown after `SHUTDOWN_GRACE` has passed, if the member is not stalled. Their sum stays below
+/// the 90 s after which systemd kills the process.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Runs the member until a signal arrives, the cluster removes it, or a task fails.

@@ -25,7 +25,7 @@ const DAY: i64 = 24 * 3600;
 /// The interval between checks for expiring certificates.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A warning is logged this many days before a certificate expires.
+/// The numbers of days before a certificate expires at which a warning is logged.
 const WARNINGS: [i64; 4] = [0, 1, 7, 30];
 
 /// The TLS configuration for incoming and outgoing connections. A listener without an acceptor does not accept TLS.
@@ -144,7 +144,7 @@ fn warning(left: i64) -> Option<i64> {
 /// The TLS options for clients or for peers, including the generated certificate with auto TLS.
 struct Side {
     options: Options,
-    /// True if a listen URL uses TLS.
+    /// True if at least one listen URL uses TLS.
     is_used: bool,
 }
 

@@ -27,8 +27,9 @@ use crate::client::collector::SpanStatus;
 use crate::release::VERSION;
 use crate::rpc::Method;
 
-/// Capacity of the span queue, and the number of spans in one export request.
+/// Maximum number of spans that wait to be exported.
 const MAX_QUEUED_SPANS: usize = 2048;
+/// Maximum number of spans in one export request.
 const MAX_BATCH_SPANS: usize = 512;
 const _: () = assert!(MAX_BATCH_SPANS <= MAX_QUEUED_SPANS);
 /// How long a span waits for its batch to fill.

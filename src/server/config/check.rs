@@ -6,8 +6,9 @@ use super::defaults::DEFAULT_NAME;
 use crate::cli::voice::Voice;
 use crate::net::Url;
 
-/// A larger quota or request limit causes a warning, as in etcd.
+/// A larger `--quota-backend-bytes` causes a warning, as in etcd.
 const MAX_QUOTA: i64 = 8 << 30;
+/// A larger `--max-request-bytes` causes a warning, as in etcd.
 const RECOMMENDED_MAX_REQUEST: u64 = 10 << 20;
 
 /// Rejects flags that contradict each other. The checks run in the same order as in etcd.

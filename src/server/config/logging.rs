@@ -60,7 +60,7 @@ pub fn logging(typed: &FlagValues) -> Result<telemetry::Options, LogRefusal> {
     })
 }
 
-/// Rotation requires exactly one file among the outputs.
+/// Parses the log rotation settings. Fails unless exactly one of the log outputs is a file.
 fn rotation(outputs: &[String], json: &str) -> Result<Rotation, String> {
     const STREAMS: [&str; 3] = ["default", "stderr", "stdout"];
     let files = outputs

@@ -47,7 +47,7 @@ use crate::net::Url;
 use crate::net::tls;
 use crate::storage::engine;
 
-/// How much a gRPC message may exceed `--max-request-bytes`.
+/// The number of bytes by which a gRPC message may exceed `--max-request-bytes`.
 const GRPC_OVERHEAD: usize = 512 << 10;
 
 /// The validated configuration of a server.
@@ -58,8 +58,8 @@ pub struct Config {
     /// True if `--data-dir` was not set, so that the default directory is used.
     pub data_dir_defaulted: bool,
     pub wal_dir: Option<PathBuf>,
-    /// The directories that the flags name, if etcd created them. kv's own `data_dir` and `wal_dir` are then
-    /// subdirectories of them.
+    /// The data and WAL directories from the flags, if etcd created them. kv then keeps its own files in
+    /// subdirectories, which `data_dir` and `wal_dir` name.
     pub etcd_dirs: Option<Dirs>,
     pub listen_peer: Vec<Url>,
     pub listen_client: Vec<Url>,
@@ -100,7 +100,7 @@ pub struct Config {
     pub compact_hash_check: Duration,
     /// How often to check whether a downgrade is complete. Zero disables the check.
     pub downgrade_check: Duration,
-    /// Compactions keep the changes of this period. Zero keeps none.
+    /// The value of `--keep-history`: compactions do not remove changes that are newer than this. Zero disables it.
     pub keep_history: Duration,
     /// Maximum number of records per compaction batch, and the pause between batches. `None` if the flag was not set.
     pub compaction_batch: Option<usize>,
@@ -122,18 +122,18 @@ pub struct Config {
     /// Names of the minimum and maximum TLS version. Empty means the default.
     pub tls_versions: (String, String),
     pub cipher_suites: Vec<String>,
-    /// Serve JSON under `/v3/`.
+    /// True if the JSON gateway is served under `/v3/`.
     pub enable_gateway: bool,
     pub console: bool,
     pub console_write: bool,
-    /// Add the leader's ID to response headers, as etcd 3.8 does.
+    /// True if response headers include the leader's ID, as in etcd 3.8.
     pub leader_in_headers: bool,
     pub enable_v2: bool,
     /// True if `--enable-v2` is set explicitly. etcd serves the v2 API only then.
     pub needs_v2: bool,
     /// Options for running as a v2 proxy instead of a member.
     pub proxy: proxy::Options,
-    /// Run a discovery service that creates discovery URLs.
+    /// True if this member also runs a discovery service, which creates discovery URLs.
     pub serves_discovery: bool,
     pub cors: Vec<String>,
     pub host_whitelist: Vec<String>,
@@ -147,7 +147,7 @@ pub struct Config {
     pub memory_limit: u64,
     pub cache_bytes: usize,
     pub checkpoint_records: u64,
-    /// Threads for client connections; at least one.
+    /// The number of threads that serve client connections. It is at least 1.
     pub threads: usize,
     pub logged: Logged,
 }

@@ -15,9 +15,9 @@ pub enum Mode {
 #[derive(Clone, Debug)]
 pub struct Options {
     pub mode: Mode,
-    /// Become a proxy if discovery finds that the cluster already has all its members.
+    /// True if the process becomes a v2 proxy when discovery finds that the cluster already has all its members.
     pub is_fallback: bool,
-    /// How long a member is skipped after it failed.
+    /// How long the v2 proxy skips a member after a request to it has failed.
     pub failure_wait: Duration,
     pub refresh_interval: Duration,
     pub dial_timeout: Duration,

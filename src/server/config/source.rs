@@ -25,13 +25,13 @@ pub struct Domain {
 #[derive(Clone, Debug)]
 pub struct Service {
     pub endpoints: Vec<String>,
-    /// Identifies the new cluster at the service.
+    /// The discovery token, which identifies the new cluster at the discovery service.
     pub token: String,
     pub dial_timeout: Duration,
     pub request_timeout: Duration,
     pub keepalive: Keepalive,
     pub certificates: tls::Options,
-    /// Use TLS even if no certificates are configured.
+    /// True if connections to the discovery service use TLS even if no certificates are configured.
     pub is_secure: bool,
     /// The user name for the discovery cluster. May be empty.
     pub user: String,
@@ -42,6 +42,6 @@ pub struct Service {
 #[derive(Clone, Debug)]
 pub struct Directory {
     pub url: String,
-    /// HTTP proxy for requests to `url`. May be empty.
+    /// The HTTP proxy for requests to the discovery URL. Empty if there is none.
     pub proxy: String,
 }

@@ -71,7 +71,7 @@ impl Failure {
     }
 }
 
-/// This member's entry in a registry.
+/// The entry that this member registers at a discovery service.
 struct OwnEntry {
     id: u64,
     /// The member's name and peer URLs, as `name=url,…`.

@@ -10,7 +10,8 @@ use crate::runtime::blocking::blocking;
 use crate::server::config::Config;
 use crate::server::config::source::Domain;
 
-/// Builds `--initial-cluster` from the SRV records of `domain`. With `is_member`, this member must be in the records.
+/// Builds `--initial-cluster` from the SRV records of `domain`. If `is_member` is true, fails unless the records
+/// include this member.
 pub async fn find(config: &Config, domain: &Domain, is_member: bool) -> Result<String, String> {
     let suffix = match domain.suffix.as_str() {
         "" => String::new(),

@@ -31,7 +31,7 @@ pub struct Registry {
     target: Target,
     /// The value of the Host header.
     host: String,
-    /// The path of this cluster's directory. With a proxy, it is the absolute URL.
+    /// The URL path of this cluster's directory at the discovery service. With an HTTP proxy, it is the absolute URL.
     path: String,
 }
 

@@ -73,8 +73,8 @@ pub fn read_environment(
         let Some((_, value)) = value.filter(|(_, value)| !value.is_empty()) else {
             continue;
         };
-        // Current etcd does not know the variable of a former flag. So if the command line sets the current flag,
-        // ignore the variable without an error.
+        // This variable belongs to a flag of an earlier release, so current etcd does not know it. If the command line
+        // sets the flag that replaced it, ignore the variable without an error.
         if former.flag().is_some_and(|flag| typed.is_explicit(flag)) {
             notes.push(Note::Unknown(format!("{name}={value}")));
             continue;

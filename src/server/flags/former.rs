@@ -4,16 +4,17 @@
 
 use super::Kind;
 
-/// The current equivalent of a former flag.
+/// What replaces a flag of an earlier etcd release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Now {
     /// The flag was renamed, and has the same type.
     Flag(&'static str),
     /// The flag was replaced by this feature gate.
     Gate(&'static str),
-    /// The flag was renamed to the first name. It also enables the boolean flag with the second name.
+    /// The flag was renamed to the name in the first field. Setting it also enables the boolean flag in the second
+    /// field.
     With(&'static str, &'static str),
-    /// If the former flag is true, the named flag is set to the given value.
+    /// Setting the old boolean flag to true sets the flag in the first field to the value in the second field.
     Means(&'static str, &'static str),
     /// The flag no longer has an effect. The text suggests an alternative.
     Nothing(&'static str),

@@ -256,7 +256,7 @@ impl Flag {
         matches!(self.support, Hidden | Ignored | InFiles)
     }
 
-    /// Returns false for names that are accepted but never recommended.
+    /// Returns false for flags that are accepted, but never suggested as the correction of an unknown flag.
     pub fn is_suggested(&self) -> bool {
         !matches!(self.support, Ignored | InFiles)
     }

@@ -119,7 +119,8 @@ impl FlagValues {
                 ("feature-gates", Value::List(vec![format!("{gate}={on}")]))
             }
             (Now::With(name, switch), value) => {
-                // A former flag with an empty value does not enable its boolean flag, as in earlier etcd releases.
+                // As in earlier etcd releases, the old flag enables the related boolean flag only if its value is not
+                // empty.
                 if value != Value::Text(String::new()) {
                     let switch = find(switch).expect("a flag of the table");
                     self.put(switch, Value::Bool(true));

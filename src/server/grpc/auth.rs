@@ -23,7 +23,7 @@ use crate::server::session::Session;
 /// Maximum length of the name of a user or a role.
 const MAX_NAME_BYTES: usize = 4096;
 
-/// Submits a change, and returns the header of its response.
+/// Proposes a change of users, roles or authentication, and returns the header for the response.
 async fn change(session: &mut Session, command: Command) -> Result<Option<ResponseHeader>> {
     session.submit(command).await?;
     Ok(Some(session.member.header()))

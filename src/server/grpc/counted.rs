@@ -39,7 +39,7 @@ use crate::server::member::Member;
 use crate::server::session::Session;
 use crate::text;
 
-/// The code names of Prometheus' gRPC metrics, by number.
+/// The names of the gRPC status codes in Prometheus metrics, indexed by code.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",

@@ -173,14 +173,15 @@ pub async fn txn(session: &mut Session, request: TxnRequest) -> Result<TxnRespon
     Ok(response)
 }
 
-/// With `physical`, responds only when the old revisions are deleted from the storage engine.
+/// Compacts the history. If the request sets `physical`, responds only when the old revisions are deleted from the
+/// storage engine.
 pub async fn compact(
     session: &mut Session,
     mut request: CompactionRequest,
 ) -> Result<CompactionResponse> {
     let member = &session.member;
     if !member.config.keep_history.is_zero() {
-        // The member may complete the compaction later, without another check.
+        // Check the permission now: `--keep-history` may postpone the compaction, which then runs without a check.
         let command = Command::Compaction(request);
         let check = member
             .node
@@ -215,7 +216,8 @@ pub async fn compact(
         flush().await?;
     }
     match reply {
-        // Another compaction has reached the lowered revision first. The client's own revision is not compacted.
+        // `--keep-history` lowered the revision, and another compaction has already reached it. Report success, because
+        // the revision that the client requested is not compacted yet.
         Err(Error::Api(ApiError::Compacted)) if is_lowered => {}
         reply => return Ok(expect_reply!(reply?, Compaction)),
     }

@@ -54,7 +54,8 @@ pub async fn grant(
             .check_space(command::cost(&command), || command.clone())
             .await?;
         match session.submit(command).await {
-            // Two members can generate the same lease ID if their own IDs end in the same bits.
+            // Retry with another generated lease ID. Two members can generate the same one if their member IDs end in
+            // the same bits.
             Err(Error::Api(ApiError::LeaseExist)) if request.id == 0 => {}
             reply => return Ok(expect_reply!(reply?, LeaseGrant)),
         }

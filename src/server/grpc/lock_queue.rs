@@ -72,7 +72,7 @@ const MAX_GRANTED: usize = 10_000;
 /// Maximum bytes of watch responses that are taken from the hub at once.
 const BATCH_BYTES: usize = 32 << 10;
 
-/// The queue keys that calls on this member use, by their hashes.
+/// The state of the lock and election keys that calls on this member use, indexed by the hash of the key.
 #[derive(Default)]
 pub struct Keys {
     hasher: RandomState,
@@ -81,9 +81,9 @@ pub struct Keys {
 
 #[derive(Default)]
 struct KeyState {
-    /// Number of calls in progress that use the key.
+    /// The number of Lock or Campaign calls in progress that use this lock key.
     calls: usize,
-    /// The create revision of the key, if a client was granted the lock with it.
+    /// The create revision of the lock key, if this member has granted the lock to the key's client.
     granted: Option<i64>,
     /// Revision of the last write of the key by a waiting call. If all calls are cancelled, the last one deletes the
     /// key, unless it has changed since this revision.
@@ -140,8 +140,9 @@ pub struct Acquired {
     /// The create revision of the key.
     pub revision: i64,
     pub lease: i64,
-    /// `queued` is the header of the response that created the lock's key. `header` is the header of the last response.
+    /// The header of the response that created the lock's key.
     pub queued: Option<ResponseHeader>,
+    /// The header of the last response that was received while acquiring the lock.
     pub header: Option<ResponseHeader>,
 }
 
@@ -244,7 +245,8 @@ impl Attempt<'_> {
                 None => Some(since),
                 Some(own) if granted && own.value == value => None,
                 Some(own) => match self.rewrite(&own, value, first).await? {
-                    // If the key is first, another member may have granted the lock already: never delete it.
+                    // If the key is first in the queue, another member may have granted the lock already. So do not
+                    // record the key for deletion.
                     Some(header) => (!is_first).then_some(header.revision),
                     None => continue,
                 },

@@ -29,7 +29,7 @@ use crate::storage::View;
 use crate::storage::free_space;
 use crate::text;
 
-/// Limits on the records that are hashed in one step.
+/// The maximum number of records, and of bytes, that are hashed in one step.
 const HASH_PAGE: Budget = Budget {
     pairs: 1024,
     bytes: 1 << 20,

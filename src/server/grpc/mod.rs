@@ -156,7 +156,8 @@ impl Grpc {
             // Drop the request body, so that no further data is buffered while the call waits.
             drop(body);
             counted::note_received(method, message.len());
-            // Lock and Campaign calls can wait for hours. After decoding, they charge only the part that they keep.
+            // Lock and Campaign calls can wait for hours. So their request message is charged to the memory budget only
+            // until it is decoded.
             let is_lock = matches!(method, Method::Lock | Method::Campaign);
             if is_lock {
                 let undecoded = remote.memory.try_charge(Kind::Requests, message.len())?;
@@ -215,7 +216,8 @@ impl Grpc {
     }
 }
 
-/// Rejects a request with too many items to decode. Returns the memory that decoding adds, if that can be much.
+/// Rejects a request with too many items to decode. Returns the extra bytes of memory that decoding a transaction
+/// needs, or 0 for other requests.
 fn check_size(session: &Session, method: Method, message: &[u8]) -> Result<usize> {
     match method {
         Method::MemberAdd => cluster::check_add(message).map(|()| 0),

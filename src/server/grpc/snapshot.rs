@@ -30,11 +30,13 @@ use crate::text;
 
 /// Bytes of snapshot data in one response message.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Memory reserved for a snapshot: a fixed amount for its buffers, and an amount per lease.
+/// Memory reserved for the buffers of a snapshot that is sent to a client.
 const BUFFER_BYTES: usize = 4 << 20;
+/// Additional memory reserved for each lease in a snapshot.
 const LEASE_BYTES: usize = 32;
-/// A snapshot is cancelled if its client reads nothing for this long. Progress is checked `IDLE_CHECKS` times.
+/// A snapshot is cancelled if its client reads nothing for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How many times per `IDLE_TIMEOUT` the server checks that the client still reads the snapshot.
 const IDLE_CHECKS: u32 = 10;
 
 /// Waits until the memory for sending a snapshot is reserved.

@@ -43,7 +43,7 @@ use crate::rpc::Inbound;
 use crate::rpc::reduce_filters;
 use crate::rpc::request_bytes;
 
-/// Responses that are ready are batched up to this many bytes.
+/// Watch responses that are ready at the same time are sent in one batch of up to this many bytes.
 const TOGETHER_BYTES: usize = 32 << 10;
 
 /// Approximate size of a response without its events.
@@ -53,7 +53,8 @@ const RESPONSE_OVERHEAD: usize = 64;
 const REQUESTS_AHEAD: usize = 1024;
 const AHEAD_BYTES: usize = 64 << 10;
 
-/// A request with fewer bytes of keys is accepted without memory in the budget. The stream's own charge is larger.
+/// A watch request with fewer bytes of keys than this is accepted even if the memory budget is used up. Such a request
+/// needs less memory than is already charged for its stream.
 const SMALL_REQUEST_BYTES: usize = 4 << 10;
 
 /// The result of reading a watch request, this member's state when the request arrived, and the request's memory.
@@ -89,8 +90,8 @@ impl http_body::Body for Sent {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Data>, Status>>> {
         let ready = self.0.poll(cx, TOGETHER_BYTES);
-        // Charge the frame separately. HTTP/2 polls again while it still buffers the frame, and that poll releases the
-        // outbox's charge.
+        // Charge the frame to the memory budget separately from the stream's response queue. HTTP/2 polls again while
+        // it still buffers the frame, and that poll releases the queue's charge.
         let charged = |responses| timed(responses).charged_to(&self.1, Kind::Events);
         ready.map_ok(|responses| http_body::Frame::data(charged(responses)))
     }

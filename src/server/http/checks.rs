@@ -147,7 +147,8 @@ async fn check(member: &Member, kind: &str, name: &str) -> Result<(), String> {
     }
 }
 
-/// Fails if the member is stalled. Serializable reads do not need the log, so only a blocked thread fails them.
+/// Fails if the member is stalled. A serializable read does not need the log, so its check fails only if a thread is
+/// blocked.
 fn check_progress(member: &Member, is_serializable: bool) -> Result<(), Stall> {
     match member.node.stall() {
         Some(stall) if stall == Stall::Thread || !is_serializable => Err(stall),

@@ -86,7 +86,8 @@ impl Host {
     ) -> client::Config {
         let config = &self.member.config;
         let url = config.advertise_client.first();
-        // Without a scheme, the field `tls` decides whether the token can go to a member without TLS.
+        // Omit the scheme from this member's URL. The client's `tls` setting then decides whether the token may be sent
+        // to a member without TLS.
         let own = url.map_or("localhost:2379".into(), |url| match url.is_unix() {
             true => url.to_string(),
             false => url.address().to_string(),
@@ -160,7 +161,8 @@ impl Backend for Host {
         true
     }
 
-    /// Unlike for the rest of the API, the default `--host-whitelist=*` does not allow every name.
+    /// Returns true if the console may be served under this host name. Unlike for the rest of the API, the default
+    /// `--host-whitelist=*` does not allow every name.
     fn allows_host(&self, host: &str, remote: &Remote) -> bool {
         let config = &self.member.config;
         remote.is_secure
@@ -189,7 +191,7 @@ impl Backend for Host {
 struct Loopback {
     host: Host,
     remote: Arc<Remote>,
-    /// Covers the console's copies of the largest response so far.
+    /// The memory charge for the console's copies of the largest response so far.
     memory: Mutex<Charge>,
 }
 
@@ -206,7 +208,7 @@ impl net::Service for Loopback {
             && let bytes = RESPONSE_COPIES * message.remaining()
             && let Err(reason) = self.memory.lock().reserve(bytes, bytes)
         {
-            // With this code, a scan continues with smaller pages.
+            // When the console receives this error while scanning keys, it continues with smaller pages.
             let status = Detailed::ConsoleOverBudget { reason }.into();
             return head::refuse(&status).map(|()| Body::empty());
         }

@@ -180,7 +180,7 @@ impl Http {
             Some(rest) => format!("/v3/{rest}"),
             None => request.uri().path().to_string(),
         };
-        // Route this API before the path is cleaned, because a key may contain `//` or `..`.
+        // Route `/v1/kv/` before the path is normalized, because a key may contain `//` or `..`.
         if let (Some(gateway), Some(key)) = (&self.gateway, path.strip_prefix("/v1/kv/")) {
             return keys::answer_for(gateway, key, request, &remote).await;
         }

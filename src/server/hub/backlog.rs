@@ -11,7 +11,8 @@ use std::collections::HashMap;
 #[derive(Default)]
 pub struct Backlog {
     queues: HashMap<u64, Queue>,
-    /// The streams that are not parked, by the first revision that any of their watchers needs.
+    /// The streams that can receive history now, as pairs of revision and stream ID. The revision is the lowest one
+    /// that a watcher of the stream needs, and determines the order.
     ready: BTreeSet<(i64, u64)>,
 }
 
@@ -30,7 +31,7 @@ impl Queue {
 }
 
 impl Backlog {
-    /// Adds a watcher. Returns false if it is there already.
+    /// Adds an unsynced watcher to its stream's queue. Returns false if the watcher is already queued.
     pub fn insert(&mut self, stream: u64, next: i64, id: usize) -> bool {
         self.change(stream, |queue| queue.watchers.insert((next, id)))
     }
@@ -48,7 +49,8 @@ impl Backlog {
         self.change(stream, |queue| queue.is_parked = false);
     }
 
-    /// The lowest revision that a watcher needs, and its stream. Parked streams are skipped.
+    /// Returns the lowest revision that an unsynced watcher needs, and the ID of that watcher's stream. Skips streams
+    /// that wait for their response queue to drain.
     pub fn first(&self) -> Option<(i64, u64)> {
         self.ready.first().copied()
     }
@@ -65,7 +67,8 @@ impl Backlog {
         taken
     }
 
-    /// Changes the queue of a stream, and updates its position in `ready`.
+    /// Changes the watcher queue of a stream, and updates the stream's position among the streams that can receive
+    /// history.
     fn change<T>(&mut self, stream: u64, change: impl FnOnce(&mut Queue) -> T) -> T {
         let queue = self.queues.entry(stream).or_default();
         if let Some(position) = queue.position(stream) {

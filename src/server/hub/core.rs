@@ -58,9 +58,11 @@ const PAIRS_PER_YIELD: usize = 100_000;
 /// A watcher that has missed fewer revisions than this is queued separately, and does not wait for long histories.
 const SHORT_HISTORY_REVISIONS: i64 = 10_000;
 
-/// Queues of unsynced watchers in `Core::behind`: long history, large revisions, short history.
+/// The index in `Core::behind` of the queue for unsynced watchers that have missed many revisions.
 const LONG_HISTORY: usize = 0;
+/// The index of the queue for unsynced watchers that have missed a few revisions with very many events.
 const LARGE_REVISIONS: usize = 1;
+/// The index of the queue for unsynced watchers that have missed only a few small revisions.
 const SHORT_HISTORY: usize = 2;
 
 /// Returns the cost of matching one watcher against this event, in watcher-event pairs. Long keys cost more, because
@@ -116,7 +118,7 @@ pub struct Core {
     tip: i64,
     /// All watchers. They are contiguous in memory, because a change is often sent to all of them.
     watchers: Slab<Watcher>,
-    /// The number of watchers with `prev_kv`.
+    /// The number of watchers that have requested previous values (`prev_kv`).
     prev_kvs: usize,
     streams: HashMap<u64, Stream>,
     matching: Matching,
@@ -124,12 +126,13 @@ pub struct Core {
     behind: [Backlog; 3],
     /// The index of the queue of unsynced watchers that gets the current slice of history.
     current_queue: usize,
-    /// The last revision of a slice with too many events to serve `WATCHERS_PER_SLICE` watchers at once.
+    /// The last revision of the newest slice of history that had too many events to send to all its watchers at once.
+    /// Watchers that need this or an earlier revision stay out of the `SHORT_HISTORY` queue.
     large: i64,
     /// The revision of the last compaction.
     compacted: i64,
-    /// The number of watcher-event pairs that were matched since the hub last yielded. Checking a watcher for progress
-    /// counts as one pair, and adding or removing it as [`listing_weight`].
+    /// The work that the hub has done since it last yielded, counted in matches of one watcher against one event. A
+    /// progress check of a watcher counts as one match. Adding or removing a watcher counts as [`listing_weight`].
     pairs: usize,
 }
 
@@ -224,7 +227,7 @@ impl Core {
             self.pairs += listing_weight(&watcher.range);
         }
         if self.watchers.is_empty() {
-            // Free the slots of all former watchers.
+            // No watcher is left. Replace the slab to free its memory, because it does not shrink by itself.
             self.watchers = Slab::new();
         }
     }
@@ -576,7 +579,7 @@ impl Core {
         }
     }
 
-    /// Resumes the parked streams whose outboxes have drained.
+    /// Resumes sending history to the streams whose response queues were full and have now drained.
     pub fn resume(&mut self, streams: &[u64]) {
         for stream in streams {
             self.behind.iter_mut().for_each(|it| it.resume(*stream));
@@ -601,8 +604,8 @@ impl Core {
     }
 
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
-    /// [`Core::wanted`] up to but not including `to`. Later events are not sent. They still count for the number of
-    /// watchers, so that only the watchers of [`Core::with_previous_behind`] are served.
+    /// [`Core::wanted`] up to but not including `to`. Events from `to` on are not sent, but still limit how many
+    /// watchers are served. So only watchers whose previous values [`Core::with_previous_behind`] selected are served.
     pub fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
         let most = watchers_per_slice(events);
         let events = before(events, to);

@@ -12,8 +12,8 @@ use crate::proto::KeyRange;
 #[derive(Default)]
 pub struct Matching {
     keys: HashMap<Vec<u8>, BTreeSet<usize>>,
-    /// One tree for each [`size_class`]. A tree copies and compares the ends of other ranges. With separate trees, a
-    /// range costs time and memory only in proportion to its own size, even if another range ends with megabytes.
+    /// The watchers of key ranges, in one interval tree per [`size_class`] of the range end. A tree copies and compares
+    /// the ends of its ranges. Separate trees keep a range end of several megabytes from slowing down short ranges.
     ranges: BTreeMap<u32, Intervals>,
     watching: HashMap<usize, KeyRange>,
 }
@@ -108,7 +108,7 @@ struct Node {
     range: KeyRange,
     ids: BTreeSet<usize>,
     priority: u64,
-    /// The furthest end in this subtree; `None` is the end of the key space.
+    /// The highest range end in this subtree. `None` means the end of the key space.
     furthest: Option<Vec<u8>>,
     left: Option<Box<Node>>,
     right: Option<Box<Node>>,
@@ -145,7 +145,7 @@ impl Node {
         })
     }
 
-    /// Recomputes the furthest end from the node and its children.
+    /// Recomputes the highest range end in this subtree from the node and its children.
     fn update(&mut self) {
         let below = [&self.left, &self.right].into_iter().flatten();
         let furthest = below

@@ -53,10 +53,11 @@ use crate::rpc::request_bytes;
 const QUEUED_COMMANDS: usize = 1024;
 /// Maximum number of changes, and of requests, that the hub handles before it yields to other tasks.
 const ITEMS_PER_STEP: usize = 256;
-/// Limits of one slice of history. The number of revisions is etcd's. Previous values can take as many bytes again.
+/// Maximum number of revisions in one slice of history for unsynced watchers, as in etcd.
 const SLICE_REVISIONS: usize = 1000;
+/// Maximum bytes of events in one slice of history. Their previous values can take the same amount in addition.
 const SLICE_BYTES: usize = 16 << 20;
-/// Minimum bytes in a slice of history. Slices shrink to this size when the memory budget for events is low.
+/// When the memory budget for events is low, slices of history for unsynced watchers shrink to this many bytes.
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
 
@@ -99,7 +100,7 @@ pub struct HubTask {
     leader_in_headers: bool,
     /// Signals each change of a user or role, and when authentication is turned on or off.
     auth: watch::Receiver<u64>,
-    /// [`SLICE_BYTES`], except in tests.
+    /// The size limit for one slice of history. It is [`SLICE_BYTES`], except in tests.
     slice_bytes: usize,
 }
 
@@ -413,7 +414,7 @@ impl HubTask {
         }
     }
 
-    /// Skips to the newest change. Watchers that have missed changes catch up from the store.
+    /// Skips to the newest change without dispatching. Watchers that have missed changes catch up from the store.
     fn jump(&mut self) {
         let tip = self.tail.skip();
         self.core.fall_behind(tip);

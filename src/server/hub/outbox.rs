@@ -27,13 +27,15 @@ use crate::runtime::sync::Notify;
 /// Limits on the queued responses and their bytes. A single response is accepted whatever its size.
 const MAX_FRAMES: usize = 1024;
 const MAX_BYTES: usize = 1 << 20;
-/// Below these limits a stream's outbox counts as almost empty, and the hub may add events from history.
+/// With fewer queued responses and bytes than these limits, a stream's queue counts as almost empty. The hub may then
+/// add events from history.
 const LIGHT_FRAMES: usize = 16;
 const LIGHT_BYTES: usize = 64 << 10;
 const _: () = assert!(LIGHT_FRAMES < MAX_FRAMES && LIGHT_BYTES < MAX_BYTES);
-/// Memory of a frame in addition to its bytes.
+/// The bytes of memory that a queued watch response needs in addition to its encoded size.
 const FRAME_OVERHEAD: usize = 128;
-/// Queues are charged in steps of this size, so that a single small event does not change the charge.
+/// The memory charge of a response queue is rounded down to a multiple of this size, so that a single small event
+/// rarely changes it.
 const CHARGE_STEP_BYTES: usize = 4 << 10;
 /// How often streams that wait for the memory budget are checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -49,8 +51,9 @@ pub struct Drained {
 #[derive(Default)]
 struct Streams {
     drained: Vec<u64>,
-    /// Streams that wait for the memory budget, and the time of their next check.
+    /// The IDs of the watch streams that wait for free memory in the budget.
     held: BTreeSet<u64>,
+    /// The time at which the streams that wait for memory are checked again.
     retry: Option<Instant>,
 }
 
@@ -91,9 +94,9 @@ struct Queue {
     reader: Option<Waker>,
     /// Woken when the queue can take another response, so that the client's next request is read.
     request_waker: Option<Waker>,
-    /// True if the hub waits for the queue to become almost empty.
+    /// True if the hub waits for this response queue to become almost empty, and must then be notified.
     starved: bool,
-    /// How the stream ends once the queue is empty.
+    /// Whether the stream stays open, or ends with a status after the queued responses.
     end: End,
 }
 
@@ -120,7 +123,7 @@ impl Queue {
 
 pub struct Outbox {
     pub stream: u64,
-    /// The hub pushes responses, and the stream pops them.
+    /// The queued responses of one watch stream. The hub pushes them, and the stream pops them.
     queue: Mutex<Queue>,
     drained: Arc<Drained>,
     /// The account that is charged for the queued responses.

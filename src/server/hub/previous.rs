@@ -13,7 +13,8 @@ use crate::proto::mvccpb::KeyValue;
 use crate::raft::Node;
 use crate::runtime::blocking::blocking_if;
 
-/// Events encoded with the previous values of their keys, by the address of the event.
+/// Events that are encoded together with the previous values of their keys. The map's key is the event's memory
+/// address.
 pub type Loaded = HashMap<usize, Bytes, FixedState>;
 
 fn address(event: &Event) -> usize {

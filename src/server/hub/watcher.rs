@@ -21,11 +21,12 @@ use crate::proto::etcdserverpb::watch_create_request::FilterType;
 /// The state of a watcher, which determines the collection of `Core` that lists it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Synced: in `Core::matching`, and receives each new change.
+    /// The watcher is synced: it is in `Core::matching`, and receives each new change.
     Synced,
-    /// Unsynced: in `Core::behind`. The watcher has missed a revision that was already dispatched.
+    /// The watcher has missed a revision that was already dispatched. It waits in `Core::behind` for history.
     Unsynced,
-    /// Cancelled because its next revision was compacted. Not in `Core::matching` or `Core::behind`.
+    /// The watcher was cancelled because its next revision was compacted. It is not in `Core::matching` or
+    /// `Core::behind`.
     Dead,
 }
 

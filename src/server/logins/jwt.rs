@@ -55,7 +55,8 @@ struct Files {
 #[derive(Deserialize)]
 struct Head {
     alg: String,
-    /// Extensions that a verifier must support. None is supported here, so such a token is rejected.
+    /// The JWT header field for extensions that a verifier must support. kv supports none, so it rejects a token with
+    /// this field.
     crit: Option<IgnoredAny>,
 }
 

@@ -200,8 +200,8 @@ fn threads() -> usize {
     processors.div_ceil(2)
 }
 
-/// Returns how many passwords of one address group are checked at once: one per thread, except for one thread. The
-/// limit is high because all clients behind a proxy or a load balancer share one address.
+/// Returns how many passwords from one group of client addresses are checked at once: one less than the number of
+/// threads, but at least 1. The limit is high because all clients behind a proxy or a load balancer share one address.
 fn checks_per_group(threads: usize) -> usize {
     threads.saturating_sub(1).max(1)
 }

@@ -142,7 +142,7 @@ impl Gateway {
         Ok(reply(Bytes::new()).map(|_| Body::Text(Some(text))))
     }
 
-    /// Calls a unary method with a protobuf request instead of JSON. The returned charge covers the response.
+    /// Calls a unary method with a protobuf request instead of JSON. Also returns the memory charge for the response.
     pub async fn ask<Q, A>(
         &self,
         method: Method,

@@ -136,7 +136,7 @@ fn error(status: &Status) -> String {
     format!("{{\"error\":{}}}\n", shown(status, Escape::Html))
 }
 
-/// Number of invalid JSON values that are skipped before the task yields.
+/// After skipping this many invalid JSON values in a request stream, the task yields to other tasks.
 const AT_ONCE: usize = 100;
 
 /// Converts the JSON values of a body to the request messages of a call.

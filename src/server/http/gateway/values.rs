@@ -22,7 +22,8 @@ use crate::proto::json::Extent;
 /// Bytes of JSON allowed per byte of the message size limit. Base64 adds a third, and short fields grow several times.
 const TEXT_PER_BYTE: usize = 4;
 
-/// An oversized value is read and discarded up to this multiple of the limit, so that the client can receive the error.
+/// An oversized JSON value is read and discarded, so that the client can receive the error. Reading stops at this
+/// multiple of the size limit.
 const MAX_TIMES_LONGEST: usize = 16;
 
 pub struct Values {
@@ -30,7 +31,7 @@ pub struct Values {
     ended: bool,
     /// Received bytes, starting with the next value.
     text: BytesMut,
-    /// Bytes of `text` that `extent` has scanned.
+    /// The number of buffered bytes that were already scanned for the end of the next JSON value.
     seen: usize,
     extent: Extent,
     /// Bytes of an oversized value that were discarded.

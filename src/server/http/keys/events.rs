@@ -95,7 +95,8 @@ fn ticks() -> Interval {
 }
 
 struct Events {
-    /// Yields formatted events, and true if the watch has ended.
+    /// The watch responses, formatted as server-sent events. Each item also has a flag that is true if the watch has
+    /// ended.
     answers: Written<(String, bool)>,
     /// True if the request has no start revision. The stream then begins with the current revision as its event ID.
     is_from_now: bool,

@@ -102,7 +102,8 @@ pub async fn route(
         "auth" => auth::serve(member, request, rest).await,
         _ => return not_found(),
     };
-    // Memory can be reserved after the read, because a response is either one value or a streamed listing.
+    // Reserve memory only after the response is built. This is safe because it holds either one value or a listing that
+    // is streamed.
     let size = http_body::Body::size_hint(response.body()).lower() as usize;
     if is_read && let Err(error) = memory.reserve(size, size) {
         return error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());

@@ -70,8 +70,9 @@ fn root_role() -> HttpError {
 trait Entry: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static {
     const KIND: &str;
     const DIRECTORY: &str;
-    /// The errors for a change without effect, and for the removal of an entry that does not exist.
+    /// The error text for an update of a user or role that changes nothing.
     const UNCHANGED: &str;
+    /// The error text for the removal of a user or role that does not exist.
     const MISSING: &str;
 
     fn name(&self) -> &str;
