@@ -45,7 +45,7 @@ use crate::runtime::task::spawn;
 /// Size of a message's prefix: one byte for the compression flag, four for the length.
 pub const PREFIX: usize = 5;
 
-/// Size limit for a message that is sent.
+/// Maximum size of a gRPC message that is sent, in bytes.
 pub const LONGEST_BYTES: usize = i32::MAX as usize;
 
 /// Messages of this size or larger are compressed on a blocking thread: it takes a millisecond or more.
@@ -100,7 +100,7 @@ impl Encoding {
     }
 }
 
-/// How long a message may take to arrive.
+/// The timeout for receiving one gRPC message.
 pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads and decompresses the first message of a body. Does not read the rest.
@@ -197,7 +197,8 @@ pub struct Inbound<B> {
     pub remote: Arc<Remote>,
     /// Received bytes that are not decoded yet.
     gathered: BytesMut,
-    /// The charge for the buffer of `gathered`. It also covers complete messages, because a stream may stop reading.
+    /// The memory charge for the received bytes that are not decoded yet. It includes complete messages, because a
+    /// stream may stop reading them.
     charge: Charge,
     /// The deadline for the rest of an incomplete message.
     until: Option<Pin<Box<Sleep>>>,
@@ -277,7 +278,8 @@ where
         frame
     }
 
-    /// The received bytes that the charge of the open call does not cover.
+    /// Returns the buffered bytes that must be charged to the memory budget in addition to the fixed charge of an open
+    /// call.
     fn buffered(&self) -> usize {
         call_bytes(self.gathered.len()) - call_bytes(0)
     }

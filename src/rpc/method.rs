@@ -17,11 +17,11 @@ pub enum Shape {
 /// Whether a call can be retried if its outcome is unknown, and which member should handle it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RetryPolicy {
-    /// Safe to retry. Any member can handle the call, so the nearest member is best.
+    /// The call is safe to retry. Any member can handle it, so the nearest member is best.
     Read,
-    /// A write that is harmless to retry. The leader handles the call.
+    /// The call is a write that is harmless to retry. The leader handles it.
     Change,
-    /// Not safe to retry, because the write might be applied twice. The leader handles the call.
+    /// The call is not safe to retry, because the write might be applied twice. The leader handles it.
     Once,
 }
 

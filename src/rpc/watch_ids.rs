@@ -8,8 +8,9 @@ use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 
-/// Memory estimate for a watcher: a fixed number of bytes, plus this many copies of its key range.
+/// The estimated bytes of memory for a watcher, without its key range.
 const WATCH_BYTES: usize = 1024;
+/// The number of copies of a watcher's key range that its memory estimate includes.
 const KEY_COPIES: usize = 5;
 
 /// Charges a new watch to a connection, if the budget allows it.
@@ -18,7 +19,7 @@ pub fn charge_watch(account: &Arc<Account>, request: &WatchCreateRequest) -> Opt
     account.try_charge(Kind::Watches, bytes).ok()
 }
 
-/// The memory of the fields of a request whose size the client chooses.
+/// Returns the size in bytes of a create request's variable-length fields: the key, the range end and the filters.
 pub fn request_bytes(request: &WatchCreateRequest) -> usize {
     request.key.len() + request.range_end.len() + size_of_val(&request.filters[..])
 }
