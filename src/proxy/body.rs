@@ -42,7 +42,7 @@ use crate::runtime::task;
 /// HTTP/2 stream window towards the cluster: the bytes of one response that can arrive before the client reads them.
 pub const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
-/// A chunk of a response stream. Its second part can be shared with other streams.
+/// A chunk of a response stream, in two buffers. The second buffer can be shared with other streams.
 pub type Piece = Chain<Bytes, Bytes>;
 
 pub fn piece(bytes: Bytes) -> Piece {
@@ -83,7 +83,7 @@ struct Remainder {
     body: ResponseBody,
     /// The memory charge for the received bytes, and for the bytes that the member may send ahead.
     charge: Option<Charge>,
-    /// Holds the stream slot of a long-lived call.
+    /// Keeps an HTTP/2 stream to the cluster reserved for a long-lived call, until this field is dropped.
     _ticket: Option<Arc<()>>,
 }
 
@@ -92,7 +92,7 @@ pub struct Streamed {
     method: Method,
     /// The rest of the response. `None` once it was dropped.
     rest: Mutex<Option<Remainder>>,
-    /// The number of polls by the client, used to detect a stalled client.
+    /// How often the response was polled for the client. If this count stops growing, the client may have stalled.
     polls: AtomicUsize,
     /// True while the client waits for data from the cluster.
     is_waiting: AtomicBool,

@@ -49,9 +49,10 @@ pub struct Front {
     pub renewals: Arc<Renewals>,
     pub registry: Arc<Registry>,
     pub pages: Pages,
-    /// Turns serializable reads into linearizable reads, so that a client never sees older data than before.
+    /// True if the proxy turns serializable reads into linearizable reads, so that a client never sees older data than
+    /// before.
     pub is_ordered: bool,
-    /// Logs every call.
+    /// True if the proxy logs every call.
     pub logs: bool,
     /// Maximum size of a forwarded request, in bytes.
     pub max_send: usize,
@@ -208,7 +209,8 @@ impl Front {
             Encoding::Identity => message::unpack(frame, encoding, MAX_REQUEST_BYTES)?,
             Encoding::Gzip => message::unpack_compressed(frame, MAX_REQUEST_BYTES, remote).await?,
         };
-        // The call's charge covers only the frame. Decompressing and decoding can multiply its size.
+        // Charge extra memory for the decompressed and decoded request, which can be many times larger than the frame
+        // that is already charged.
         let decoded = match method {
             Method::Txn => txn::decoded_bytes(usize::MAX, &message).unwrap_or_default(),
             _ => 0,

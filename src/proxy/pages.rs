@@ -32,7 +32,7 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for fetching a member's metrics.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Status pages that are forwarded to any one member.
+/// The paths of the status pages that the proxy forwards to a member instead of answering them itself.
 const MEMBER_PAGES: [&str; 3] = ["/version", "/livez", "/readyz"];
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -40,7 +40,7 @@ const EXPOSITION: HeaderValue = HeaderValue::from_static("text/plain; version=0.
 
 pub struct Pages {
     pub client: Client,
-    /// Limits the number of concurrently forwarded requests.
+    /// Limits how many HTTP requests are forwarded to members at the same time.
     pub permits: Arc<Semaphore>,
     /// Whether JSON gateway calls are forwarded. False with `--namespace`, because they would bypass the prefix.
     pub has_gateway: bool,

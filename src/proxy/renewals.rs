@@ -39,8 +39,9 @@ use crate::rpc::Encoding;
 use crate::rpc::message;
 use crate::runtime::task;
 
-/// Maximum number of renewals in flight: on one stream to the cluster, and for one client.
+/// Maximum number of unanswered lease renewals on one stream to the cluster.
 const MAX_IN_FLIGHT: usize = 1024;
+/// Maximum number of unanswered lease renewals of one client.
 const MAX_IN_FLIGHT_PER_CLIENT: usize = 64;
 const _: () = assert!(MAX_IN_FLIGHT_PER_CLIENT <= MAX_IN_FLIGHT);
 
@@ -74,7 +75,8 @@ async fn wait(answer: oneshot::Receiver<Answer>) -> Answer {
 
 pub struct Renewals {
     hub: Arc<Hub>,
-    /// The shared stream of each caller. All clients with the same token use it.
+    /// For each caller identity, the stream that carries its lease renewals to the cluster. All clients with the same
+    /// token share it.
     upstreams: Mutex<HashMap<Caller, mpsc::Sender<Renewal>>>,
 }
 

@@ -25,8 +25,10 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::runtime::task;
 use crate::runtime::task::Task;
 
-/// Maximum number and size of responses that wait to be routed to their feeds. Routing never blocks, so few are enough.
+/// Maximum number of watch responses from the cluster that wait to be passed to their shared watches (feeds). Passing
+/// them on never blocks, so a short queue is enough.
 const MAX_UNROUTED: usize = 64;
+/// Maximum total size of the watch responses that wait to be passed to their feeds.
 const MAX_UNROUTED_BYTES: u32 = 4 << 20;
 
 /// Maximum number of pending progress requests. The cluster never answers some, so the oldest are dropped.
@@ -36,11 +38,12 @@ const MAX_PROGRESS_REQUESTS: usize = 256;
 pub struct Upstream {
     watch: client::Watch,
     output: client::Output,
-    /// The feeds by watcher ID. The routing task looks them up here.
+    /// The shared watches (feeds) on this stream, indexed by watcher ID. The task that routes responses looks them up
+    /// here.
     feeds: Mutex<HashMap<i64, Weak<Feed>>>,
     /// The client streams that wait for a progress response, in the order of their requests.
     progress_waiters: Mutex<VecDeque<Weak<Notifier>>>,
-    /// The task that passes the responses to their feeds.
+    /// The task that passes each response from the cluster to its shared watch (feed).
     router: OnceLock<Task>,
     _ticket: Arc<()>,
 }
@@ -143,7 +146,8 @@ async fn route(upstream: Weak<Upstream>, mut responses: client::Inbox) {
 pub struct Feed {
     upstream: Arc<Upstream>,
     number: i64,
-    /// Written by the routing task, and read by the client streams of all the feed's watchers.
+    /// The feed's recent events and its readers. The task that routes responses writes this state, and the client
+    /// streams of all the feed's watchers read it.
     state: Mutex<State>,
 }
 
@@ -160,7 +164,7 @@ struct ReaderState {
     notifier: Arc<Notifier>,
     watcher: i64,
     is_waiting: bool,
-    /// The number of the last progress notification that the reader has seen.
+    /// How many periodic progress notifications the feed had received when this reader last saw one.
     noticed: u64,
 }
 

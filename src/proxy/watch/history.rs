@@ -51,9 +51,9 @@ pub fn revision(event: &Event) -> i64 {
 }
 
 pub struct History {
-    /// The history is complete from this revision on.
+    /// The first revision from which the history has all events of its range.
     from: i64,
-    /// All events before this revision have been received.
+    /// The next revision that is expected from the cluster. All earlier events have been received.
     next: i64,
     batches: VecDeque<Arc<Batch>>,
     bytes: usize,

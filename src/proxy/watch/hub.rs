@@ -36,9 +36,9 @@ struct GroupKey {
 pub struct Hub {
     client: Client,
     lanes: Lanes,
-    /// The groups that have at least one watcher.
+    /// The groups of watchers that can share a watch on the cluster. A group is removed with its last watcher.
     groups: Mutex<HashMap<GroupKey, Weak<Group>>>,
-    /// For each caller, the stream that carries all its feeds.
+    /// For each caller identity, the stream to the cluster that carries all its shared watches (feeds).
     upstreams: Mutex<HashMap<Caller, Weak<Upstream>>>,
 }
 
@@ -46,7 +46,8 @@ pub struct Hub {
 pub struct Group {
     hub: Arc<Hub>,
     key: GroupKey,
-    /// The shared feed. The lock is held while a feed starts, so that a group never starts two.
+    /// The group's shared watch on the cluster. The lock is held while that watch starts, so that a group never starts
+    /// two.
     feed: Mutex<Weak<Feed>>,
 }
 

@@ -19,7 +19,8 @@ pub struct Notifier {
 #[derive(Default)]
 struct Pending {
     watchers: VecDeque<i64>,
-    /// Progress responses. All events up to their revisions are already in the feeds.
+    /// The headers of the queued progress responses. All events up to their revisions are already in the shared watches
+    /// (feeds).
     progress: VecDeque<ResponseHeader>,
 }
 

@@ -10,14 +10,15 @@ use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proxy::body::Piece;
 
-/// At this many queued responses or bytes, the proxy stops reading events for the client. This is enough to keep the
+/// With this many responses queued for a client, the proxy stops reading events for it. This is enough to keep the
 /// connection busy, and more would only cost memory.
 pub const MAX_UNREAD: usize = 16;
+/// With this many bytes of responses queued for a client, the proxy also stops reading events for it.
 pub const MAX_UNREAD_BYTES: u32 = 1 << 20;
 
 pub struct Unread {
     pieces: VecDeque<Piece>,
-    /// The memory charge, which equals the total size of `pieces`.
+    /// The memory charge for the queued responses. It equals their total size.
     charge: Charge,
 }
 

@@ -60,15 +60,16 @@ pub struct Watchers {
     all: HashMap<i64, Watcher>,
     /// Maps the IDs of the client's unshared watches on the cluster to the client's own watch IDs.
     numbers: HashMap<i64, i64>,
-    /// Unshared watches that the cluster has not confirmed yet. Progress responses do not cover them.
+    /// The IDs of the client's unshared watches whose creation the cluster has not confirmed yet. Progress responses do
+    /// not apply to these watches.
     awaited: HashSet<i64>,
     creating: HashMap<i64, (WatchCreateRequest, Charge)>,
-    /// A request that must wait until the pending create requests are answered.
+    /// A client request that is delayed until the cluster has answered all pending create requests.
     held: Option<Held>,
     free: WatchIds,
     progress_requests: VecDeque<PendingProgress>,
     progress_requested_at: Instant,
-    /// The newest header from the cluster.
+    /// The most recent response header that was received from the cluster.
     header: ResponseHeader,
     /// The revision of the newest event that was queued for the client.
     sent: i64,
@@ -76,7 +77,7 @@ pub struct Watchers {
 }
 
 enum Held {
-    /// A cancel or progress request.
+    /// A cancel or progress request from the client.
     Request(RequestUnion),
     /// The rejection of a create request for which there was no memory. The request itself is not kept.
     Rejection,
@@ -110,9 +111,11 @@ enum Source {
 /// A progress request from the client, which covers all its watchers.
 #[derive(Default)]
 struct PendingProgress {
-    /// The cluster's progress responses for the client's unshared watches and for its shared ones: `None` if not
-    /// needed, `Some(None)` while pending.
+    /// The cluster's progress response for the client's unshared watches. It is `None` if no response is needed, and
+    /// `Some(None)` while the response is pending.
     own: Option<Option<ResponseHeader>>,
+    /// The cluster's progress response for the client's shared watches. It is `None` if no response is needed, and
+    /// `Some(None)` while the response is pending.
     shared: Option<Option<ResponseHeader>>,
 }
 
@@ -459,7 +462,8 @@ impl Watchers {
                     self.header = batch.header;
                     self.sent = self.sent.max(batch.last);
                 }
-                // Skip the notification if the watcher is already past its revision, or starts later.
+                // Forward the progress notification only if the watcher is not past its revision and does not start
+                // later.
                 ReadResult::Notice(header) if next <= header.revision + 1 => {
                     watcher.request.start_revision = header.revision + 1;
                     if watcher.request.progress_notify {
