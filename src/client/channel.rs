@@ -65,7 +65,8 @@ impl Channel {
         Channel::open_at(config.endpoints.clone(), config)
     }
 
-    /// The first endpoint of `config` decides about TLS, not the first of `endpoints`.
+    /// Starts connecting to `endpoints`. The first endpoint of `config`, not of `endpoints`, decides whether TLS is
+    /// used.
     fn open_at(mut endpoints: Vec<String>, config: &Config) -> Result<Channel, Error> {
         if endpoints.is_empty() {
             return Err(Error::Setup("etcdclient: no available endpoints".into()));

@@ -454,8 +454,8 @@ mod tests {
 
     use super::*;
 
-    /// A fake election with these successive leaders, last one first. A watched leader resigns and campaigns again
-    /// within one watch response.
+    /// A fake election. Holds the successive leaders in reverse order. When a leader's key is watched, one response
+    /// reports that the leader has resigned and campaigned again.
     struct Leaders(Mutex<Vec<&'static str>>);
 
     impl Calls for Leaders {

@@ -184,7 +184,7 @@ impl Endpoint {
 pub struct Keepalive {
     pub interval: Duration,
     pub timeout: Duration,
-    /// Send keepalive pings even if no call is open.
+    /// If true, keepalive pings are sent even while no call is open.
     pub while_idle: bool,
 }
 

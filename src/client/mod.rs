@@ -100,11 +100,13 @@ pub struct Config {
     pub password: Option<String>,
     /// An existing auth token. If it is set, the client does not log in.
     pub token: Option<String>,
-    /// Loopback URLs that get the credentials although they are not among the endpoints: see [`Config::only`].
+    /// Loopback URLs that may receive the password or token although they are not among the endpoints: see
+    /// [`Config::only`].
     pub trusted_urls: Vec<String>,
-    /// Probe the servers periodically, so that writes go to the leader and reads go to the nearest server.
+    /// If true, the client probes the servers periodically, to send writes to the leader and reads to the nearest
+    /// server.
     pub ranks_endpoints: bool,
-    /// Log a warning for each failed attempt of a call.
+    /// If true, the client logs a warning for each failed attempt of a call.
     pub logs_failures: bool,
 }
 

@@ -85,7 +85,7 @@ impl Node {
         matches!(*self.slot.refusal.lock(), Some(Refusal::Rejected))
     }
 
-    /// Why the last connection broke or could not be opened; empty before that.
+    /// Returns why the last connection broke or could not be opened. The text is empty before the first failure.
     pub(super) fn problem(&self) -> String {
         self.slot.problem.lock().clone()
     }

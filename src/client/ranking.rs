@@ -64,7 +64,7 @@ pub(super) struct Probe {
 /// The current rank of one server relative to the others. All servers rank equally until they are probed.
 #[derive(Default)]
 pub(super) struct Ranking {
-    /// The ranks for reads and for writes. Zero is best.
+    /// The server's ranks for reads and for writes. Zero is best.
     for_reads: AtomicU8,
     for_writes: AtomicU8,
     /// True if pending calls should move to another server.
@@ -74,7 +74,7 @@ pub(super) struct Ranking {
     latency_micros: AtomicU64,
 }
 
-/// The ranks that one server gets from a comparison.
+/// The ranks of one server, computed from the probes of all servers.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Ranks {
     for_reads: u8,

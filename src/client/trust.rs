@@ -10,9 +10,11 @@ use crate::net::Address;
 use crate::net::Scheme;
 
 impl Config {
-    /// Returns the settings for a single endpoint. They have no credentials if [`Config::distrust`] has a reason.
+    /// Returns the configuration for a single endpoint. It has no credentials if [`Config::distrust`] rejects the
+    /// endpoint.
     ///
-    /// The endpoint's own scheme decides about TLS. Without one, it has the TLS of the configured endpoints.
+    /// The endpoint's scheme decides whether TLS is used. An endpoint without a scheme uses TLS if the configured
+    /// endpoints do.
     pub fn only(&self, endpoint: &str) -> Config {
         let mut config = self.with_endpoint(endpoint);
         if self.distrust(endpoint).is_some() {
@@ -21,7 +23,8 @@ impl Config {
         config
     }
 
-    /// Returns the reason why `endpoint` must not get the credentials, if there are any.
+    /// Returns the reason why `endpoint` must not receive the password or token. Returns `None` if it may, or if the
+    /// configuration has no credentials.
     pub fn distrust(&self, endpoint: &str) -> Option<&'static str> {
         let single = self.with_endpoint(endpoint);
         let address = Address::read(&single.endpoints[0]).1;
@@ -41,14 +44,15 @@ impl Config {
     pub fn is_local(&self) -> bool {
         self.endpoints.iter().all(|endpoint| {
             let address = Address::read(endpoint).1;
-            // `is_local` also accepts names that only contain "localhost". That is safe only for distrust.
+            // The function `is_local` also accepts host names that merely contain "localhost". That is safe when
+            // withholding credentials, but not here, where the result grants trust.
             let host = address.host();
             is_local(&address)
                 && (host == "localhost" || !host.to_lowercase().contains("localhost"))
         })
     }
 
-    /// As in etcd, the first endpoint decides whether a client uses TLS for all of them.
+    /// Returns true if the client uses TLS. As in etcd, the first endpoint decides this for all endpoints.
     pub(super) fn uses_tls(&self) -> bool {
         let scheme = self.endpoints.first().and_then(|it| Address::read(it).0);
         scheme.and_then(Scheme::requires_tls).unwrap_or(self.tls)
@@ -58,8 +62,11 @@ impl Config {
         self.token.is_some() || self.credentials().is_some()
     }
 
-    /// By default, a member advertises `localhost:2379` and a client uses `127.0.0.1:2379`. Another process could listen
-    /// on `[::1]:2379`, so a client with credentials connects to the configured spelling.
+    /// Returns a copy of the configuration with `endpoint` as its only endpoint.
+    ///
+    /// By default, a member advertises `localhost:2379` and a client uses `127.0.0.1:2379`. `localhost` may resolve to
+    /// `[::1]`, where another process could listen. So a client with credentials uses the configured form of the
+    /// address.
     fn with_endpoint(&self, endpoint: &str) -> Config {
         let is_alias = |named: &&String| {
             default_port(endpoint).is_some_and(|port| default_port(named) == Some(port))

@@ -82,9 +82,9 @@ impl<Q, R> Method<Q, R> {
 #[derive(Clone, Debug, Default)]
 pub(in crate::client) struct CallOptions {
     pub(in crate::client) deadline: Option<Instant>,
-    /// Fail instead of waiting if the server has no leader.
+    /// If true, the call fails instead of waiting when the server has no leader.
     pub(in crate::client) require_leader: bool,
-    /// Overrides the token of the client's own login.
+    /// An auth token to send instead of the token from the client's own login.
     pub(in crate::client) token: Option<MetadataValue<Ascii>>,
 }
 

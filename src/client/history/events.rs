@@ -34,7 +34,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 pub enum Wanted {
     Changes,
     ChangesWithPrevious,
-    /// kv then omits the puts. etcd does not, because it would be silent for as long as it skips them.
+    /// Only deletions are needed. The watch asks kv to filter out puts. It does not ask etcd, which would send nothing
+    /// while it skips them, so that the watch could time out.
     Deletions,
 }
 

@@ -16,14 +16,15 @@ use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::mvccpb::event::EventType;
 
-/// A watch only reads forwards, so [`log`] reads windows of revisions, the newest window first. This is the size of
-/// the first one, which etcd sends in one response.
+/// Number of revisions in the first window that [`log`] reads; etcd sends this many in one response. A watch only reads
+/// forwards, so [`log`] goes back through the history in windows of revisions, the newest window first.
 const FIRST_WINDOW_REVISIONS: i64 = 1000;
 
-/// Each window is this many times larger than the previous one, so that a rare key needs few watches.
+/// Each window of revisions that [`log`] reads is this many times larger than the previous one, so that a rarely
+/// changed key needs few watches.
 const WINDOW_GROWTH: i64 = 8;
 
-/// A page of versions or of revisions ends at this size.
+/// Size limit for one page of results, which is a list of key versions or of revisions.
 const MAX_PAGE_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,14 +69,14 @@ pub struct Revision {
     pub count: usize,
     /// The number of deletions among the changes.
     pub deleted: usize,
-    /// The longest prefix of all changed keys.
+    /// The longest prefix that all changed keys share.
     pub common_prefix: Vec<u8>,
-    /// The first [`Filter::max_changes`] changes, and at least one.
+    /// The revision's first changes, up to [`Filter::max_changes`]. The list is never empty.
     pub changes: Vec<Change>,
 }
 
 impl Revision {
-    /// The size in memory, without the origin.
+    /// Returns the size in memory, in bytes. The `origin` field's strings are not counted.
     pub fn bytes(&self) -> usize {
         let changes = self
             .changes
@@ -88,12 +89,12 @@ impl Revision {
 #[derive(Clone, Debug)]
 pub struct Filter {
     pub keys: Keys,
-    /// A user, the name in a certificate, or an IP address.
+    /// If set, only changes by this author match: a user name, the name in a client certificate, or an IP address.
     pub author: Option<String>,
     pub action: Option<Action>,
-    /// Further changes of a revision are only counted.
+    /// Maximum number of changes that are listed for one revision. Further changes are only counted.
     pub max_changes: usize,
-    /// A page of [`log`] is not larger than this, unless it has only one revision.
+    /// Size limit for the revisions that one call of [`log`] returns. A single revision may exceed it.
     pub max_bytes: usize,
 }
 
@@ -144,7 +145,7 @@ impl Filter {
         revisions
     }
 
-    /// Adds the origins, and removes the revisions of other authors.
+    /// Adds the author and time to each revision. If the filter names an author, removes the revisions of all others.
     async fn attribute(&self, client: &Client, revisions: &mut Vec<Revision>) -> Result<()> {
         let firsts = revisions.iter();
         let firsts = Vec::from_iter(firsts.map(|it| (&it.changes[0].key[..], it.revision)));
@@ -193,8 +194,9 @@ impl Feed {
     }
 }
 
-/// Returns the newest `limit` revisions in `after + 1..=until` that match the filter, newest first. Returns fewer
-/// if they exceed [`Filter::max_bytes`]. Also returns `until` for the next page, which is `after` if there is none.
+/// Returns the newest `limit` revisions in `after + 1..=until` that match the filter, newest first. Returns fewer if
+/// they exceed [`Filter::max_bytes`]. The second result is the `until` to pass for the next page. It equals `after` if
+/// there is no next page.
 pub async fn log(
     client: &Client,
     filter: &Filter,
@@ -238,14 +240,14 @@ pub async fn log(
 #[derive(Clone, Debug, PartialEq)]
 pub struct Version {
     pub revision: i64,
-    /// `None` if this revision deleted the key.
+    /// The key-value pair that this revision wrote. `None` if this revision deleted the key.
     pub kv: Option<KeyValue>,
     pub origin: Option<Origin>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Versions {
-    /// The newest version comes first.
+    /// The versions of the key, newest first.
     pub versions: Vec<Version>,
     /// True if there may be older versions that can be read.
     pub more: bool,
@@ -267,7 +269,7 @@ pub async fn versions(client: &Client, key: &[u8], until: i64, limit: usize) -> 
             None => match log(client, &filter, bounds.oldest, at, 1).await {
                 Ok((deletions, _)) => deletions.first().map_or(0, |it| it.revision),
                 Err(error) if versions.is_empty() => return Err(error),
-                // The next page reports the error.
+                // Return the versions found so far. The request for the next page will report the error.
                 Err(_) => break,
             },
         };

@@ -20,10 +20,10 @@ use crate::proto::kvpb::origins_request::Change;
 use crate::rpc::message::MAX_ORIGINS;
 use crate::text::go;
 
-/// A request ends with the key that reaches this size, to stay below the server's limit of 1.5 MiB.
+/// Limit on the total size of the keys in one `Origins` request, to stay below the server's limit of 1.5 MiB.
 const MAX_KEY_BYTES: usize = 256 << 10;
 
-/// A point in the history.
+/// A point in the history of the store: a revision or a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
     Revision(i64),
@@ -54,7 +54,8 @@ impl Point {
             text.chars()
                 .all(|it| it.is_ascii_digit() || marks.contains(it))
         };
-        // The parsers of local times would ignore an offset or a zone, and the parser of ages would accept `14:05:30`.
+        // Choose the parser by the characters in the text. The parsers of local times would silently ignore a UTC
+        // offset or a time zone, and the parser of durations would accept the time of day `14:05:30`.
         let time = if let Ok(time) = text.parse::<Timestamp>() {
             Some(time)
         } else if has_only(":.") {
@@ -78,7 +79,8 @@ impl Point {
     }
 }
 
-/// Returns the local time. jiff is built without a time zone database, so it would ignore a name in `TZ`.
+/// Returns the local time. Loads the time zone that `TZ` names from the system, because the jiff crate is built without
+/// a time zone database.
 pub fn now() -> ZonedDateTime {
     let named = std::env::var("TZ").ok().and_then(|name| {
         let file = Path::new("/usr/share/zoneinfo").join(name.trim_start_matches(':'));
@@ -101,7 +103,7 @@ pub async fn revision_at(client: &Client, point: Point) -> Result<i64> {
     }
 }
 
-/// Returns false if the server is etcd.
+/// Returns true if the server records the authors and times of changes. kv does, and etcd does not.
 pub async fn has_origins(client: &Client) -> Result<bool> {
     match client.origins(OriginsRequest::default()).await {
         Ok(_) => Ok(true),
@@ -110,7 +112,7 @@ pub async fn has_origins(client: &Client) -> Result<bool> {
     }
 }
 
-/// Returns the origin of each change, if it is known. A change is a key and a revision.
+/// Returns the origin (author and time) of each change, if it is known. A change is given as a key and a revision.
 pub async fn origins(client: &Client, changes: &[(&[u8], i64)]) -> Result<Vec<Option<Origin>>> {
     let mut found = Vec::with_capacity(changes.len());
     while found.len() < changes.len() {

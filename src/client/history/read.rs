@@ -16,10 +16,11 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::mvccpb::KeyValue;
 
-/// The size that a page should have. etcd counts all later keys for each page, so small pages are slow.
+/// Target size of one page of a range read. For each page, etcd counts all remaining keys, so small pages are slow.
 const PAGE_BYTES: usize = 2 << 20;
 
-/// Keys in the first page with values. The number grows by [`PAGE_GROWTH`] while the values are small.
+/// Number of keys in the first page of a read that includes values. Later pages grow by the factor [`PAGE_GROWTH`]
+/// while the values are small.
 const FIRST_PAGE_KEYS: usize = 2;
 const PAGE_GROWTH: usize = 8;
 const MAX_PAGE_KEYS: usize = 8192;
@@ -59,7 +60,8 @@ impl Keys {
     }
 }
 
-/// The revisions that can be read. The changes are known for all of them except the oldest.
+/// The oldest and the newest revision that can be read. The events of all these revisions are available, except those
+/// of the oldest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
     pub oldest: i64,
@@ -77,7 +79,8 @@ impl Bounds {
     }
 }
 
-/// Finds the bounds by bisection, because etcd has no RPC for the oldest revision. Reads only the first of `keys`.
+/// Finds the oldest and the newest readable revision. Uses binary search, because etcd has no RPC for the oldest
+/// revision. Each request reads only the first of `keys`.
 pub async fn bounds(client: &Client, keys: &Keys) -> Result<Bounds> {
     let probe = |revision| RangeRequest {
         count_only: true,
@@ -114,7 +117,7 @@ pub struct Pages {
 }
 
 impl Pages {
-    /// With revision 0, all pages have the revision of the first one.
+    /// Prepares to read `keys` at `revision`. With revision 0, all pages are read at the revision of the first page.
     pub fn new(client: &Client, keys: &Keys, revision: i64) -> Pages {
         Pages {
             kv: client.kv(),
@@ -183,7 +186,8 @@ impl Pages {
     }
 }
 
-/// Large values can follow small ones. A member then waits for memory until it or the client gives up.
+/// Returns true if the error may mean that the requested page is too large. This happens if large values follow small
+/// ones. The member then waits for memory until it rejects the request or the client times out.
 fn may_be_too_large(error: &client::Error, request: &RangeRequest) -> bool {
     match error.code() {
         Code::ResourceExhausted => true,

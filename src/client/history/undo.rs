@@ -30,14 +30,15 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::mvccpb::event::EventType;
 
-/// Steps per transaction. The default of `--max-txn-ops` is 128, and the guard of the range needs one comparison.
+/// Maximum number of writes per transaction. The default of `--max-txn-ops` is 128. Each write needs one comparison,
+/// and one more checks that the key range is unchanged.
 const BATCH_STEPS: usize = 127;
 
-/// Bytes per transaction. The default of `--max-request-bytes` is 1.5 MiB.
+/// Maximum size of one transaction, in bytes. The default of `--max-request-bytes` is 1.5 MiB.
 const BATCH_BYTES: usize = 1_500_000;
 
-/// A part of a range with more keys is not guarded as a whole. etcd loads all their values while it blocks other writes,
-/// and kv rejects a comparison of 100,000 keys.
+/// A transaction checks that a key range is unchanged only if the range has at most this many keys. For such a
+/// comparison, etcd loads all values while it blocks other writes, and kv rejects a range of 100,000 keys.
 const MAX_GUARDED_KEYS: usize = 10_000;
 
 /// If a revision changed at most this many keys, each one is read separately, because they may be far apart.
@@ -57,7 +58,8 @@ pub enum Target {
 pub struct Undo {
     pub keys: Keys,
     pub target: Target,
-    /// Write keys whose lease has ended. They are skipped by default: a lock without a lease would never be released.
+    /// If true, keys whose lease has ended are restored without a lease. By default they are skipped, because a lock
+    /// without a lease would never be released.
     pub without_lease: bool,
     /// The memory limit for the plan.
     pub max_bytes: usize,
@@ -101,7 +103,7 @@ impl Effect {
 pub struct Step {
     pub key: Vec<u8>,
     pub effect: Effect,
-    /// The value and the lease to write.
+    /// The value to write. `lease` is the lease to attach to it.
     pub value: Vec<u8>,
     pub lease: i64,
     /// True if the key had a lease that has ended.
@@ -111,7 +113,7 @@ pub struct Step {
     /// The key's lease when the plan was created.
     current_lease: i64,
     has_same_value: bool,
-    /// The number of existing keys before this one in the range.
+    /// The number of existing keys in the undo's range that sort before this key.
     position: usize,
 }
 
@@ -128,7 +130,7 @@ impl Step {
         self.effect == Effect::Update && self.current_lease != 0 && self.lease == 0
     }
 
-    /// "Then" is the revision [`Plan::to`].
+    /// Returns the explanation of this step for the user. In these texts, "then" means at the revision [`Plan::to`].
     pub fn reason(&self) -> &'static str {
         match self.effect {
             Effect::SkipChanged => "it was changed again later",
@@ -178,9 +180,9 @@ impl Step {
 
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The revision that the values come from.
+    /// The past revision whose values the undo restores.
     pub to: i64,
-    /// The revision that they were compared with.
+    /// The revision of the current values, with which the past values were compared.
     pub at: i64,
     /// The writes, in the order of their keys.
     pub steps: Vec<Step>,
@@ -188,7 +190,8 @@ pub struct Plan {
     /// True if the revisions to undo changed none of the keys. Always false for [`Target::To`].
     pub is_unrelated: bool,
     keys: Keys,
-    /// True if no key in the range may change after revision `at`, even if it has no step.
+    /// True if the undo must fail when any key in the range has changed after revision `at`, even a key that it does
+    /// not write.
     guards_range: bool,
     /// The number of existing keys in the range.
     existing: usize,
@@ -243,16 +246,17 @@ struct Planner<'a> {
     plan: Plan,
     /// The last revision to undo.
     until: i64,
-    /// The keys that changed up to `until`, and whether each one has changed again. `None` for [`Target::To`].
+    /// The keys that the revisions to undo have changed, each with true if it changed again after `until`. `None` for
+    /// [`Target::To`].
     reverted: Option<BTreeMap<Vec<u8>, bool>>,
-    /// Whether each lease still exists.
+    /// Caches, by lease ID, whether a lease still exists.
     leases: HashMap<i64, bool>,
     bytes: usize,
 }
 
 impl Planner<'_> {
-    /// Fills `reverted`, and returns ranges that contain its keys. This needs the events: a read would not show that
-    /// a deleted key was created and deleted again.
+    /// Finds the keys that the revisions to undo have changed, stores them in `reverted`, and returns ranges that
+    /// contain them. Uses watch events, because a read would not show that a deleted key was created and deleted again.
     async fn find_reverted(&mut self) -> Result<Vec<Keys>> {
         let (to, at) = (self.plan.to, self.plan.at);
         let mut events = Events::open(
@@ -285,7 +289,7 @@ impl Planner<'_> {
         Ok(ranges)
     }
 
-    /// Reads a range at both revisions side by side.
+    /// Reads a range at the past and at the current revision, and compares the results key by key.
     async fn compare(&mut self, keys: &Keys) -> Result<()> {
         let mut olds = Pages::new(self.client, keys, self.plan.to);
         let mut news = Pages::new(self.client, keys, self.plan.at);
@@ -316,7 +320,7 @@ impl Planner<'_> {
     ) -> Result<()> {
         let has_changed = match self.reverted.as_ref().map(|keys| keys.get(key)) {
             Some(None) => return Ok(()),
-            // The key's own revision still counts if an old etcd has lost an event.
+            // Also check the key's mod revision, because old versions of etcd can lose a watch event.
             found => {
                 found == Some(Some(&true))
                     || now.as_ref().is_some_and(|kv| kv.mod_revision > self.until)
@@ -342,7 +346,7 @@ impl Planner<'_> {
             key: key.to_vec(),
             effect,
             lease: if drops_lease { 0 } else { lease(&then) },
-            // A copy, because a slice would keep the whole page in memory.
+            // Copy the bytes, because a slice would keep the whole range response in memory.
             value: then.filter(|_| !effect.is_skip()).unwrap_or_default().value[..].to_vec(),
             drops_lease,
             current_lease: lease(&now),
@@ -396,9 +400,9 @@ impl Plan {
         mut progress: impl FnMut(usize, i64),
     ) -> Result<i64> {
         match self.check_deletions(client).await {
-            // The plan may have the last copy of the values, so a compaction must not stop it.
+            // Continue even if a compaction prevents this check: the plan may hold the last copy of the old values.
             Err(Error::Compacted { .. }) => {}
-            // An old etcd needs the permission to read all keys for this check.
+            // Continue without the check for deletions: on old versions of etcd, it needs permission to read all keys.
             Err(Error::Watch(_, Some(ApiError::PermissionDenied))) => {}
             checked => checked?,
         }
@@ -444,7 +448,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns the end of the batch that begins at step `start`. It has from one to `most` steps.
+    /// Returns the exclusive end index of the batch of steps that begins at `start`. A batch has between one and `most`
+    /// steps.
     fn batch_end(&self, start: usize, most: usize) -> usize {
         let mut bytes = 0;
         let fitting = self.steps[start..].iter().take(most).take_while(|step| {
@@ -466,7 +471,8 @@ impl Plan {
         let unchanged =
             |it: &Step| guard(Keys::one(&it.key), CompareResult::Equal, it.mod_revision);
         let mut compare = Vec::from_iter(steps.iter().map(unchanged));
-        // Each batch guards the range up to the next batch. This part contains no write of an earlier batch.
+        // Each transaction checks that the keys from its first step up to the next transaction's first step are
+        // unchanged. Earlier transactions wrote no key in this part of the range.
         if self.guards_range {
             let (mut part, mut positions) = (self.keys.clone(), 0..self.existing);
             if start > 0 {

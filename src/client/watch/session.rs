@@ -110,7 +110,7 @@ pub struct Session {
     /// Number of progress notifications that the application still waits for, because a response was lost or predated
     /// the newest watchers.
     progress_due: usize,
-    /// See [`Client::with_memory`].
+    /// The memory account to which received responses are charged: see [`Client::with_memory`].
     memory: Option<Charge>,
     /// The memory of the fragments that wait for the rest of their response.
     fragment_bytes: usize,
@@ -294,7 +294,7 @@ impl Session {
         let Some(memory) = &mut self.memory else {
             return Ok(());
         };
-        // Twice the size, because merging fragments grows a vector by doubling.
+        // Charge twice the response's size to the memory budget, because merging fragments grows a vector by doubling.
         let bytes = self.fragment_bytes + 2 * super::inbox::size(response);
         self.fragment_bytes = if response.fragment { bytes } else { 0 };
         Ok(memory.reserve(bytes, bytes)?)
