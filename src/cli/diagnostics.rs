@@ -92,7 +92,7 @@ fn free_space(path: &Path) -> Option<String> {
     ))
 }
 
-/// The sockets that listen on a port, as `/proc/PID/fd` names them.
+/// Returns the sockets that listen on a port, in the form of the link targets in `/proc/PID/fd`.
 fn listeners(port: u16) -> Vec<String> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"];
     let text: String = tables

@@ -25,7 +25,8 @@ pub fn of(command: &str) -> Vec<&'static str> {
     }
 }
 
-/// Returns the section `Examples:` of a command's help after an empty line, or an empty string.
+/// Returns an empty line and the `Examples:` section for a command's help. Returns an empty string if the command has
+/// no examples.
 pub fn section(command: &str) -> String {
     let lines = of(command).into_iter().map(|line| format!("  {line}\n"));
     match String::from_iter(lines) {

@@ -37,7 +37,8 @@ pub enum Group {
 }
 
 impl Group {
-    /// The help heading that hides a command from etcd's programs; `None` if they have the commands of this group.
+    /// Returns the help heading that marks this group's commands as specific to `kv`, which hides them under etcd's
+    /// program names. Returns `None` if etcd's programs have these commands too.
     pub fn own_heading(self) -> Option<&'static str> {
         matches!(self, Group::Own).then_some(voice::OWN)
     }
@@ -167,7 +168,8 @@ pub fn usage(path: &[&Command]) -> String {
             list(voice, &commands, "")
         ));
     }
-    // The client's flags would push the commands of `kv adopt` off the screen. Each of its commands lists them.
+    // Omit the flags from the help of `kv adopt`: its many connection flags would push the list of subcommands off the
+    // screen. The help of each subcommand lists them.
     if (path.len() > 1 || !apart) && name != "kv adopt" {
         let own = command.get_arguments();
         let own: Vec<&Arg> = own

@@ -14,7 +14,8 @@ use crate::text::human_size;
 /// Interval at which the time and the rate are redrawn.
 const TICK: Duration = Duration::from_millis(200);
 
-/// The numbers are padded to this many columns, so that the bar keeps its length while they change.
+/// Width in columns to which the numbers beside a progress bar are padded, so that the bar keeps its length while they
+/// change.
 const NUMBERS_WIDTH: usize = 46;
 
 /// Returns true if progress bars are shown.

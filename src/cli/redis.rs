@@ -2,7 +2,8 @@
 
 use crate::cli::parse::Line;
 
-/// Commands of Redis, and how to do the same with `kv`. The commands that `kv` also has are listed for upper case.
+/// Redis commands, and the `kv` command that does the same. The table includes names that `kv` also has, such as `get`,
+/// because a Redis user may type `GET`, which `kv` does not accept.
 const COMMANDS: &[(&[&str], &str)] = &[
     (&["set", "mset", "hset", "publish"], "kv put KEY VALUE"),
     (&["get", "mget", "hget"], "kv get KEY"),

@@ -22,7 +22,7 @@ pub enum Format {
     Json,
     Fields,
     Protobuf,
-    /// A table with all columns. etcd's tools do not have this format or the following ones.
+    /// A table with all columns. Only `kv` has this format, `Yaml` and `PrettyJson`.
     Wide,
     Yaml,
     PrettyJson,
@@ -83,9 +83,10 @@ pub struct RenderOptions {
     pub hex: bool,
     /// Set if the output is a terminal. Control characters are then escaped.
     pub terminal: Option<Terminal>,
-    /// Decode values instead of printing their raw bytes.
+    /// If true, values are decoded (JSON, gzip, Kubernetes objects) instead of printed as raw bytes.
     pub decode: bool,
-    /// The user has not chosen a format. A terminal then gets a table, if the reply has one.
+    /// True if the user has not chosen a format. On a terminal, the reply is then printed as a table, if it supports
+    /// that.
     pub is_default_format: bool,
 }
 

@@ -6,7 +6,7 @@ use crate::client::Client;
 use crate::client::prefix_end;
 use crate::proto::etcdserverpb::RangeRequest;
 
-/// Keys and leases are fetched until there are this many candidates.
+/// Completion stops fetching keys or leases from the cluster once it has this many candidates.
 pub const MAX_CANDIDATES: usize = 100;
 
 /// Finds the keys that start with `prefix`, each truncated after its next slash.

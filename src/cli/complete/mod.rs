@@ -41,8 +41,9 @@ const SETS: &[(&str, &[&str])] = &[
     ("permission type", &["read", "write", "readwrite"]),
 ];
 
-/// Name suffixes of flags and arguments that take a file, and of those that take a directory.
+/// A flag or argument whose name ends with one of these suffixes is completed with file names.
 const FILES: &[&str] = &["file", "filename", "cert", "--key", "-key"];
+/// A flag or argument whose name ends with one of these suffixes is completed with directory names.
 const DIRECTORIES: &[&str] = &["dir"];
 
 /// Maximum number of candidates from one directory.
