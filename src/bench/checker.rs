@@ -41,7 +41,8 @@ pub struct Read {
     pub found: Vec<(u64, Version)>,
 }
 
-/// A write whose response or watch event has not arrived yet. Stores the revision of each when it arrives.
+/// A write whose response or watch event has not arrived yet. Stores the revisions of the response and of the event as
+/// they arrive.
 #[derive(Clone, Copy, Debug)]
 struct Write {
     key: u64,
@@ -337,7 +338,7 @@ pub struct Verdict {
 mod tests {
     use super::*;
 
-    /// Key 0 after `count` writes at consecutive revisions, starting at revision 2.
+    /// Returns the state of key 0 after `count` writes at consecutive revisions, starting at revision 2.
     fn version(count: i64) -> Version {
         Version {
             write: count as u64,

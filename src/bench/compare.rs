@@ -48,7 +48,7 @@ struct Condition {
 
 #[derive(Debug, PartialEq)]
 enum Limit {
-    /// A change, in percent of the first run's value.
+    /// A limit on the change between the two runs, in percent of the first run's value.
     Percent(f64),
     Change(f64),
     Absolute(f64),

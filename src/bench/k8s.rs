@@ -52,7 +52,7 @@ const DURATION: Duration = Duration::from_secs(60);
 const RENEWAL_SECONDS: f64 = 10.0;
 const STATUS_SECONDS: f64 = 300.0;
 
-/// Updates during a pod's life: it is bound to a node, starts, runs and stops.
+/// Number of updates during a pod's life: it is bound to a node, starts, runs and stops.
 const CHANGES_PER_POD: f64 = 4.0;
 
 /// The number of Kubernetes events per pod, and their TTL in seconds.
@@ -62,16 +62,17 @@ const EVENT_TTL: i64 = 3600;
 /// How long the API server attaches new events to the same lease.
 const SAME_LEASE_FOR: Duration = Duration::from_secs(60);
 
-/// The number of nodes per uncached read: for every this many nodes, one read per second bypasses the API server's
-/// cache.
+/// For every this many nodes, the load sends one read per second that would bypass the API server's cache.
 const NODES_PER_READ: f64 = 100.0;
 
-/// Page sizes in objects: for the lists of controllers, and for the API server's initial list.
+/// Number of objects per page when a controller lists a resource.
 const PAGE: i64 = 500;
+/// Number of objects per page in the API server's initial list of a resource.
 const FIRST_PAGE: i64 = 10_000;
 
-/// The interval between the API server's status requests, and the number of these requests per compaction.
+/// Interval at which the API server requests the status, to get the database size.
 const SIZE_INTERVAL: Duration = Duration::from_secs(30);
+/// The load compacts once per this many status requests.
 const SIZES_PER_COMPACTION: u32 = 10;
 
 /// The prefix of every object that Kubernetes stores. In this load, it is followed by the time at which the write was
@@ -121,7 +122,7 @@ const NAMES: [&str; 10] = [
     "put-to-watch",
 ];
 
-/// The operations that are chosen at random. The other operations follow from these.
+/// The operations that the load chooses at random. The other operations happen as a result of these.
 const PICKED: [Kind; 8] = [
     Kind::RenewLease,
     Kind::UpdateNode,

@@ -64,7 +64,8 @@ impl KeySpace {
 struct Zipf {
     size: f64,
     exponent: f64,
-    /// The range from which the sampler draws a random area: its bounds at the first rank and at the last rank.
+    /// `first` and `last` bound the random area under the curve that the sampler draws. They belong to the first and to
+    /// the last rank.
     first: f64,
     last: f64,
 }

@@ -41,10 +41,10 @@ const KEYS_PER_RANGE: u64 = 100;
 
 /// Maximum number of puts per transaction while the keys are created.
 const PUTS_PER_TXN: usize = 100;
-/// Maximum total size of the values in such a transaction.
+/// Maximum total size of the values per transaction while the keys are created.
 const BYTES_PER_TXN: usize = 1 << 20;
 
-/// Each value starts with the number of its write and the time at which the write was due.
+/// Size of the header of each value, which holds the number of its write and the time at which the write was due.
 const STAMP_BYTES: usize = 16;
 
 /// Timeout for an expected watch event while the cluster serves other requests. It must exceed the 16 s that a client

@@ -20,10 +20,10 @@ pub struct Plan {
     pub total: u64,
     /// Requests per second; 0 means no limit.
     pub rate: u64,
-    /// An open loop: requests are sent when they are due, not when a client is free, and latency counts from the due
-    /// time.
+    /// True for an open loop: requests are sent when they are due, not when a client is free, and latency counts from
+    /// the due time.
     pub is_open: bool,
-    /// The load ends after this time, even before `total`. Zero means no limit.
+    /// The load ends after this time, even if it has sent fewer than `total` requests. Zero means no limit.
     pub duration: Duration,
 }
 
