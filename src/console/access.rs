@@ -1,4 +1,5 @@
-//! The calls about users: the login, what the server and the user can do, and all users and roles.
+//! The console's API calls about users: logging in, reporting the server's features and the user's permissions, and
+//! listing users and roles.
 
 use std::time::Duration;
 
@@ -30,11 +31,12 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::kvpb::RevisionAtRequest;
 
-/// Timeout for the requests of `session`. It is short, because the page must also open if the cluster has no quorum.
+/// Timeout for the requests of `session`. It is short, because the web page must open even without a quorum.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Each user and role needs one request. The list is cut off after this time, or at this number of permissions.
+/// Time limit for listing users and roles, each of which needs one request. The list is cut off after this time.
 const LIST_TIME: Duration = Duration::from_secs(5);
+/// The list of users and roles is cut off at this number of permissions.
 const MAX_PERMISSIONS: usize = 5000;
 
 /// Fails if the user must log in, or if no server answers.
@@ -73,12 +75,12 @@ pub async fn login(call: &Call) -> Result<Value> {
     Ok(json!({ "token": call.client.auth().authenticate(request).await?.token }))
 }
 
-/// Describes the console, the server and the user. What cannot be found out is null.
+/// Describes the console, the server and the user. Fields whose value cannot be determined are null.
 pub async fn session(call: &Call) -> Result<Value> {
     check_login(call).await?;
     let client = call.client.with_timeout(Some(SESSION_TIMEOUT));
     let (auth, maintenance) = (client.auth(), client.maintenance());
-    // The name is only shown, and used to look up permissions. The token decides what the user can do.
+    // The user name is only displayed and used to list permissions. The auth token decides what the user can do.
     let user = match call.is_member {
         true => call.params.user.clone().or(call.remote.common_name.clone()),
         false => call.config.user.clone(),
@@ -97,7 +99,7 @@ pub async fn session(call: &Call) -> Result<Value> {
         .as_ref()
         .is_err_and(|it| it.code() == tonic::Code::Unimplemented);
     let is_root = !users.is_err_and(|it| it.is(ApiError::PermissionDenied));
-    // etcd 3.4 cannot report this, and etcd 3.5 reports it only to root.
+    // etcd 3.4 cannot report whether authentication is enabled, and etcd 3.5 reports it only to root.
     let has_auth = enabled.map_or(!is_root || user.is_some(), |it| it.enabled);
     let (status, times, bounds) = (status.ok(), times.ok(), bounds.ok());
     let revision = status
@@ -122,7 +124,8 @@ pub async fn session(call: &Call) -> Result<Value> {
     }))
 }
 
-/// A user that cannot read all keys cannot list the root of the tree. The page offers these prefixes instead.
+/// Returns the key prefixes that the user's roles can read. The web page offers them to a user who cannot read all
+/// keys, and so cannot list the root of the key tree.
 async fn readable_prefixes(auth: &Auth, user: Option<&str>) -> client::Result<Vec<String>> {
     let Some(user) = user else {
         return Ok(Vec::new());

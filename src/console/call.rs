@@ -45,16 +45,17 @@ pub struct Params {
     pub mod_revision: Option<i64>,
     pub after: Option<i64>,
     pub deletes: Option<bool>,
-    /// For an undo: a revision or a time.
+    /// The revision or time to which an undo returns the keys.
     pub to: Option<Point>,
     /// For an undo: the single revision to undo.
     pub revert: Option<i64>,
     pub without_lease: Option<bool>,
-    /// For an undo: identifies the plan of the preview.
+    /// Identifies the undo plan that the user saw in the preview.
     pub fingerprint: Option<String>,
     pub user: Option<String>,
     pub password: Option<String>,
-    /// A member, a lease or an undo, in hexadecimal: JavaScript's numbers have only 53 bits.
+    /// The ID of a member, a lease or an undo. It is a hexadecimal string, because JavaScript's numbers have only 53
+    /// bits.
     pub id: Option<String>,
     pub compare: Option<bool>,
 }
@@ -80,7 +81,8 @@ impl Params {
         self.prefix.as_deref().unwrap_or_default()
     }
 
-    /// The keys to change. There is no default, because it would be all keys.
+    /// Returns the key or prefix that the call changes. One of them is required, because an empty default would select
+    /// all keys.
     pub fn keys(&self) -> Result<Keys> {
         match (&self.key, &self.prefix) {
             (Some(key), None) => Ok(Keys::one(key)),
@@ -100,7 +102,7 @@ impl Params {
         required(id, "id")
     }
 
-    /// The cursor of a call that pages by revision or lease.
+    /// Parses the paging cursor of a call whose cursor is a revision or a lease ID.
     pub fn cursor_number(&self) -> Result<Option<i64>> {
         let parse = |cursor| required(String::from_utf8_lossy(cursor).parse().ok(), "cursor");
         self.cursor.as_deref().map(parse).transpose()
@@ -118,7 +120,7 @@ pub fn required<T>(value: Option<T>, name: &str) -> Result<T> {
 
 pub struct Call {
     pub params: Params,
-    /// Both have the credentials of the user.
+    /// The client for this call. It and `config` carry the user's credentials.
     pub client: Client,
     pub config: Config,
     pub remote: Arc<Remote>,
@@ -170,7 +172,8 @@ impl Call {
             "members" => members::list(self).await,
             "doctor" => members::doctor(self).await,
             "charts" => members::charts(self).await,
-            // A write that `is_write` does not list cannot be called at all.
+            // Only names that `is_write` lists reach the writes below. So a write that is missing there cannot bypass
+            // read-only mode.
             _ if !is_write(name) => Err(unknown(name)),
             "put" => keys::put(self).await,
             "delete" => keys::delete(self).await,

@@ -25,12 +25,13 @@ pub struct Charts(Mutex<BTreeMap<String, Series>>);
 
 #[derive(Default)]
 struct Series {
-    /// `None` if the member did not answer last time.
+    /// The time and the metrics of the previous sample. `None` if the member did not answer then.
     previous: Option<(Instant, Metrics)>,
     points: VecDeque<Point>,
 }
 
-/// Rates are per second. A latency is unknown if there were too few requests, or if the server does not measure it.
+/// One sample in a member's charts. Rates are per second. A latency is unknown if there were too few requests, or if
+/// the server does not measure it.
 #[derive(Serialize)]
 struct Point {
     time: i64,

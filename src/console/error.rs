@@ -1,4 +1,4 @@
-//! The errors of the console's API: a code for the page, and a message for its user.
+//! The errors of the console's API: a code for the web page's script, and a message for the user.
 
 use std::fmt::Display;
 

@@ -38,33 +38,34 @@ use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::RangeRequest;
 
-/// Versions or revisions per page.
+/// Number of key versions or revisions in one response.
 const PAGE_ITEMS: usize = 50;
 
-/// Changes that are listed for each revision. Further changes are only counted.
+/// Maximum number of changes that are listed for one revision. Further changes are only counted.
 const CHANGES_PER_REVISION: usize = 20;
 
-/// The revisions that `log` reads between two checks of its time.
+/// Number of revisions that `log` reads before it checks its time limit again.
 const LOG_WINDOW_REVISIONS: i64 = 9000;
 
-/// How long `changes` waits. It is shorter than the idle timeout of common HTTP proxies.
+/// How long the long poll `changes` waits for a change. It is shorter than the idle timeout of common HTTP proxies.
 const POLL_TIME: Duration = Duration::from_secs(20);
 
-/// If more revisions arrive at once, `changes` returns only the newest ones.
+/// Maximum number of revisions that one `changes` call returns. If more arrive at once, it returns the newest ones.
 const MAX_LIVE_REVISIONS: usize = 200;
 
-/// Steps that are listed for a plan. Further steps are only counted.
+/// Maximum number of keys that the preview of an undo lists. Further keys are only counted.
 const LISTED_STEPS: usize = 200;
 
 /// Memory for the plan of an undo: enough for a million small keys.
 const MAX_PLAN_BYTES: usize = 512 << 20;
 
-/// The ID and the number of written keys of the latest undos. The page chooses a random ID, which only it knows.
+/// The progress of the latest undos: each one's ID and the number of keys written so far. The browser chooses the ID at
+/// random, so other users cannot read the progress.
 static PROGRESS: Mutex<VecDeque<(u64, usize)>> = Mutex::new(VecDeque::new());
 
 pub async fn versions(call: &Call) -> Result<Value> {
     let until = call.params.cursor_number()?.unwrap_or(0);
-    // A page has up to 16 MiB of values, and one more value.
+    // Reserve memory for one page of versions: up to 16 MiB of values, plus the value that exceeds this limit.
     let _memory = call.remote.memory.try_charge(Kind::Responses, 18 << 20)?;
     let page = history::versions(&call.client, call.params.key()?, until, PAGE_ITEMS).await?;
     let versions = page.versions.iter().map(|version| {
@@ -91,7 +92,7 @@ fn filter(call: &Call) -> Filter {
         author: call.params.user.clone().filter(|user| !user.is_empty()),
         action: (call.params.deletes == Some(true)).then_some(Action::Delete),
         max_changes: CHANGES_PER_REVISION,
-        // `log` can have two pages in memory.
+        // Use half of the call's memory, because `log` can hold two pages of revisions at once.
         max_bytes: super::CALL_BYTES / 2,
     }
 }
@@ -150,7 +151,8 @@ pub async fn changes(call: &Call) -> Result<Value> {
         ..Keys::one(&filter.keys.key).at(0)
     };
     let header = client.kv().range(probe).await?.header;
-    // The page continues from here even without changes. Otherwise each call would read the same revisions again.
+    // The browser's next poll continues from this revision, even if nothing has changed. Otherwise each poll would read
+    // the same revisions again.
     let mut reached = header.unwrap_or_default().revision;
     let start = after.max(reached - LOG_WINDOW_REVISIONS);
     let (mut found, mut has_gap) =
@@ -204,7 +206,7 @@ async fn target(call: &Call) -> Result<Target> {
     })
 }
 
-/// Plans an undo for the data at revision `at`. The charge covers the memory of the plan.
+/// Plans an undo for the data at revision `at`. Also returns the memory reservation for the plan.
 async fn plan(call: &Call, at: i64) -> Result<(Plan, Charge)> {
     // One plan at a time, because each reserves its maximum size until it is complete.
     static PLANNING: Semaphore = Semaphore::const_new(1);

@@ -41,11 +41,13 @@ use crate::proto::mvccpb::KeyValue;
 const ITEMS: usize = 200;
 const MAX_ITEMS: usize = 1000;
 
-/// Leases per page, and the keys that are listed for each of them.
+/// Number of leases in one response.
 const PAGE_LEASES: usize = 100;
+/// Maximum number of attached keys that are listed for each lease.
 const KEYS_PER_LEASE: usize = 5;
 
-/// Longer separators and queries are rejected, because matching compares them at each position.
+/// Maximum length of a separator or search query. It is limited because matching compares the pattern at every
+/// position.
 const MAX_PATTERN_BYTES: usize = 256;
 
 /// A folder or a key directly below a prefix.
@@ -92,15 +94,16 @@ fn pages(call: &Call) -> Pages {
     Pages::new(&call.client, &keys, 0)
 }
 
-/// Lists the children of a prefix. Reads at most one page of each folder, and then skips it.
+/// Lists the folders and keys directly below a prefix. Reads at most one page of keys from each folder, and skips the
+/// rest of the folder.
 ///
-/// Each page has the number of keys from its start to the end of the prefix. The difference between these numbers for
-/// two neighbours is the size of the first one, so counting needs no requests.
+/// Each range response counts the keys from its start to the end of the prefix. The difference between these counts for
+/// two adjacent folders is the number of keys in the first one. So counting needs no extra requests.
 pub async fn tree(call: &Call) -> Result<Value> {
     let (prefix, separator) = (call.params.prefix(), separator(&call.params)?);
     let limit = call.params.limit.unwrap_or(ITEMS).clamp(1, MAX_ITEMS);
     let (mut scan, deadline) = (pages(call).keys_only(limit + 1), Instant::now() + WORK_TIME);
-    // Each child with its description, and the number of keys from its first key on.
+    // For each folder or key: its JSON description, and the number of keys from its first key to the end of the prefix.
     let mut children: Vec<(Child, Value, i64)> = Vec::new();
     let (mut bytes, mut is_full) = (0, false);
     let is_complete = loop {
@@ -132,7 +135,7 @@ pub async fn tree(call: &Call) -> Result<Value> {
         }
     };
     let total = children.first().map_or(0, |first| first.2);
-    // The size of the last child is unknown, so it starts the next page.
+    // The last folder's key count is not known yet, so the next response starts with that folder.
     let next = children.pop_if(|_| !is_complete);
     let mut later = next.as_ref().map_or(0, |next| next.2);
     let mut items = Vec::new();
@@ -148,7 +151,8 @@ pub async fn tree(call: &Call) -> Result<Value> {
     Ok(json!({ "revision": scan.revision(), "total": total, "items": items, "cursor": cursor }))
 }
 
-/// Calls `visit` for each key until the time is up, or until it returns false. Returns the progress and the cursor.
+/// Calls `visit` for each key until it returns false or the call's time limit is reached. Returns the progress of the
+/// scan, and the cursor at which to continue.
 async fn visit_keys(
     call: &Call,
     keys_only: bool,
@@ -220,7 +224,8 @@ impl Usage {
     }
 }
 
-/// Sums up the keys and values of each child, for a part of the prefix. The page adds up the parts.
+/// Sums the sizes of keys and values for each folder or key directly below a prefix. One call may scan only some of the
+/// keys. The browser adds up the results of several calls.
 pub async fn usage(call: &Call) -> Result<Value> {
     let (prefix, separator) = (call.params.prefix(), separator(&call.params)?);
     let (mut children, mut others) = (Vec::<(Child, Usage)>::new(), Usage::default());
@@ -245,7 +250,7 @@ pub async fn usage(call: &Call) -> Result<Value> {
             bytes,
             writes,
         });
-        // A very long key ends the call, so that the list stays small.
+        // Stop the scan at a very long key, so that the response stays small.
         child.key.len() <= super::CALL_BYTES / MAX_ITEMS * 4
     };
     let mut found = visit_keys(call, false, visit).await?;
@@ -379,7 +384,8 @@ async fn write_if(
     };
     let kv = call.client.kv();
     let response = match kv.txn(request.clone()).await {
-        // kv does not compare 100,000 keys in a transaction, so check them just before it.
+        // kv rejects a comparison over 100,000 keys. So check the keys with a separate read, just before the
+        // transaction.
         Err(error) if error.is(ApiError::TooManyOps) && result == CompareResult::Less => {
             request.compare.clear();
             match kv.range(newer).await?.kvs.is_empty() {
@@ -416,7 +422,7 @@ pub async fn lease(call: &Call) -> Result<Value> {
     lease.ok_or_else(|| Error::new(Code::NotFound, "this lease has expired or was revoked"))
 }
 
-/// Returns `None` if the lease has ended.
+/// Describes a lease as JSON. Returns `None` if the lease has expired or was revoked.
 async fn describe_lease(call: &Call, id: i64, max_keys: usize) -> Result<Option<Value>> {
     let ask = async |keys| {
         call.client

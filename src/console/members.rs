@@ -26,7 +26,8 @@ use crate::proto::etcdserverpb::MoveLeaderRequest;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::kvpb::RevisionAtRequest;
 
-/// A leader gives up a transfer after an election timeout, which can be several seconds.
+/// Timeout for a leadership transfer. A leader aborts the transfer after an election timeout, which can be several
+/// seconds.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the configuration for connections to single members. It has the client's token, so they need no login.
@@ -62,8 +63,8 @@ async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cl
     Ok((ask(&second).await, second))
 }
 
-/// Marks the nodes that a member's console cannot query. It has neither the user's certificate nor the user's trusted
-/// authorities, and it must not use the member's certificate.
+/// Marks the servers that a console inside a member cannot query. That console has neither the user's client
+/// certificate nor the user's CA bundle, and it must not use the member's own certificate.
 fn mark_hidden(call: &Call, cluster: &mut Cluster) {
     for node in cluster.nodes.iter_mut().filter(|_| call.is_member) {
         node.is_hidden |=
@@ -119,7 +120,8 @@ pub async fn list(call: &Call) -> Result<Value> {
     Ok(report)
 }
 
-/// A member that was never started has no node. A node has no member if no server has returned the member list.
+/// Describes a member and the state of its server (`node`) as JSON. `node` is `None` for a member that was never
+/// started. `member` is `None` if no server has returned the member list.
 fn describe(cluster: &Cluster, member: Option<&Member>, node: Option<&Node>) -> Value {
     let status = node.and_then(|node| node.status.as_ref());
     let id = member.map(|member| member.id).or(node.and_then(Node::id));
@@ -185,7 +187,7 @@ pub async fn charts(call: &Call) -> Result<Value> {
 
 pub async fn move_leader(call: &Call) -> Result<Value> {
     let target_id = call.params.id()?;
-    // Only the leader accepts the request.
+    // Only the leader accepts a request to transfer leadership.
     let (cluster, config) = query(call, Cluster::fetch_status).await?;
     let Some((leader, _)) = cluster
         .alive()
@@ -210,7 +212,7 @@ pub async fn compact(call: &Call) -> Result<Value> {
         physical: false,
     };
     call.client.kv().compact(request).await?;
-    // With `--keep-history`, kv may have compacted less.
+    // Ask for the oldest revision: with `--keep-history`, kv may have compacted fewer revisions than requested.
     let history = call.client.revision_at(RevisionAtRequest::default()).await;
     Ok(json!({ "oldest_revision": history.map_or(revision, |it| it.oldest_revision) }))
 }

@@ -60,10 +60,11 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// A call that pages through keys or revisions starts no further read after this time.
 const WORK_TIME: Duration = Duration::from_secs(1);
 
-/// Limit on concurrent calls. Logins and calls that wait for changes are slow, so each kind has its own limit of this size.
+/// Maximum number of concurrent API calls. Logins and long polls are slow, so each of these two kinds has a separate
+/// limit of the same size.
 const MAX_CALLS: usize = 16;
 
-/// Enough for a value of 1.5 MiB, which is etcd's limit, in base64 or with JSON escapes.
+/// Maximum size of a request body. It fits a value of 1.5 MiB, which is etcd's limit, in base64 or with JSON escapes.
 const MAX_BODY_BYTES: usize = 4 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -72,13 +73,14 @@ const CALL_BYTES: usize = 1 << 20;
 
 /// What differs between `kv console` and the console of a member.
 pub trait Backend: Send + Sync + 'static {
-    /// True if users log in on the page.
+    /// Returns true if the console runs inside a member. Users then log in on the web page.
     fn is_member(&self) -> bool;
 
     /// Returns true if an attacker cannot point this host name at the console (DNS rebinding).
     fn allows_host(&self, host: &str, remote: &Remote) -> bool;
 
-    /// Checks the token of a call before its body is read, and returns the way to the cluster for this user.
+    /// Checks the token of a call before its body is read. Returns the client or configuration with which this user
+    /// reaches the cluster.
     fn admit(&self, token: Option<&str>, remote: &Arc<Remote>) -> Result<Access>;
 }
 
@@ -126,7 +128,7 @@ impl Console {
         path.starts_with(PATH) || path == "/console"
     }
 
-    /// The response is charged to the client's memory account until it is sent.
+    /// Serves one HTTP request to the console. The response is charged to the client's memory account until it is sent.
     pub async fn answer(
         &self,
         request: Request<RequestBody>,
@@ -162,7 +164,7 @@ impl Console {
         remote: Arc<Remote>,
     ) -> Result<Response<Bytes>> {
         let (head, body) = request.into_parts();
-        // HTTP/2 has the host in the URI.
+        // In HTTP/2, the host is in the URI instead of the `Host` header.
         let authority = head.uri.authority().map(|it| it.as_str());
         let authority = authority
             .or(text(&head.headers, "host"))
@@ -266,7 +268,8 @@ fn check_origin(headers: &HeaderMap, authority: &str) -> Result<()> {
             "the console accepts calls only from its own page",
         ));
     }
-    // A form cannot send this type, and a script of another site needs a CORS permission, which is never given.
+    // Require a JSON content type, to prevent cross-site requests. An HTML form cannot send this type, and a script of
+    // another site would need a CORS permission, which the console never gives.
     match text(headers, "content-type").and_then(|it| it.split(';').next()) {
         Some("application/json") => Ok(()),
         _ => Err(Error::new(

@@ -22,19 +22,20 @@ const MAX_UNPACKED_BYTES: usize = 4 << 20;
 /// A larger Kubernetes object is shown as binary data.
 const MAX_OBJECT_BYTES: usize = 512 << 10;
 
-/// Memory for each byte of a Kubernetes object. Two bytes can start a nested message, which needs 300 bytes.
+/// Bytes of memory to reserve for decoding one byte of a Kubernetes object. In the worst case, two bytes start a nested
+/// message, which needs 300 bytes.
 const OBJECT_EXPANSION: usize = 200;
 
 /// Deflate expands its input at most this many times.
 const GZIP_EXPANSION: usize = 1032;
 
-/// Memory for each unpacked byte: four bytes in buffers and copies, and up to six as a JSON escape.
+/// Bytes of memory to reserve for one decompressed byte: four in buffers and copies, and up to six as a JSON escape.
 const TEXT_EXPANSION: usize = 10;
 
-/// Lists that cannot end early show only this many bytes of a key.
+/// Keys are cut to this many bytes in lists that cannot be split into several responses.
 pub const LISTED_KEY_BYTES: usize = 1024;
 
-/// A preview has this many characters.
+/// Number of characters in the preview of a value.
 const PREVIEW_CHARS: usize = 120;
 
 /// A key in a request, in the form that [`escape`] returns.
@@ -127,8 +128,8 @@ pub fn entry(kv: &KeyValue, has_value: bool) -> Value {
     })
 }
 
-/// Decodes a value if `memory` can reserve enough for it. The stored bytes are left out only if `text` is exactly these
-/// bytes.
+/// Describes a value as JSON, and decodes it if `memory` can reserve enough for that. The result also contains the
+/// stored bytes, unless its `text` field is identical to them.
 pub fn value(stored: &[u8], memory: &mut Charge) -> Value {
     let unpacked_bytes = MAX_UNPACKED_BYTES.min(GZIP_EXPANSION.saturating_mul(stored.len()));
     let unpacks = decode::is_gzip(stored) && memory.resize(TEXT_EXPANSION * unpacked_bytes).is_ok();
@@ -162,7 +163,8 @@ pub fn preview(value: &[u8]) -> Option<String> {
     Some(as_text(value)?.chars().take(PREVIEW_CHARS).collect())
 }
 
-/// Accepts more than is safe for a terminal, because the page marks invisible characters.
+/// Returns the bytes as text, or `None` if they are binary. Accepts some characters that are unsafe on a terminal,
+/// because the web page marks invisible characters.
 fn as_text(bytes: &[u8]) -> Option<&str> {
     let is_binary = |byte: &u8| *byte < b' ' && !b"\t\n\r\x1b".contains(byte);
     str::from_utf8(bytes)
