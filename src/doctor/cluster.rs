@@ -75,7 +75,7 @@ pub struct Node {
     pub status: Option<StatusResponse>,
     /// The error of the status request, if it failed.
     pub problem: String,
-    /// The same error, if it is one of etcd's API errors.
+    /// The error of the status request, if it is one of etcd's API errors.
     pub refusal: Option<ApiError>,
     pub metrics: Metrics,
     /// The metrics from `SAMPLE_INTERVAL` earlier.
@@ -384,7 +384,8 @@ impl Cluster {
         self.nodes.iter().any(|node| node.refusal == rejected)
     }
 
-    /// Returns true if the member has sent its status, or is hidden.
+    /// Returns true if the member has sent its status, or may be healthy but cannot be queried with the user's
+    /// credentials.
     pub fn answers(&self, member: &Member) -> bool {
         self.has_status(member) || self.hidden().any(|node| self.owner(node) == Some(member))
     }
@@ -393,7 +394,8 @@ impl Cluster {
         self.alive().any(|(node, _)| node.id() == Some(member.id))
     }
 
-    /// Returns the hidden endpoints, unless their member has sent its status from another one.
+    /// Returns the endpoints that cannot be queried with the user's credentials, except those whose member has sent its
+    /// status from another endpoint.
     pub fn hidden(&self) -> impl Iterator<Item = &Node> {
         let hidden = self.nodes.iter().filter(|node| node.is_hidden);
         hidden.filter(|node| self.owner(node).is_none_or(|it| !self.has_status(it)))
