@@ -35,7 +35,7 @@ use control::State;
 
 const DEFAULT_DIR: &str = "local.etcd";
 
-/// How long to wait for a member to start or stop, or for a leader, and the polling interval.
+/// How long to wait for a member to start or stop, or for a leader to be elected.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 

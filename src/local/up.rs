@@ -100,7 +100,7 @@ struct Process {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// Some running member has not answered a request yet.
+    /// At least one running member has not answered a request yet.
     Starting,
     Ready,
     Stopping,
