@@ -115,7 +115,7 @@ impl Database {
         read.map_err(read_failure)
     }
 
-    /// Like [`Database::status`], with the revision that etcdutl prints.
+    /// Like [`Database::status`], but for a file of etcd the revision is that of the last change, which etcdutl prints.
     pub fn printed_status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
         let Database::Etcd(file) = self else {
             return self.status(bar);

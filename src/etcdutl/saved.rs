@@ -30,7 +30,7 @@ use crate::storage::engine::memory::Memory;
 
 pub type Sha = [u8; DIGEST_BYTES as usize];
 
-/// Size of one read.
+/// Number of bytes per read from the snapshot file.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// A snapshot file, opened read-only.
