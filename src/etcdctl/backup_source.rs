@@ -65,7 +65,8 @@ pub async fn choose(context: &mut Context) -> Result<String, Failure> {
 ///
 /// The snapshot is saved in any case: after the loss of a quorum, it may be the only copy.
 pub async fn check(endpoint: &str, config: &Config) {
-    // The snapshot request reports an endpoint that does not respond, or that is a learner.
+    // Do not warn about an endpoint that does not respond or is a learner: the snapshot request will fail with that
+    // reason.
     if let Ok(candidate) = probe(endpoint, config).await
         && !candidate.is_current
         && !candidate.status.is_learner
@@ -106,7 +107,8 @@ async fn probe(endpoint: &str, config: &Config) -> client::Result<Candidate> {
     })
 }
 
-/// Ranks correct and complete data first, and the role second. A learner rejects snapshot requests.
+/// Returns the best member to read a snapshot from. Correct and complete data matters most, then being a follower.
+/// Learners are excluded, because they reject snapshot requests.
 fn best(candidates: Vec<Candidate>) -> Option<Candidate> {
     let voters = candidates.into_iter().filter(|it| !it.status.is_learner);
     voters.max_by_key(

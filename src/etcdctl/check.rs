@@ -32,8 +32,9 @@ use crate::text::go;
 /// How long the performance check writes.
 const PERF_TIME: Duration = Duration::from_secs(60);
 
-/// Random bytes after the prefix of each key, and in each value.
+/// Number of random bytes after the prefix of each key.
 const KEY_BYTES: usize = 256;
+/// Number of random bytes in each value.
 const VALUE_BYTES: usize = 1024;
 
 /// Pass thresholds for the latency of the slowest request, and for the standard deviation of latencies.
@@ -312,7 +313,7 @@ struct TestPrefix {
 
 impl TestPrefix {
     /// Fails if the prefix already has keys, because the check would count them and then delete them. The error
-    /// suggests the command `delete`.
+    /// suggests the command line in the parameter `delete`.
     async fn empty(
         prefix: &str,
         delete: &str,

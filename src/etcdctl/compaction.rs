@@ -72,7 +72,8 @@ impl Compaction {
     }
 }
 
-/// Keeps showing how much less space the member uses than `before`. The total is unknown until the compaction ends.
+/// Periodically shows how much space the compaction has freed since the status `before`. The total is unknown until the
+/// compaction ends.
 async fn show_freed(
     client: &Client,
     before: Option<StatusResponse>,
@@ -84,7 +85,8 @@ async fn show_freed(
     let member = |status: &StatusResponse| status.header.unwrap_or_default().member_id;
     loop {
         tokio::time::sleep(STATUS_INTERVAL).await;
-        // With several endpoints, another member may respond. A member hashes its data before it deletes any.
+        // Update the progress only if the same member has responded and its data has shrunk. Nothing shrinks at first,
+        // because a member hashes its data before it deletes any.
         if let Some(now) = long_call::status(client).await
             && member(&now) == member(&before)
             && now.db_size_in_use < before.db_size_in_use

@@ -55,7 +55,7 @@ impl Console {
     pub async fn run(self, context: &mut Context) -> Result<(), Failure> {
         let mut config = context.client_config().await?;
         config.refused_limit = Some(Duration::ZERO);
-        // Reads then move away from a member that is connected, but does not answer.
+        // Rank the endpoints, so that reads avoid a member that is connected but does not answer.
         config.ranks_endpoints = config.endpoints.len() > 1;
         let client = Client::connect(config.clone()).await?;
         let bound = bind(self.port)?;

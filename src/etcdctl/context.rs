@@ -174,12 +174,14 @@ impl Context {
                 config.endpoints = found;
             } else if self.voice == Voice::Own && config.user.is_some() && !self.is_set("endpoints")
             {
-                // The default endpoint would get the password, and any local user can listen there.
+                // Do not fall back to the default endpoint: it would receive the password, and any local user can
+                // listen there.
                 return Err(Failure::error(format!(
                     "the SRV records of {domain} name no usable endpoint; check them, or use --endpoints"
                 )));
             }
-            // Keep the endpoints, because they decide which others get the credentials: see `config_of`.
+            // Store the discovered endpoints, because `config_of` uses them to decide which members may receive the
+            // credentials.
             if let (Voice::Own, Some(settings)) = (self.voice, &mut self.settings) {
                 settings.config.endpoints.clone_from(&config.endpoints);
                 settings.globals.discovery_srv.clear();
@@ -205,7 +207,8 @@ impl Context {
         Ok(())
     }
 
-    /// Lets the members of a cluster on this machine get the credentials, so that `--cluster` works as in etcdctl.
+    /// If all configured endpoints are on this machine, allows sending the credentials to `urls`, so that `--cluster`
+    /// works as in etcdctl.
     pub fn trust_if_local(&mut self, urls: &[String]) {
         let config = self.settings.as_mut().map(|it| &mut it.config);
         if let Some(config) = config.filter(|it| it.is_local()) {
@@ -213,7 +216,8 @@ impl Context {
         }
     }
 
-    /// Returns the configuration for a single endpoint. etcdctl sends the credentials to any endpoint.
+    /// Returns the configuration for a single endpoint. As `kv`, an untrusted endpoint gets no credentials. As
+    /// `etcdctl`, every endpoint gets them.
     pub fn config_of(&mut self, endpoint: &str) -> Result<Config, Failure> {
         let mut config = self.settings()?.config.clone();
         if self.voice == Voice::Etcd {
@@ -251,7 +255,8 @@ impl Context {
     pub fn connection_flags(&self) -> String {
         let mut text = String::new();
         for name in CONNECTION_FLAGS {
-            // The variable may be set for this command only. Without it, another cluster would be changed.
+            // Turn an environment variable that selects the cluster into a flag. It may be set for this command only,
+            // and a suggested command without it would change another cluster.
             let variable = self.variable(&variable_name(name));
             let value = match self.typed.get(*name) {
                 Some(values) => values.join(OsStr::new(",")).into_vec(),

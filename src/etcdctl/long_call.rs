@@ -44,7 +44,7 @@ pub fn rate(bytes: i64, took: Duration) -> String {
     format!("{}/s", size((bytes as f64 / took.as_secs_f64()) as i64))
 }
 
-/// The same call on one member after the other.
+/// Runs the same long call on several members, one at a time.
 pub struct Series {
     doing: &'static str,
     members: usize,

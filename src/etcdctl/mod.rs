@@ -77,8 +77,8 @@ macro_rules! commands {
             async fn run_async(self, context: &mut Context) -> Result<(), Failure> {
                 match self {
                     $($(Command::$command(command) => command.run(context).await,)+)*
-                    // The shell never gets here. `run` starts it outside the runtime, because it blocks on input and on
-                    // child processes.
+                    // Not reached for the `shell` command. `run` starts the shell outside the async runtime, because it
+                    // blocks on input and on child processes.
                     Command::Shell(_) => Ok(()),
                 }
             }

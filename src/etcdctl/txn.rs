@@ -118,7 +118,8 @@ impl Txn {
     }
 }
 
-/// Returns a small range that contains all writes. The user may not be permitted to read all keys.
+/// Returns a small key range that contains all writes of the transaction, for the suggested `undo` command. An undo of
+/// all keys could fail, because the user may lack permission to read them.
 fn written_keys(request: &TxnRequest) -> Keys {
     let operations = request.success.iter().chain(&request.failure);
     let ranges = Vec::from_iter(operations.filter_map(|it| match it.request.as_ref()? {
@@ -134,7 +135,7 @@ fn written_keys(request: &TxnRequest) -> Keys {
         .cloned()
         .unwrap_or_default();
     let end = match ends.and_then(|ends| ends.into_iter().max()) {
-        // An argument cannot contain a zero byte.
+        // Replace a trailing zero byte with `!`, because a command line argument cannot contain a zero byte.
         Some(end) => end
             .strip_suffix(&[0])
             .map_or_else(|| end.clone(), |last| [last, b"!"].concat()),

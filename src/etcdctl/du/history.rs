@@ -25,7 +25,7 @@ pub struct Retention {
     pub period: Duration,
     /// A compaction keeps the versions that were replaced after this revision.
     pub kept_after: i64,
-    /// The age of the oldest change.
+    /// The age of the oldest change that has not been compacted.
     pub age: Duration,
 }
 

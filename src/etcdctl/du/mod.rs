@@ -44,12 +44,12 @@ const MAX_PREFIXES: usize = 10_000;
 /// Name of the row that sums up the remaining prefixes.
 const OTHERS: &str = "(others)";
 
-/// Without `--history`, old versions are read only up to these limits. For every 1000 revisions that etcd sends, it loads
-/// all later ones into memory.
+/// Without `--history`, `du` reads old versions only if the history is within this limit and the byte limit below. A
+/// long history is expensive: for every 1000 revisions that etcd sends, it loads all later ones into memory.
 const SHORT_HISTORY_REVISIONS: i64 = 20_000;
 const SHORT_HISTORY_BYTES: i64 = 200_000_000;
 
-/// A shorter history says too little about the writes of a day. Kubernetes keeps at least this much.
+/// Minimum age of the history for estimating the writes per day from it. Kubernetes keeps at least this much history.
 const MIN_AGE_FOR_RATE: Duration = Duration::from_secs(5 * 60);
 
 /// Show which prefixes use the space, and what a compaction would free
@@ -230,7 +230,7 @@ impl Usage {
 #[derive(Clone, Copy, Default)]
 struct OldBytes {
     all: u64,
-    /// The part that `--keep-history` protects from compactions.
+    /// Bytes of old versions that `--keep-history` protects from compaction.
     kept: u64,
 }
 
@@ -238,7 +238,7 @@ struct Report {
     rows: Vec<(String, Sum)>,
     total: Sum,
     revision: i64,
-    /// The error says why the old versions were not read.
+    /// The size of the old versions, or the reason why they were not read.
     old_bytes: Result<OldBytes, String>,
     retention: Retention,
     status: Option<StatusResponse>,

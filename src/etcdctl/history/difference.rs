@@ -9,19 +9,20 @@ use crate::proto::json::Json;
 use crate::text::go;
 use crate::text::human_size;
 
-/// Unchanged lines before and after a change.
+/// Number of unchanged lines that are shown before and after a change.
 const CONTEXT_LINES: usize = 2;
 
-/// At a terminal, further lines are only counted.
+/// Maximum number of lines of a difference that are shown on a terminal. Further lines are only counted.
 const MAX_SHOWN_LINES: usize = 12;
 
-/// Characters before the first difference, if the start of a long line is cut off.
+/// Number of characters that are shown before the first difference when the start of a long line is cut off.
 const CONTEXT_CHARS: usize = 20;
 
 /// Binary values up to this size are escaped. Larger ones are only described.
 const MAX_ESCAPED_BYTES: usize = 64;
 
-/// A small value can expand to any size, by decompression or by indentation. Above this size, it is not decoded.
+/// A value is shown undecoded if its decoded form exceeds this size. Decompression or indentation can expand a small
+/// value to any size.
 const MAX_DECODED_BYTES: usize = 2 << 20;
 
 /// Limit for the product of the numbers of changed lines, which is the cost of aligning them. Above it, all old lines are
@@ -36,7 +37,7 @@ pub fn difference(old: Option<&[u8]>, new: Option<&[u8]>, terminal: Option<Termi
     let mut texts =
         [old, new].map(|value| value.map(|it| decoded(it).unwrap_or_else(|| plain(it))));
     if texts[0] == texts[1] {
-        // Only the encoding differs.
+        // The decoded values are equal, so compare the raw values to show how their encoding differs.
         texts = [old, new].map(|value| value.map(plain));
     }
     let [old, new] = texts

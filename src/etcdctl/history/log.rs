@@ -27,7 +27,7 @@ use crate::proto::json::Json;
 use crate::text::go;
 use crate::text::human_size;
 
-/// Revisions that are read before the first one is printed.
+/// Number of revisions that are fetched at a time before they are printed.
 const PAGE: usize = 1000;
 
 /// At a terminal, a revision with more changes than this is summarized in one line.

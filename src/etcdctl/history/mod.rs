@@ -180,7 +180,7 @@ fn origin_json(origin: Option<&Origin>) -> Json {
     ])
 }
 
-/// A record in JSON or YAML. The commands print their text themselves.
+/// One record of `--write-out` JSON or YAML output. The commands print their plain text output without this type.
 struct Record(Json);
 
 impl Render for Record {

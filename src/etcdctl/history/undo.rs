@@ -31,13 +31,13 @@ use crate::etcdctl::input;
 use crate::proto::json::Json;
 use crate::text::quote_bytes_for_shell;
 
-/// Memory for the keys and the old values. This is half of the default quota of a cluster.
+/// Memory limit for the keys and old values of an undo. It is half of a cluster's default storage quota.
 const MAX_PLAN_BYTES: usize = 1 << 30;
 
-/// Without `--dry-run`, the preview lists this many keys for each effect.
+/// Without `--dry-run`, the preview of an undo lists this many keys for each kind of change.
 const SAMPLE_STEPS: usize = 5;
 
-/// The preview shows the values if there are at most this many writes.
+/// The preview of an undo shows the values only if the undo writes at most this many keys.
 const MAX_DIFFERENCES: usize = 3;
 
 /// Undo the last change of a key, or the changes of many keys
@@ -135,7 +135,8 @@ impl Undo {
         context: &mut Context,
     ) -> Result<(), Failure> {
         let writes = !self.dry_run && !plan.steps.is_empty();
-        // A repetition must not undo what other clients have written since the preview.
+        // Limit the suggested retry command to the previewed revisions, so that it does not undo later writes of other
+        // clients.
         let remainder = match undo.target {
             Target::To(to) => Target::Between(to, plan.at),
             other => other,

@@ -23,7 +23,7 @@ use crate::proto::mvccpb::KeyValue;
 use crate::text::go;
 use crate::text::human_size;
 
-/// Versions that are read before the first one is printed.
+/// Number of versions that are fetched at a time before they are printed.
 const PAGE: usize = 100;
 
 /// Show the versions of a key, with time, author and differences

@@ -36,7 +36,7 @@ pub struct View {
     at: usize,
     /// The member whose details are shown.
     member: Option<String>,
-    /// Only keys with this prefix are counted.
+    /// The view counts only the changes of keys with this prefix.
     pub prefix: String,
     filter: String,
     is_filtering: bool,
