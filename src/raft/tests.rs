@@ -575,3 +575,10 @@ async fn until_equal(nodes: &[Node]) {
         "{hashes:?}"
     );
 }
+
+/// Waits until a follower in an idle cluster has received `count` more heartbeats.
+async fn until_heartbeats(follower: &Node, count: u64) {
+    // The last write may still cause two append requests: its entry, and its commit index.
+    let goal = follower.appends().1 + 2 + count;
+    until("heartbeats arrive", || follower.appends().1 >= goal).await;
+}

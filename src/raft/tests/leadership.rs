@@ -269,7 +269,7 @@ async fn watch_on_a_deposed_leader_reports_no_stale_events() {
     let old = put_at(next, "k", "w").await;
     // Prolong the partition, so that the write becomes old. A watch may report recent writes, and how recent depends on
     // the round trip that follows its request.
-    inject_delay_async(10 * former.timing().heartbeat).await;
+    until_heartbeats(&nodes[1], 10).await;
     net.1.lock().remove(&id(&former));
     assert_eq!(former.watch_start(former.arrival()).await, old);
     for node in nodes.into_iter().chain([former]) {

@@ -37,7 +37,7 @@ async fn new_watch_on_a_lagging_member_reports_no_stale_events() {
     let old = put_at(&nodes[leads], "k", "old").await;
     // Prolong the partition, so that the write becomes old. A watch may report recent writes, and how recent depends on
     // the round trip that follows its request.
-    inject_delay_async(10 * lagging.timing().heartbeat).await;
+    until_heartbeats(&nodes[1 - leads], 10).await;
     let request = lagging.arrival();
     assert!(request.revision() < old);
     net.1.lock().remove(&id);
