@@ -27,10 +27,10 @@ use crate::auth::login;
 use crate::auth::put;
 use crate::auth::range;
 use crate::auth::watch;
+use crate::server::get;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::eventually;
-use crate::support::inject_delay_async;
 
 const PASSWORD: &str = "secret";
 
@@ -330,6 +330,19 @@ async fn next_response(responses: &mut Streaming<WatchResponse>) -> WatchRespons
     response.expect("the stream goes on")
 }
 
+/// Waits until the other members have answered `count` more pings of this member. It pings them twice a second.
+async fn until_pings(server: &Server, count: u64) {
+    let answered = || -> u64 {
+        let page = get(server, "/metrics");
+        page.lines()
+            .filter(|line| line.starts_with("etcd_network_peer_round_trip_time_seconds_count"))
+            .filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
+            .sum()
+    };
+    let goal = answered() + count;
+    eventually("pings are answered", async || answered() >= goal).await;
+}
+
 #[tokio::test]
 async fn new_watch_on_a_lagging_member_reports_no_old_events() {
     let cluster = Cluster::new("lagging-watch", &LONG_ELECTION_TIMEOUT).await;
@@ -345,7 +358,7 @@ async fn new_watch_on_a_lagging_member_reports_no_old_events() {
         }
         // Keep the member paused, so that the writes become old. A watch may report writes that were acknowledged
         // shortly before its request: within a heartbeat interval, or longer if the leader is slow.
-        inject_delay_async(Duration::from_secs(2)).await;
+        until_pings(&cluster.servers[other], 5).await;
         cluster.servers[paused].signal("-CONT");
         // Create several watches at once, as a client does when it reconnects.
         let creates = stream::iter((0..3).map(|_| create(watch("k", ""))));

@@ -30,11 +30,11 @@ use kv::proto::mvccpb::Event;
 use kv::proto::mvccpb::KeyValue;
 use tokio::task::JoinHandle;
 
+use crate::server::metric;
 use crate::support;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::ask_until;
-use crate::support::assert_throughout;
 use crate::support::binary;
 use crate::support::eventually;
 use crate::support::inject_delay;
@@ -820,9 +820,16 @@ mod real_etcd {
             assert!(old.rejects_writes().await);
             follow.signal("-CONT");
             follow.prints("Equal at revision");
-            // The lease outlives its TTL, although its client renews it only at the source.
-            let has_lease = async || assert_eq!(old.leases().await.len(), 1);
-            assert_throughout(Duration::from_secs(7), has_lease).await;
+            // The lease outlives its TTL, although its client renews it only at the source. The client renews three
+            // times per TTL, so six renewals take longer than the TTL plus etcd's delay in revoking a lease.
+            let renewed = || metric(&new.server, "etcd_debugging_lease_renewed_total");
+            let goal = renewed() + 6.0;
+            eventually("six renewals at the source", async || {
+                let is_reached = renewed() >= goal;
+                assert_eq!(old.leases().await.len(), 1);
+                is_reached
+            })
+            .await;
             follow.signal("-USR1");
             follow.ends(0, "Cut over");
             assert_eq!(old.all().await.2, new.all().await.2);

@@ -18,15 +18,20 @@ use crate::cluster::put;
 use crate::cluster::same_everywhere;
 use crate::support::Server;
 use crate::support::TempDir;
-use crate::support::assert_throughout;
 use crate::support::eventually;
 use crate::support::free_port;
 use crate::support::initial_cluster;
 
 const KEYS: i64 = 20;
 
-/// How long the tests wait to see whether a member without the latest writes is elected.
-const OBSERVATION_TIME: Duration = Duration::from_secs(3);
+/// The log line that shows that a member has started, and can vote.
+const STARTED: &str = "serving peer traffic";
+
+/// A member without data logs one of these lines every five seconds, while its attempts to start fail.
+const RETRY_LINES: [&str; 2] = [
+    "cannot join the cluster yet",
+    "this member has no data; waiting for the members",
+];
 
 /// Starts three members. The second one is stopped and lacks the latest writes.
 async fn cluster_with_a_stale_member(dir: &TempDir) -> Vec<Server> {
@@ -39,15 +44,36 @@ async fn cluster_with_a_stale_member(dir: &TempDir) -> Vec<Server> {
     servers
 }
 
-/// Reads from these members for a while. Reads may fail, but every successful read must return all keys.
-async fn assert_no_stale_leader(servers: &[&Server]) {
-    assert_throughout(OBSERVATION_TIME, async || {
-        for server in servers {
+fn logged_retries(server: &Server) -> usize {
+    let log = server.log();
+    RETRY_LINES
+        .iter()
+        .map(|line| log.matches(*line).count())
+        .sum()
+}
+
+/// Gives a member without data the chance to start by itself, which would be the bug.
+async fn until_started_or_retrying(empty: &Server) {
+    eventually("the member starts or retries", async || {
+        empty.log().contains(STARTED) || logged_retries(empty) > 0
+    })
+    .await;
+}
+
+/// Reads from both members until the empty one has tried to start with the stale one, and has failed. Reads may fail,
+/// but every successful read must return all keys.
+async fn assert_no_stale_leader(stale: &Server, empty: &Server) {
+    stale.logged(STARTED).await;
+    // The next line may report an attempt that began before the stale member started.
+    let goal = logged_retries(empty) + 2;
+    eventually("the empty member keeps retrying", async || {
+        for server in [stale, empty] {
             let asked = timeout(Duration::from_millis(300), count(server)).await;
             if let Ok(Ok(found)) = asked {
                 assert_eq!(found, KEYS, "acknowledged writes are lost");
             }
         }
+        logged_retries(empty) >= goal
     })
     .await;
 }
@@ -62,11 +88,10 @@ async fn member_with_an_empty_disk_rejoins_under_a_new_id() {
     servers[2].add_flag("--initial-cluster-state=existing".into());
     servers[2].add_flag("--wait-for-disk=0s".into());
     servers[2].spawn();
-    // Give the member time to start under its old ID, which would be the bug.
-    let _ = timeout(OBSERVATION_TIME, servers[2].logged("serving peer traffic")).await;
+    until_started_or_retrying(&servers[2]).await;
     servers[0].kill();
     servers[1].spawn();
-    assert_no_stale_leader(&[&servers[1], &servers[2]]).await;
+    assert_no_stale_leader(&servers[1], &servers[2]).await;
 
     servers[0].spawn();
     for server in &servers {
@@ -121,13 +146,9 @@ async fn initial_member_with_an_empty_disk_elects_no_stale_leader() {
     fs::remove_dir_all(servers[2].data_dir()).expect("a directory");
     servers[2].add_flag("--wait-for-disk=0s".into());
     servers[2].spawn();
-    let _ = timeout(
-        OBSERVATION_TIME,
-        servers[2].logged("starting a new cluster"),
-    )
-    .await;
+    until_started_or_retrying(&servers[2]).await;
     servers[1].spawn();
-    assert_no_stale_leader(&[&servers[1], &servers[2]]).await;
+    assert_no_stale_leader(&servers[1], &servers[2]).await;
 
     servers[0].spawn();
     for server in &servers {
@@ -225,7 +246,7 @@ async fn initial_member_can_start_late_and_keeps_its_id() {
 async fn ask(metrics: &str, path: &str) -> Option<(u16, String)> {
     let target = Url::parse(metrics).expect("an address").target();
     let page = Dialer::default()
-        .get(&target, path, OBSERVATION_TIME)
+        .get(&target, path, Duration::from_secs(3))
         .await
         .ok()?;
     let text = String::from_utf8_lossy(&page.body).into_owned();

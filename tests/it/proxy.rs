@@ -42,7 +42,6 @@ use kv::proto::etcdserverpb::WatchCreateRequest;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::ask_until;
-use crate::support::assert_throughout;
 use crate::support::binary;
 use crate::support::eventually;
 use crate::support::eventually_within;
@@ -720,15 +719,20 @@ async fn expired_token_cannot_renew_on_a_new_stream() {
     let reader = login(&proxy.client().await, "reader").await;
     let mut early = KeepAliveStream::open(&reader);
     assert_eq!(early.renew(7).await, Ok(60));
-    // Each successful use extends the token by five seconds.
-    eventually("the end of the token", async || {
+    // The second renewal opens the proxy's shared stream, which is the last use of the token.
+    assert_eq!(early.renew(7).await, Ok(60));
+    // Polling the token would extend it. So wait for a lease that has the same TTL and starts later.
+    let root = login(&connect(&server.client_url()).await, "root").await;
+    let control = LeaseGrantRequest { ttl: 5, id: 8 };
+    root.lease().grant(control).await.expect("a lease");
+    eventually("the control lease expires", async || {
         // As on a member, an open stream outlives its token.
-        let renews = async || assert_eq!(early.renew(7).await, Ok(60));
-        assert_throughout(Duration::from_millis(5100), renews).await;
-        let refused = reader.kv().range(range(false)).await;
-        refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken))
+        assert_eq!(early.renew(7).await, Ok(60));
+        metric(&server, "etcd_debugging_server_lease_expired_total").await >= 1.0
     })
     .await;
+    let refused = reader.kv().range(range(false)).await;
+    assert!(refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken)));
     let refused = KeepAliveStream::open(&reader).renew(7).await;
     assert!(refused.is_err_and(|error| error.is(ApiError::InvalidAuthToken)));
     assert_eq!(early.renew(7).await, Ok(60));

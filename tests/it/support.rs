@@ -188,16 +188,6 @@ pub async fn eventually_within<C: Check>(
     panic!("timed out: {what}\n{last}")
 }
 
-/// Repeats `assertions` for `period`, to show that something does not happen, such as the expiry of a lease.
-pub async fn assert_throughout(period: Duration, mut assertions: impl AsyncFnMut()) {
-    let start = Instant::now();
-    eventually("the end of the assertions", async || {
-        assertions().await;
-        start.elapsed() >= period
-    })
-    .await;
-}
-
 /// Sleeps as part of the scenario: a slow disk, network or client, or the random moment of a fault. Never use it to
 /// wait for a result.
 pub fn inject_delay(delay: Duration) {
