@@ -90,7 +90,7 @@ impl Store {
     }
 }
 
-/// Returns `None` for a record that no store can have written.
+/// Returns the `KeyValue` and the index version of another cluster's record. Returns `None` if the record is invalid.
 fn parts(record: &FollowRecord) -> Option<(&KeyValue, Version)> {
     let kv = record.kv.as_ref()?;
     let version = Version {

@@ -16,7 +16,8 @@ use crate::storage::View;
 /// because compaction waits for a running audit.
 const MAX_RECORDS: u64 = 16_384;
 
-/// A running audit. Alternate between [`read`](Audit::read) without a lock and [`feed`](Audit::feed).
+/// A running comparison of the stored records with the index. Call [`read`](Audit::read), without the store's lock, and
+/// [`feed`](Audit::feed) in turns.
 pub struct Audit {
     from: i64,
     to: i64,
@@ -71,13 +72,14 @@ impl Audit {
         })
     }
 
-    /// Reads the next page.
+    /// Reads the next page of records from the tables.
     pub fn read(&mut self, view: &dyn View) -> storage::Result<()> {
         self.page = self.pages.read(view)?;
         Ok(())
     }
 
-    /// Compares the page that was read. After the last page, returns the revision at which the next audit begins.
+    /// Compares the records that [`Audit::read`] has read with the index. After the last page of records, returns the
+    /// revision at which the next audit begins.
     pub fn feed(&mut self, store: &Store) -> storage::Result<Option<i64>> {
         let Some(page) = self.page.take() else {
             return match self.found == self.expected {

@@ -28,9 +28,10 @@ use crate::proto::mvccpb::KeyValue;
 use crate::storage;
 use crate::storage::View;
 
-/// The size of a chunk. With a small budget, a chunk is an eighth of the budget.
+/// The value cache allocates and evicts memory in chunks of this size. With a small budget, a chunk is an eighth of the
+/// budget.
 const CHUNK_BYTES: usize = 1 << 20;
-/// The minimum size of a chunk. Smaller chunks would hold too few values to be useful.
+/// The minimum size of a chunk of the value cache. Smaller chunks would hold too few values to be useful.
 const SMALLEST_CHUNK: usize = 1 << 10;
 const _: () = assert!(SMALLEST_CHUNK < CHUNK_BYTES);
 
@@ -38,12 +39,12 @@ const _: () = assert!(SMALLEST_CHUNK < CHUNK_BYTES);
 /// the record.
 const LEASED: u64 = 1 << 63;
 
-/// [`ReadCache`] may use `1 / REREAD_SHARE` of the budget.
+/// The cache of records that were read from disk ([`ReadCache`]) may use `1 / REREAD_SHARE` of the cache budget.
 const REREAD_SHARE: usize = 4;
 
 pub struct Cache {
     chunks: VecDeque<Vec<u8>>,
-    /// The number of the oldest chunk. Numbers start at 1, so no handle is 0.
+    /// The sequence number of the oldest chunk in the cache. Numbers start at 1, so no cache handle is 0.
     first: u64,
     chunk_bits: u32,
     budget: usize,
@@ -100,7 +101,7 @@ impl Cache {
         handle
     }
 
-    /// Returns the lease and value kept at `handle`, if they are still there.
+    /// Returns the lease ID and the value that are cached at `handle`; `None` if they were evicted.
     pub fn get(&self, handle: Handle) -> Option<(i64, &[u8])> {
         let place = handle.get() & !LEASED;
         let number = place >> self.chunk_bits;
@@ -160,7 +161,7 @@ impl Cache {
         before.saturating_sub(self.bytes())
     }
 
-    /// The maximum number of chunks.
+    /// The maximum number of chunks that the value cache may hold.
     fn capacity(&self) -> usize {
         self.limit.saturating_sub(self.reread.bytes()) >> self.chunk_bits
     }
@@ -254,8 +255,8 @@ impl ReadCache {
     }
 }
 
-/// Reads records for one request. The request may replace half of the cached records at most, so that a full scan does
-/// not evict all records of other clients.
+/// Reads records for one request, and adds them to the read cache. One request may fill at most half of that cache, so
+/// that a full scan does not evict all records of other clients.
 pub struct Reader {
     reread: Arc<ReadCache>,
     room: usize,
@@ -314,7 +315,7 @@ mod tests {
     use crate::storage::Table;
     use crate::storage::engine::memory::Memory;
 
-    /// Tables with `count` values of 100 bytes, from revision 2 on.
+    /// Returns tables with `count` values of 100 bytes, from revision 2 on.
     fn written(count: i64) -> (Memory, impl Fn(i64) -> Revision) {
         let tables = Memory::new();
         let encoder = Encoder::new(&Default::default());
@@ -333,7 +334,7 @@ mod tests {
         (tables, at)
     }
 
-    /// The memory of one cached record.
+    /// The bytes that one record of these tests takes in the read cache.
     const KEPT: usize = 113 + KEPT_OVERHEAD;
 
     #[test]

@@ -38,11 +38,11 @@ use crate::error::Fault;
 use crate::storage;
 use crate::storage::View;
 
-/// A block of keys ends at this size, or after this many keys were visited.
+/// A checkpoint block with keys ends when it has `BLOCK_BYTES` bytes, or when `BLOCK_KEYS` keys were visited.
 const BLOCK_BYTES: usize = 64 << 10;
 const BLOCK_KEYS: usize = 2048;
 
-/// The maximum number of versions of a key in one piece.
+/// The maximum number of versions in one key entry of a checkpoint. A key with more versions gets several entries.
 const VERSIONS_PER_PIECE: usize = 1024;
 
 /// The maximum number of items in one checkpoint block that lists record sizes or held-back tombstones.
@@ -54,7 +54,7 @@ const HELD: u8 = b'T';
 const KEYS: u8 = b'K';
 const END: u8 = b'E';
 
-/// The next block to write.
+/// The kind of block that a checkpoint writes next.
 enum Stage {
     Head,
     /// Write the record sizes next, starting at this block number of [`Sizes`].
@@ -72,10 +72,11 @@ struct Cursor {
     after: Revision,
 }
 
-/// A checkpoint that is being written.
+/// A checkpoint of the index that is being written.
 pub struct Checkpoint {
     revision: i64,
-    /// The newest block of [`Sizes`] when the checkpoint began. Earlier blocks do not change, because compaction waits.
+    /// The count and size of the records in the newest block of [`Sizes`], copied when the checkpoint began. Earlier
+    /// blocks need no copy: they do not change, because compaction waits for the checkpoint.
     last_block: Block,
     unindexed: Vec<Revision>,
     stage: Stage,
@@ -109,7 +110,8 @@ impl Checkpoint {
         self.revision
     }
 
-    /// Returns the next block; `None` after the last one. `lease` returns the lease of a key, or 0.
+    /// Returns the next encoded block of the checkpoint; `None` after the last one. `lease` returns the lease ID of a
+    /// key, or 0.
     pub fn block(&mut self, store: &Store, lease: &dyn Fn(&[u8]) -> i64) -> Option<Vec<u8>> {
         match &mut self.stage {
             Stage::Head => {
@@ -267,7 +269,7 @@ impl Store {
     }
 }
 
-/// A checkpoint that was read completely.
+/// A checkpoint of the index that was read completely.
 pub struct Loaded {
     pub(super) revision: i64,
     pub(super) index: Index,
@@ -276,7 +278,7 @@ pub struct Loaded {
     leases: Vec<(Vec<u8>, i64)>,
 }
 
-/// Returns the next block, or `None` after the last.
+/// A function that returns the next block of a checkpoint, or `None` after the last one.
 pub type Blocks<'a> = dyn FnMut() -> storage::Result<Option<Vec<u8>>> + 'a;
 
 impl Loaded {
@@ -319,7 +321,8 @@ impl Loaded {
         }
     }
 
-    /// The keys that had a lease at the checkpoint. Later records take precedence.
+    /// Returns the keys that had a lease at the checkpoint, each with its lease ID. A record after the checkpoint may
+    /// have changed that lease.
     pub fn leases(&self) -> impl Iterator<Item = (&[u8], i64)> {
         self.leases.iter().map(|(key, lease)| (&key[..], *lease))
     }
@@ -391,7 +394,8 @@ impl Reading {
         (block.records > 0).then_some(())
     }
 
-    /// Reads one piece of a key's versions. `last` is the previous key in this block.
+    /// Reads one key entry of a checkpoint: the key, its lease, and some or all of its versions. `last` is the previous
+    /// key in this block.
     fn key(&mut self, rest: &mut &[u8], last: &mut Vec<u8>) -> Option<()> {
         let shared = usize::try_from(number(rest)?).ok()?;
         let more = usize::try_from(number(rest)?).ok()?;

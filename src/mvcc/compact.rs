@@ -34,28 +34,28 @@ use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
 
-/// The key that stores the revision below which reads are rejected.
+/// The key in the meta table that stores the compaction revision. Reads below that revision are rejected.
 const COMPACTED: &[u8] = b"mvcc/compacted";
-/// The key that stores the revision of the last compaction whose records are all deleted.
+/// The key in the meta table that stores the revision of the last compaction whose records are all deleted.
 const FINISHED: &[u8] = b"mvcc/compaction finished";
 
-/// The maximum number of held-back tombstones that one slice deletes.
+/// The maximum number of tombstones that one compaction slice deletes, of those that were kept for an index checkpoint.
 const SLICE_HELD: usize = 512;
 
-/// Index leaves that one slice compacts, which takes about 30 µs.
+/// The number of index leaves that one compaction slice visits. That takes about 30 µs.
 const SLICE_LEAVES: usize = 16;
 
-/// Records that one slice deletes.
+/// The number of records that one compaction slice deletes if there is no write load.
 const SLICE_RECORDS: usize = 1024;
 
-/// Under write load, a compaction slice grows by at most this factor. The largest slice deletes twice as many records
-/// as large transactions can write while they hold the store's lock once.
+/// Under write load, a compaction slice does up to this many times its normal work, to keep up with the writes. It then
+/// deletes twice as many records as large transactions can write while they hold the store's lock once.
 const MAX_SLICE_FACTOR: usize = 128;
 
 /// How many hashes of finished compactions are kept, as in etcd.
 const REMEMBERED_HASHES: usize = 10;
 
-/// The result of one slice of reclaiming.
+/// The result of one compaction slice, which is a short step that removes compacted records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// More records can be reclaimed immediately.
@@ -73,7 +73,8 @@ struct Job {
     /// The revision of the previous compaction.
     previous: i64,
     hash: Option<HashKv>,
-    /// A restart has interrupted the job. Some records may be gone, so its hash cannot be computed.
+    /// True if the hash of this compaction is not computed, for example because a restart has interrupted the
+    /// compaction and some records may be gone.
     begun: bool,
 }
 
@@ -86,22 +87,22 @@ pub(super) struct Compactor {
     /// Records that were removed from the index, but not yet from the tables. They take less memory here than in the
     /// index.
     pending_deletes: PendingDeletes,
-    /// Records written since the last slice.
+    /// The number of records that were written since the last compaction slice.
     pub(super) written: usize,
     jobs: VecDeque<Job>,
     /// The hashes of the last finished compactions; `None` where no hash was computed.
     hashes: VecDeque<Option<HashKv>>,
-    /// The last results of HashKV.
+    /// The most recent results of HashKV calls. A later compaction at one of their revisions reports the same hash.
     answers: VecDeque<HashKv>,
     pins: Arc<Pins>,
-    /// The revision of the checkpoint a restart would begin with.
+    /// The revision of the index checkpoint that a restart would load.
     pub(super) checkpoint: Option<i64>,
     /// Tombstones that were removed from the index, but must stay in the tables for the checkpoint.
     pub(super) held: BTreeSet<Revision>,
 }
 
 impl Compactor {
-    /// Returns true while a pin protects the next records to reclaim.
+    /// Returns true while a running read still needs the records that the compaction would remove next.
     fn is_pinned(&self) -> bool {
         let lowest = self.pins.lowest();
         lowest.is_some_and(|lowest| lowest <= self.reclaimed.max(0))
@@ -145,12 +146,12 @@ impl Compactor {
         }
     }
 
-    /// The last compaction whose records are all gone.
+    /// The revision of the last compaction whose records are all deleted.
     pub(super) fn finished(&self) -> i64 {
         self.finished
     }
 
-    /// Pauses all reclaiming until the returned pin is dropped.
+    /// Stops compactions from removing records until the returned pin is dropped.
     pub(super) fn pause(&self) -> Pin {
         self.pins.pin(self.reclaimed.max(0))
     }
@@ -199,7 +200,8 @@ impl Store {
         self.compactor.compacted
     }
 
-    /// Returns true if etcd keeps `record` in the last compaction. Other records only wait to be reclaimed.
+    /// Returns true if etcd would still store `record` after the last compaction. Any other record is compacted, and
+    /// only not deleted yet.
     pub fn survives_compaction(&self, record: &Record) -> bool {
         let (at, compacted) = (record.at, self.compacted());
         if at.main > compacted {
@@ -224,7 +226,7 @@ impl Store {
         }
     }
 
-    /// Returns true while there is something to reclaim below the last compaction.
+    /// Returns true while some records that the last compaction made obsolete are not deleted yet.
     pub fn is_reclaiming(&self) -> bool {
         self.compaction_finished() < self.compacted()
     }
@@ -298,7 +300,8 @@ impl Store {
         }
     }
 
-    /// Reclaims one slice. The batch may be written later, but in order with the batches of other slices.
+    /// Removes some compacted versions, in one short step (a slice). The batch may be written later, but in order with
+    /// the batches of other slices.
     pub fn compact_slice(&mut self) -> (Batch, Progress) {
         self.compact_at_most(usize::MAX)
     }
@@ -318,7 +321,8 @@ impl Store {
         // load.
         let share = (2 * std::mem::take(&mut self.compactor.written)).div_ceil(SLICE_RECORDS);
         let share = share.clamp(1, MAX_SLICE_FACTOR);
-        // Delete held-back tombstones first. With back-to-back compactions, they would otherwise never be deleted.
+        // First delete the tombstones that were kept for an index checkpoint. With back-to-back compactions, they would
+        // otherwise never be deleted.
         let held = self.release(records.min(share * SLICE_RECORDS));
         if !held.is_empty() {
             return (held, Progress::More);
@@ -468,7 +472,7 @@ impl Sizes {
         }
     }
 
-    /// The number of the block that holds revision `main`.
+    /// Returns the number of the block of revisions that contains revision `main`.
     pub(super) fn number(main: i64) -> i64 {
         main >> BLOCK_BITS
     }
@@ -478,7 +482,7 @@ impl Sizes {
         (number << BLOCK_BITS, ((number + 1) << BLOCK_BITS) - 1)
     }
 
-    /// Up to `limit` blocks from number `from` on.
+    /// Returns the record counts and sizes of up to `limit` blocks of revisions, starting at block number `from`.
     pub(super) fn blocks(&self, from: i64, limit: usize) -> impl Iterator<Item = (i64, Block)> {
         let blocks = self.blocks.range(from..).take(limit);
         blocks.map(|(number, block)| (*number, *block))

@@ -31,14 +31,15 @@ pub struct HashKv {
     pub hash_revision: i64,
 }
 
-/// A running hash. Alternate between [`read`](HashScan::read) without a lock and [`feed`](HashScan::feed).
+/// A running HashKV computation. Call [`read`](HashScan::read), without the store's lock, and [`feed`](HashScan::feed)
+/// in turns.
 pub struct HashScan {
     hash: u32,
     revision: i64,
     compacted: i64,
     /// Records from before the last compaction are hashed only if they are live at this revision.
     kept_at: i64,
-    /// The parts that remain to be hashed, in order.
+    /// The ranges of revisions that remain to be hashed, in order. Each has records to read, or a known checksum.
     parts: VecDeque<Part>,
     page: Option<Vec<Record>>,
     /// The stored hash of a compaction, if the requested revision is that of a compaction.
@@ -61,11 +62,13 @@ struct Checksum {
 /// Checksums of what was written since the last compaction, by blocks of revisions.
 pub(super) struct Checksums {
     blocks: BTreeMap<i64, Checksum>,
-    /// The first complete block. Earlier blocks have records from before this store was restored.
+    /// The number of the first block of revisions whose checksum is complete. Earlier blocks have records that were
+    /// written before this store was restored.
     first: i64,
 }
 
-/// A block has 4096 revisions. Combining its checksum takes 0.1 ms, as long as reading a hundred records.
+/// One checksum covers a block of 4096 revisions. Adding it to a hash takes 0.1 ms, as long as reading a hundred
+/// records.
 const BLOCK_BITS: u32 = 12;
 
 impl Checksums {
@@ -93,7 +96,8 @@ impl Checksums {
         self.blocks = self.blocks.split_off(&(revision >> BLOCK_BITS));
     }
 
-    /// The parts for all records up to `revision`. Whole blocks after `previous` use their checksums.
+    /// Splits the revisions up to `revision` into the parts to hash. A whole block after revision `previous` is hashed
+    /// by its known checksum. All other records must be read.
     fn parts(&self, previous: i64, revision: i64) -> VecDeque<Part> {
         let first = self.first.max((previous >> BLOCK_BITS) + 1);
         let end = ((revision + 1) >> BLOCK_BITS).max(first);
@@ -147,7 +151,8 @@ impl HashScan {
         Ok(scan)
     }
 
-    /// The hash at the newest revision. Unlike [`HashScan::start`], it ignores the hash of a compaction at revision 0.
+    /// Starts a scan for the hash at the current revision. Unlike [`HashScan::start`] with revision 0, it never returns
+    /// the stored hash of a compaction at revision 0.
     pub fn newest(store: &Store) -> Result<HashScan, ApiError> {
         let scan = HashScan::start(store, 0)?;
         Ok(HashScan {
@@ -164,7 +169,7 @@ impl HashScan {
         }
     }
 
-    /// Reads the next page.
+    /// Reads the next page of records from the tables.
     pub fn read(&mut self, view: &dyn View) -> storage::Result<()> {
         while self.known.is_none()
             && let Some(part) = self.parts.front_mut()
@@ -185,8 +190,8 @@ impl HashScan {
         Ok(())
     }
 
-    /// Hashes the page that was read, and returns the result after the last one. Fails if a snapshot has replaced the
-    /// store, because the hash would mix two states.
+    /// Hashes the records that [`HashScan::read`] has read, and returns the result after the last page. Fails if a
+    /// snapshot has replaced the store, because the hash would mix two states.
     pub fn feed(&mut self, store: &Store) -> Result<Option<HashKv>, ApiError> {
         if self.known.is_some() {
             return Ok(self.known);

@@ -153,7 +153,8 @@ impl<const N: usize> Index<N> {
         Some(before)
     }
 
-    /// Remembers where the value of the version `modified` is, if that is still the newest.
+    /// Stores the cache handle of the version of `key` that was written at `modified`, if that is still the newest
+    /// version.
     pub fn set_handle(&mut self, key: &[u8], modified: Revision, value: Handle) {
         if let Some(entry) = self.root.entry_mut(key) {
             entry.set_value(modified, value);
@@ -206,8 +207,8 @@ impl<const N: usize> Index<N> {
         }
     }
 
-    /// Visits the keys of `range` in ascending order, each with its last version before `before`. That is a tombstone
-    /// if the key did not exist.
+    /// Visits the keys of `range` in ascending order, each with its last version that is older than `before`. A key
+    /// that did not exist then is visited with a tombstone.
     pub fn walk_before(&self, range: &KeyRange, before: Revision, visit: &mut Visit<'_>) {
         self.export(&range.start, before.main, &mut |key, versions| {
             if !range.contains(key) {
@@ -276,7 +277,7 @@ impl<const N: usize> Index<N> {
     }
 }
 
-/// The memory of a version, with its step in the logs of the inner nodes.
+/// The bytes that one version takes in the index, including its share of the key counts in the inner nodes.
 const VERSION_BYTES: usize = 32;
 
 /// The memory of a key of `length` bytes, without its versions. Its slot in a partly filled leaf takes about 48 bytes.

@@ -29,22 +29,25 @@ use crate::proto::kvpb::origin::Kind;
 use crate::storage;
 use crate::storage::View;
 
-/// Marks the packed format. No protobuf encoding of an origin starts with this bit.
+/// This bit in the first byte of a stored origin marks the packed format. No origin in protobuf starts with this bit
+/// set.
 const PACKED: u8 = 0x80;
-/// The name comes from a certificate, and is not an authenticated user.
+/// This flag is set if the client's name comes from its TLS certificate, and is not the name of an authenticated user.
 const CERTIFICATE: u8 = 0x40;
 const IPV4: u8 = 0x20;
 const IPV6: u8 = 0x10;
 const KIND: u8 = 0x0f;
 
-/// Longer names are cut off, because a deletion stores the name once for each key. X.509 has the same limit.
+/// The maximum stored length of a client's name. Longer names are cut off, because a deletion stores the name once for
+/// each key. X.509 has the same limit for common names.
 const NAME_BYTES: usize = 64;
 
 /// The origin of a change, as the state machine passes it to the store.
 #[derive(Clone, Copy)]
 pub struct Source<'a> {
     pub origin: &'a Origin,
-    /// Replaces the origin's lease, because one proposal can expire many leases.
+    /// The lease ID to store with the change. It overrides the one in `origin`, because one proposal can expire many
+    /// leases.
     pub lease: i64,
 }
 
@@ -58,7 +61,7 @@ fn has_lease(kind: Kind) -> bool {
     matches!(kind, Kind::LeaseRevoke | Kind::LeaseExpiry)
 }
 
-/// Returns the start of a record.
+/// Encodes the origin of a change with its length. These bytes are the start of a stored record.
 pub(super) fn encode(Source { origin, lease }: Source<'_>) -> Vec<u8> {
     let mut out = Vec::with_capacity(48);
     out.extend_from_slice(&[0; 2]);
@@ -100,7 +103,7 @@ fn pack(origin: &Origin, lease: i64, out: &mut Vec<u8>) {
     out.extend_from_slice(&name.as_bytes()[..name.floor_char_boundary(NAME_BYTES)]);
 }
 
-/// Decodes what follows the length. Returns `None` if it is damaged.
+/// Decodes a stored origin, without its length prefix. Returns `None` if it is damaged.
 pub(super) fn decode(stored: &[u8]) -> Option<Origin> {
     let Some((&flags, mut rest)) = stored.split_first().filter(|(it, _)| **it & PACKED != 0) else {
         return Origin::decode(stored).ok();
@@ -139,7 +142,8 @@ impl Store {
     pub fn changes<'a>(&self, changes: impl Iterator<Item = (&'a [u8], i64)>) -> Changes {
         let compacted = self.compacted();
         let find = |(key, revision): (&[u8], i64)| {
-            // Of the changes before a compaction, only the version that is visible there is sure to have its record.
+            // Below the compaction revision, only the version that is still visible at that revision is sure to have a
+            // record.
             let version = match revision < compacted {
                 true => self.index.get_at(key, compacted)?.0,
                 false => self.index.last_change(key, revision)?,
@@ -199,14 +203,14 @@ pub struct Timeline {
 /// The result of [`Timeline::find`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Moment {
-    /// The last revision that is not known to be later than the time. It may be compacted.
+    /// The last revision that is not known to be later than the requested time. It may be compacted.
     pub revision: i64,
-    /// True if the store is known to have been at `revision` at that time, and `revision` can be read.
+    /// True if the store is known to have been at `revision` at the requested time, and `revision` can be read.
     pub is_exact: bool,
     /// The oldest and the newest revision that can be read.
     pub oldest: i64,
     pub newest: i64,
-    /// The time of the oldest change that is left; 0 if it is unknown.
+    /// The time of the oldest stored change, in milliseconds since the Unix epoch; 0 if it is unknown.
     pub oldest_time_ms: i64,
 }
 
@@ -221,7 +225,7 @@ impl Timeline {
     }
 
     fn search(&self, view: &dyn View, time_ms: i64) -> storage::Result<Moment> {
-        // A restore can skip revisions, so this reads the next one that exists.
+        // A restore can skip revisions, so read the first existing revision at or after the given one.
         let first_from = |revision| record::first_origin(view, revision, self.newest);
         let (mut low, mut high) = (self.oldest, self.newest + 1);
         let (mut before, mut after) = (None, None);
@@ -234,7 +238,8 @@ impl Timeline {
                 origin => (high, after) = (middle, origin),
             }
         }
-        // An imported change has no time, and a migrated change has the time of the copy.
+        // The result is not exact next to a change whose real time is unknown. A change imported from etcd's files has
+        // no time, and a change copied by a migration has the time of the copy.
         let is_known = before.is_none_or(|before| before.wall_time_ms != 0)
             && after.is_none_or(|after| after.kind() != Kind::Migration);
         // A store starts empty, at revision 1.

@@ -23,7 +23,7 @@ use crate::rpc::Encoded;
 use crate::storage;
 use crate::storage::View;
 
-/// Unused bytes before the first key: for the prefix of a gRPC message and the header of the response.
+/// The number of bytes that are left free before the first encoded key, for the gRPC prefix and the response header.
 const HEADROOM_BYTES: usize = 64;
 
 /// Tags of `RangeResponse.header` and `RangeResponse.kvs`, both length-delimited.
@@ -40,12 +40,12 @@ pub(super) struct Page {
     /// The offset in the encoded bytes at which each key ends.
     ends: Vec<usize>,
     gaps: Vec<Gap>,
-    /// The number of gaps that are not loaded yet, and the bytes of the loaded ones.
+    /// The number of keys whose values are still to be loaded from disk, and the bytes that were loaded so far.
     missing: usize,
     loaded: usize,
 }
 
-/// A key whose value was not cached, and that is therefore not in `bytes`.
+/// A key of the response whose value was not cached. It is left out of the encoded bytes, and loaded from disk later.
 struct Gap {
     item: usize,
     at: Revision,
@@ -54,7 +54,8 @@ struct Gap {
 }
 
 impl Page {
-    /// Adds a key with its lease and value. If `found` is `None`, adds a gap that is loaded later.
+    /// Adds a key to the response. `found` has its cached lease ID and value. If it is `None`, they are loaded from
+    /// disk later.
     pub fn push(&mut self, key: &[u8], version: Version, found: Option<(i64, &[u8])>) {
         if let Some((lease, value)) = found {
             let length = record::kv_len(key, version, value, lease);
@@ -85,7 +86,7 @@ impl Page {
     }
 
     /// Reserves memory for `keys` keys of the current average size, so that a long response is not copied as it grows.
-    /// Pages that stay unused are not resident.
+    /// Reserved memory that stays unused takes no physical memory.
     pub fn expect(&mut self, keys: usize) {
         let more = keys.saturating_sub(self.len());
         let average = self.bytes.len().div_ceil(self.len().max(1));
@@ -98,12 +99,12 @@ impl Page {
         self.ends.len()
     }
 
-    /// Bytes of the keys that have no gap.
+    /// The encoded size of the keys whose values were cached.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Bytes of all keys and values in memory, including loaded gaps.
+    /// The bytes of all keys and values in memory, including those that were loaded from disk.
     pub fn held(&self) -> usize {
         self.bytes.len() + self.loaded
     }
@@ -155,8 +156,8 @@ impl Page {
         self.gaps.iter_mut().for_each(|gap| gap.item -= count);
     }
 
-    /// Loads the gaps among `items`, until `is_enough` returns true for the bytes loaded so far. `is_enough` is called
-    /// before each value, and after the last one.
+    /// Loads the uncached values among `items`, until `is_enough` returns true for the bytes loaded so far. `is_enough`
+    /// is called before each value, and after the last one.
     pub fn load(
         &mut self,
         items: Range<usize>,
@@ -222,7 +223,8 @@ impl Page {
         self.start(items.end) - self.start(items.start) + loaded.sum::<usize>()
     }
 
-    /// Copies `items` with their gaps filled. Leaves [`HEADROOM_BYTES`] before them, and capacity for a [`Tail`].
+    /// Copies the encoded `items`, including those that were loaded from disk. Leaves [`HEADROOM_BYTES`] before them,
+    /// and capacity for a [`Tail`].
     fn copy(&self, items: &Range<usize>) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADROOM_BYTES + self.encoded_len(items) + Tail::LONGEST);
         out.resize(HEADROOM_BYTES, 0);
@@ -270,7 +272,7 @@ impl Page {
     }
 }
 
-/// Adds the other fields of a `RangeResponse` to its keys.
+/// Completes an encoded `RangeResponse`: adds the header and the other fields to the encoded keys.
 pub(super) fn finish(mut keys: Encoded, tail: Tail<'_>) -> Encoded {
     if let Some(header) = tail.header {
         let length = header.encoded_len();

@@ -9,13 +9,13 @@ use std::collections::BinaryHeap;
 
 use super::Revision;
 
-/// Revisions that are sorted in one step, which takes 0.1 ms.
+/// The number of revisions that are sorted together in one step. That takes 0.1 ms.
 const REVISIONS_PER_RUN: usize = 4096;
 
 #[derive(Default)]
 pub struct PendingDeletes {
-    /// Each run is in descending order, so that the next revision to delete is its last. The newest run may be
-    /// unsorted.
+    /// The revisions to delete, in sorted runs. Each run is in descending order, so that its lowest revision can be
+    /// popped. The newest run may be unsorted.
     runs: Vec<Vec<Revision>>,
     /// The lowest revision of each non-empty run, with the index of the run. Filled by [`PendingDeletes::seal`].
     next: BinaryHeap<Reverse<(Revision, usize)>>,
@@ -46,7 +46,7 @@ impl PendingDeletes {
         }
     }
 
-    /// Ends the adding of records, and starts the merge.
+    /// Finishes adding records, and prepares the sorted runs for [`PendingDeletes::pop`].
     pub fn seal(&mut self) {
         self.sort_newest();
         let last = |(number, run): (usize, &Vec<Revision>)| Some(Reverse((*run.last()?, number)));

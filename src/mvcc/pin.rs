@@ -26,7 +26,7 @@ impl Pin {
         self.pins.void.load(Ordering::Acquire)
     }
 
-    /// Fails if the pin is void. For readers that cannot continue in the new store.
+    /// Fails if a snapshot may have replaced the store. For readers that cannot continue in the new store.
     pub fn check(&self) -> Result<(), Error> {
         match self.is_void() {
             true => Err(Unlisted::DataReplaced.into()),
@@ -34,7 +34,8 @@ impl Pin {
         }
     }
 
-    /// The error for a pinned record that could not be read: `Compacted` if the pin is void, and otherwise the fault.
+    /// Returns the error for a pinned record that could not be read: `Compacted` if a snapshot may have replaced the
+    /// store, and otherwise the fault.
     pub(super) fn explain(pin: Option<&Pin>, fault: Fault) -> Error {
         match pin.is_some_and(Pin::is_void) {
             true => ApiError::Compacted.into(),
@@ -59,7 +60,7 @@ impl Drop for Pin {
     }
 }
 
-/// The pinned revisions.
+/// The revisions that running reads protect from compaction.
 #[derive(Debug, Default)]
 pub(super) struct Pins {
     /// The number of pins at each revision.
@@ -82,7 +83,7 @@ impl Pins {
         self.held.lock().keys().next().copied()
     }
 
-    /// Voids all pins, because a snapshot replaces the store.
+    /// Invalidates all pins, because a snapshot replaces the store.
     pub(super) fn give_up(&self) {
         self.void.store(true, Ordering::Release);
     }

@@ -33,16 +33,16 @@ use crate::rpc::Encoded;
 use crate::rpc::message;
 use crate::storage::View;
 
-/// A step ends after this many keys or bytes, whichever comes first.
+/// One step of a Range holds the store's lock for at most this many keys or bytes, whichever limit comes first.
 pub(super) const STEP_KEYS: usize = 512;
 pub(super) const STEP_BYTES: usize = 1 << 20;
 
-/// The maximum number of bytes of single values that a log entry or a read-only transaction copies for its responses
-/// while the store is locked. Values are copied because the cache cannot find them once they are overwritten. Further
-/// values are loaded without the lock.
+/// The maximum bytes of cached values that one log entry or read-only transaction copies for its single-key reads while
+/// the store is locked. They are copied because the cache cannot find a value once it is overwritten. Values beyond
+/// this limit are loaded later, without the lock.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
-/// Sorting this many keys takes less time than loading one value.
+/// For estimating the work of a Range: sorting this many keys counts as loading one value, which takes longer.
 const SORTED_PER_VALUE: usize = 64;
 
 /// A header with only the revision. The server fills in the other fields.
@@ -133,9 +133,10 @@ pub struct RangeScan {
     current: i64,
     /// Set if the range follows a change in its transaction. The range then sees only the changes before this position.
     before: Option<Revision>,
-    /// The number of keys. At an old revision, counting is slow and is left to the first step.
+    /// The number of keys in the range; `None` until they are counted. At an old revision, counting is slow and is left
+    /// to the first step.
     count: Option<u64>,
-    /// The maximum number of keys in the response, and the maximum number to find.
+    /// `limit` is the maximum number of keys in the response. `fetch` is the maximum number to read from the index.
     limit: usize,
     fetch: usize,
     bounds: Option<Bounds>,
@@ -149,7 +150,7 @@ pub struct RangeScan {
     rows: Rows,
     pin: Option<Pin>,
     reader: Reader,
-    /// The size limit of the response. Loading stops beyond it.
+    /// The size limit of the response in bytes. No more values are loaded once it is exceeded.
     longest: usize,
 }
 
@@ -252,7 +253,7 @@ impl RangeScan {
         let count = *self.count.get_or_insert_with(count);
         let all = usize::try_from(count).unwrap_or(usize::MAX);
         let most = match self.bounds {
-            // Stops after the last live key, because many deleted keys may follow.
+            // End the scan at the last live key of the range, because many deleted keys may follow it.
             None => self.fetch.min(all),
             Some(_) => self.fetch,
         };
@@ -327,7 +328,7 @@ impl RangeScan {
         Some(count.min(self.fetch))
     }
 
-    /// Bytes that were copied so far.
+    /// The bytes of keys and values that the scan has copied so far.
     pub fn bytes(&self) -> usize {
         self.page.bytes() + self.rows.bytes()
     }

@@ -228,7 +228,7 @@ impl Encoder {
         (record, kv)
     }
 
-    /// Encodes a put or a deletion that another store has made.
+    /// Encodes the record of a put or a deletion that is copied from another cluster.
     pub fn stored(&self, kv: &KeyValue) -> Bytes {
         let mut record = Vec::with_capacity(self.origin.len() + kv.encoded_len());
         record.extend_from_slice(&self.origin);
@@ -274,7 +274,7 @@ pub(super) fn put_kv(
     (key_at, value_at)
 }
 
-/// The bytes that [`put_kv`] appends.
+/// Returns the encoded size of a `KeyValue`, as [`put_kv`] writes it.
 pub(super) fn kv_len(key: &[u8], version: Version, value: &[u8], lease: i64) -> usize {
     let bytes = |content: &[u8]| match content.len() {
         0 => 0,
@@ -311,7 +311,7 @@ pub struct Pages {
     limit: usize,
 }
 
-/// Pages grow up to this many records or bytes.
+/// The maximum number of records and bytes that [`Pages`] reads at a time.
 const PAGE_RECORDS: usize = 1024;
 const PAGE_BYTES: usize = 1 << 20;
 
@@ -325,7 +325,7 @@ impl Pages {
         }
     }
 
-    /// Returns the next page; `None` at the end.
+    /// Reads the next page of records; `None` at the end.
     pub fn read(&mut self, view: &dyn View) -> storage::Result<Option<Vec<Record>>> {
         let Some(from) = self.next.take() else {
             return Ok(None);
@@ -402,7 +402,7 @@ mod tests {
 
     #[test]
     fn pages_read_ahead_come_in_order_and_damage_ends_them() {
-        // Enough records to need the prefetch thread.
+        // Write enough records that reading them starts the prefetch thread.
         const LAST: i64 = 20_000;
         let (tables, mut batch) = (Memory::new(), Batch::default());
         let mut encoder = Encoder::new(&Origin::default());

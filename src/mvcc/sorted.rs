@@ -57,7 +57,7 @@ struct Row {
     version: Version,
     lease: i64,
     value: Bytes,
-    /// Whether lease and value are still to be loaded.
+    /// True if the key's lease ID and value are still to be loaded from disk.
     missing: bool,
 }
 
@@ -69,7 +69,8 @@ pub(super) struct Rows {
 }
 
 impl Rows {
-    /// Adds a key with its lease and value. If `found` is `None`, they are loaded later.
+    /// Adds a key to be sorted. `found` has its cached lease ID and value. If it is `None`, they are loaded from disk
+    /// later.
     pub fn push(&mut self, key: &[u8], version: Version, found: Option<(i64, &[u8])>) {
         let (lease, value) = found.unwrap_or_default();
         self.bytes += key.len() + value.len();

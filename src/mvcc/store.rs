@@ -47,7 +47,7 @@ const DELETE_STEP_KEYS: usize = 512;
 /// A function that returns true if a lease exists.
 pub type Leases<'a> = dyn Fn(i64) -> bool + 'a;
 
-/// The checks of a put that need no state.
+/// Validates a put request, without reading the store.
 pub fn check_put(request: &PutRequest) -> Result<(), ApiError> {
     if request.key.is_empty() {
         return Err(ApiError::EmptyKey);
@@ -61,7 +61,7 @@ pub fn check_put(request: &PutRequest) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The checks of a deletion that need no state.
+/// Validates a delete request, without reading the store.
 pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), ApiError> {
     match request.key.is_empty() {
         true => Err(ApiError::EmptyKey),
@@ -84,7 +84,7 @@ pub struct Store {
     pub(super) events: Vec<Arc<Event>>,
     /// The ranges that the response to the last command needs. See [`Store::take_ranges`].
     ranges: Vec<RangeScan>,
-    /// Bytes that were copied for the responses to this log entry.
+    /// The bytes of cached values that were copied for the responses to the current log entry.
     copied: usize,
 }
 
@@ -159,8 +159,9 @@ impl Store {
         Ok(store)
     }
 
-    /// Removes the versions of finished compactions from the index. The records up to `upto`, the revision of the
-    /// checkpoint, are already deleted from the tables. Later records still exist, and are marked as held back.
+    /// After a restart, removes the versions of finished compactions from the index. Their records up to `upto`, the
+    /// revision of the checkpoint, are already deleted from the tables. Later records still exist, and are queued for
+    /// deletion after a newer checkpoint.
     fn forget_reclaimed(&mut self, upto: i64) {
         let finished = self.compactor.finished();
         let (mut freed, mut done) = (Vec::new(), finished <= 0);
@@ -285,7 +286,7 @@ impl Store {
         std::mem::take(&mut self.ranges)
     }
 
-    /// Starts a range that only the response needs. Unless it is a single key, nothing is read yet.
+    /// Starts a read whose result is needed only for the response. A single key is read now, and a range is read later.
     pub(super) fn read_later(&mut self, change: &Change, request: &RangeRequest) {
         let scan = RangeScan::start_before(self, request, change.next, self.copied);
         let scan = scan.expect("its revision was checked before the first change");
@@ -309,7 +310,7 @@ impl Store {
         self.revision = change.next.current();
     }
 
-    /// The checks of a put that need the state before its transaction.
+    /// Checks a put against the state before its transaction.
     pub(super) fn may_put(
         &self,
         request: &PutRequest,
@@ -401,7 +402,7 @@ impl Store {
         change: &mut Change,
         mut range: KeyRange,
     ) -> usize {
-        // The keys of one step are concatenated in `keys`.
+        // Collect the keys of one deletion step in a single buffer.
         let (mut keys, mut spans, mut deleted) = (Vec::new(), Vec::new(), 0);
         let is_full = |keys: usize, bytes: usize| keys == DELETE_STEP_KEYS || bytes >= STEP_BYTES;
         loop {
@@ -525,7 +526,7 @@ impl Store {
             .events(view, max_revisions, max_bytes)?)
     }
 
-    /// Prepares [`Store::events`] for a reader that does not hold the lock.
+    /// Pins the revisions of a read like [`Store::events`], so that the events can be read without the store's lock.
     pub fn past(&self, from: i64, to: i64) -> Result<Past, ApiError> {
         if from < self.compactor.compacted {
             return Err(ApiError::Compacted);

@@ -41,7 +41,7 @@ pub struct Chunks {
     remaining: usize,
     /// The key at which the next step begins; `None` once all keys are found.
     next: Option<Vec<u8>>,
-    /// The keys that were found last, and how many of them were already sent.
+    /// The current batch of keys from the index, and how many of them were already sent to the client.
     found: Page,
     sent: usize,
     done: bool,
@@ -209,12 +209,12 @@ impl Chunks {
         self.found.len() < self.wanted() && self.found.bytes() < bytes
     }
 
-    /// Whether all keys have to come in one message.
+    /// Returns true if the whole response must be sent as one message.
     fn is_whole(&self) -> bool {
         self.chunk_keys == usize::MAX
     }
 
-    /// Bytes that were read ahead for later chunks.
+    /// The bytes of keys and values that were read ahead for later chunks.
     pub fn ahead(&self) -> usize {
         self.found.held()
     }
@@ -264,7 +264,7 @@ impl Chunks {
         Ok(chunk)
     }
 
-    /// Doubles or halves the keys of the next chunk, to bring its size closer to `max_request_bytes`.
+    /// Doubles or halves the number of keys in the next chunk, to bring its size closer to `max_request_bytes`.
     fn adapt(&mut self, sent: usize) {
         if sent < self.max_request_bytes / 2 {
             self.chunk_keys = self.chunk_keys.saturating_mul(2);
@@ -450,7 +450,8 @@ mod tests {
         let chunks = Chunks::start(&bench.store, &everything(), CHUNK_BYTES);
         let mut chunks = chunks.expect("a stream");
         chunks.ahead_bytes = 10_000;
-        // Read until the read-ahead misses values, which happens when they are longer than the earlier ones.
+        // Read chunks until the read-ahead cannot load all its values. That happens when they are longer than the
+        // earlier ones.
         while chunks.missing() == 0 {
             assert!(!chunks.is_done(), "everything was read ahead");
             next(&mut chunks, &bench.store, &bench.tables);

@@ -75,7 +75,7 @@ const VALUE_WEIGHT: usize = 8;
 const HEAVY_WEIGHT: usize = ENTRY_WEIGHT / 2;
 const LIGHT_KEYS: u64 = 1000;
 
-/// The checks that need no state: sizes, keys, and that no key is written twice.
+/// Validates a transaction without reading the store: its sizes, its keys, and that no key is written twice.
 pub fn check(request: &TxnRequest, max_ops: usize) -> Result<(), ApiError> {
     check_ops(request, max_ops, 0)?;
     check_writes(&request.success)?;
@@ -83,8 +83,8 @@ pub fn check(request: &TxnRequest, max_ops: usize) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks the number and depth of operations. A nested transaction may have as many operations as the outer ones leave
-/// unused. The depth is limited because a deeper transaction could not be decoded from the log.
+/// Checks the number and depth of operations. The limit on their number applies to the sum over the levels of nesting.
+/// The depth is limited because a deeper transaction could not be decoded from the log.
 fn check_ops(request: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApiError> {
     if depth > MAX_DEPTH {
         return Err(ApiError::TooManyOps);
@@ -112,7 +112,7 @@ fn check_ops(request: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), A
     Ok(())
 }
 
-/// What one list of operations writes, nested ones included.
+/// The keys that one list of operations puts and deletes, including its nested transactions.
 #[derive(Default)]
 struct Written<'a> {
     puts: BTreeSet<&'a [u8]>,
@@ -327,7 +327,7 @@ struct Decision<'a> {
     revision: i64,
     leases: &'a Leases<'a>,
     values: Option<&'a Values>,
-    /// How many more keys may be compared.
+    /// How many more keys the transaction may compare before it is rejected.
     left: usize,
     /// The ranges that the operations checked so far will delete, and the keys in them that they will put again.
     deleted: KeyRanges,

@@ -27,7 +27,7 @@ use crate::storage::View;
 const MAX_VALUES: usize = 10_000;
 pub const MAX_BYTES: usize = 64 << 20;
 
-/// The values for the commands of a log entry, or for one command.
+/// The stored values that the commands of a log entry, or a single command, compare or write again.
 pub struct Values {
     /// The store's revision when the values were collected.
     pub(super) revision: i64,

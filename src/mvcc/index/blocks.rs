@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-/// Elements a block holds when full. Only the first and the last block may hold fewer.
+/// The number of elements in a full block. Only the first and the last block may hold fewer.
 pub(super) const BLOCK: usize = 256;
 
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl<T: Copy> Blocks<T> {
         }
     }
 
-    /// How many leading elements satisfy `before`, which must hold for a prefix only.
+    /// Returns the number of leading elements for which `before` is true. It must be false for all later elements.
     pub(super) fn partition_point(&self, before: impl Fn(&T) -> bool) -> usize {
         let reached = self.blocks.partition_point(|block| before(&block[0]));
         let Some(block) = reached.checked_sub(1) else {

@@ -11,7 +11,7 @@ use super::leaf::Leaf;
 use super::node::Node;
 use super::stamp::Stamp;
 
-/// Takes versions sorted by key, then by revision.
+/// Builds an index from versions that are sorted by key, then by revision.
 pub struct Builder<const N: usize = 64> {
     keys: Keys,
     entries: Vec<Entry>,

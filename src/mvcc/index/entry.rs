@@ -54,7 +54,7 @@ impl History {
     }
 }
 
-/// A key's versions. The counts and bounds in inner nodes are derived from these.
+/// All versions of one key in the index. The summaries in the inner nodes are computed from these entries.
 #[derive(Debug)]
 pub(super) struct Entry {
     newest: Stamp,
@@ -274,13 +274,13 @@ pub struct Versions<'a> {
 }
 
 impl Versions<'_> {
-    /// Skips the versions up to and including `at`.
+    /// Advances this iterator past the versions that were written at or before `at`.
     pub fn skip_to_after(&mut self, at: Revision) {
         let range = self.next..self.end;
         self.next = super::bytes::bisect(range, |i| self.entry.get(i).modified() <= at);
     }
 
-    /// The last version before `at`, with a handle if it is the newest.
+    /// Returns the last version that is older than `at`, with its cache handle if it is the key's newest version.
     pub fn last_before(&self, at: Revision) -> (Version, Handle) {
         let range = self.next..self.end;
         let end = super::bytes::bisect(range, |i| self.entry.get(i).modified() < at);

@@ -12,23 +12,26 @@ use super::bytes;
 use super::entry::Entry;
 use super::key_bytes;
 
-/// Longer keys are boxed separately, so that 16 bits can address all suffixes in the heap.
+/// A key of more than this many bytes gets its own allocation. The suffixes of the other keys in a leaf then fit in one
+/// buffer with 16-bit offsets.
 pub(super) const INLINE_KEY: usize = 512;
 
-/// The maximum length of the common prefix. With its length byte, it takes 48 bytes.
+/// The maximum length of the common key prefix that a leaf stores. With its length byte, the prefix takes 48 bytes.
 const PREFIX: usize = 47;
 
-/// This many consecutive appends indicate a sorted load. A split then leaves the leaf full instead of halving it.
+/// This many consecutive inserts at the end of a leaf indicate that keys arrive in sorted order. A split then leaves
+/// the leaf full instead of halving it.
 const APPEND_RUN: u8 = 16;
 
-/// Where a key's suffix is: offset and length in the heap, or index among the long keys.
+/// Where a leaf stores the suffix of a key: an offset and a length in its buffer, or an index into its list of long
+/// keys.
 #[derive(Clone, Copy, Debug, Default)]
 struct SuffixLocation {
     at: u16,
     len: u16,
 }
 
-/// The length value that marks a separately boxed key.
+/// This value of a suffix's length means that the key is long and has its own allocation.
 const LONG: u16 = u16::MAX;
 
 #[derive(Debug)]
@@ -72,7 +75,7 @@ impl Keys {
         self.long.clear();
     }
 
-    /// Preallocates for the keys of a leaf and one more short key.
+    /// Creates an empty list with capacity for the keys of a leaf and one more short key.
     fn for_keys_of<const N: usize>(leaf: &Leaf<N>) -> Keys {
         let prefixes = (leaf.len() + 2) * PREFIX;
         Keys {
@@ -128,7 +131,7 @@ impl<const N: usize> Leaf<N> {
         }
     }
 
-    /// A leaf of the given keys, which are in order, and their entries. Takes the long keys out of `keys`.
+    /// Builds a leaf from sorted keys and their entries. Long keys are moved out of `keys`, not copied.
     pub(super) fn of(keys: &mut Keys, entries: Vec<Entry>) -> Leaf<N> {
         assert!(entries.len() == keys.len() && keys.len() <= N);
         let mut leaf = Leaf::new();
@@ -237,7 +240,7 @@ impl<const N: usize> Leaf<N> {
         Some(&mut self.entries[index])
     }
 
-    /// Changes the entry of key `index` and brings its live bit up to date.
+    /// Changes the versions of the key at `index`, and updates the bit that says whether the key is live.
     pub(super) fn update(&mut self, index: usize, change: impl FnOnce(&mut Entry)) {
         change(&mut self.entries[index]);
         let bit = 1 << index;
@@ -301,7 +304,8 @@ impl<const N: usize> Leaf<N> {
         }
     }
 
-    /// Opens a slot at `index` and stores the suffix of `key` in it. The entry is already inserted.
+    /// Stores the suffix of `key` at `index`, and shifts the later keys. The caller has already inserted the key's
+    /// entry.
     fn place(&mut self, index: usize, key: &[u8]) {
         let old = self.len() - 1;
         self.heads.copy_within(index..old, index + 1);
@@ -333,7 +337,8 @@ impl<const N: usize> Leaf<N> {
         self.long.push(key);
     }
 
-    /// Rebuilds this leaf's key storage from `keys`, starting at index `first`. Takes the long keys that it stores.
+    /// Rebuilds this leaf's key storage from `keys`, starting at index `first`. Long keys are moved out of `keys`, not
+    /// copied.
     fn lay_out(&mut self, keys: &mut Keys, first: usize) {
         self.heap.clear();
         self.long.clear();

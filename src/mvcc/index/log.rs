@@ -3,12 +3,12 @@
 use super::blocks::BLOCK;
 use super::blocks::Blocks;
 
-/// The maximum total number of steps that [`Log::sum`] merges. That takes 0.2 ms.
+/// The maximum number of key count changes that [`Log::sum`] merges. Merging that many takes 0.2 ms.
 const SUM_LIMIT: usize = 64 * BLOCK;
 
 #[derive(Clone, Copy, Debug)]
 struct Step {
-    /// The step's revision minus the log's `base`.
+    /// The revision at which the number of live keys changed, relative to the log's `base`.
     offset: u32,
     live: u32,
 }
@@ -31,7 +31,7 @@ impl Log {
         }
     }
 
-    /// A log that begins at `revision`, with `live` keys.
+    /// Creates a log of key counts that begins at `revision`, with `live` keys.
     pub(super) fn starting(revision: i64, live: u32) -> Log {
         let mut log = Log {
             from: revision,
@@ -109,7 +109,7 @@ impl Log {
         }
     }
 
-    /// The count at `revision`, or `None` if that is before the log begins.
+    /// The number of live keys at `revision`, or `None` if that is before the log begins.
     pub(super) fn at(&self, revision: i64) -> Option<u32> {
         (revision >= self.from).then(|| self.known(revision))
     }
@@ -124,18 +124,18 @@ impl Log {
             .map_or(0, |last| self.steps.get(last).live)
     }
 
-    /// The current count.
+    /// The current number of live keys.
     pub(super) fn last(&self) -> u32 {
         self.steps.last().map_or(0, |step| step.live)
     }
 
-    /// The revision of the last change.
+    /// The last revision at which the number of live keys changed.
     fn changed(&self) -> i64 {
         let last = self.steps.last();
         last.map_or(self.from, |step| self.base + i64::from(step.offset))
     }
 
-    /// The lowest revision at which a trim would free something.
+    /// The lowest revision for which [`Log::trim`] would free memory.
     pub(super) fn droppable(&self) -> i64 {
         let second = self.steps.second_block();
         second.map_or(i64::MAX, |step| self.base + i64::from(step.offset))

@@ -71,7 +71,7 @@ impl Index {
         self.keys.get(key)?.at(revision)
     }
 
-    /// The handle that a key had before the revision of a change.
+    /// Returns the cache handle that a key had before the revision of a change.
     fn before(&self, key: &[u8], at: Revision) -> Handle {
         let before = self.get_at(key, at.main - 1);
         before.map_or(Handle::NONE, |(_, value)| value)
@@ -111,7 +111,8 @@ impl Index {
         live.then_some(before)
     }
 
-    /// Remembers where the value of the version `modified` is, if that is still the newest.
+    /// Stores the cache handle of the version of `key` that was written at `modified`, if that is still the newest
+    /// version.
     pub fn set_handle(&mut self, key: &[u8], modified: Revision, value: Handle) {
         let Some(chain) = self.keys.get_mut(key) else {
             return;

@@ -39,7 +39,7 @@ pub(super) struct Inner<const N: usize> {
     log: Option<Log>,
 }
 
-/// A change of one key. Also has the compacted revision, below which the index is never read.
+/// A change of one key in the index. It also carries the compaction revision, below which the index is never read.
 pub(super) struct Write<'a> {
     pub(super) key: &'a [u8],
     pub(super) change: Change,
@@ -49,7 +49,7 @@ pub(super) struct Write<'a> {
 /// The effect of a write on a subtree, with which the parent updates its summaries.
 pub(super) struct Outcome<const N: usize> {
     pub(super) made: Version,
-    /// The key's handle before the revision of the change.
+    /// The key's cache handle before the revision of the change.
     pub(super) before: Handle,
     /// The change in the number of live keys.
     pub(super) delta: i32,
@@ -73,7 +73,7 @@ pub(super) struct Span<'a> {
 }
 
 impl<'a> Span<'a> {
-    /// The part of the span for child `index` of `first..=last`.
+    /// Narrows this key range to child `index`. The whole range covers the children `first..=last`.
     fn of(self, index: usize, first: usize, last: usize) -> Span<'a> {
         Span {
             from: self.from.filter(|_| index == first),
@@ -90,7 +90,7 @@ impl<'a> Span<'a> {
 pub(super) struct Allowance {
     pub(super) nodes: usize,
     pub(super) versions: usize,
-    /// The result of the slice: the memory of the keys that it has removed.
+    /// The bytes of index memory that this compaction slice has freed by removing keys.
     pub(super) freed_key_bytes: usize,
 }
 
@@ -480,7 +480,8 @@ impl<const N: usize> Inner<N> {
         self.garbage[index] = child.garbage();
     }
 
-    /// Inserts a child at `index`. A full node keeps the lower part and returns the upper.
+    /// Inserts a child at `index`. A full node splits: it keeps the lower children, and returns a new node with the
+    /// others.
     fn adopt(
         &mut self,
         index: usize,
@@ -741,7 +742,7 @@ pub(super) mod touched {
 
     thread_local!(pub(crate) static NODES: Cell<usize> = const { Cell::new(0) });
 
-    /// Nodes touched by `work`.
+    /// Returns the number of index nodes that `work` visits.
     pub(crate) fn by(work: impl FnOnce()) -> usize {
         NODES.set(0);
         work();

@@ -13,7 +13,7 @@ const LONG: usize = 512;
 #[derive(Debug)]
 pub(super) struct Separators<const N: usize> {
     len: usize,
-    /// How many leading bytes all separators share, up to `LONG`.
+    /// The length of the common prefix of all separators in the node, at most `LONG` bytes.
     shared: usize,
     /// For each separator, the eight bytes after the shared prefix.
     heads: [u64; N],
@@ -71,7 +71,7 @@ impl<const N: usize> Separators<N> {
         &self.heap[self.start(index)..self.ends[index] as usize]
     }
 
-    /// The number of boxed separators before `index`.
+    /// The number of long separators before `index`. Each long separator has its own allocation.
     #[cold]
     fn long_before(&self, index: usize) -> usize {
         let long = (0..index).filter(|i| self.in_heap(*i).len() == LONG);
@@ -151,7 +151,8 @@ impl<const N: usize> Separators<N> {
         self.len += 1;
     }
 
-    /// Recomputes `shared` and `heads`.
+    /// Recomputes the length of the separators' common prefix, and the eight bytes after it that a search compares
+    /// first.
     fn refresh(&mut self) {
         let last = self.len.saturating_sub(1);
         self.shared = match self.len {

@@ -14,7 +14,7 @@ pub const REVISION_LIMIT: i64 = 1 << (63 - HIGH_BITS);
 /// A packed [`Version`]. Size matters, because the index keeps one for each superseded version.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stamp {
-    /// The main revision, then the high bits of the version number.
+    /// The main revision in the upper bits, and the high bits of the key's version number in the lower bits.
     main: i64,
     created: i64,
     sub: u32,

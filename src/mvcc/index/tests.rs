@@ -49,7 +49,7 @@ struct Plan {
     deletes: u32,
     /// Of 1000 transactions, how many are followed by a new compaction.
     compactions: u32,
-    /// Transactions between two full checks.
+    /// The number of transactions between two full checks of the tree.
     check_every: usize,
 }
 
@@ -103,7 +103,7 @@ impl<const N: usize> Pair<N> {
         }
     }
 
-    /// Picks a key. Three of eight picks are hot keys, and one of eight follows key order.
+    /// Picks a key. Three of eight picks take a frequently used key, and one of eight takes the next key in order.
     fn pick(&mut self) -> Vec<u8> {
         let all = self.keys.len();
         let index = match self.random.u8(..8) {
@@ -554,11 +554,11 @@ fn memory_per_key_stays_near_the_design() {
 fn replaying_compacted_revisions_takes_no_memory_in_logs() {
     let count = 20_000;
     let mut cluster = Cluster::new(count, false);
-    // There are only creations, so the logs' old blocks are the only garbage.
+    // The test has only created keys, so a compaction can free only the old key counts in the inner nodes.
     cluster.tree.check(cluster.now);
     assert!(cluster.tree.root.garbage() <= cluster.now);
     cluster.compact();
-    // Fill the logs' next block, again with creations only.
+    // Create more keys, until the inner nodes have filled another block of key counts.
     for key in Cluster::keys(count / 2, false) {
         cluster.keys.push(key);
         cluster.put(cluster.keys.len() - 1);

@@ -148,7 +148,7 @@ fn a_previous_value_is_cached_until_it_is_evicted() {
         };
         assert_eq!(before(&bench.store).expect("cached"), "old");
         if is_exchanged {
-            // The first new value gets the handle that the old value had in the former store.
+            // The first value in the new store gets the same cache handle as the old value had in the replaced store.
             let store = Store::restore(&bench.tables, CACHE_BYTES);
             bench.store = store.expect("sound tables");
             bench.put(1..3, b"others");
