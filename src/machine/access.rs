@@ -29,9 +29,9 @@ impl Machine {
         self.check_keys(who, command)
     }
 
-    /// Like [`Machine::check_access`], for a command from etcd's log. The command must have the same result as in etcd.
-    /// etcd checks most callers before it proposes. It also rejects writes that were proposed before a change of users
-    /// or roles.
+    /// Like [`Machine::check_access`], for a command that was imported from etcd's log and must have the same result as
+    /// in etcd. The rules differ: etcd checks most callers before it proposes, and it rejects writes that were proposed
+    /// before a change of users or roles.
     pub fn check_as_etcd(
         &self,
         who: &Who,

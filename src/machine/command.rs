@@ -67,7 +67,7 @@ pub enum Reply {
     ClusterMemberAttrSet,
     DowngradeInfoSet,
     Follow(()),
-    /// The v2 API has its own errors.
+    /// The result of a v2 request. It includes failures, because the v2 API has its own error format.
     V2(Result<Arc<V2Event>, v2::Refusal>),
     /// The number of expired v2 nodes that were deleted.
     V2Expire(usize),
@@ -108,7 +108,7 @@ pub fn is_from_etcd(proposal: &Proposal) -> bool {
     header.is_some_and(|header| header.from_etcd)
 }
 
-/// Bytes that a lease is charged against the quota.
+/// The number of bytes that one lease counts towards the storage quota.
 const LEASE_COST: u64 = 64;
 
 /// The bytes that a command may add to the database. A command with cost 0 is allowed even over the quota.

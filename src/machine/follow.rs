@@ -34,14 +34,14 @@ pub const PROVISIONAL_TTL: i64 = 60;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fence {
     pub stage: Stage,
-    /// The lower half of the other cluster's ID.
+    /// The lower 32 bits of the ID of the other cluster in the migration.
     other: u32,
 }
 
-/// The stage of a migration. It is the upper half of a fence's member ID: `kv` in ASCII, and a number.
+/// The stage of a migration. It is stored in the upper 32 bits of the alarm's member ID, as `kv` in ASCII and a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// This cluster is a copy of the other one.
+    /// This cluster is a copy that receives the changes of the other cluster.
     Following = 0x6b76_0001,
     /// A cut-over to the other cluster has begun, and can still be cancelled.
     Blocked = 0x6b76_0002,
@@ -55,7 +55,7 @@ impl Fence {
         Fence { stage, other }
     }
 
-    /// Returns `None` for any other alarm.
+    /// Returns the fence that `alarm` encodes, or `None` if the alarm was not raised by a migration.
     pub fn of(alarm: &AlarmMember) -> Option<Fence> {
         let mut stages = [Stage::Following, Stage::Blocked, Stage::Retired].into_iter();
         let stage = stages.find(|stage| *stage as u64 == alarm.member_id >> 32)?;
@@ -136,7 +136,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Also adds the leases that the keys name. Grants have no revision, so a key can arrive before its lease.
+    /// Appends the changes of the source cluster, and adds the leases that their keys name. Grants have no revision, so
+    /// a key can arrive before its lease.
     fn follow_changes(
         &mut self,
         batch: &mut Batch,

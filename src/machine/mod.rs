@@ -96,7 +96,7 @@ pub struct Options {
     pub cache_bytes: usize,
     /// `--quota-backend-bytes` as configured, see [`command::quota`].
     pub quota_bytes: i64,
-    /// How long a simple token lives after its last use; zero is five minutes.
+    /// How long a simple auth token stays valid after its last use. Zero means five minutes.
     pub token_ttl: Duration,
 }
 
@@ -107,7 +107,7 @@ pub struct Context {
     pub term: u64,
     /// This member's clock, used only for lease deadlines.
     pub now: Uptime,
-    /// The last measured size of this member's tables in bytes. It only decides [`Outcome::out_of_space`].
+    /// The last measured size of this member's tables in bytes. It is used only to compute [`Outcome::out_of_space`].
     pub size: u64,
 }
 
@@ -124,7 +124,7 @@ pub struct Effect {
 pub struct Outcome {
     pub events: Vec<Arc<Event>>,
     pub reply: Result<Reply, Error>,
-    /// Ranges whose results the reply still lacks, see [`Reply::fill`].
+    /// The range reads whose results must still be put into the reply. See [`Reply::fill`].
     pub ranges: Vec<RangeScan>,
     /// The store's revision after the proposal.
     pub revision: i64,
@@ -141,15 +141,15 @@ pub struct Machine {
     pub cluster: Arc<Cluster>,
     pub v2: v2::Store,
     pub auth: Auth,
-    /// True if no other member applies the next entry. A command is then rejected if any of its branches depends on a
-    /// damaged record. A member that is added later must not apply that entry either.
+    /// True if no other member will ever apply the next entry, not even a member that is added later. If any branch of
+    /// a command depends on a damaged record, the command is then rejected, and the member continues.
     pub is_alone: bool,
     quota_bytes: i64,
     applied: Option<LogId>,
     membership: Option<MembershipRecord>,
     hash: StateHash,
-    /// A copy of the small tables, for snapshots. The records that [`Machine::progress`] returns are outdated in this
-    /// copy.
+    /// An in-memory copy of the small tables, for snapshots. The applied index and the last finished compaction are
+    /// outdated in this copy: see [`Machine::progress`].
     small: SmallTables,
 }
 
@@ -328,8 +328,9 @@ impl Machine {
         }
     }
 
-    /// Members that were imported from etcd began at different entries, so their running hash starts with the first
-    /// entry of kv. It covers only keys: etcd's members may store different password hashes and lease checkpoints.
+    /// Updates the state hash and appends the applied index, in a cluster that was imported from etcd. Its members were
+    /// imported at different entries, so their hash starts at the first entry that kv wrote. The hash covers only keys:
+    /// etcd's members may store different password hashes and lease checkpoints.
     fn seal_imported(&mut self, mut writes: Batch, context: Context) -> Batch {
         if self.cluster.incarnation() == 0 {
             self.hash = StateHash::of_keys(self.store.revision(), self.store.live_keys());

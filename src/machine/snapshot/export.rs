@@ -42,7 +42,7 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::v2;
 
-/// The most pairs and bytes that one step of an export reads.
+/// The maximum number of key-value pairs and bytes that one step of a snapshot export reads.
 const STEP: Budget = Budget {
     pairs: 4096,
     bytes: STEP_BYTES,
@@ -115,7 +115,7 @@ struct Walk {
     done: bool,
 }
 
-/// Takes as many pairs as one step may return.
+/// Takes the next key-value pairs, up to the limits for one step of the export.
 fn take_step(mut from: impl Iterator<Item = Pair>) -> Vec<Pair> {
     let (mut pairs, mut budget) = (Vec::new(), STEP);
     while !budget.is_spent()

@@ -30,7 +30,7 @@ const NOT_A_SNAPSHOT: &str = "invalid database";
 #[derive(Default)]
 pub struct Import {
     buffer: BytesMut,
-    /// Bytes taken out of the buffer so far.
+    /// The number of bytes of the snapshot that were parsed so far.
     position: u64,
     frames: u64,
     records: u64,

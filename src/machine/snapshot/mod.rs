@@ -26,7 +26,7 @@ pub use export::Export;
 pub use import::Import;
 pub(super) use small::SmallTables;
 
-/// The length of a snapshot is a multiple of this.
+/// A snapshot is padded with zeros to a multiple of this many bytes.
 pub const BLOCK_BYTES: u64 = 512;
 
 /// The length of the SHA-256 that follows a snapshot in a file and on the wire.
@@ -44,14 +44,14 @@ const TRAILER: u8 = b'E';
 const FRAME_HEADER_BYTES: usize = 8;
 const TRAILER_BYTES: usize = 1 + 8 + 4;
 
-/// A frame ends with the record that makes it reach this size.
+/// The target size of a snapshot frame. A frame ends after the record with which it reaches this size.
 const FRAME_BYTES: usize = 512 << 10;
 
 /// The limit for a received frame. A frame exceeds [`FRAME_BYTES`] by one record at most, and no record is this long.
 const LONGEST_FRAME: usize = 1 << 30;
 const _: () = assert!(FRAME_BYTES < LONGEST_FRAME);
 
-/// Bytes that one step reads from the tables, roughly.
+/// The approximate number of bytes that one step of a snapshot export reads from the tables.
 const STEP_BYTES: usize = 1 << 20;
 
 /// The tables at the start of a snapshot, in order. The leases, the v2 tree and the revisions follow.

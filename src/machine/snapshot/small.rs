@@ -13,7 +13,8 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::Write;
 
-/// The values, by the table's position in [`SMALL_TABLES`] and by key. Clones share the map until one of them changes.
+/// The contents of the tables in [`SMALL_TABLES`], as a map from a table's position in that list and a key to the
+/// value. Clones share the map until one of them changes.
 #[derive(Clone)]
 pub struct SmallTables(Arc<BTreeMap<(usize, Bytes), Bytes>>);
 
@@ -41,7 +42,7 @@ impl SmallTables {
         }
     }
 
-    /// The number of pairs.
+    /// The number of key-value pairs in all small tables.
     pub(super) fn len(&self) -> usize {
         self.0.len()
     }
