@@ -161,7 +161,7 @@ impl Auth {
             names.iter().for_each(|it| self.write(batch, table, it, 0));
         }
         self.tokens.clear();
-        // Limit the auth revision so that it cannot overflow in the epoch, which needs one more bit. Subtract one,
+        // Limit the auth revision, because `epoch` shifts it left by one bit and must not overflow. Subtract one,
         // because `advance` adds one.
         (self.enabled, self.revision) = (enabled, revision.clamp(1, u64::MAX >> 2) - 1);
         self.advance(batch);
@@ -177,7 +177,8 @@ impl Auth {
         self.revision
     }
 
-    /// Increases whenever the result of a permission check may change, also when authentication is turned on.
+    /// Returns a number that increases whenever the result of a permission check may change. Unlike the auth revision,
+    /// it also increases when authentication is turned on.
     pub fn epoch(&self) -> u64 {
         self.revision << 1 | u64::from(self.enabled)
     }

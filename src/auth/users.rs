@@ -24,7 +24,7 @@ use crate::storage::Table;
 /// The data against which a password is verified.
 #[derive(Clone, Default)]
 pub struct Secret {
-    /// The bcrypt hash; empty if no password is valid.
+    /// The bcrypt hash of the password; empty if the user cannot log in with any password.
     pub hash: Vec<u8>,
     /// False if the user does not exist. `hash` is then another user's, so that the failing check takes the usual time.
     pub is_real: bool,

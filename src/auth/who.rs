@@ -89,14 +89,15 @@ impl Who {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub who: Who,
-    /// Set if the member acts for this user with its own rights, as when it cleans up after a cancelled call.
+    /// The name of the user for which the member makes this change with the member's own permissions, as when it cleans
+    /// up after a cancelled call.
     pub on_behalf_of: Option<String>,
     pub certificate: String,
     pub address: String,
 }
 
 impl Caller {
-    /// The member itself.
+    /// Returns the caller for a proposal that the member makes itself, and not for a client.
     pub fn member() -> Caller {
         Caller {
             who: Who::Member,
