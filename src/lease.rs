@@ -65,7 +65,7 @@ pub enum Renewal {
     /// The lease has its full TTL again.
     Renewed {
         ttl: i64,
-        /// True if the renewal makes a stored or proposed checkpoint outdated. The caller must then clear the
+        /// True if the renewal makes a stored or proposed lease checkpoint outdated. The caller must then clear the
         /// checkpoint, by proposing one with remaining time 0.
         stale_checkpoint: bool,
     },
@@ -79,7 +79,7 @@ pub enum Renewal {
 #[derive(Clone, Debug)]
 struct Lease {
     ttl: i64,
-    /// Seconds left at the last checkpoint; 0 without one.
+    /// The lease's remaining TTL in seconds at its last checkpoint; 0 if it has no checkpoint.
     remaining: i64,
     /// Distinguishes this lease from an earlier one with the same ID.
     generation: u32,
@@ -132,7 +132,7 @@ pub struct Lessor {
     /// The lease of each attached key. Not a hash map, which would block all requests each time it grows.
     holders: BTreeMap<Key, LeaseId>,
     primary: bool,
-    /// The time of the last [`Lessor::scan`].
+    /// The time at which the leader last checked for expired leases, in [`Lessor::scan`].
     scanned: Option<Uptime>,
     deadlines: BTreeSet<(Uptime, LeaseId)>,
     checkpoints: BTreeSet<(Uptime, LeaseId)>,
@@ -179,7 +179,7 @@ impl Lessor {
         self.leases.insert(id, lease);
     }
 
-    /// The checks of a grant, in etcd's order.
+    /// Checks that a lease can be granted with this ID and TTL. The checks run in the same order as in etcd.
     pub fn check_grant(&self, id: LeaseId, ttl: i64) -> Result<(), ApiError> {
         if id.0 == 0 {
             return Err(ApiError::LeaseNotFound);
@@ -215,7 +215,7 @@ impl Lessor {
         Ok(ttl)
     }
 
-    /// Adds a lease of another cluster, or replaces its TTL. Ignores the ID 0.
+    /// Adds a lease that a migration copies from another cluster, or replaces its TTL if it exists. Ignores the ID 0.
     pub fn set(&mut self, batch: &mut Batch, id: LeaseId, ttl: i64, now: Uptime) {
         let ttl = ttl.clamp(1, Lessor::MAX_TTL);
         match self.leases.get_mut(id) {
@@ -348,13 +348,13 @@ impl Lessor {
         self.leases.get(id).map(|lease| lease.ttl)
     }
 
-    /// Seconds left at the last checkpoint; 0 without one.
+    /// Returns the lease's remaining TTL in seconds at its last checkpoint; 0 if it has no checkpoint.
     #[cfg(test)]
     fn checkpointed(&self, id: LeaseId) -> Option<i64> {
         self.leases.get(id).map(|lease| lease.remaining)
     }
 
-    /// Returns true on the leader, where deadlines run.
+    /// Returns true if this member is the leader. Only the leader tracks lease deadlines.
     pub fn is_primary(&self) -> bool {
         self.primary
     }
@@ -437,7 +437,8 @@ impl Lessor {
         })
     }
 
-    /// Stores the remaining seconds for later leaders. The deadline on this member does not change.
+    /// Stores a lease's remaining TTL in seconds, so that a later leader continues from it. The deadline on this member
+    /// does not change.
     pub fn checkpoint(&mut self, batch: &mut Batch, id: LeaseId, remaining: i64) {
         let Some(lease) = self.leases.get_mut(id) else {
             return;

@@ -12,7 +12,8 @@ use super::Lease;
 use super::LeaseId;
 use crate::proto::kvpb::LeaseRecord;
 
-/// The number of shards. With a million leases, a shard has 100 KB and is copied in tens of microseconds.
+/// The number of shards of the lease map. With a million leases, a shard has 100 KB and is copied in tens of
+/// microseconds.
 const SHARDS: usize = 1024;
 
 #[derive(Clone, Debug)]
