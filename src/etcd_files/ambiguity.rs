@@ -34,13 +34,14 @@ const ALARMS_INTERFERE: &str =
     "before 3.6, etcd may accept a write during this alarm, so disarm it first";
 const DATABASE_IS_AHEAD: &str = "etcd 3.4 may already have stored this change of a lease or an alarm, on which an earlier entry depends";
 
-/// etcd uses new members when it applies the change, and kv as soon as it is in the log. That is safe only if the
-/// leader has committed an entry of its term. Otherwise two such changes could elect two leaders.
+/// The reason for refusing a membership change. etcd uses the new members when it applies the change, but kv uses them
+/// as soon as the change is in the log. That is safe only if the leader has committed an entry of its term. Otherwise
+/// two such changes could elect two leaders.
 const EARLY_MEMBERS: &str =
     "it changes the members, and its leader may not have committed any entry";
 
-/// Checks the entries that the database lacks. The keys of a running etcd cannot be read, so the check
-/// may then miss an entry.
+/// Fails if an entry of etcd's log that is not yet applied to its database has an unknown result. The keys of a running
+/// etcd cannot be read, so the check may then miss such an entry.
 pub fn check(directory: &Directory, is_running: bool) -> Result<()> {
     let Directory { log, applied, .. } = directory;
     if log.last_index == applied.index {
@@ -76,22 +77,25 @@ pub fn check(directory: &Directory, is_running: bool) -> Result<()> {
 /// The state after the entries that were checked so far.
 struct Trial<'a> {
     directory: &'a Directory,
-    /// Has no keys. Its leases stay those of the database.
+    /// A state machine that follows the changes of users, roles and alarms. It has no keys, and its leases stay as they
+    /// are in etcd's database.
     machine: Machine,
     /// All keys that may be attached to each lease.
     leased_keys: BTreeMap<i64, BTreeSet<Vec<u8>>>,
-    /// The keys in the database are not in `leased_keys` yet. They are rarely needed, and reading them takes long.
+    /// True if the keys in etcd's database are still to be added to `leased_keys`. They are read on demand, because
+    /// they are rarely needed and reading them takes long.
     lacks_stored_keys: bool,
-    /// The leases that a put or a revocation has named.
+    /// The IDs of the leases that a put or a revocation in the checked entries refers to.
     used_leases: BTreeSet<i64>,
-    /// An entry may have changed keys or leases.
+    /// True if any of the checked entries may have changed keys or leases.
     has_written: bool,
-    /// A CORRUPT alarm was raised or cleared.
+    /// True if etcd's database has a CORRUPT alarm, or if a log entry up to this point has raised or cleared one.
     was_corrupt: bool,
 }
 
 impl Trial<'_> {
-    /// Advances by one entry. Returns the reason if its result is unknown.
+    /// Checks the proposal of the next log entry, and updates the state. If its result in etcd is unknown, returns the
+    /// reason.
     fn add(&mut self, proposal: &Proposal) -> Result<Option<&'static str>> {
         let header = command::header(proposal);
         let (Some(header), Some(command)) = (header, command::of(proposal)) else {
@@ -116,7 +120,7 @@ impl Trial<'_> {
             return Ok((is_invalid && is_before_3_6).then_some(RELEASES_DIFFER));
         }
         let checked = self.machine.check_as_etcd(&who, command, is_3_4);
-        // Raising or clearing one type of alarm suspends the other until the next restart.
+        // Before etcd 3.6, raising or clearing one type of alarm disables the other type until the next restart.
         let may_be_suspended = matches!(checked, Err(ApiError::Corrupt))
             || matches!(checked, Err(ApiError::NoSpace)) && self.was_corrupt;
         if is_before_3_6 && may_be_suspended {
@@ -168,8 +172,10 @@ impl Trial<'_> {
         }
     }
 
-    /// 3.4 saves its applied index only with changes of keys and users. So its database may have later leases and
-    /// alarms, and a write that failed for lack of a lease, or because of an alarm, would succeed in the replay.
+    /// Returns true if the database of etcd 3.4 may already contain the effect of `command`, and an earlier entry
+    /// depends on it. etcd 3.4 saves its applied index only with changes of keys and users, so its database may have
+    /// later changes of leases and alarms. A write that failed for lack of a lease, or because of an alarm, would then
+    /// succeed in the replay.
     fn may_be_stored_early(&self, command: &Command) -> bool {
         match command {
             Command::LeaseGrant(it) => {
@@ -183,8 +189,8 @@ impl Trial<'_> {
         }
     }
 
-    /// Old releases ignore nested transactions when they check permissions and alarms. They check the key of a put,
-    /// but not its lease or `prev_kv`.
+    /// Returns true if old releases of etcd accept `txn`. They ignore nested transactions when they check permissions
+    /// and alarms. They check the key of a put, but not its lease or `prev_kv`.
     fn old_releases_accept(&self, who: &Who, txn: &TxnRequest, is_3_4: bool) -> bool {
         let mut txn = txn.clone();
         for branch in [&mut txn.success, &mut txn.failure] {
@@ -197,7 +203,7 @@ impl Trial<'_> {
                 Some(_) => true,
             });
         }
-        // etcd checks the token with each key, so not at all without one.
+        // etcd checks the token once for each key, so it accepts an outdated token in a transaction without keys.
         let is_empty = txn == TxnRequest::default();
         match self.machine.check_as_etcd(who, &Command::Txn(txn), is_3_4) {
             Err(ApiError::AuthOldRevision) => is_empty,
@@ -205,13 +211,13 @@ impl Trial<'_> {
         }
     }
 
-    /// Also true if authentication is off.
+    /// Returns true if the user has the role `root`, or if authentication is off.
     fn is_root(&self, who: &Who) -> bool {
         let who = Who::user(who.name(), EVERY_REVISION);
         self.machine.auth.check_root(&who).is_ok()
     }
 
-    /// Returns true if `who` may certainly write all keys of the leases that `txn` names.
+    /// Returns true if it is certain that `who` may write all keys of the leases that `txn` refers to.
     fn may_use_leases(&mut self, who: &Who, txn: &TxnRequest) -> Result<bool> {
         let leases = puts(txn).into_iter().map(|put| put.lease);
         let leases = BTreeSet::from_iter(leases.filter(|id| *id != 0));

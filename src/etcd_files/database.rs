@@ -153,7 +153,7 @@ impl Database {
         let small = &mut database.small;
         database.auth.revision = database.auth.revision.max(1);
         auth::write_state(small, &database.auth);
-        // Record the last compaction as started. If etcd did not finish it, kv does at its first start.
+        // Record the last compaction as started. If etcd did not finish it, kv finishes it at its first start.
         if let Some(revision) = database.compacted {
             compact::begin_at(small, revision);
         }
@@ -369,7 +369,8 @@ struct Change {
 }
 
 impl Change {
-    /// Returns `None` for the empty row that `etcdutl snapshot restore --bump-revision` adds.
+    /// Parses and validates a row of etcd's `key` bucket. Returns `None` for the empty row that
+    /// `etcdutl snapshot restore --bump-revision` adds.
     fn parse(bolt: &Bolt, key: &[u8], value: &Bytes) -> Result<Option<Change>> {
         let at = RevisionKey::decode(key).filter(|at| (1..REVISION_LIMIT).contains(&at.main));
         let at = at.ok_or_else(|| bolt.damaged("a revision has an invalid key"))?;

@@ -60,7 +60,8 @@ pub struct Directory {
     pub has_v2_keys: bool,
     /// True if the database file has an active alarm.
     pub has_alarms: bool,
-    /// The alarms, by member and type, that the database has, or that an entry up to its last one raises or clears.
+    /// The member ID and type of each alarm that is in the database, or that an already applied log entry raises or
+    /// clears.
     pub known_alarms: BTreeSet<(u64, AlarmType)>,
     rules: Rules,
 }
@@ -230,7 +231,8 @@ impl Directory {
     }
 }
 
-/// Returns an index up to the database's last entry, the members at that index, and whether v2 keys existed.
+/// Finds a known membership from which to replay the membership changes. Returns its log index, which is at most that
+/// of the database, its members, and whether v2 keys existed.
 ///
 /// Up to 3.5, the members in the database may be wrong, or ahead of its last entry. So this uses the newest valid
 /// snapshot. Since 3.6, etcd trusts the database, and 3.7 runs without `.snap` files.

@@ -123,8 +123,8 @@ impl Dirs {
             _ => wal.starts_with(&member),
         };
         let wal = self.wal.as_ref();
-        // If kv's log already exists in its data directory, keep it there. The check for `member` fails once the
-        // operator has deleted that directory.
+        // If kv's log already exists in its data directory, keep it there. `is_in_member` alone is not enough: it no
+        // longer detects a `--wal-dir` inside etcd's directory `member` once the operator has deleted that directory.
         let wal = wal.filter(|wal| !is_in_member(wal) && !data.join(WAL_DIR).exists());
         Dirs {
             wal: wal.map(|wal| wal.join(OWN_WAL_DIR)),
@@ -132,7 +132,7 @@ impl Dirs {
         }
     }
 
-    /// The directories in which an import creates those of [`Dirs::own`].
+    /// Returns the temporary directories in which an import builds kv's files. They are then renamed to [`Dirs::own`].
     pub(super) fn unfinished(&self) -> Dirs {
         let wal = self.own().wal;
         Dirs {
@@ -204,7 +204,7 @@ impl Dirs {
 /// Returns true if deleting the canonical directory `dir` would break `path`, also through a symbolic link. `path` must
 /// exist, so that its links have no cycle.
 fn leads_through(path: &Path, dir: &Path) -> bool {
-    // With a trailing slash, a link would not be read as one.
+    // Remove a trailing slash, because a path with one is not recognised as a symbolic link.
     let path: PathBuf = path.components().collect();
     path.ancestors().any(|step| {
         let target = step.read_link().map(|target| step.with_file_name(target));

@@ -22,14 +22,15 @@ use super::PAGE_HEADER_BYTES;
 use super::VERSION;
 use super::checksum;
 
-/// bbolt reads the page size from the file, so this size also works on machines with larger pages.
+/// The page size of the bbolt files that kv writes. bbolt reads it from the file, so it also works on machines with
+/// larger pages.
 const PAGE_BYTES: usize = 4096;
 
 /// The longest key that bbolt can update.
 const MAX_KEY_BYTES: usize = 32_768;
 
-/// A node grows into more pages until its padding is at most this fraction of its size. With one page per node, values
-/// of just over half a page would count twice against etcd's quota.
+/// A node may span several pages. It takes more elements until at most `1 / PADDING_DIVISOR` of its size is padding.
+/// With one page per node, values of just over half a page would count twice against etcd's quota.
 const PADDING_DIVISOR: usize = 8;
 
 /// The writer of one file. Call [`Writer::put`] for the pairs of a bucket, and then [`Writer::end_bucket`].
@@ -47,7 +48,7 @@ pub struct Writer<W> {
 #[derive(Default)]
 struct Node {
     elements: Vec<(Vec<u8>, Vec<u8>)>,
-    /// The bytes of the elements, their keys and their values.
+    /// The size of the node's elements in bytes, including their keys and values.
     bytes: usize,
 }
 

@@ -54,7 +54,8 @@ pub struct Log {
 struct Run {
     index: u64,
     term: u64,
-    /// The number of the record that starts the run. Earlier records with these indexes were replaced.
+    /// The number of the log record that holds the first of these entries. Entries with the same indexes in earlier
+    /// records were overwritten.
     record: u64,
 }
 
