@@ -33,8 +33,8 @@ use crate::text::human_size;
 /// Attempts to read the files of a running etcd before an error is reported. etcd may change them during a read.
 const ATTEMPTS: usize = 5;
 
-/// The speed of an import together with the first start of kv, if one core is the limit. The import of 6.8 GB of values
-/// took 70 s of CPU time, and the start half as long again. 300,000 small records took 1.85 s for both.
+/// The estimated speed of an import plus the first start of kv, on one CPU core. Measured: importing 6.8 GB of values
+/// took 70 s of CPU time, and the start about 35 s. For 300,000 small records, both together took 1.85 s.
 const BYTES_PER_SECOND: u64 = 64 << 20;
 const RECORDS_PER_SECOND: u64 = 160_000;
 

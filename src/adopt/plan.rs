@@ -80,7 +80,7 @@ struct Member {
     args: Option<Vec<String>>,
 }
 
-/// The commands that differ between installations.
+/// The shell commands of the plan that depend on how etcd is installed.
 struct Commands<'a> {
     prepare: PerMember<'a>,
     stop: String,

@@ -75,7 +75,7 @@ impl Snapshot {
             };
             sender.blocking_send(read()).ok();
         });
-        // The reader ends at the end of the file, or when `snapshot` is dropped.
+        // The reader thread ends at the end of the file, or when `snapshot` is dropped.
         task::detach("snapshot reader", reader);
         let head = snapshot.head().await?;
         Ok((snapshot, head))

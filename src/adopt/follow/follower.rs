@@ -44,7 +44,7 @@ use crate::proto::mvccpb::KeyValue;
 
 /// Target size of one request with changes for the copy. A revision is never split, so a request can be larger.
 const STEP_BYTES: usize = 1 << 20;
-/// Maximum number of leases in one request to the copy. This many take less than [`STEP_BYTES`].
+/// The maximum number of leases in one request to the copy. Such a request stays below [`STEP_BYTES`].
 const STEP_LEASES: usize = 10_000;
 /// Maximum number of concurrent transactions when changes are written to an etcd.
 const MAX_TXNS: usize = 64;
@@ -76,11 +76,11 @@ pub struct Follower {
     compacted: i64,
     /// IDs of the leases that the copy is known to have with the correct TTL.
     leases: BTreeSet<i64>,
-    /// The source's auth status (enabled, auth revision) when its users were last handled. Initially the copy's own
-    /// status.
+    /// Whether authentication was on in the source, and its auth revision, when its users were last checked. Initially
+    /// these are the values of the copy.
     auth: Option<(bool, u64)>,
     watcher: Option<Watcher>,
-    /// The fence (CORRUPT alarm) with which this cut-over has marked the source as replaced.
+    /// The CORRUPT alarm that this cut-over has raised on the source, to mark it as replaced by the copy.
     retired: Option<Fence>,
 }
 

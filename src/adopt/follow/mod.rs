@@ -168,8 +168,8 @@ struct Migration {
     has_started: bool,
     lock: Option<UnixListener>,
     renewer: Option<Renewer>,
-    /// Set while an etcd copy accepts writes so that changes can be replayed. If the command fails, it raises this
-    /// fence (CORRUPT alarm) to block writes again.
+    /// The CORRUPT alarm that was cleared on an etcd copy so that changes can be written to it. If the command fails,
+    /// it raises this alarm again to block writes.
     unfenced: Option<Fence>,
     /// The fence (CORRUPT alarm) that blocks writes to the source, while the cut-over can still be cancelled.
     blocked: Option<Fence>,

@@ -173,7 +173,8 @@ pub async fn grant(target: &Side, id: i64, ttl: i64) -> Result<()> {
     }
 }
 
-/// Revokes a lease, unless it has keys: their deletion is a revision of the source, which arrives later.
+/// Revokes a lease on the copy, unless keys are still attached to it. The deletion of those keys arrives later, as a
+/// revision of the source.
 pub async fn revoke(target: &Side, id: i64) -> Result<()> {
     let leases = target.client.lease();
     let lease = leases.time_to_live(LeaseTimeToLiveRequest { id, keys: true });

@@ -20,10 +20,11 @@ use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 
-/// The timeout of calls whose duration grows with the data.
+/// The timeout of calls that take longer the more data the cluster has.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Shorter than the default `--command-timeout`, which limits a cut-over.
+/// The timeout for fetching a member's metrics. It is shorter than the default `--command-timeout`, which limits a
+/// cut-over.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -99,7 +100,7 @@ impl Side {
         result.map_err(|error| stop(&self.endpoint, &error))
     }
 
-    /// The client for calls whose duration grows with the data.
+    /// Returns a client with a long timeout, for calls that take longer the more data the cluster has.
     pub fn slow(&self) -> Client {
         self.client.with_timeout(Some(LONG_TIMEOUT))
     }
