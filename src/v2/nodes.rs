@@ -39,7 +39,8 @@ impl Nodes {
         upto.expect("the first part begins with the root")
     }
 
-    /// Like `part_of`, but mutable. Copies the part if it is shared.
+    /// Returns the part of the map that `node_path` belongs to, for writing. Copies that part first if a clone shares
+    /// it.
     fn change(&mut self, node_path: &NodePath) -> (NodePath, &mut Part) {
         let parts = Arc::make_mut(&mut self.0);
         let upto = parts.range_mut::<NodePath, _>(..=node_path).next_back();

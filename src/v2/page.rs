@@ -107,7 +107,7 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// `nodes` yields the requested node and then the nodes to list below it, in order.
+    /// Starts the response to a get. `nodes` yields the requested node and then the nodes to list below it, in order.
     pub fn new(nodes: Walk, now_ms: i64) -> Listing {
         Listing {
             nodes,

@@ -84,12 +84,12 @@ impl NodePath {
         rest.is_some_and(|rest| rest.contains("\0_"))
     }
 
-    /// A bound that sorts after this path and before its descendants.
+    /// Returns a bound for range scans that sorts after this path and before its descendants.
     pub fn next(&self) -> NodePath {
         NodePath(format!("{}\0", self.0).into())
     }
 
-    /// A bound that sorts after all descendants of this path.
+    /// Returns a bound for range scans that sorts after all descendants of this path.
     pub fn end(&self) -> NodePath {
         NodePath(format!("{}\x01", self.0).into())
     }

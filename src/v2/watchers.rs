@@ -22,9 +22,9 @@ pub type EventSink = Box<dyn Fn(&Arc<V2Event>) -> bool + Send + Sync>;
 #[derive(Clone, Debug)]
 pub struct WatchOptions {
     pub node_path: NodePath,
-    /// Also watch everything below the path.
+    /// True if the watch also covers everything below the path.
     pub recursive: bool,
-    /// Send all events, not only the first.
+    /// True if the watch sends all events, and does not end after the first one.
     pub stream: bool,
     /// The first index to report; 0 means from now on.
     pub since: u64,
