@@ -236,7 +236,7 @@ fn merge<T: Nesting>(
 /// the decoder to reject.
 pub fn decoded_bytes(max: usize, request: &[u8]) -> Option<usize> {
     let parts = max - take_parts(request, 0, max)?;
-    // A list that has grown item by item can be half empty.
+    // Count each element twice, because a `Vec` that has grown by pushes can have twice the capacity that it needs.
     Some(parts * 2 * size_of::<RequestOp>())
 }
 

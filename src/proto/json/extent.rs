@@ -1,6 +1,6 @@
 //! Finds the end of a JSON value in text that arrives in chunks.
 
-/// Scans one value. It does not validate the syntax; the parser does that later.
+/// Finds the end of one JSON value. It does not validate the syntax; the parser does that later.
 #[derive(Debug, Default)]
 pub struct Extent {
     state: State,
@@ -16,7 +16,7 @@ enum State {
     Between,
     Text,
     Escape,
-    /// Inside a number or literal. Its end is known only at the next byte.
+    /// The scan is inside a number, `true`, `false` or `null`. The end of such a value is known only at the next byte.
     Word,
 }
 

@@ -17,7 +17,8 @@ use super::types::Kind;
 use super::types::Type;
 use super::wire::Draft;
 
-/// Maximum depth of objects and arrays. The deepest allowed transaction needs less.
+/// The maximum nesting depth of JSON objects and arrays. It is enough for the most deeply nested transaction that is
+/// allowed.
 const MAX_NESTING: usize = 512;
 
 /// Encodes the first JSON value of `text` as a message, after `headroom` zero bytes. Empty input is an empty message.
@@ -174,7 +175,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// JSON syntax.
+/// The methods that parse JSON syntax.
 impl<'a> Reader<'a> {
     /// Skips whitespace and returns the next byte.
     fn peek(&mut self) -> Option<u8> {
@@ -384,7 +385,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Error messages.
+/// The methods that build error messages.
 impl Reader<'_> {
     /// Builds the error for an unexpected next byte.
     fn invalid(&self, context: &str) -> String {
@@ -441,7 +442,7 @@ impl Reader<'_> {
     }
 }
 
-/// Sets bit `index`. Returns false if it was already set.
+/// Marks field or oneof number `index` as seen in the bit mask `taken`. Returns false if it was seen before.
 fn claim(taken: &mut u64, index: usize) -> bool {
     let mark = 1 << index;
     let free = *taken & mark == 0;
@@ -514,7 +515,7 @@ fn within(kind: &Kind, number: i128) -> Option<u64> {
     }
 }
 
-/// The standard and URL-safe alphabets, each without and with padding.
+/// Base64 decoders for the standard and the URL-safe alphabet, each without and with padding.
 static BASE64: [[GeneralPurpose; 2]; 2] = {
     const fn engines(alphabet: &alphabet::Alphabet) -> [GeneralPurpose; 2] {
         // As in Go, trailing bits are ignored.

@@ -223,7 +223,8 @@ mod tests {
         assert!(checkpoint.named(b"remainingTTL").is_some());
     }
 
-    /// Responses are written in wire order, which is by field number.
+    /// JSON responses list their fields in the order of their numbers, so the `.proto` files must declare them in that
+    /// order.
     #[test]
     fn declarations_are_in_the_order_of_numbers() {
         let etcds = |of: &&Type| !of.name.starts_with("kvpb.");

@@ -16,9 +16,9 @@ use super::wire::Value;
 /// Which characters are escaped in addition to those that JSON requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Escape {
-    /// No additional characters, as in `protojson`.
+    /// Escapes only the characters that JSON requires, like Go's `protojson`.
     Needed,
-    /// Characters that are special in HTML and JavaScript, as in `encoding/json`.
+    /// Also escapes the characters that are special in HTML and JavaScript, like Go's `encoding/json`.
     Html,
 }
 
