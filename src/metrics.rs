@@ -28,9 +28,9 @@ static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::new);
 struct Doubling(f64, usize);
 
 const DISK: Doubling = Doubling(0.001, 14);
-/// Request latency, which the disk usually dominates.
+/// Histogram buckets for request latency, which the disk usually dominates.
 const REQUEST: Doubling = DISK;
-/// Latency of applying and reading, which are mostly in memory.
+/// Histogram buckets for the latency of applying and reading, which mostly happen in memory.
 const WORK: Doubling = Doubling(0.0001, 20);
 const SNAPSHOT_TRANSFER: Doubling = Doubling(0.1, 10);
 const DEFRAG: Doubling = Doubling(0.1, 13);
@@ -135,7 +135,7 @@ table! {
     FEATURE_ENABLED: IntGaugeVec = gauges("etcd_server_feature_enabled", "1 for a feature gate that is on", &["name", "stage"]);
     CLUSTER_VERSION: IntGaugeVec = gauges("etcd_cluster_version", "1 for the version the cluster runs at", &["cluster_version"]);
 
-    // Disks.
+    // Metrics of the disks.
     WAL_FSYNC: Histogram = histogram("etcd_disk_wal_fsync_duration_seconds", "Time to make log records durable", DISK);
     WAL_WRITE: Histogram = histogram("etcd_disk_wal_write_duration_seconds", "Time to write log records", DISK);
     WAL_WRITE_BYTES: IntGauge = gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log");
@@ -159,7 +159,7 @@ table! {
     SNAP_MARSHAL: Histogram = histogram("etcd_debugging_snap_save_marshalling_duration_seconds", "Always empty: there are no snapshot files", DISK);
     SNAP_SAVE: Histogram = histogram("etcd_debugging_snap_save_total_duration_seconds", "Always empty: there are no snapshot files", DISK);
 
-    // The network.
+    // Metrics of the network.
     GRPC_SENT_BYTES: IntCounter = counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of messages sent to clients");
     GRPC_RECEIVED_BYTES: IntCounter = counter("etcd_network_client_grpc_received_bytes_total", "Bytes of messages received from clients");
     STREAM_FAILURES: IntCounterVec = counters("etcd_network_server_stream_failures_total", "Streams that broke", &["Type", "API"]);
@@ -180,7 +180,7 @@ table! {
     ACTIVE_PEERS: IntGaugeVec = gauges("etcd_network_active_peers", "1 for a peer that is connected", &["Local", "Remote"]);
     KNOWN_PEERS: IntGaugeVec = gauges("etcd_network_known_peers", "1 for every member, this one included", &["Local", "Remote"]);
 
-    // The key-value store.
+    // Metrics of the key-value store.
     DB_SIZE: IntGauge = gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the database on disk");
     DB_SIZE_IN_USE: IntGauge = gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Bytes of the database that are live");
     RANGES: IntCounter = counter("etcd_mvcc_range_total", "Ranges read");
@@ -204,7 +204,7 @@ table! {
     DB_COMPACTION_LAST: IntGauge = gauge("etcd_debugging_mvcc_db_compaction_last", "Unix time of the last compaction");
     DB_COMPACTION_KEYS: IntCounter = counter("etcd_debugging_mvcc_db_compaction_keys_total", "Revisions removed by compactions");
 
-    // The v2 store.
+    // Metrics of the v2 store.
     STORE_READS: IntCounterVec = counters("etcd_debugging_store_reads_total", "Reads of v2 keys", &["action"]);
     STORE_WRITES: IntCounterVec = counters("etcd_debugging_store_writes_total", "Changes of v2 keys, and attempts", &["action"]);
     STORE_EXPIRES: IntCounter = counter("etcd_debugging_store_expires_total", "Nodes of v2 keys that ran out");
@@ -226,13 +226,13 @@ table! {
     WATCH_CONTROL_DURATION: Histogram = histogram("etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", "Time to hand a control response to a watch stream", REQUEST);
     WATCH_PROGRESS_DURATION: Histogram = histogram("etcd_debugging_server_watch_send_loop_progress_duration_seconds", "Time to hand progress to a watch stream", REQUEST);
 
-    // gRPC calls.
+    // Metrics of gRPC calls.
     GRPC_STARTED: IntCounterVec = counters("grpc_server_started_total", "Calls begun", &["grpc_type", "grpc_service", "grpc_method"]);
     GRPC_HANDLED: IntCounterVec = counters("grpc_server_handled_total", "Calls ended, by code", &["grpc_type", "grpc_service", "grpc_method", "grpc_code"]);
     GRPC_RECEIVED: IntCounterVec = counters("grpc_server_msg_received_total", "Messages received", &["grpc_type", "grpc_service", "grpc_method"]);
     GRPC_SENT: IntCounterVec = counters("grpc_server_msg_sent_total", "Messages sent", &["grpc_type", "grpc_service", "grpc_method"]);
 
-    // The process.
+    // Metrics of the process.
     FD_USED: IntGauge = gauge("os_fd_used", "Open files");
     FD_LIMIT: IntGauge = gauge("os_fd_limit", "Limit of open files");
     PROCESS_CPU: Gauge = real("process_cpu_seconds_total", "Processor time used");

@@ -187,7 +187,7 @@ pub fn stamp(now: &jiff::ZonedDateTime) -> String {
 pub mod tests {
     use super::*;
 
-    /// Returns a warning with the fields `rest`.
+    /// Formats a test log line at level `warn` with the fields `rest`.
     pub fn line(rest: &str) -> Line {
         Line {
             level: Level::Warn,

@@ -32,10 +32,10 @@ pub use self::line::fields;
 pub use self::line::pairs;
 pub use self::line::raw;
 
-/// Target of events after which the process exits.
+/// The `tracing` target of log events after which the process exits.
 pub const FATAL: &str = "kv::fatal";
 
-/// Target of warnings that explain why the process exits. They are written at every log level.
+/// The `tracing` target of warnings that explain why the process exits. They are written at every log level.
 pub const REASON: &str = "kv::reason";
 
 /// The log levels of zap, etcd's logger.
@@ -226,7 +226,7 @@ impl tracing::Subscriber for Writer {
     fn exit(&self, _span: &span::Id) {}
 }
 
-/// etcd sets `logger` to `raft` for its consensus library.
+/// Returns the `logger` field of a log line: `raft` for the consensus code, as in etcd, and otherwise none.
 fn logger(target: &str) -> Option<&'static str> {
     let consensus = target.starts_with("openraft") || target.starts_with("kv::raft");
     consensus.then_some("raft")

@@ -22,13 +22,13 @@ pub struct Rotation {
     /// Size limit of a file in megabytes. 0 means 100.
     #[serde(rename = "maxsize")]
     max_megabytes: u64,
-    /// Age in days after which a backup is deleted. 0 means never.
+    /// The age in days after which a rotated log file is deleted. 0 means never.
     #[serde(rename = "maxage")]
     max_days: u32,
-    /// Number of backups to keep. 0 means all.
+    /// The number of rotated log files to keep. 0 means all.
     #[serde(rename = "maxbackups")]
     max_files: usize,
-    /// Use local time instead of UTC in file names.
+    /// True if the names of rotated log files use local time instead of UTC.
     #[serde(rename = "localtime")]
     local_time: bool,
     compress: bool,
