@@ -38,7 +38,8 @@ use crate::storage::View;
 /// The key in [`Table::Meta`] that stores the cluster version, the downgrade job and the incarnations.
 const CLUSTER: &[u8] = b"cluster";
 
-/// How many former incarnations are stored. If `--force-new-cluster` stays in a unit file, each start adds one.
+/// How many former incarnations (random numbers that identify a cluster) are stored. If `--force-new-cluster` stays in
+/// a unit file, each start adds one.
 const MAX_GIVEN_UP: usize = 16;
 
 /// The ID of a member that is part of the first configuration.
@@ -88,7 +89,8 @@ fn first_eight(hash: digest::Context) -> u64 {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
     members: BTreeMap<u64, Member>,
-    /// The last start number that each member has published, by member ID. See [`Cluster::last_start`].
+    /// The last start number that each member has published, by member ID. A start number identifies one run of a
+    /// member's process.
     starts: BTreeMap<u64, u64>,
     removed: BTreeSet<u64>,
     /// The member ID and type of each alarm. Types that this version does not know are kept too.
@@ -136,13 +138,13 @@ impl Cluster {
         self.incarnation
     }
 
-    /// Returns true if `--force-new-cluster` created this cluster from one with this incarnation.
+    /// Returns true if `--force-new-cluster` created this cluster from a cluster that had the given incarnation.
     pub fn has_given_up(&self, incarnation: u64) -> bool {
         self.given_up.contains(&incarnation)
     }
 
-    /// Sets the incarnation. An existing incarnation changes only if `replaces` is set, and is then recorded as given
-    /// up.
+    /// Sets the random number that identifies this cluster. An existing number is replaced only if `replaces` is set,
+    /// and is then added to the list of former incarnations.
     pub fn set_incarnation(&mut self, batch: &mut Batch, number: u64, replaces: bool) {
         debug_assert_ne!(number, 0, "0 is reserved for an unknown incarnation");
         if self.incarnation != 0 && !replaces {
@@ -190,13 +192,14 @@ impl Cluster {
         self.members.get(&id)
     }
 
-    /// Returns true if the member has ever published a start number. It has then durably stored the cluster's
-    /// incarnation.
+    /// Returns true if the member has ever announced a start of its process through the log. The member has then
+    /// durably stored the cluster's incarnation.
     pub fn has_started(&self, id: u64) -> bool {
         self.last_start(id) != 0
     }
 
-    /// The number of the last start that a member has published; 0 if there is none.
+    /// Returns the last start number that a member has published, or 0. A start number identifies one run of the
+    /// member's process.
     pub fn last_start(&self, id: u64) -> u64 {
         self.starts.get(&id).copied().unwrap_or_default()
     }
@@ -373,7 +376,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Counts the voters that have started, which is shown by their published name.
+    /// Counts the voters that have started. A member counts as started once it has published its name.
     fn started(&self) -> usize {
         let started = |member: &&Member| !member.name.is_empty();
         self.voters().filter(started).count()

@@ -66,7 +66,7 @@ fn server() -> Command {
         .args(served.map(arg))
 }
 
-/// Program descriptions for completion. A program's flags are completed only after its name.
+/// The description that shell completion shows for each program. A program's flags are completed only after its name.
 const ABOUT: &[(&str, &str)] = &[
     ("server", "Run a member of a cluster, or a single server"),
     ("ctl", "Command line client; `ctl` is optional"),

@@ -215,17 +215,17 @@ refusals_with_values! {
     MalformedResponse { reason: String } Internal "grpc: failed to unmarshal the received message: {reason}",
     ConnectionLost { reason: String } Unavailable "error reading from server: {reason}",
     NoConnectionInTime { problem: String } DeadlineExceeded "latest balancer error: {problem}",
-    // The services.
+    // Errors of the gRPC services.
     AlarmActionOutOfRange { action: i32 } InvalidArgument "etcdserver: unknown alarm action {action}",
     NameTooLong { limit: usize } InvalidArgument "etcdserver: a name has more than {limit} bytes",
     ResponseLost { reason: String } DataLoss "etcdserver: the request was applied, but its response cannot be loaded: {reason}",
-    // The JSON gateway and the keys under `/v1/kv/`.
+    // Errors of the JSON gateway and of the HTTP API under `/v1/kv/`.
     InvalidTimeout { value: String } InvalidArgument "invalid grpc-timeout: {value}",
     InvalidParameter { name: String, value: String, expected: &'static str } InvalidArgument "invalid parameter {name}={value}: expected {expected}",
     UnknownParameter { name: String } InvalidArgument "unknown parameter {name}: use prefix, watch, lease, limit, after or revision",
     InvalidCondition { header: String, value: String } InvalidArgument "invalid {header} header {value}: expected * or one ETag of an earlier response",
     InvalidEscape { digits: String } InvalidArgument "invalid escape %{digits} in the URL: expected % and two hexadecimal digits; write % itself as %25",
-    // The proxy and the load generator.
+    // Errors of the proxy and of the load generator.
     ClusterUnreachable { problem: String } Unavailable "no server of the cluster can be reached: {problem}",
     ResponseDropped { reason: String } ResourceExhausted "the proxy dropped this response: {reason}",
     MethodWithoutKeys { method: &'static str } Internal "internal error: {method} does not contain keys",

@@ -30,7 +30,7 @@ pub enum Error {
     /// A refusal from etcd's catalogue.
     #[error(transparent)]
     Api(#[from] ApiError),
-    /// A refusal from [`Unlisted`] or [`Detailed`], as it goes on the wire.
+    /// A refusal from [`Unlisted`] or [`Detailed`], as the gRPC status that the client receives.
     #[error("{}", .0.message())]
     Status(Box<Status>),
     /// A local fault of this member.

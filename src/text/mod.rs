@@ -144,7 +144,7 @@ pub fn quote_bytes_for_shell(word: &[u8]) -> String {
     match word.iter().all(|byte| matches!(byte, b' '..=b'~')) {
         true => quote_for_shell(&String::from_utf8_lossy(word)),
         false => {
-            // A shell without this syntax would end the word at an escaped quote.
+            // Write a quote as `\x27`. A shell that does not support `$'…'` would end the word at `\'`.
             let escaped = word.escape_ascii().to_string().replace('\'', "x27");
             format!("$'{escaped}'")
         }
