@@ -31,9 +31,9 @@ pub struct Options {
     pub version: String,
     pub engine: engine::Kind,
     pub timing: Timing,
-    /// Numbers of entries: how many are applied between two snapshots, and how many the log retains although a snapshot
-    /// covers them.
+    /// How many entries are applied between two snapshots.
     pub snapshot_count: u64,
+    /// How many entries the log retains for slow followers, although a snapshot covers them.
     pub snapshot_catchup_entries: u64,
     /// The log may always keep this many bytes. With larger data, the limit grows with the size of the data.
     pub kept_log_bytes: u64,
@@ -43,9 +43,9 @@ pub struct Options {
     pub max_request_bytes: usize,
     pub machine: machine::Options,
     pub tables: buffer::Options,
-    /// Bytes of changes kept for watchers.
+    /// How many bytes of recent changes are kept in memory for watchers.
     pub history_bytes: usize,
-    /// Bytes of the newest entries kept decoded in memory.
+    /// How many bytes of the newest log entries are kept decoded in memory.
     pub log_bytes: usize,
     pub segment_bytes: u64,
     /// Skips every sync of the log. For throw-away data only.
@@ -86,7 +86,7 @@ impl Default for Options {
 /// Rules for membership changes.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
-    /// Rejects changes that could cost the cluster its quorum.
+    /// If true, membership changes that could cost the cluster its quorum are rejected.
     pub strict: bool,
     pub max_learners: usize,
 }
@@ -107,7 +107,7 @@ pub struct Environment {
     pub disk: Arc<dyn Disk>,
     pub connect: Arc<dyn Connect>,
     pub fatal: Fatal,
-    /// With `None`, all tasks run on the runtime that starts the member.
+    /// The threads on which the member's tasks run. With `None`, all tasks run on the runtime that starts the member.
     pub threads: Option<Threads>,
 }
 

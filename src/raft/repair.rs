@@ -71,8 +71,9 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 /// be a separate file system.
 const OLD_PREFIX: &str = "old.";
 
-/// How long to try to reach another member, and the pause between two attempts.
+/// How long this member tries to reach another member, to ask for its own identity.
 const FIND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause between two attempts to reach another member.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// How many times to ask whether the cluster has replaced a removed member. The member that answers may lag.
@@ -94,9 +95,9 @@ fn identity(owner: wal::Owner) -> Identity {
 /// The state of the data, saved in a file for the next start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Note {
-    /// Damage was found once.
+    /// Damage was found once. The next start reads all data again.
     Suspected(String),
-    /// Damage was found twice.
+    /// Damage was found twice. The next start asks the other members to replace this member.
     Damaged(String),
     /// The data is lost, or is an older copy. A restart cannot detect this, so this note stays until this member has
     /// new data from the cluster.
@@ -378,7 +379,7 @@ impl Repair {
             .collect())
     }
 
-    /// Deletes the note, if there is one.
+    /// Deletes the file with the [`Note`] for the next start, if there is one.
     pub fn clear(&self) -> storage::Result<()> {
         if self.note()?.is_none() {
             return Ok(());
@@ -439,7 +440,7 @@ impl Repair {
             let times: Vec<String> = times.iter().map(i64::to_string).collect();
             self.replace_file(REPLACED, &times.join("\n"))?;
         }
-        // The new log now contains the new identity, so the note is no longer needed.
+        // Delete the note for the next start: the repair is complete, because the new log contains the new identity.
         self.clear()
     }
 

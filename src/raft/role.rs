@@ -35,7 +35,7 @@ pub enum Route {
 pub struct Role {
     member_id: u64,
     term: AtomicU64,
-    /// Leader of the newest vote that a majority granted; zero if there is none.
+    /// The ID of the most recently elected leader that this member knows; 0 if there is none.
     leader: AtomicU64,
     leads: AtomicBool,
     established: AtomicBool,
@@ -54,11 +54,12 @@ pub struct Role {
 pub struct Report {
     pub term: u64,
     pub leader: u64,
-    /// This member is the leader.
+    /// True if this member is the leader according to openraft.
     pub leads: bool,
     /// Term of the last applied entry.
     pub applied_term: u64,
-    /// This leader has had no quorum for an election timeout, or has not yet applied the entries from that time.
+    /// True if this leader has had no quorum for an election timeout, or has not yet applied the entries that it
+    /// appended during that time.
     pub no_quorum: bool,
 }
 
@@ -159,7 +160,7 @@ impl Role {
         self.route.subscribe()
     }
 
-    /// Records a report, without notifying subscribers yet.
+    /// Updates the role from a [`Report`], without notifying subscribers yet.
     pub fn record(&self, report: Report, now: Uptime) -> Transition {
         let known = self.leader.swap(report.leader, Ordering::AcqRel);
         let term = self.term.swap(report.term, Ordering::AcqRel);

@@ -40,7 +40,7 @@ pub struct SoleVoter {
     has_fast_path: AtomicBool,
     /// The memberships in the log, each with the index at which it takes effect.
     memberships: Mutex<Vec<(u64, VoterStatus)>>,
-    /// Proposals that wait for a response on this member.
+    /// The number of proposals that wait for a response on this member.
     in_flight: AtomicUsize,
     /// One more than the index of the last entry that took the fast path.
     applied_below: AtomicU64,
@@ -49,9 +49,9 @@ pub struct SoleVoter {
 /// Whether this member is alone in a membership.
 #[derive(Clone, Copy, Default)]
 struct VoterStatus {
-    /// This member is the only voter.
+    /// True if this member is the only voter.
     votes_alone: bool,
-    /// There is no other member, not even a learner.
+    /// True if there is no other member, not even a learner.
     is_alone: bool,
 }
 

@@ -20,11 +20,11 @@ pub struct Tail {
     cursor: Cursor,
 }
 
-/// The result of [`Tail::read_back`].
+/// The result of reading earlier revisions with [`Tail::read_back`].
 pub enum Slice {
     /// The events of complete revisions, and the next revision to read.
     Events(Vec<Arc<Event>>, i64),
-    /// Revisions before this one are compacted.
+    /// The requested revision is compacted. The value is the revision of the compaction.
     Compacted(i64),
     /// A snapshot replaced the data during the read.
     Replaced,

@@ -239,12 +239,12 @@ fn live_keys(node: &Node) -> u64 {
 #[derive(Clone, Default)]
 pub struct Held {
     flushes: Arc<AtomicBool>,
-    /// Whether the last flush was blocked.
+    /// True if the last flush had to wait until the test released it.
     is_stuck: Arc<AtomicBool>,
     pub reads: Arc<AtomicBool>,
-    /// Holds the writes to files, such as those of the log.
+    /// While this flag is set, writes to files block, such as those of the log.
     writes: Arc<AtomicBool>,
-    /// Set when a read has to wait.
+    /// Set when a read from the engine blocks because of the flag `reads`.
     pub has_reader: Arc<AtomicBool>,
     opener: Arc<OnceLock<ThreadId>>,
 }

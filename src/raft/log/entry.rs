@@ -40,7 +40,7 @@ pub struct Types;
 
 impl RaftTypeConfig for Types {
     type D = Batch;
-    /// Responses go through the waiters of a batch, not through openraft.
+    /// openraft's response type is unused: each proposal gets its response through its own [`Waiter`].
     type R = ();
     type NodeId = u64;
     type Node = Peer;
@@ -89,7 +89,7 @@ pub struct Batch(Arc<Shared>);
 
 struct Shared {
     proposals: Vec<kvpb::Proposal>,
-    /// One element for each proposal. Empty if the batch has no waiters.
+    /// The waiter of each proposal, in the same order. Empty if the batch has no waiters.
     waiters: Mutex<Vec<Option<Waiter>>>,
     /// The encoded proposals, shared by the log record and the messages to all followers.
     encoded: OnceLock<Bytes>,
@@ -181,7 +181,7 @@ pub struct Payload {
 }
 
 impl Payload {
-    /// Returns the batch, if the entry contains nothing else.
+    /// Returns the entry's batch of proposals, if the entry contains nothing else.
     pub fn plain(&self) -> Option<&Batch> {
         let alone = self.membership.is_none() && self.incarnation == 0;
         self.batch.as_ref().filter(|_| alone)

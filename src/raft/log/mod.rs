@@ -44,7 +44,7 @@ use crate::storage::wal::Position;
 use crate::storage::wal::Recovered;
 use crate::storage::wal::Wal;
 
-/// The bytes of entries that the startup reads at once.
+/// How many bytes of log entries are read at once during startup.
 const SCAN_BYTES: usize = 4 << 20;
 
 /// Unapplied entries may take this many times `tail_bytes` of memory.
@@ -63,7 +63,7 @@ pub struct Log {
     wal: Wal,
     member_id: u64,
     tail_bytes: usize,
-    /// Written by openraft's core task, and read by log readers and the node.
+    /// The part of the log that is in memory. openraft's core task writes it; log readers and the node read it.
     state: Mutex<State>,
     last: AtomicU64,
     committed: AtomicU64,
@@ -76,7 +76,7 @@ pub struct Log {
 
 #[derive(Default)]
 struct State {
-    /// The index of the first entry that was appended to the empty log.
+    /// The index at which the log begins, as long as no entry has been purged.
     start: u64,
     /// The newest entries, each with its size in bytes. They are consecutive and end at `last`.
     tail: VecDeque<(Entry, usize)>,
@@ -149,7 +149,7 @@ impl Log {
         })
     }
 
-    /// Position of the last entry and of the last purged one.
+    /// Returns the log IDs of the last entry and of the last purged entry.
     pub fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
         let state = self.state.lock();
         (state.last, state.purged)
@@ -197,7 +197,7 @@ impl Log {
     /// Sets the membership at startup: the newest one in the log after the `last` applied entry, or else `applied`.
     pub fn find_membership(&self, applied: &StoredMembership, last: Option<u64>) -> io::Result<()> {
         let (mut next, mut newest) = (last.map_or(0, |last| last + 1), None);
-        // Read in steps: a member that could not apply entries can have more of them than fit into memory.
+        // Read the log in steps: a member that could not apply entries may have more of them than fit into memory.
         loop {
             let step = self.entries(next..u64::MAX, SCAN_BYTES)?;
             let Some(end) = step.last() else { break };
@@ -264,7 +264,7 @@ impl Log {
     pub async fn wait_durable(&self) -> io::Result<()> {
         let (done, written) = oneshot::channel();
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {
-            // The receiver is dropped only if the caller was cancelled.
+            // Ignore a send error: the receiver is dropped only if the caller was cancelled.
             done.send(result).ok();
         });
         self.wal.append(Vec::new(), false, done);
@@ -314,7 +314,8 @@ impl Log {
         self.wal.append(records, in_place, done);
     }
 
-    /// Returns the newest entry if it is durable and qualifies for the fast path: see `sole_voter.rs`.
+    /// Returns the newest entry if it is durable and may be applied at once, on the fast path of a sole voter: see
+    /// `sole_voter.rs`.
     fn committed_by_writing(&self) -> Option<Entry> {
         if !self.sole_voter.commits_by_writing() || self.wal.durable() < self.last_index() {
             return None;
@@ -357,7 +358,7 @@ impl Log {
         );
     }
 
-    /// Returns the memory limit in bytes above which `oldest` is evicted.
+    /// Returns how many bytes of entries may stay in memory before the entry `oldest` is evicted.
     fn memory_limit_for(&self, oldest: &Entry) -> usize {
         let (index, unapplied) = (
             oldest.log_id.index(),

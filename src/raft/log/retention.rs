@@ -24,9 +24,9 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct Retention {
-    /// The log may keep this many bytes even if the data is smaller.
+    /// The lower bound of the log's size limit, in bytes. Above it, the limit grows with the size of the data.
     min_bytes: u64,
-    /// Bytes of log that are kept at most, so that the log does not fill its disk.
+    /// The upper bound of the log's size limit, in bytes, so that the log does not fill its disk.
     max_bytes: u64,
     /// Entries up to this index are purged even if a follower still needs them.
     given_up: AtomicU64,
@@ -39,7 +39,7 @@ pub struct Retention {
 
 #[derive(Default)]
 struct Receiver {
-    /// Snapshot transfers in progress.
+    /// The number of snapshot transfers to this follower that are in progress.
     transfers: usize,
     /// The most snapshot bytes that the follower has received in one transfer, counted since its log last grew.
     taken: u64,
@@ -123,7 +123,7 @@ pub struct Sending<'a> {
 }
 
 impl Sending<'_> {
-    /// Records how many bytes the member has received.
+    /// Records how many bytes of the snapshot the follower has received.
     pub fn taken(&self, bytes: u64) {
         self.change(|receiver| receiver.taken = receiver.taken.max(bytes));
     }

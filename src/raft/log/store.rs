@@ -103,7 +103,7 @@ impl RaftLogStorage<Types> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, saved) = oneshot::channel();
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {
-            // The receiver is dropped only if openraft's core task has stopped.
+            // Ignore a send error: the receiver is dropped only if openraft's core task has stopped.
             done.send(result).ok();
         });
         self.log.wal.save_vote(entry::encode_vote(vote), done);

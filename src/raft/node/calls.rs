@@ -104,7 +104,8 @@ impl Node {
             Command::LeaseRevoke(_) => 2 * MAX_BACKLOG,
             _ => MAX_BACKLOG,
         };
-        // A blocked member does not learn of commits, and could never answer.
+        // Reject the proposal if a damaged record blocks this member from applying entries: it could never send the
+        // response.
         let is_blocked = inner.state.is_blocked.load(Ordering::Relaxed);
         if is_blocked || inner.log.committed().saturating_sub(applied) > most {
             return Err(ApiError::TooManyRequests.into());

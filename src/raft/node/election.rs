@@ -38,15 +38,17 @@ use crate::raft::role::Route;
 use crate::runtime::clock::Uptime;
 use crate::text;
 
-/// How many times to check whether the leader is dead, and the pause between checks. An exiting process closes its
-/// sockets one by one, which takes less than 100 ms.
+/// How many times to check whether the leader's process has exited. An exiting process closes its sockets one by one,
+/// which takes less than 100 ms.
 const CHECKS: usize = 20;
+/// The pause between two checks of whether the leader's process has exited.
 const CHECK_PAUSE: Duration = Duration::from_millis(5);
 
-/// Timeout of one check, which is a round trip to the leader's address or to another voter.
+/// The timeout of one check of whether the leader is dead. A check is a round trip to the leader's address or to
+/// another voter.
 const CHECK_LIMIT: Duration = Duration::from_millis(100);
 
-/// Before it campaigns, a voter waits this long for each voter with a higher rank.
+/// Before a voter campaigns, it waits this long for each voter that comes before it in the order of [`Rank`].
 const DELAY_PER_RANK: Duration = Duration::from_millis(60);
 
 /// A member that lags by at most this many entries may become the leader or a voter. The cluster waits for it to catch

@@ -49,7 +49,8 @@ pub struct Leaders {
     pub log: Arc<Log>,
     pub state: Arc<State>,
     pub role: Arc<Role>,
-    /// The last log index that this leader had while it had no quorum.
+    /// The last log index at the last time that this leader had no quorum. The leader renews no leases until it has
+    /// applied that entry.
     pub silent_at: AtomicU64,
     pub clock: Arc<dyn Clock>,
     pub fatal: Fatal,

@@ -43,9 +43,9 @@ const CHANGE_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Why a membership change was not appended to the log, or why its outcome is unknown.
 enum Failure {
     Refused(Error),
-    /// Nothing was appended, so the change can be retried.
+    /// The change was not appended to the log, so it can be retried.
     Later,
-    /// The change may be in the log.
+    /// The change may or may not have been appended to the log.
     Unknown,
 }
 
@@ -56,7 +56,8 @@ enum Failure {
 pub struct Rounds(BTreeMap<u64, (u64, Uptime)>);
 
 impl Rounds {
-    /// Returns true if the member has completed its round within `limit`. Any completed round starts the next one.
+    /// Returns true if the member has completed its catch-up round within `limit`. A completed round starts the next
+    /// one, however long it took.
     fn ended_within(&mut self, limit: Duration, member: u64, log: (u64, u64), now: Uptime) -> bool {
         let (matched, last) = log;
         let round = self.0.get(&member).copied();
@@ -98,7 +99,7 @@ impl Node {
         Ok(())
     }
 
-    /// Retries until the change is applied here, or rejected.
+    /// Retries a membership change until it is applied on this member, or rejected.
     async fn make_change(&self, change: &MemberChange) -> Result<(), Error> {
         let mut route = self.route();
         let mut unknown = false;
@@ -114,7 +115,7 @@ impl Node {
                 Err(Failure::Refused(_)) if unknown && self.is_done(change) => return Ok(()),
                 Err(Failure::Refused(error)) => return Err(error),
                 Err(Failure::Later) => {}
-                // A repeated update could overwrite a later one.
+                // Do not retry a member update whose outcome is unknown: the retry could overwrite a later update.
                 Err(Failure::Unknown) if matches!(change.change, Some(Change::Update(_))) => {
                     return Err(ApiError::LeaderChanged.into());
                 }
@@ -562,10 +563,10 @@ mod tests {
             let now = Uptime(Duration::from_millis(milliseconds));
             rounds.ended_within(Duration::from_secs(1), member, log, now)
         };
-        // The first call only starts a round.
+        // The first call only starts a catch-up round.
         assert!(!check(7, (100, 9000), 0));
         assert!(!check(7, (8000, 20_000), 500));
-        // The round is complete, but took too long.
+        // The catch-up round is complete, but took too long.
         assert!(!check(7, (9000, 30_000), 1500));
         assert!(!check(7, (29_000, 45_000), 2000));
         assert!(!check(8, (100, 45_000), 2100));

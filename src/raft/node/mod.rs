@@ -107,7 +107,7 @@ struct Inner {
     log: Arc<Log>,
     state: Arc<State>,
     installer: Arc<Installer>,
-    /// `None` for an engine that is not persistent.
+    /// Where the index checkpoint is kept. `None` if the storage engine is not persistent.
     checkpoint: Option<CheckpointConfig>,
     role: Arc<Role>,
     leaders: Arc<Leaders>,
@@ -129,19 +129,22 @@ struct Inner {
     /// The last term in which this member began a leadership transfer.
     handed_over_in: AtomicU64,
     progress: watch::Sender<stalls::Progress>,
-    /// The task that updates `progress`. It is not in `tasks`, because it has to detect a shutdown that hangs.
+    /// The task that checks whether this member is stalled. It is not in `tasks`, because it must keep running to
+    /// detect a shutdown that hangs.
     stall_checks: OnceLock<Task>,
     free_space: Arc<FreeSpace>,
     /// The members that have an alarm for a full disk.
     without_space: RwLock<Vec<u64>>,
-    /// Highest log index for which a wait timed out. Until it is applied, other requests do not wait.
+    /// The highest log index for which a request timed out while it waited for the entry to be applied. Until that
+    /// entry is applied, other requests skip this wait.
     missed: AtomicU64,
-    /// Highest log index for which a lease renewal's short wait timed out. Until it is applied, other renewals do not
-    /// wait.
+    /// The highest log index for which a lease renewal timed out while it waited for the entry to be applied. Until
+    /// that entry is applied, other renewals skip this wait.
     missed_soon: AtomicU64,
     /// Leases whose forwarded renewals timed out on this member. See [`Node::scan_leases`].
     late_renewals: Mutex<BTreeSet<LeaseId>>,
-    /// The leader's last response about the start revision of watches. Locked while a request is in flight.
+    /// The leader's last response about the start revision of new watches. Locked while this member asks the leader
+    /// again.
     watch_answer: tokio::sync::Mutex<Option<watches::LeaderAnswer>>,
 
     requests: Requests,

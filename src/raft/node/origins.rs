@@ -1,4 +1,5 @@
-//! Reads the origins of changes. They are stored only in the records, so each request reads from disk.
+//! Reads the origin of a change: when it was made, by which client, and by which kind of request. Origins are stored
+//! only in the records, so each request reads from disk.
 
 use super::Node;
 use crate::auth::Who;

@@ -49,8 +49,9 @@ const LONG_REPLY_KEYS: usize = 64;
 /// Size limit of the response to a write. If the response already exceeds it, reading a further range fails.
 const MAX_REPLY_BYTES: usize = 256 << 20;
 
-/// Estimated memory in bytes: for each range that is not read yet, and for each key in a response.
+/// The estimated memory in bytes that a range takes before it is read.
 const SCAN_BYTES: usize = 1 << 10;
+/// The estimated memory in bytes that each key takes in a response.
 const KEY_BYTES: usize = 128;
 
 /// How many keys of a lease are counted in one step. A step then takes well under a millisecond.
@@ -112,13 +113,13 @@ async fn restart(error: Error, memory: &mut Charge) -> Result<(), Error> {
     }
 }
 
-/// A RangeStream that has started.
+/// The state of a running `RangeStream` call, which returns a range in chunks.
 pub struct RangeStream {
     node: Node,
     chunks: Chunks,
-    /// Memory needed to build one chunk.
+    /// The memory in bytes that is needed to build one chunk of the response.
     most: usize,
-    /// Between two chunks, this charge covers the keys that were read ahead.
+    /// The memory that is charged to this stream. Between two chunks, it covers the keys that were read ahead.
     memory: Charge,
 }
 

@@ -34,7 +34,7 @@ use crate::raft::state::adapter::Adapter;
 /// share one round.
 pub const QUEUED_READS: usize = 8192;
 
-/// The pause before a failed round is retried. A leader change ends it early.
+/// The pause before a failed ReadIndex request is retried. A leader change ends the pause early.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// How long a quorum may take to confirm the leader. This is etcd's retry interval for ReadIndex.
@@ -70,12 +70,13 @@ pub async fn read_index(raft: &Raft<Types, Adapter>, links: &Links) -> Result<u6
     }
 }
 
-/// Confirms reads in rounds.
+/// The task that confirms linearizable reads. All reads that wait together share one ReadIndex round.
 pub struct Reads {
     pub raft: Raft<Types, Adapter>,
     pub role: Arc<Role>,
     pub links: Arc<Links>,
-    /// Timeout for a remote leader. It covers two round trips: to the leader, and from the leader to a quorum.
+    /// The timeout of a ReadIndex request to another member. It covers two round trips: to the leader, and from the
+    /// leader to a quorum.
     pub timeout: Duration,
     pub applied: watch::Receiver<Applied>,
     pub queue: mpsc::Receiver<oneshot::Sender<()>>,

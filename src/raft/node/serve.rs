@@ -138,8 +138,8 @@ impl Node {
         appends.received.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Stops a member that was imported from etcd, if the entries `ids` of its first leader contradict its committed
-    /// ones. openraft would assume that they are the same.
+    /// Stops a member that was imported from etcd, if the entries `ids` from its first leader conflict with its own
+    /// committed entries. openraft would not notice the conflict, because it assumes that committed entries match.
     fn check_same_history(&self, mut ids: impl Iterator<Item = entry::LogId>) -> Result<(), Fault> {
         if self.state().incarnation() != 0 || !ids.any(|id| self.log().contradicts(id)) {
             return Ok(());
@@ -192,8 +192,8 @@ impl Node {
             // without a leader. An empty log also counts, because this member was then added to a running cluster.
             bootstrapped: self.log_end().is_none_or(|last| last.term > 0),
             known: cluster.has_started(from),
-            // A vote counts if it involved another member. With pre-vote, that includes this member's vote for itself,
-            // because it has then reached a quorum.
+            // Report a vote only if another member took part in the election. With pre-vote, that is also true of this
+            // member's vote for itself, because a quorum has granted the pre-vote.
             voted: vote.term() > 0
                 && (self.timing().pre_vote || *vote.node_id() != self.identity().member_id),
             members: cluster.members().cloned().collect(),
@@ -410,7 +410,8 @@ impl Connection {
 
     async fn append(&self, append: Append) -> Result<Answer, Error> {
         let mut request = message::read_append(append).map_err(damaged)?;
-        // openraft queues a command for each new commit index. If nothing is applied, the full queue would stop it.
+        // While this member cannot apply entries, hide the leader's commit index from openraft. openraft queues a
+        // command for each new commit index, and stops all work once that queue is full.
         if self.node.state().is_blocked.load(Ordering::Relaxed) {
             request.leader_commit = None;
         }

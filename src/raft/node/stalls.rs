@@ -44,7 +44,7 @@ pub enum Stall {
     Apply,
 }
 
-/// The result of the last check.
+/// The result of the last check for stalled work on this member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     pub stall: Option<Stall>,
@@ -77,7 +77,8 @@ struct Watchdog {
     threads: Wait,
     apply: Wait,
     engine: Wait,
-    /// An empty task for each thread. A thread responds if it has run its task.
+    /// An empty task on each monitored thread. A thread that has not run its task by the next check has made no
+    /// progress.
     probes: Vec<Task>,
 }
 

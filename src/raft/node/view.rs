@@ -46,7 +46,7 @@ pub struct Status {
     pub id: u64,
     pub cluster_id: u64,
     pub term: u64,
-    /// The live leader; zero if there is none.
+    /// The ID of the leader, or 0 if no leader is known to be alive.
     pub leader: u64,
     pub last_index: u64,
     pub applied: u64,
@@ -206,7 +206,7 @@ impl Node {
         self.0.state.compacted.subscribe()
     }
 
-    /// Changes whenever a user may have gained or lost a permission.
+    /// Returns a channel whose value changes whenever a user may have gained or lost a permission.
     pub fn auth(&self) -> watch::Receiver<u64> {
         self.0.state.auth.subscribe()
     }
@@ -220,7 +220,7 @@ impl Node {
         &self.0.clock
     }
 
-    /// Bytes of the tables, as the quota counts them.
+    /// Returns the size of the data in bytes, as it counts against the quota.
     pub fn size(&self) -> u64 {
         self.0.state.size()
     }

@@ -44,7 +44,7 @@ impl Arrival {
 pub(super) struct LeaderAnswer {
     from: Uptime,
     until: Uptime,
-    /// `None` if the leader did not respond in time.
+    /// How far the leader had applied the log. `None` if the leader did not respond in time.
     applied: Option<kvpb::Applied>,
 }
 
@@ -100,7 +100,8 @@ impl Node {
             from: at,
             until: match applied {
                 Some(_) => at + shortly,
-                // Watch requests that waited for this failed attempt do not wait for another one.
+                // Record the failure too, so that the watch requests that waited for this attempt do not each wait for
+                // another one.
                 None => self.clock().uptime(),
             },
             applied,

@@ -8,10 +8,11 @@ use parking_lot::Mutex;
 
 use crate::runtime::clock::Uptime;
 
-/// How long to wait after the first foreign member is seen, so that one log line names all such members.
+/// How long logging waits after the first member of another cluster is seen, so that one log line names all such
+/// members.
 const COLLECT_FOR: Duration = Duration::from_secs(1);
 
-/// The shortest interval between two log lines.
+/// The shortest interval between two log lines about members of other clusters.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// The members of other clusters that were seen since the last log line.

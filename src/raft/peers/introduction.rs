@@ -23,9 +23,9 @@ pub struct Receiver {
     pub last_index: u64,
     /// The receiver's current [start number](starts).
     pub start: u64,
-    /// The receiver started without a log, and the cluster admitted it.
+    /// True if the receiver started without a log, and the cluster admitted it.
     pub is_new: bool,
-    /// The receiver is the only member of its cluster, and has never known the sender.
+    /// True if the receiver is the only member of its cluster, and has never known the sender.
     pub is_alone: bool,
 }
 

@@ -51,9 +51,9 @@ const MIN_BYTES_PER_SECOND: u64 = 128 << 10;
 pub struct LinkError {
     pub to: u64,
     pub reason: String,
-    /// True if the request may have arrived. False if it never will.
+    /// True if the request may have reached the other member. False if it certainly has not, and never will.
     pub sent: bool,
-    /// The member belongs to another cluster.
+    /// True if the request failed because the other member belongs to a different cluster.
     pub foreign: bool,
 }
 
@@ -120,15 +120,15 @@ pub struct Links {
     connect: Arc<dyn Connect>,
     /// The timeout for connecting, and for a response.
     timeout: Duration,
-    /// One shared link for each member and lane.
+    /// The link for each member and [`Lane`]. All callers share these links.
     links: Mutex<HashMap<(u64, Lane), Link>>,
     pub appends: Arc<Appends>,
     pub followed: Arc<Followed>,
     tasks: Tasks,
 }
 
-/// The timeout on a separate link. It is long, because the last chunk of a snapshot gets its response only after the
-/// whole snapshot is installed.
+/// The timeout of a request that has a connection of its own. It is long, because the last chunk of a snapshot gets its
+/// response only after the whole snapshot is installed.
 const SEPARATE_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Links {
@@ -197,7 +197,7 @@ impl Links {
     }
 
     fn create(&self, to: u64, lane: Lane, timeout: Duration) -> Link {
-        // Unbounded, because `Link::ask` never waits. Callers limit their pending requests.
+        // The queue of requests is unbounded, because `Link::ask` never waits. Callers limit their pending requests.
         let (queue, requests) = mpsc::unbounded_channel();
         let use_connection = LinkTask {
             own: self.own,
@@ -221,7 +221,7 @@ impl Links {
     }
 }
 
-/// The task behind a link.
+/// The task that opens the connection of a [`Link`], sends its requests and reads the responses.
 struct LinkTask {
     own: Identity,
     sign: Introducer,
@@ -231,7 +231,7 @@ struct LinkTask {
     connect_timeout: Duration,
     timeout: Duration,
     requests: mpsc::UnboundedReceiver<Request>,
-    /// The number of the last request.
+    /// The sequence number of the last request on this link.
     number: u64,
 }
 

@@ -37,9 +37,10 @@ const LOG_SILENCE_EVERY: Duration = Duration::from_secs(5);
 /// The shortest interval between two log lines about a candidate that gets no vote.
 const LOG_REFUSED_VOTE_EVERY: Duration = Duration::from_secs(60);
 
-/// How long a silent voter might still contradict a report that this member was removed. The time is shorter for a
-/// voter that has never responded, because that voter most likely stopped long ago.
+/// For this long, a voter that has never responded might still contradict a report that this member was removed. The
+/// time is short, because such a voter most likely stopped long ago.
 const NEVER_SEEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// For this long, a voter that has stopped responding might still contradict a report that this member was removed.
 const SILENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of the other members, mostly from their responses to pings.
@@ -63,19 +64,20 @@ struct Peer {
     last: Option<LogId>,
     /// The number of open connections from the peer.
     connections: usize,
-    /// Consecutive pings that have failed.
+    /// The number of consecutive pings to the peer that have failed.
     missed: u32,
     /// When the first of the consecutive failed pings occurred.
     silent_since: Option<Uptime>,
     /// When the peer's silence was last logged.
     silence_logged: Option<Uptime>,
-    /// The peer reports that its pings to this member fail.
+    /// True if the peer reports that its pings to this member fail.
     unanswered: bool,
-    /// The peer's disk is nearly full.
+    /// True if the peer's disk is nearly full.
     is_disk_low: bool,
-    /// The peer reports that this member was removed.
+    /// True if the peer reports that this member was removed from the cluster.
     has_reported_removal: bool,
-    /// The start number of the process that last responded at the peer's address; 0 if none has.
+    /// The [start number](crate::raft::start::starts) of the process that last responded at the peer's address; 0 if
+    /// none has.
     process: u64,
     /// The index of the last entry that the peer has reported as applied and synced.
     applied: u64,
@@ -334,7 +336,7 @@ mod tests {
             (&[1, 2, 3], &[2, 3]),
             (&[1, 2, 3, 4], &[2, 3]),
             (&[1, 2, 3, 4, 5], &[2, 3, 4]),
-            // This member already has a membership without itself.
+            // In this case, this member has already received a membership that does not include it.
             (&[2, 3], &[2]),
             (&[2, 3, 4], &[2, 3]),
         ];

@@ -53,8 +53,8 @@ use crate::raft::placement::Placement;
 use crate::raft::state::State;
 use crate::raft::state::snapshot::Content;
 
-/// Limits for pipelined appends: high enough to fill a round trip, and low enough to be sent within an election
-/// timeout.
+/// Limits on the number and the bytes of unanswered appends to one follower. They are high enough to keep the
+/// connection busy during a round trip, and low enough that all appends are sent within an election timeout.
 const APPENDS_IN_FLIGHT: usize = 128;
 const APPEND_BYTES_IN_FLIGHT: usize = 8 << 20;
 
@@ -101,7 +101,7 @@ impl RaftNetworkFactory<Types> for Network {
     }
 
     async fn new_snapshot_client(&mut self, to: u64, peer: &Peer) -> Client {
-        // Each transfer opens its own link.
+        // A snapshot client needs no shared link: each snapshot transfer opens its own.
         self.client(to, peer, Lane::Append)
     }
 }
@@ -210,7 +210,7 @@ impl RaftNetworkV2<Types> for Client {
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let sender = Sender::new(&self.state, &self.retention, vote, &snapshot.meta, self.to);
-        // The connection of an earlier attempt may still hang.
+        // Use a new connection, because the connection of an earlier snapshot transfer may still hang.
         let link = self.links.separate(self.to, Lane::Snapshot);
         let vote = tokio::select! {
             sent = sender.send(&link) => sent,

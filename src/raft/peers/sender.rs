@@ -39,7 +39,7 @@ const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 /// How often a leader checks whether a compaction has finished, after it has canceled a snapshot for that compaction.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The size of a chunk. It is limited because the consensus thread copies and checksums each chunk.
+/// The size of a snapshot chunk in bytes. It is limited because the consensus thread copies and checksums each chunk.
 const CHUNK_BYTES: usize = 4 << 20;
 
 /// The timeout of each chunk but the last, because no compaction runs during a transfer. A chunk takes 32 s at the
@@ -54,7 +54,7 @@ pub struct Sender {
     to: u64,
     /// The snapshot must cover at least this log index.
     from: u64,
-    /// The follower has reported a full disk.
+    /// True if the follower has reported a full disk.
     is_full: bool,
     /// The revision of the compaction for which the transfer was canceled.
     compaction: Option<i64>,

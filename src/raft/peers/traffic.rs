@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-/// Appends since this member started.
+/// The number of append requests that this member has sent and received since it started.
 #[derive(Debug, Default)]
 pub struct Appends {
     pub sent: AtomicU64,
@@ -19,7 +19,7 @@ pub struct RoundTrips {
     pub shortest: f64,
     pub longest: f64,
     pub average: f64,
-    /// The sum of squared deviations from the average (Welford's algorithm).
+    /// The sum of the squared deviations of the round-trip times from their average (Welford's algorithm).
     spread: f64,
 }
 

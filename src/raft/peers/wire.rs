@@ -26,11 +26,12 @@ use crate::raft::identity::Identity;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     Control,
-    /// For requests on behalf of clients, such as lease renewals, so that many of them cannot delay a ping or a vote.
+    /// The connection for requests on behalf of clients, such as lease renewals. It is separate, so that many such
+    /// requests cannot delay a ping or a vote.
     Clients,
     Append,
     Snapshot,
-    /// For a single request to the process at the member's address, whatever its ID is.
+    /// A connection for a single request to the process at a member's address, whichever member ID that process has.
     Hello,
 }
 
@@ -73,10 +74,11 @@ impl Connect for Alone {
     }
 }
 
-/// The frame header: length, checksum and number.
+/// The length of a frame's header in bytes: payload length, checksum and request number.
 const HEAD_BYTES: usize = 16;
 
-/// A longer frame counts as damaged. The size of an entry is bounded by the largest request.
+/// The size limit of a frame. A longer frame counts as damaged, because a log entry is never much larger than the
+/// largest client request.
 const MAX_FRAME_BYTES: usize = 1 << 30;
 // The size limit of a frame must fit into the four bytes of the length field.
 const _: () = assert!(MAX_FRAME_BYTES <= u32::MAX as usize);

@@ -50,20 +50,23 @@ use crate::runtime::clock::Clock;
 /// to the memory budget.
 pub const QUEUED_PROPOSALS: usize = 8192;
 
-/// The maximum number of entries in flight, for a sole voter and with other voters. A higher limit would give smaller
-/// entries, not more throughput. With other voters, each entry costs a sync and several messages on every member.
+/// The maximum number of log entries in flight while this member is the only voter. A higher limit would give smaller
+/// entries, not more throughput.
 const ENTRIES_IN_FLIGHT: usize = 4;
+/// The maximum number of log entries in flight if there are other voters. It is lower, because each entry then costs a
+/// sync and several messages on every member.
 const ENTRIES_IN_FLIGHT_TO_OTHERS: usize = 2;
 const _: () = assert!(ENTRIES_IN_FLIGHT_TO_OTHERS <= ENTRIES_IN_FLIGHT);
 
-/// The pause after the leader has rejected an entry, or while the log's disk is behind. A leader change ends it early.
+/// How long proposing pauses after the leader has rejected an entry, or while the log's disk is behind. A leader change
+/// ends the pause early.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The result of submitting an entry.
 enum Submission {
     /// The entry may be in the log. Its waiters get a response when it is applied, or are requeued in a later term.
     Sent,
-    /// The entry was certainly not appended.
+    /// The entry was certainly not appended to the log.
     Refused(Vec<Pending>),
     /// This member submitted the entry as the sole voter, and truncated it later. Voters that were added since may
     /// still commit it.
@@ -211,7 +214,8 @@ impl Proposer {
             term,
             entry: batch.encoded().clone(),
         });
-        // A follower's append lane is free for proposals, because a follower sends no entries to the leader.
+        // Send the proposals on the connection for appends. A follower has no other use for it, because it sends no
+        // entries to the leader.
         let link = self.links.to(leader, Lane::Append);
         let mut leadership = self.role.leadership();
         let submission = async move {

@@ -17,7 +17,8 @@ use crate::raft::log::entry::Batch;
 use crate::raft::log::entry::Waiter;
 use crate::raft::role::Route;
 
-/// Limits of one log entry. Local and forwarded proposals are counted separately.
+/// Limits on the number and the bytes of the proposals in one log entry. Local and forwarded proposals each have these
+/// limits.
 const ENTRY_PROPOSALS: usize = 256;
 const ENTRY_BYTES: usize = 256 * 1024;
 

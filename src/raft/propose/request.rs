@@ -26,7 +26,7 @@ impl Requests {
     pub fn new(timing: &Timing, clock: &Arc<dyn Clock>) -> Requests {
         let (election_ms, heartbeat_ms) = timing.millis();
         Requests {
-            // Starting below 2^62, the IDs never overflow.
+            // The first proposal ID is below 2^62, so the IDs never overflow.
             next: AtomicU64::new(fastrand::u64(1..1 << 62)),
             min_lease_ttl: command::min_lease_ttl(election_ms, heartbeat_ms),
             clock: clock.clone(),

@@ -286,7 +286,7 @@ async fn files_are_kept_if_the_others_cannot_replace_them() {
             "do not answer",
         ),
         (damage(), Note::Suspected("nonsense".into()), "no leader"),
-        // Reading outdated data again would find no error, so the note stays.
+        // Reading outdated data again would find no error, so the note that marks the data as outdated stays.
         (outdated.clone(), outdated, "no leader"),
     ] {
         repair(&disk).write(&before).expect("noted");

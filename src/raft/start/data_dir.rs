@@ -28,9 +28,9 @@ pub struct DataDir {
     pub member: PathBuf,
     pub wal: PathBuf,
     pub snap: PathBuf,
-    /// True if there is a log already.
+    /// True if the member already has a write-ahead log.
     pub has_log: bool,
-    /// True if there is an engine already. The engine is created after the log.
+    /// True if the member already has a storage engine. The engine is created after the log.
     pub has_data: bool,
     pub lock: Arc<DirLock>,
 }
@@ -100,7 +100,7 @@ pub fn remove_unfinished(disk: &dyn Disk, data_dir: &Path) -> Result<(), Fault> 
     }
 }
 
-/// A directory that a file system creates in its root.
+/// The name of the directory that some file systems create in their root.
 pub const LOST_AND_FOUND: &str = "lost+found";
 
 /// Returns the member's directory, the log's directory and the engine's directory.

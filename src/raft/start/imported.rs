@@ -30,7 +30,8 @@ use crate::storage::wal::Wal;
 /// from kv's by their terms, and Raft does not confuse them. etcd needs more than ten days of elections to get there.
 const TERM_GAP: u64 = 1_000_000;
 
-/// Flush after this many batches of about a megabyte each, to detect a failed engine early.
+/// An import flushes the storage engine after this many batches of about a megabyte each, to detect a failed engine
+/// early.
 const FLUSH_BATCHES: usize = 64;
 
 /// A member whose files are being written. The caller deletes them unless [`Imported::finish`] succeeds.

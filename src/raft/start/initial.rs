@@ -10,7 +10,7 @@ use crate::net::Url;
 use crate::raft::identity::Identity;
 use crate::raft::log::entry::Peer;
 
-/// `--initial-cluster-state`.
+/// The value of `--initial-cluster-state`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InitialState {
     /// This member founds the cluster with the others in `--initial-cluster`.
@@ -24,12 +24,12 @@ pub enum InitialState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Initial {
     pub name: String,
-    /// `name=url[,name=url...]`.
+    /// The value of `--initial-cluster`: `name=url[,name=url...]`.
     pub cluster: String,
     pub token: String,
     pub state: InitialState,
-    /// The server has already compared these URLs with `cluster`. Names that resolve to the same address count as
-    /// equal.
+    /// The value of `--initial-advertise-peer-urls`. The server has already checked that these URLs match this member's
+    /// URLs in `cluster`, or resolve to the same addresses.
     pub advertise_peer_urls: Vec<String>,
     /// True if `cluster` and `token` come from discovery. The flags of the next start then do not contain them.
     pub is_found: bool,

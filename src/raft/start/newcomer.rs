@@ -80,8 +80,9 @@ use crate::raft::peers::wire::Wire;
 use crate::raft::peers::wire::send;
 use crate::raft::peers::wire::write_frame;
 
-/// The timeout for one response, and the shortest and longest pause between attempts.
+/// The timeout for one response from another member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest and the longest pause between two attempts to reach the other members.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
@@ -101,13 +102,13 @@ const FOUNDERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// that member.
 const STRANGER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The interval between log messages while waiting.
+/// The interval between log messages while a member without a log waits for the other members.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long a running cluster may take to admit a member.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The usual cause of two processes with the same identity.
+/// The error text that names the usual cause of two processes with the same identity.
 const COPIED_FLAGS: &str =
     "Two members probably have the same flags: give each member its own --name and peer URL";
 
@@ -125,7 +126,7 @@ pub struct Newcomer {
     waiting: Mutex<BTreeSet<u64>>,
     /// True once a member that is not a founder has connected to any founder. The cluster then exists.
     met_non_founder: AtomicBool,
-    /// Notified when `waiting` or `met_stranger` changes.
+    /// Notified when `waiting` or `met_non_founder` changes.
     changed: Notify,
     /// Cancelled once it is decided how this member starts.
     decided: CancellationToken,
@@ -147,13 +148,14 @@ pub type Find<'a> = dyn Fn() -> BoxFuture<'a, Result<KnownMember, String>> + Sen
 /// The cluster's response to a member that asks to start.
 pub enum Verdict {
     Granted,
-    /// The member has run before.
+    /// The request is refused, because a member with this ID has run before.
     KnownMember,
-    /// The member does not exist, or was removed.
+    /// The request is refused, because the member does not exist, or was removed.
     Gone,
-    /// No member could decide.
+    /// No member could decide whether this member may start. The string is the reason.
     Open(String),
-    /// No member could decide, and there is a sign that the cluster exists. Founding it then needs all founders.
+    /// No member could decide whether this member may start, but there is a sign that the cluster exists. A new cluster
+    /// is then founded only if all founders respond.
     Doubt(String),
 }
 

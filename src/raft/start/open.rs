@@ -38,13 +38,13 @@ use crate::storage::wal::Wal;
 /// The storage of a member, opened and checked.
 pub struct Opened {
     pub identity: Identity,
-    /// The start number of this process: see `starts.rs`.
+    /// The number that identifies this start of the member: see `starts.rs`.
     pub start: u64,
     /// The initial members, if this member must found the cluster.
     pub plan: Option<Plan>,
     pub log: Arc<Log>,
     pub state: Arc<State>,
-    /// `None` if the engine is not persistent.
+    /// Where the index checkpoint is kept. `None` if the storage engine is not persistent.
     pub checkpoint: Option<CheckpointConfig>,
     /// If a snapshot replaced the engine and the log has not caught up, the engine's last applied index; otherwise 0.
     pub ahead_of_log: u64,

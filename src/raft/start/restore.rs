@@ -45,10 +45,11 @@ use crate::storage::wal;
 use crate::storage::wal::Position;
 use crate::storage::wal::Wal;
 
-/// The term of the initial membership.
+/// The Raft term of the first membership entries of a restored cluster.
 const TERM: u64 = 1;
 
-/// Flush after this many batches of about a megabyte each, to detect a failed engine early.
+/// A restore flushes the storage engine after this many batches of about a megabyte each, to detect a failed engine
+/// early.
 const FLUSH_BATCHES: usize = 64;
 
 /// The options of a restore.
@@ -59,7 +60,8 @@ pub struct Restore {
     pub wal_dir: Option<PathBuf>,
     pub initial: Initial,
     pub engine: engine::Kind,
-    /// Revisions to skip after the snapshot's last one. If not zero, all earlier revisions are marked as compacted.
+    /// How many revisions the restore adds to the snapshot's last revision (`--bump-revision`). If not zero, all
+    /// earlier revisions are marked as compacted.
     pub skipped: u64,
 }
 

@@ -36,7 +36,7 @@ use crate::storage::buffer::Tables;
 /// Proposals to apply under one acquisition of the store's lock: two full entries. Readers can run in between.
 const PROPOSALS_PER_LOCK: usize = 512;
 
-/// How often to check whether the engine has capacity again.
+/// While the storage engine is too far behind to accept writes, how often to check whether it has caught up.
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The retry interval for an entry that depends on a damaged record.
@@ -132,7 +132,8 @@ impl RaftStateMachine<Types> for Adapter {
                         values = Some(blocking(move || missing.load(&*tables)).await);
                     }
                     Some(Pause::Full) => tokio::time::sleep(CAPACITY_CHECK_INTERVAL).await,
-                    // Waiting would block the startup forever: see `Components::build`.
+                    // Do not wait for the damaged record during startup, which would then never finish: see
+                    // `Components::build`.
                     Some(Pause::Blocked) if !self.has_started.load(Ordering::Acquire) => {
                         return Err(io::Error::other("an entry depends on a damaged record"));
                     }

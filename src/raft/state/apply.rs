@@ -59,7 +59,7 @@ pub struct Applier {
     pub identity: Identity,
     pub state: Arc<State>,
     pub log: Arc<Log>,
-    /// The waiters of proposals that were submitted or forwarded to a leader.
+    /// The local requests that wait for proposals which were submitted to openraft or forwarded to the leader.
     pub waiters: Arc<Waiters>,
     pub schedule: Arc<SnapshotSchedule>,
     pub clock: Arc<dyn Clock>,
@@ -73,23 +73,24 @@ pub struct Applier {
 /// The waiter of a proposal, and the result to send to it.
 pub type Answer = (Waiter, Result<Unfilled, Error>);
 
-/// The work that remains after a run has released the lock.
+/// The work that remains after entries were applied and the store's lock was released.
 #[derive(Default)]
 struct Outcome {
     changes: Vec<Change>,
     answers: Vec<Answer>,
     out_of_space: Vec<Option<Answer>>,
-    /// False if the run applied no entry, for example because all took the fast path.
+    /// True if at least one entry was applied. Entries that were already applied on the sole voter's fast path do not
+    /// count.
     applied: bool,
 }
 
-/// A run yields to other tasks after this time. Most runs are shorter.
+/// After applying entries for this long without a break, the applier yields to other tasks.
 const MAX_RUN_TIME: Duration = Duration::from_millis(10);
 
 /// An entry, and the responder that notifies openraft when it is applied.
 pub type Item = EntryResponder<Types>;
 
-/// Why not all entries of a run are applied.
+/// The reason why the applier has paused before it applied all entries.
 pub(super) enum Pause {
     /// The next entry depends on stored values, and some of them must first be loaded from disk.
     Load(Values),
@@ -97,7 +98,7 @@ pub(super) enum Pause {
     Full,
     /// The next entry depends on a damaged record.
     Blocked,
-    /// Other tasks need the thread.
+    /// The applier has run for long enough, and yields the thread to other tasks.
     Yield,
 }
 

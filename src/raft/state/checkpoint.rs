@@ -43,7 +43,8 @@ use crate::text;
 const ALL_PER_NEW: u64 = 3;
 const WAIT_PER_RECORD: Duration = Duration::from_micros(100);
 
-/// An idle store waits only a tenth of the time given by `WAIT_PER_RECORD`, because its checkpoint delays no writes.
+/// In an idle store, the time between checkpoints (see `WAIT_PER_RECORD`) is divided by this number, because a
+/// checkpoint then delays no writes.
 const IDLE_WAIT_SHARE: u32 = 10;
 
 /// At shutdown, a checkpoint is written if a tenth of all records is new.
@@ -59,13 +60,13 @@ const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(60);
 /// Damaged records are read again after a pause, which doubles up to this limit.
 const LONGEST_AUDIT_PAUSE: Duration = Duration::from_secs(60);
 
-/// While a compaction runs, the next checkpoint waits this many times as long as the last one took, because a
-/// checkpoint blocks compaction.
+/// While a compaction runs, the pause before the next checkpoint is this multiple of the last checkpoint's duration,
+/// because a checkpoint blocks compaction.
 const RECLAIM_PER_CHECKPOINT: u32 = 5;
 
-// Writing a checkpoint and verifying records pause after each slice, for this many times the slice's duration. The
-// urgent factor applies if a compaction is waiting, or if heavy writes would make the checkpoint outdated before it is
-// done.
+// Checkpoints are written, and records are verified, in short slices of work. The pause after a slice is this multiple
+// of the slice's duration. The urgent factor applies if a compaction is waiting, or if heavy writes would make the
+// checkpoint outdated before it is done.
 const PAUSE_PER_SLICE: u32 = 4;
 const URGENT_PAUSE_PER_SLICE: u32 = 1;
 
@@ -173,10 +174,10 @@ fn check_others(tables: &Tables, expected: u64) -> Result<(), Fault> {
 /// The store's statistics that decide when a checkpoint is due.
 struct StoreStats {
     revision: i64,
-    /// Records since the last checkpoint.
+    /// The number of records that were written since the last checkpoint.
     since: u64,
     records: u64,
-    /// A compaction is in progress.
+    /// True while a compaction is in progress.
     reclaims: bool,
 }
 
@@ -200,12 +201,12 @@ impl StoreStats {
 struct Schedule {
     /// When the last checkpoint was written, or this process started.
     last: Instant,
-    /// The store's revision at the last check.
+    /// The store's revision at the last check of whether a checkpoint is due.
     revision: i64,
     min_records: u64,
-    /// The earliest retry after a failed attempt.
+    /// The earliest time at which a failed checkpoint is retried.
     again: Instant,
-    /// The earliest next checkpoint while a compaction is in progress.
+    /// The earliest time for the next checkpoint while a compaction is in progress.
     rested: Instant,
     /// True if a compaction may cancel the next checkpoint. Never true twice in a row, because compactions may never
     /// stop.
@@ -248,12 +249,12 @@ impl Schedule {
     }
 }
 
-/// Records that are not verified yet.
+/// The stored records that the start did not read, and whose checksums still have to be verified.
 #[derive(Clone, Copy)]
 struct Unread {
     /// The ID of the engine that holds the records: see [`Tables::id`].
     engine: u64,
-    /// The first and last revision of the records.
+    /// The first and the last revision of the records that still have to be verified.
     from: i64,
     last: i64,
 }

@@ -59,7 +59,7 @@ impl Drop for Link {
     }
 }
 
-/// Changes that have left the history.
+/// Changes that were evicted from the history. Dropping this value frees them.
 pub struct Evicted {
     _links: Vec<Arc<Link>>,
 }
@@ -67,7 +67,7 @@ pub struct Evicted {
 /// The newest changes, in order.
 pub struct History {
     limit: usize,
-    /// Locked to append. Readers take the lock only to create a cursor.
+    /// The changes in the history. Appending takes this lock; readers take it only to create a cursor.
     chain: Mutex<Chain>,
     more: Notify,
 }
@@ -96,7 +96,7 @@ impl Chain {
 #[derive(Clone)]
 pub struct Cursor(Weak<Link>);
 
-/// The changes after the cursor have left the history.
+/// The error for a reader that is too slow: the changes after its cursor were evicted from the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Behind;
 
@@ -337,7 +337,7 @@ mod tests {
 
     #[test]
     fn reader_gets_each_change_in_order_or_is_behind_in_random_schedules() {
-        // With the small limit, only two changes stay.
+        // With the small size limit, the history keeps only the two newest changes.
         for limit in [1, 1 << 20] {
             explore(move || {
                 let history = Arc::new(History::new(start(1), limit));

@@ -104,7 +104,7 @@ impl Installer {
     /// then on, a start that finds the log behind the engine knows that entries were lost.
     pub fn follow_log(&self) -> Result<(), Fault> {
         let Applier { state, log, .. } = &*self.applier;
-        // The lock prevents another installation meanwhile.
+        // Hold the lock, so that no other snapshot is installed meanwhile.
         let _machine = state.machine.read();
         let ahead = self.ahead_of_log.load(Ordering::Acquire);
         if ahead > 0 && log.durable() >= ahead {

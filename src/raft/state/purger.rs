@@ -20,7 +20,7 @@ use crate::runtime::clock::Clock;
 /// How often to check whether a follower has caught up, or a snapshot is complete.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The retry interval for a purge.
+/// How long to wait before a purge of the log is requested again from openraft.
 const PURGE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 pub struct Purger {

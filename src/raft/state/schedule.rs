@@ -17,8 +17,8 @@ pub struct SnapshotSchedule {
 }
 
 impl SnapshotSchedule {
-    /// Resumes after a start. The index of the last snapshot is estimated as the purged index plus the catch-up
-    /// entries.
+    /// Initializes the schedule after a restart. The index of the last snapshot is estimated as the purged index plus
+    /// the number of entries that the log retains for slow followers.
     pub fn resume(options: &Options, purged: Option<u64>, applied: u64) -> SnapshotSchedule {
         let kept = options.snapshot_catchup_entries;
         let snapshot = purged.map_or(0, |purged| purged + kept);

@@ -21,11 +21,12 @@ use crate::storage::free_space;
 use crate::storage::successor::Successor;
 use crate::text;
 
-/// The delay after an aborted transfer. It doubles each time.
+/// The delay before the next snapshot is accepted, after a transfer was aborted. It doubles with each aborted transfer.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 
-/// The member stops after disk errors in this many engines that leak, because each may keep 256 MiB of memory.
+/// After a disk error, the engine of an incoming snapshot may leak up to 256 MiB of memory. The member stops once this
+/// many engines have leaked.
 const MAX_LOST_ENGINES: u32 = 3;
 
 /// Creates the engines for incoming snapshots.
@@ -35,16 +36,17 @@ pub struct Space {
     pub dir: PathBuf,
     pub clock: Arc<dyn Clock>,
     pub fatal: Fatal,
-    /// The failures of earlier transfers. They need a lock, because one transfer may end while the next one begins.
+    /// The failures of earlier snapshot transfers. They need a lock, because one transfer may end while the next one
+    /// begins.
     pub failures: Mutex<Failures>,
 }
 
-/// The failures of earlier transfers.
+/// The failures of earlier snapshot transfers.
 #[derive(Default)]
 pub struct Failures {
     /// Why the last transfer was aborted, and the earliest time for the next one.
     given_up: Option<(Fault, Uptime)>,
-    /// The last delay between two transfers; zero after a complete transfer.
+    /// The last delay between two snapshot transfers; zero after a complete transfer.
     pause: Duration,
     /// The number of engines that have leaked their buffers after a disk error.
     lost: u32,

@@ -18,7 +18,7 @@ use crate::runtime::sync::Mutex;
 pub struct Waiters {
     /// The waiters, by proposal ID. The proposer inserts them, and the applier removes them.
     parked: Mutex<HashMap<u64, Parked>>,
-    /// `parked.len()`, so that the applier can skip the lock if there are no waiters.
+    /// The number of waiters. It can be read without the lock, so that the applier skips the lock if there are none.
     waiting: AtomicUsize,
 }
 

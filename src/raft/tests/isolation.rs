@@ -112,7 +112,7 @@ async fn leader_with_a_blocked_main_thread_is_replaced() {
     }
 }
 
-/// A full queue of the log would block the consensus thread.
+/// The leader must stop appending early, because an append to a full log queue would block the consensus thread.
 #[tokio::test]
 async fn leader_with_a_slow_disk_appends_no_entry_while_its_log_has_a_backlog() {
     let (scratch, net) = (Scratch::new(), Net::default());

@@ -73,7 +73,7 @@ async fn leadership_is_not_transferred_to_a_stopped_or_unknown_member() {
     net.stop(leader).await;
 }
 
-/// The target responds, but no longer accepts entries.
+/// The target of the leadership transfer responds to pings, but no longer accepts entries.
 #[tokio::test]
 async fn leadership_is_not_transferred_to_a_lagging_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
@@ -127,7 +127,8 @@ async fn failed_leadership_transfer_falls_back_to_another_follower() {
     }
 }
 
-/// A disk's delay per operation in milliseconds, and the scheduler of the work that waits for the disk.
+/// Simulates a slow disk. Holds the delay per operation in milliseconds, and the scheduler of the work that waits for
+/// the disk.
 struct SlowDisk(Arc<AtomicU64>, SimScheduler);
 
 impl SlowDisk {
