@@ -51,7 +51,7 @@ pub struct Dialer {
     local: Option<Arc<Local>>,
 }
 
-/// A server in this process.
+/// A server in this process, which is reached without a socket.
 struct Local {
     address: Address,
     /// Opens a connection. The argument is true for HTTP/2.

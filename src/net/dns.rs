@@ -28,9 +28,11 @@ const SRV: u16 = 33;
 const OPT: u16 = 41;
 const CLASS_IN: u16 = 1;
 const HEADER_BYTES: usize = 12;
-/// Bits in the flags of a DNS response, and the two response codes that count as an answer.
+/// The flag of a DNS response that was truncated.
 const TRUNCATED: u16 = 0x200;
+/// The bits of a DNS response's flags that hold the response code.
 const RESPONSE_CODE: u16 = 0xf;
+/// The two response codes that count as an answer: success, and "the name does not exist".
 const NO_ERROR: u16 = 0;
 const NO_SUCH_NAME: u16 = 3;
 /// The maximum response size, which is announced to the server with EDNS.

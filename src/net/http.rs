@@ -76,12 +76,13 @@ pub struct Settings {
     pub max_concurrent_streams: u32,
     pub keepalive_interval: Duration,
     pub keepalive_timeout: Duration,
-    /// The allowed protocols.
+    /// Whether the listener accepts HTTP/1, HTTP/2, or both.
     pub http1: bool,
     pub http2: bool,
     /// The TLS acceptor, if the listener accepts TLS.
     pub tls: Option<Arc<Acceptor>>,
-    /// True for other members and for probes. A lack of memory neither delays nor closes their connections.
+    /// True if the listener serves other members or health probes. A lack of memory neither delays nor closes its
+    /// connections.
     pub is_essential: bool,
 }
 
@@ -297,7 +298,7 @@ enum Protocol {
     Http1,
     Http2,
     Tls,
-    /// Neither HTTP nor TLS. The connection is closed without a response.
+    /// The first bytes are neither HTTP nor TLS. The connection is closed without a response.
     Nothing,
 }
 

@@ -52,7 +52,8 @@ use crate::runtime::task::Tracker;
 
 /// The listen backlog, at Linux's default maximum, because all clients may reconnect at once.
 const BACKLOG: i32 = 4096;
-/// File descriptors reserved for files. An engine has about 80 open, and an incoming snapshot adds a second engine.
+/// The number of file descriptors that connections must leave for files. A storage engine has about 80 files open, and
+/// an incoming snapshot adds a second engine.
 const RESERVED_FILES: u64 = 300;
 
 /// A socket that is bound, but does not accept connections yet.
@@ -339,8 +340,8 @@ static SHARED: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
 /// Each listener reserves 1/32 of the connection permits. Even with many listeners, most permits stay shared.
 const OWN_SHARE: usize = 32;
 
-/// 1/32 of the connection permits is for connections that were upgraded from HTTP. They no longer hold a permit of
-/// their listener.
+/// 1/32 of the connection limit is reserved for connections that were upgraded from HTTP to another protocol. Such
+/// connections no longer count against the limit of their listener.
 pub const UPGRADED_SHARE: usize = 32;
 
 /// The connection limit if open files are unlimited. It is more than any machine can handle.

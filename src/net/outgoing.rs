@@ -33,11 +33,13 @@ use crate::net::packet::Packet;
 /// The longest delay of a PING acknowledgement.
 const PONG_DELAY: Duration = Duration::from_millis(10);
 
-/// How long a client may read nothing. With TLS, reading less than one packet may count as nothing.
+/// A connection is closed if its client reads nothing for this long. With TLS, reading less than one packet may count
+/// as reading nothing.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The size of a PING acknowledgement: the frame header `PONG` (length 8, type PING, flag ACK, stream 0) and 8 bytes.
+/// The size of an HTTP/2 PING acknowledgement in bytes: a frame header, and 8 bytes of payload.
 const PONG_BYTES: usize = 17;
+/// The frame header of a PING acknowledgement: length 8, type PING, flag ACK, stream 0.
 const PONG: [u8; 9] = [0, 0, 8, 6, 1, 0, 0, 0, 0];
 
 thread_local! {

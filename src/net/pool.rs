@@ -35,7 +35,8 @@ use super::unread::RequestBody;
 use crate::runtime::task;
 use crate::runtime::threads::run_on;
 
-/// How long a connection waits for its thread. Kubernetes gives a probe one second by default.
+/// How long a new connection waits for the thread that should serve it, before the accepting thread takes it back.
+/// Kubernetes gives a probe one second by default.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A connection that still waits for its thread after this time is closed. Otherwise reconnecting clients would use up
@@ -88,7 +89,8 @@ impl Pool {
             {
                 return;
             }
-            // Do not take back plain HTTP/2: it is always gRPC, which needs the connection thread anyway.
+            // Leave a plain HTTP/2 connection to its blocked thread: it always carries gRPC calls, which the accepting
+            // thread cannot serve anyway.
             let waiting = slot.lock().take_if(|(_, socket)| !socket.is_plain_http2());
             match waiting {
                 Some((connection, socket)) => {

@@ -189,7 +189,7 @@ impl AsyncWrite for Stream {
 /// A Unix socket that buffers its first bytes, because tokio's `UnixStream` has no `peek`.
 pub struct PeekableUnix {
     first: [u8; FIRST_BYTES],
-    /// `first[taken..seen]` is buffered, and not consumed yet.
+    /// The number of peeked bytes that were consumed. `first[taken..seen]` is buffered, and not consumed yet.
     taken: usize,
     seen: usize,
     stream: UnixStream,

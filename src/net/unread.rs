@@ -46,7 +46,7 @@ const PREFACE_BYTES: usize = 24;
 const HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
 
-/// How often a paused connection checks whether it may read again.
+/// How often a connection that is paused for lack of memory checks whether it may read again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A paused connection is closed if its calls read nothing for this long. They may be waiting for a frame that is still
@@ -204,7 +204,7 @@ impl Drop for RequestBody {
 
 /// Finds the DATA frames in the bytes that a client sends.
 struct Scanner {
-    /// The bytes that are left of the preface, or of the payload of the current frame.
+    /// How many bytes remain of the HTTP/2 preface, or of the current frame's payload.
     skip: usize,
     /// The size of the current frame. It counts only once the frame is complete, because no call can take it earlier.
     pending: usize,

@@ -53,7 +53,7 @@ impl Scheme {
 /// A TCP or Unix socket address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
-    /// `host:port`.
+    /// A TCP address in the form `host:port`.
     Tcp(String),
     Unix(PathBuf),
 }
@@ -129,7 +129,7 @@ pub struct Target {
 pub struct Url {
     text: String,
     scheme: Scheme,
-    /// `host:port`, or the first part of a socket's file name.
+    /// For TCP, `host:port`. For a Unix socket, the first part of the socket's file name.
     host: String,
     path: String,
 }

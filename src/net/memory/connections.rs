@@ -15,29 +15,34 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 
-/// The memory that a connection can take without a charge: its buffers, and the free bytes of its account.
+/// The memory in bytes that one connection can use outside the memory budget: its buffers, and the small amount that
+/// every connection is always granted.
 const BUSY_BYTES: usize = 400 << 10;
 
-/// This many connections are accepted between two measurements even at the limit, so that operators and probes can connect.
+/// Even at the memory limit, this many connections are accepted between two measurements of the process's size, so that
+/// operators and probes can connect.
 const MIN_ADMISSIONS: usize = 16;
 
-/// A connection is accepted after this time in any case, because the task that measures the process can be blocked.
+/// The longest time that a new connection waits for memory. It is then accepted anyway, because the task that measures
+/// the process's size may be blocked.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A client with this many penalty points is rejected instead of delayed. It gets two points when it finds no admission,
-/// and loses one with each measurement. So a client that is delayed all the time is rejected after a second.
+/// New connections of a client with this many penalty points are rejected instead of delayed. A client gets two points
+/// each time that a connection has to wait for memory, and loses one with each measurement of the process's size. So a
+/// client that is delayed all the time is rejected after a second.
 const MAX_PENALTY: usize = 10;
 
 pub static CONNECTIONS: Connections = Connections::new();
 
 pub struct Connections {
-    /// One permit for each connection that may be accepted before the next measurement.
+    /// One permit for each connection that may be accepted before the process's size is measured again.
     admissions: Semaphore,
-    /// The accepted connections, including those that still wait for their thread.
+    /// The number of accepted connections, including those that no thread serves yet.
     admitted: AtomicUsize,
-    /// Above this size, connections are closed. It is raised if closing them has not made the process small enough.
+    /// The size of the process in bytes above which connections are closed. It is raised if closing connections has not
+    /// made the process small enough.
     tolerated: AtomicUsize,
-    /// The penalty points of the clients that have any: see [`MAX_PENALTY`].
+    /// The penalty points of each client whose connections recently had to wait for memory: see [`MAX_PENALTY`].
     penalties: Mutex<BTreeMap<String, usize>>,
     next_number: AtomicU64,
     /// The open connections by client and number. Dropping a sender closes its connection.
@@ -85,13 +90,14 @@ impl Connections {
         let _ = dropped.await;
     }
 
-    /// Adapts to a process of `size` bytes. Returns the number of connections that this closes.
+    /// Limits the connections for a process that now has `size` bytes: sets how many new ones may be accepted, and
+    /// closes open ones if necessary. Returns the number of closed connections.
     pub(super) fn enforce(&self, size: usize, limit: usize) -> usize {
-        // Writes are rejected at 95 % of the limit, so connections have to give way earlier.
+        // Limit connections at 90 % of the memory limit, before writes are rejected at 95 %.
         let max_size = limit / 10 * 9;
         let mut open = self.open.lock();
         let count: usize = open.values().map(BTreeMap::len).sum();
-        // A connection that waits for its thread has not allocated its buffers yet.
+        // Count the accepted connections that no thread serves yet: their buffers are not part of the measured size.
         let waiting = (self.admitted.load(Ordering::Relaxed)).saturating_sub(count);
         let fitting = (max_size.saturating_sub(size) / BUSY_BYTES).max(MIN_ADMISSIONS);
         self.admissions.forget_permits(usize::MAX);
@@ -103,7 +109,8 @@ impl Connections {
             *points > 0
         });
 
-        // As many connections stay as fit into the fifth of the limit that the budget leaves for buffers.
+        // A fifth of the memory limit is reserved for the buffers of connections. Keep as many connections as fit into
+        // it.
         let kept = limit / 5 / BUSY_BYTES;
         let excess = count.saturating_sub(kept);
         if size <= max_size {
@@ -113,12 +120,14 @@ impl Connections {
             return 0;
         }
         if excess <= MIN_ADMISSIONS {
-            // The data is the cause. Leave new connections open, because an operator needs one to delete keys.
+            // The stored data uses the memory, not the connections. Leave new connections open, because an operator
+            // needs one to delete keys.
             self.tolerated.store(size + limit / 32, Ordering::Relaxed);
             return 0;
         }
         let closed = (excess / 8).max(2 * MIN_ADMISSIONS).min(excess);
-        // The greatest entry is the client with the most connections, or among equals the one with the newest.
+        // Close connections of the client that has the most. If several clients have equally many, choose the client
+        // with the newest connection.
         let rank = |(index, own): (usize, &BTreeMap<u64, _>)| {
             (own.len(), own.last_key_value().map(|it| *it.0), index)
         };

@@ -63,26 +63,27 @@ const TABLE: [(&str, usize, usize); 6] = [
     ("responses", 50, 128 << 20),
     ("watches", 15, usize::MAX),
     ("events", 10, 512 << 20),
-    // The share of unread requests is in addition to the other 100 %. It comes from the memory that `limit.rs` reserves
-    // for buffers.
+    // The five shares above add up to 100 % of the budget. The share for unread request data is extra: it comes from
+    // the memory that `limit.rs` reserves for buffers.
     ("unread", 5, usize::MAX),
 ];
 
-/// The backlog limit does not apply to an account with this many charges or fewer. So a client can send other requests
-/// while it reads a long list.
+/// A connection with this many charges or fewer is exempt from the per-connection byte limit in `TABLE`. So a client
+/// can send other requests while it reads one large response.
 const FEW_CHARGES: usize = 16;
 
-/// A response that must not wait may exceed its connection's limit on unread bytes by this factor.
+/// For a response that must not wait, the connection's limit on bytes that the client has not read is multiplied by
+/// this factor.
 const URGENT_BACKLOGS: usize = 4;
 
 /// Bytes of each kind that every account always gets. Enough for a few small calls, so that a new client is served
 /// while other clients exhaust the budget.
 const FREE_BYTES: usize = 64 << 10;
 
-/// Memory of an open call: its task, its headers and its HTTP/2 stream.
+/// The memory in bytes that is charged for each open call: its task, its headers and its HTTP/2 stream.
 const CALL_BYTES: usize = 8 << 10;
 
-/// Smaller responses and proposals never wait. They are charged as part of their request.
+/// Responses and proposals below this size in bytes never wait for memory. They are charged as part of their request.
 pub const SMALL_BYTES: usize = 16 << 10;
 
 /// Charges above this size must leave an eighth of their memory share free, so that reads of single values need not
@@ -92,10 +93,11 @@ const LARGE_BYTES: usize = 4 << 20;
 /// Longest wait for memory. It exceeds the time needed to close a stalled connection, which frees memory.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Longest wait for a charge that exceeds its whole share. The share grows within a second if caches shrink.
+/// The longest wait for an amount of memory that exceeds the whole share of its kind. The share may still grow: if
+/// caches shrink, it does so within a second.
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection is stalled if it reads less than this many bytes in this time.
+/// A connection counts as stalled if its client reads fewer than `STALL_BYTES` within `STALL_TIME`.
 const STALL_BYTES: usize = 1 << 20;
 const STALL_TIME: Duration = Duration::from_secs(5);
 
@@ -104,7 +106,8 @@ pub fn call_bytes(bytes: usize) -> usize {
     CALL_BYTES + bytes - bytes % (CALL_BYTES / 2)
 }
 
-/// Returns how many bytes of a memory share may be in use after a charge of `bytes` is granted.
+/// Returns how many bytes of a memory share may be in use after a charge of `bytes` is granted. Large charges must
+/// leave a part of the share free.
 fn usable(share: usize, bytes: usize) -> usize {
     match bytes {
         ..=LARGE_BYTES => share,
@@ -116,8 +119,9 @@ fn usable(share: usize, bytes: usize) -> usize {
 pub static BUDGET: Budget = Budget::new(16 << 30);
 
 pub struct Budget {
-    /// `--memory-limit`, and the part of it that is available to clients now.
+    /// The value of `--memory-limit`, in bytes.
     limit: AtomicUsize,
+    /// The part of the memory limit that is available to clients now, in bytes.
     capacity: AtomicUsize,
     is_full: AtomicBool,
     pools: [Pool; TABLE.len()],

@@ -22,7 +22,8 @@ use x509_parser::prelude::X509Certificate;
 use super::errors;
 use crate::error::os_text;
 
-/// The size limit for these files. It is enough even for a large revocation list.
+/// The size limit for a file with certificates, a key or a revocation list. It is enough even for a large revocation
+/// list.
 const MAX_BYTES: u64 = 64 << 20;
 
 pub fn read(path: &str) -> Result<Vec<u8>, String> {

@@ -49,14 +49,14 @@ pub struct Options {
     pub crl: String,
     pub allowed_cns: Vec<String>,
     pub allowed_hosts: Vec<String>,
-    /// Accept peers that connect from a host that their certificate does not name.
+    /// If true, a peer is accepted even if it connects from a host that its certificate does not name.
     pub skip_address: bool,
-    /// Accept any server certificate.
+    /// If true, any server certificate is accepted.
     pub skip_verify: bool,
     /// The name that server certificates must have, if it differs from the dialed host.
     pub server_name: String,
-    /// Reject this side's own client certificate if it has a common name. For a proxy, servers would treat all its
-    /// clients as that user.
+    /// If true, this side's own client certificate must not have a common name. A proxy sets this, because servers
+    /// would treat all its clients as the user with that name.
     pub forbid_common_name: bool,
     pub settings: Settings,
 }
