@@ -47,7 +47,7 @@ use super::successor::Replaced;
 use crate::error::Fault;
 use crate::runtime::worker::Worker;
 
-/// When the buffer is flushed to the engine.
+/// Options that decide when the write buffer is flushed to the engine.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Longest time a write stays only in the buffer.
@@ -67,7 +67,7 @@ impl Default for Options {
     }
 }
 
-/// Reading this many records from the engine takes several milliseconds.
+/// A read of this many records or more counts as slow: it takes several milliseconds.
 pub const SLOW_READ_RECORDS: usize = 64;
 
 /// A writer blocks when this many bytes are buffered in addition to the generation that is being flushed.
@@ -148,8 +148,8 @@ impl Tables {
         self.shared.id.load(Ordering::Acquire)
     }
 
-    /// The number of pairs in [`Table::Revisions`] and in all other tables, as of the last flush. `None` for older
-    /// data, in which they were not counted separately.
+    /// Returns two numbers of pairs, as of the last flush: those in [`Table::Revisions`], and those in all other
+    /// tables. `None` for data from an older version, which did not count them separately.
     pub fn pairs(&self) -> Option<(u64, u64)> {
         let live = self.shared.live.lock();
         let others = live.others?;
@@ -223,7 +223,7 @@ impl Tables {
         Ok(())
     }
 
-    /// Bytes of live pairs. All buffered bytes count as live.
+    /// Returns the bytes of the keys and values that are not deleted or overwritten. All buffered bytes are included.
     pub fn live(&self) -> u64 {
         let buffer = self.shared.buffer.read();
         self.shared.live.lock().bytes + buffer.bytes()
@@ -234,7 +234,7 @@ impl Tables {
         self.shared.buffer.read().bytes()
     }
 
-    /// Bytes on disk, and bytes of live pairs.
+    /// Returns the size of the engine's files in bytes, and the size of the live data: see [`Tables::live`].
     pub fn size(&self) -> Result<(u64, u64)> {
         Ok((self.shared.engine.size()?, self.live()))
     }
@@ -388,7 +388,7 @@ struct Shared {
 #[derive(Default)]
 struct Buffer {
     active: Generation,
-    /// The generation that is being flushed.
+    /// The buffered writes that are being flushed to the engine. They no longer change.
     frozen: Option<Arc<Generation>>,
 }
 
@@ -421,8 +421,8 @@ enum Stop {
 /// Requests to the engine thread, and its progress.
 #[derive(Default)]
 struct Control {
-    /// The time since which work waits for the engine thread: the first buffered write, or a scan that found that the
-    /// engine uses too much memory.
+    /// Since when the engine thread has had work to do. The work is either a buffered write, or freeing memory that
+    /// scans have used.
     waiting_since: Option<Instant>,
     full: bool,
     flush_upto: u64,
@@ -435,7 +435,7 @@ struct Control {
     settling: Vec<mpsc::Sender<()>>,
     replacement: Option<(Ready, mpsc::Sender<Result<Replaced>>)>,
     stop: Option<Stop>,
-    /// Whether the engine thread has exited, and the fault if it failed.
+    /// True once the engine thread has exited.
     ended: bool,
     failed: Option<Fault>,
     /// Simulation only: whether a step is running, and when the next step is scheduled.
@@ -526,7 +526,7 @@ impl Shared {
             true => buffered.pop().map(|(key, _)| key),
             false => None,
         };
-        // Each buffered deletion can hide one pair of the engine.
+        // Read additional pairs from the engine, because each buffered deletion can hide one of them.
         let hidden = buffered.iter().filter(|(_, value)| value.is_none()).count();
         let end = next.as_deref().or(to);
         let pairs = limit.saturating_add(hidden);

@@ -30,10 +30,10 @@ const HEADER_BYTES: usize = 48;
 /// The size limit of a block. A greater length in the file means corruption.
 const MAX_BLOCK_BYTES: usize = 64 << 20;
 
-/// Bytes written between two syncs.
+/// The checkpoint file is synced each time that this many bytes were written to it.
 const SYNC_BYTES: u64 = 4 << 20;
 
-/// Bytes read at once.
+/// How many bytes of the checkpoint file are read at once.
 const WINDOW_BYTES: usize = 1 << 20;
 
 /// Identifies the data that a checkpoint belongs to.
@@ -133,7 +133,7 @@ impl Writer {
 
     /// Deletes the unfinished file.
     pub fn abandon(self) {
-        // If this fails, the next checkpoint overwrites the file.
+        // Ignore an error: if the unfinished file remains, the next checkpoint overwrites it.
         let _ = self.disk.remove(&self.dir.join(UNFINISHED));
     }
 }

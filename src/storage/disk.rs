@@ -27,7 +27,7 @@ use super::engine::Kind;
 use super::engine::OpenEngine;
 use crate::error::Fault;
 
-/// The lock file, used if the directory itself cannot be locked.
+/// The name of the lock file that is used if the directory itself cannot be locked.
 const LOCK: &str = "LOCK";
 
 /// The directory and file operations that the log and snapshots need.

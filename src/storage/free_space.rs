@@ -22,10 +22,12 @@ use crate::metrics;
 /// The name of the reserve file. It is hidden, so that a listing of the directory looks like etcd's.
 const RESERVE: &str = ".reserve";
 
-/// The name of the temporary file with which [`can_allocate`] tests the disk. No other program uses this name.
+/// The name of the temporary file with which [`can_allocate`] tests whether the disk has space. No other program uses
+/// this name.
 const PROBE: &str = ".kv-probe";
 
-/// The threshold for low space: enough for a few log segments and for one flush of the storage engine.
+/// A disk with fewer free bytes than this is low on space. They are enough for a few log segments and for one flush of
+/// the storage engine.
 const LOW_BYTES: u64 = 64 << 20;
 
 /// Buffered changes are assumed to need at most this much disk space. Their size in memory can be far larger, for
@@ -37,7 +39,7 @@ pub fn low(size: u64) -> u64 {
     LOW_BYTES.min(size / 8)
 }
 
-/// Size of the reserve, on a disk of `size` bytes.
+/// Returns the size of the reserve file on a disk of `size` bytes.
 fn reserve(size: u64) -> u64 {
     low(size) / 2
 }
@@ -47,7 +49,7 @@ fn full(size: u64) -> u64 {
     low(size) / 4
 }
 
-/// The status of a member with little free space contains this error.
+/// The error that a member reports in its status while its disk is low on space.
 pub const WARNING: &str = "the disk of this member is nearly full";
 
 pub struct FreeSpace {
@@ -158,7 +160,7 @@ impl FreeSpace {
         }
     }
 
-    /// Frees the reserve, and returns its size.
+    /// Frees the disk space that the reserve file holds, and returns the number of freed bytes.
     fn release(&self) -> u64 {
         let reserved = self.reserved();
         let file = self.reserve.as_ref();
@@ -271,7 +273,7 @@ mod tests {
             (LOW_BYTES + RESERVED, false, false, RESERVED),
             (LOW_BYTES - 1, true, false, RESERVED),
             (LOW_BYTES / 4 - 1, true, true, RESERVED),
-            // The free space has stopped shrinking, so the reserve is freed.
+            // The free space has stopped shrinking, so the space of the reserve file is released.
             (LOW_BYTES / 4 - 1, true, false, 0),
             (LOW_BYTES / 4 - 1, true, true, 0),
             (LOW_BYTES + RESERVED, true, false, 0),

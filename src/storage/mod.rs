@@ -78,7 +78,7 @@ impl Table {
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     pub pairs: usize,
-    /// Total length of keys and values.
+    /// The limit on the total length of the returned keys and values, in bytes.
     pub bytes: usize,
 }
 

@@ -6,7 +6,7 @@ use std::thread;
 /// The caller reads the first items itself, up to this number. For so few, starting a thread takes longer than reading.
 const READ_INLINE: usize = 16;
 
-/// Items that the thread may read ahead: enough to keep both threads busy.
+/// How many items the background thread may read ahead of the caller: enough to keep both threads busy.
 const PREFETCHED: usize = 4;
 
 /// Passes each item that `read` returns to `take`, in order, up to the first `None` or error.

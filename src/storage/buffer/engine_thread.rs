@@ -33,10 +33,10 @@ use crate::storage::engine::upkeep::Upkeep;
 use crate::storage::successor::Ready;
 use crate::storage::successor::Replaced;
 
-/// How often to check whether the log is durable up to the frozen generation.
+/// How often the engine thread checks whether the log entries of the writes that it is about to flush are durable.
 const LOG_POLL: Duration = Duration::from_millis(1);
 
-/// How long the last generation waits for the log at `Tables::close`.
+/// At `Tables::close`, how long the last flush waits for its log entries to become durable.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The shortest interval between two log lines about a full disk.

@@ -16,11 +16,11 @@ const ENTRY_BYTES: usize = 96;
 /// A key and its new value; `None` is a deletion.
 pub(super) type Change = (Bytes, Option<Bytes>);
 
-/// The newest change of each key written since the last generation was taken.
+/// A set of buffered writes that is flushed to the engine atomically. It holds only the newest change of each key.
 #[derive(Default)]
 pub(super) struct Generation {
     tables: [BTreeMap<Bytes, Option<Bytes>>; Table::ALL.len()],
-    /// Approximate memory use.
+    /// The approximate memory that these writes take, in bytes.
     pub bytes: usize,
     /// Log index of the newest write.
     pub applied: u64,

@@ -18,8 +18,9 @@ use crate::storage::Table;
 /// The length of the checksum that follows each value: CRC32C, little endian.
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
-/// The size of one commit in bytes, and the overhead that is counted for each change besides its key and value.
+/// A flush is split into engine commits of about this many bytes.
 const COMMIT_BYTES: usize = 1 << 20;
+/// The bytes that each change adds to the size of a commit, besides its key and value.
 const CHANGE_BYTES: usize = 64;
 
 /// Key of the [`Live`] record in [`Table::Storage`].
@@ -77,7 +78,8 @@ pub(super) struct Live {
     pub bytes: u64,
     /// Log index of the newest write in the engine.
     pub applied: u64,
-    /// The number of pairs outside [`Table::Revisions`]. `None` for older data, in which they were not counted.
+    /// The number of pairs outside [`Table::Revisions`]. `None` for data from an older version, which did not count
+    /// them.
     pub others: Option<u64>,
     /// The greatest key ever written to [`Table::Revisions`]. A greater key is new, so counting it needs no lookup.
     newest: Bytes,

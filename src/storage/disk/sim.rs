@@ -64,7 +64,7 @@ pub struct SimDisk {
 struct State {
     rng: Rng,
     nodes: Vec<Node>,
-    /// Files and directories as readers see them.
+    /// The files and directories that are visible now, including those that a power cut would lose.
     names: BTreeMap<PathBuf, Name>,
     durable: BTreeMap<PathBuf, Name>,
     /// Directory changes that are not synced, in order.
@@ -239,7 +239,7 @@ impl SimDisk {
 /// An operation in progress.
 struct Operation<'a> {
     state: MutexGuard<'a, State>,
-    /// The power is cut during this operation.
+    /// True if the power is cut during this operation.
     cuts_power: bool,
     failure: Option<Failure>,
 }

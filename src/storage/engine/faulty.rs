@@ -33,13 +33,13 @@ struct State {
     random: fastrand::Rng,
     /// Commits that no flush has made durable, the newest change of each key.
     unflushed: BTreeMap<(Table, Bytes), Option<Bytes>>,
-    /// Commits and flushes left before one fails.
+    /// How many more commits and flushes succeed before one fails.
     fail_in: Option<u64>,
     /// The size of the disk in bytes.
     capacity: Option<u64>,
-    /// After one failure, every later commit and flush fails too.
+    /// True once a commit or flush has failed. All later ones then fail too.
     failed: bool,
-    /// A crash interrupts the next flush.
+    /// True if a simulated crash will interrupt the next flush.
     crash_in_flush: bool,
 }
 

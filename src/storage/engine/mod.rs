@@ -31,10 +31,11 @@ use super::Result;
 use super::Table;
 use crate::error::Fault;
 
-/// Bytes in front of each key: the table's tag, and the space id that is reserved for tenants.
+/// The number of bytes in front of each key: the table's tag, and a byte that is reserved for tenants.
 const PREFIX: usize = 2;
 
-/// The only space id in use so far.
+/// The second byte of every key in an engine. It is reserved for separate key spaces of tenants, and is always 0 so
+/// far.
 const SPACE: u8 = 0;
 
 /// Which engine keeps the data.

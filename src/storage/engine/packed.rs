@@ -29,10 +29,10 @@ use crate::storage::Table;
 use crate::storage::View;
 use crate::storage::Write;
 
-/// Record slots in a block.
+/// The maximum number of records in one block.
 const SLOTS: usize = 16;
 
-/// A longer record is stored externally, under its own key.
+/// The size limit in bytes for a record inside a block. A longer record is stored externally, under its own key.
 const MAX_INLINE_BYTES: usize = 1024;
 
 /// The length of a record's key: the main revision and the sub revision.
@@ -126,10 +126,10 @@ enum Record<'a> {
     External,
 }
 
-/// The length value that marks an external record.
+/// In a block, this value in place of a record's length means that the record is stored under its own key.
 const EXTERNAL: u16 = MAX_INLINE_BYTES as u16 + 1;
 
-/// Stores three copies of a number.
+/// Appends three copies of a number, so that a reader can correct a flipped bit by majority.
 fn put_number(out: &mut Vec<u8>, number: u16) {
     (0..3).for_each(|_| out.put_u16_le(number));
 }
@@ -144,7 +144,7 @@ fn take_number(rest: &mut &[u8]) -> u16 {
     a & b | a & c | b & c
 }
 
-/// The record in each slot.
+/// A decoded block: the records of neighbouring revisions, one in each slot.
 #[derive(Default)]
 struct Block<'a>([Option<Record<'a>>; SLOTS]);
 
@@ -318,7 +318,8 @@ struct Merge<'a> {
 }
 
 impl Merge<'_> {
-    /// The budget for the next scan of the underlying engine. Adds two blocks, which may be only partly in the range.
+    /// Returns the limits for the next scan of the underlying engine. They allow for two extra blocks, because the
+    /// first and the last block may be only partly in the range.
     fn wanted(&self) -> Budget {
         let blocks = 2 * SLOTS * MAX_INLINE_BYTES;
         Budget {

@@ -28,7 +28,7 @@ use crate::storage::disk::File;
 /// The file is rewritten when it exceeds three times the live data by this many bytes.
 const WASTE_BYTES: u64 = 64 << 10;
 
-/// The bytes before each record: its length and checksum.
+/// The length in bytes of the header before each record, which holds the record's length and checksum.
 const HEAD: usize = 8;
 
 pub struct Plain {

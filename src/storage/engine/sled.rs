@@ -59,13 +59,13 @@ use crate::storage::Write;
 /// The number of pairs in a leaf. It is small, because an uncached read decompresses a whole leaf.
 const FANOUT: usize = 8;
 
-/// The size of the cache of decompressed leaves.
+/// The size in bytes of sled's cache of decompressed leaves.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// After writing this many bytes, the handle is reopened to free their memory.
+/// After this many bytes were written, sled is reopened, because it frees written leaves only then.
 const REOPEN_BYTES: usize = 32 << 20;
 
-/// The handle is also reopened after scans have loaded this many bytes.
+/// After scans have loaded this many bytes, sled is reopened, because it frees scanned leaves only then.
 const REOPEN_READ_BYTES: usize = 64 << 20;
 
 /// The pause between two reopens of sled, as a multiple of the last reopen's duration. That duration grows with the
@@ -87,7 +87,7 @@ const READERS: usize = 4;
 /// The longest value that is stored without chunks. With [`FANOUT`], this bounds the size of a leaf.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// Keys removed in one step that blocks readers. This takes a few milliseconds.
+/// How many keys are removed in one step. Readers are blocked during a step, which takes a few milliseconds.
 const REMOVAL_BATCH: usize = 256;
 
 /// The maximum number of flushes in [`Engine::compact`]. Each one moves leaves into free slots.
@@ -113,7 +113,8 @@ pub struct Sled {
     reopens: AtomicBool,
     /// Serializes commits, flushes and reopens.
     writer: Mutex<Writer>,
-    /// Whether any value was ever chunked. If not, a write need not read the old value to remove its chunks.
+    /// True if any value was ever split into chunks. If false, a write need not read the old value to remove its
+    /// chunks.
     chunks: AtomicBool,
     /// When the current handle was opened.
     opened: Mutex<Opened>,
@@ -127,7 +128,7 @@ pub struct Sled {
 struct Handles {
     /// The handle for commits and flushes.
     writer: Mutex<Db>,
-    /// Each read takes a free handle, or waits for a random one.
+    /// The sled handles for readers. Each read takes a free handle, or waits for a random one.
     readers: [Mutex<Db>; READERS],
 }
 
@@ -489,7 +490,7 @@ impl Upkeep for Sled {
 struct Plan {
     puts: sled::Batch,
     removals: Vec<Vec<u8>>,
-    /// Whether a value is cut into chunks.
+    /// True if at least one value of the batch is split into chunks.
     chunks: bool,
     bytes: usize,
 }

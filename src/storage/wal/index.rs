@@ -27,7 +27,7 @@ pub(super) struct State {
     pub(super) vote: Option<Bytes>,
     pub(super) committed: Option<Bytes>,
     pub(super) purged: Option<Position>,
-    /// The last entry, or the purge point if that is further.
+    /// The position of the last entry, or of the last purged entry if that is later.
     pub(super) last: Option<Position>,
 }
 
@@ -108,7 +108,7 @@ pub(super) struct SegmentFile {
     pub(super) path: PathBuf,
     /// The highest index of any entry that was ever written to this segment.
     pub(super) highest: Option<u64>,
-    /// Size on disk.
+    /// The size of the segment file in bytes.
     bytes: u64,
 }
 

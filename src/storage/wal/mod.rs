@@ -107,7 +107,7 @@ pub struct Recovered {
     /// The last purged position, if any entry was ever purged.
     pub purged: Option<Position>,
     pub last: Option<Position>,
-    /// True if a torn tail was truncated.
+    /// True if the log ended with an incomplete write, which was removed.
     pub repaired: bool,
     /// Files in the directory that do not belong to the log.
     pub foreign: Vec<PathBuf>,
@@ -118,9 +118,9 @@ pub struct Recovered {
 pub struct Owner {
     pub cluster_id: u64,
     pub member_id: u64,
-    /// There is no entry in the log, and none was purged.
+    /// True if the log has no entry, and none was ever purged.
     pub is_empty: bool,
-    /// The log is empty, but contains a vote.
+    /// True if the log has no entry, but contains a vote.
     pub has_voted: bool,
 }
 

@@ -51,7 +51,7 @@ pub(super) struct Queue {
     pub(super) quick: bool,
     /// If a purged segment is waiting to be removed, how long to wait before removing it.
     pub(super) removal: Option<Duration>,
-    /// Simulation only: a write step is scheduled.
+    /// Used only in simulations: true while a step that writes the queued records is scheduled.
     pub(super) scheduled: bool,
     pub(super) closing: bool,
     pub(super) failed: Option<Arc<Fault>>,

@@ -26,7 +26,7 @@ use super::Position;
 
 /// The unit that a disk writes whole or not at all.
 pub const SECTOR: usize = 512;
-/// The bytes of a sector that belong to the body of its group.
+/// How many bytes of a sector hold log data. The rest of the sector is its trailer.
 pub const BODY: usize = SECTOR - TRAILER;
 const TRAILER: usize = 16;
 /// Length of a frame's header.
@@ -44,9 +44,9 @@ pub enum Record {
     Entry(Entry),
     Vote(Bytes),
     Committed(Bytes),
-    /// Entries after this one were removed; all of them if `None`.
+    /// All entries after this position were removed from the log. `None` means that every entry was removed.
     Truncate(Option<Position>),
-    /// Entries up to this one were removed.
+    /// All entries up to this position were purged from the log.
     Purge(Position),
 }
 
@@ -61,7 +61,7 @@ impl Record {
         }
     }
 
-    /// The payload: up to two numbers, then bytes.
+    /// Returns the record's payload in two parts: up to two numbers, and the bytes that follow them.
     fn payload(&self) -> (Fixed, &[u8]) {
         match self {
             Record::Entry(entry) => (Fixed::two(entry.index, entry.term), &entry.data),
@@ -101,7 +101,7 @@ impl Record {
     }
 }
 
-/// Up to two numbers at the start of a payload.
+/// The encoded numbers, at most two, at the start of a record's payload.
 #[derive(Default)]
 struct Fixed {
     bytes: [u8; 16],
@@ -132,7 +132,7 @@ fn two(payload: &[u8]) -> Option<(u64, u64)> {
 pub struct Location {
     /// Byte offset of the frame in its file.
     pub offset: u64,
-    /// Length of its payload.
+    /// The length of the frame's payload in bytes.
     pub len: u32,
     /// The checksum of the previous frame.
     pub chain: u32,
@@ -152,7 +152,8 @@ pub fn span(offset: u64, payload: usize) -> usize {
 
 /// Collects frames for one write. The buffer is reused for the next write.
 pub struct Group {
-    /// The body, with gaps for the trailers. Never ends inside a trailer.
+    /// The encoded frames, with a gap at the end of each sector for its trailer. The buffer never ends inside such a
+    /// gap.
     bytes: Vec<u8>,
     chain: u32,
     /// File offset of the first sector.
@@ -252,7 +253,7 @@ impl Group {
     }
 }
 
-/// The maximum capacity that a group's buffer keeps between writes.
+/// The maximum capacity in bytes that the write buffer keeps between two writes.
 const KEEP_BYTES: usize = 1 << 20;
 
 /// Fills in the trailer of a sector.
@@ -272,11 +273,12 @@ fn sector_crc(sector: &[u8], index: u64, group: u64) -> u32 {
 /// The classification of a sector on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sector {
-    /// All zero: nothing was ever written.
+    /// The sector is all zeros: nothing was ever written to it.
     Blank,
-    /// Valid: the group that wrote it, and how many sectors of that group follow.
+    /// The sector has a valid checksum. The values are the number of the group (one write) that it belongs to, and how
+    /// many sectors of that group follow.
     Written { group: u64, following: u32 },
-    /// Neither blank nor valid.
+    /// The sector is not blank, and its checksum is wrong.
     Corrupt,
 }
 

@@ -66,7 +66,7 @@ pub struct Found {
 pub struct Listing {
     /// Segments by ascending sequence.
     segments: Vec<PathBuf>,
-    /// Spares and unfinished segments of an earlier run.
+    /// Temporary files of an earlier process: segments that were kept for reuse, or whose creation was interrupted.
     leftovers: Vec<PathBuf>,
     /// Files that have nothing to do with the log.
     pub foreign: Vec<PathBuf>,
@@ -307,13 +307,13 @@ impl Replay {
 #[derive(Default)]
 struct End {
     offset: u64,
-    /// Where the last complete group begins.
+    /// The file offset at which the last complete write (group of sectors) begins.
     last: u64,
     group: u64,
     chain: u32,
-    /// Part of a torn group was found.
+    /// True if sectors of an incomplete write were found after the valid part.
     torn: bool,
-    /// Offsets of the torn group's sectors.
+    /// The file offsets of the sectors of the incomplete write, which must be zeroed.
     erase: Vec<u64>,
 }
 
@@ -436,7 +436,7 @@ struct Window<'a> {
     bytes: Vec<u8>,
 }
 
-/// The size of one read. A segment of the usual size takes four reads.
+/// How many bytes recovery reads at once. A segment of the usual size takes four reads.
 const WINDOW_BYTES: usize = 1 << 20;
 
 impl<'a> Window<'a> {

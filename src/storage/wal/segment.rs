@@ -71,9 +71,10 @@ pub struct Header {
     pub first_index: u64,
     pub cluster_id: u64,
     pub member_id: u64,
-    /// The header's own group number.
+    /// The group number of the header's sector. Each write of the log is one group, and groups are numbered
+    /// consecutively.
     pub group: u64,
-    /// Checksum of the last frame of the segment before.
+    /// The checksum of the last frame in the previous segment.
     pub previous_chain: u32,
     /// The last entry when the segment was created.
     pub last: Option<Position>,
@@ -191,9 +192,10 @@ pub struct Active {
     pub sequence: u64,
     pub path: PathBuf,
     pub file: Arc<dyn File>,
-    /// The offset of the next group.
+    /// The file offset at which the next write begins.
     pub end: u64,
-    /// The offset after the header and the state group.
+    /// The file offset after the segment's header and its initial copy of the vote, the commit index and the purge
+    /// point.
     pub start: u64,
     /// Blocks up to this offset are already written, so overwriting them is cheap.
     pub filled: u64,
@@ -242,7 +244,7 @@ impl Active {
     }
 }
 
-/// The state of the file `N.tmp`.
+/// The state of one of the spare files `0.tmp` and `1.tmp`, which are reused as new segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Slot {
     Free,
@@ -315,7 +317,7 @@ impl Spares {
         }
     }
 
-    /// The number of free slots for spares.
+    /// Returns how many more purged segments can be kept for reuse.
     pub fn wanted(&self) -> usize {
         let slots = self.slots.lock();
         slots.iter().filter(|slot| **slot == Slot::Free).count()

@@ -32,30 +32,33 @@ use crate::storage::Result;
 use crate::storage::disk::Disk;
 use crate::text;
 
-/// A group is written out at this size, so that the buffer and the time of one write stay bounded.
+/// The collected records are written once they reach this many bytes, so that the buffer and the duration of one write
+/// stay bounded.
 const GROUP_BYTES: usize = 4 << 20;
 /// A newly allocated segment is filled with zeros this far ahead of the log, so that most syncs update no metadata.
 const AHEAD_BYTES: u64 = 128 << 10;
-/// Zeros are written ahead only for groups of up to this many bytes. For larger groups, the file system's metadata
-/// updates cost less than writing the zeros.
+/// Zeros are written ahead of the log only for writes of up to this many bytes. For larger writes, the file system's
+/// metadata updates cost less than writing the zeros.
 const FILLED_GROUP: usize = 4 << 10;
 const _: () = assert!(FILLED_GROUP < GROUP_BYTES);
-/// Inline writes stop when more than this many of the last 128 syncs were slow. A busy machine always delays some.
+/// Callers stop writing the log on their own thread if more than this many of the last 128 syncs were slow. A few slow
+/// syncs are normal on a busy machine.
 const MAX_SLOW_SYNCS: u32 = 32;
-/// A longer sync counts as slow: it would block the caller of an inline write for too long.
+/// A sync that takes longer than this counts as slow: it would block a caller that writes the log on its own thread for
+/// too long.
 const SLOW_SYNC: Duration = Duration::from_millis(1);
-/// A longer sync is logged as a warning, as in etcd.
+/// A sync that takes longer than this is logged as a warning, as in etcd.
 const WARN_SYNC: Duration = Duration::from_secs(1);
 
 /// Statistics since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Groups written.
+    /// The number of writes to the log. One write can hold many records.
     pub writes: u64,
     pub syncs: u64,
-    /// Bytes written.
+    /// The number of bytes written to the log.
     pub bytes: u64,
-    /// Segments created.
+    /// The number of segment files created.
     pub segments: u64,
 }
 
@@ -67,9 +70,9 @@ pub struct Writer {
     state: State,
     active: Active,
     group: Group,
-    /// What the records in `group` do to the index.
+    /// The changes to the in-memory index that take effect once the collected records are durable.
     changes: Vec<Change>,
-    /// Callbacks to run when `group` is durable.
+    /// The callbacks to run once the collected records are durable.
     waiting: Vec<Done>,
     counters: Counters,
     /// One bit for each of the last syncs, set if it took longer than [`SLOW_SYNC`].

@@ -26,7 +26,8 @@ thread_local! {
     static THREAD: i32 = rustix::thread::gettid().as_raw_pid();
 }
 
-/// Tracks the number of the read in progress for each reader handle; 0 means none.
+/// Detects reads in sled that never return. For each reader handle, it holds the number of the read in progress, or 0
+/// if there is none.
 #[derive(Default)]
 pub(super) struct Watchdog {
     count: AtomicU64,

@@ -10,7 +10,7 @@ use crate::storage::Write;
 /// The file size limit, in blocks of the shell's `ulimit`, which have 512 or 1,024 bytes.
 const LIMIT: &str = "8192";
 
-/// A batch without deletions.
+/// Returns the batch of write `index` from the kill test, without its deletions.
 fn write(index: u64) -> Batch {
     let mut batch = kill::write(5, index);
     batch

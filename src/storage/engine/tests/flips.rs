@@ -21,7 +21,7 @@ enum Outcome {
     Harmless,
     RefusedToOpen,
     FailedToRead,
-    /// No wrong value was returned, but the process would have stopped.
+    /// The engine panicked. It returned no wrong value, but a real process would have stopped.
     Panicked,
     Hung,
     Silent,
