@@ -16,7 +16,8 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinError;
 
-/// If the simulated delay is shorter than this, the caller does the work itself instead of waking a thread.
+/// In a simulation, if the simulated delay of background work is shorter than this, the caller does the work itself
+/// instead of scheduling it.
 const SHORT_DELAY: Duration = Duration::from_millis(1);
 
 type Work = Box<dyn FnOnce() + Send>;
@@ -62,7 +63,7 @@ impl SimScheduler {
     /// Schedules `work` to run after `after` plus the simulated delay.
     pub fn take(&self, after: Duration, work: impl FnOnce() + Send + 'static) {
         let Ok(runtime) = Handle::try_current() else {
-            // The runtime of the member has shut down.
+            // Drop the work, because the member's runtime has shut down.
             return;
         };
         let number = {

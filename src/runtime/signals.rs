@@ -12,7 +12,7 @@ use tokio::signal::unix::signal;
 pub enum ShutdownCause {
     Interrupted,
     Terminated,
-    /// No signal: the cluster has removed this member.
+    /// The cluster has removed this member. No signal was received.
     Removed,
 }
 

@@ -29,11 +29,12 @@ mod preempted {
 
     use super::plain;
 
-    /// The number of random schedules of a test. `SCHEDULES` in the environment overrides it.
+    /// How many random thread schedules each test runs under. The environment variable `SCHEDULES` overrides this.
     const SCHEDULES: usize = 2000;
 
     thread_local! {
-        /// Shuttle runs all threads of a test on the calling thread.
+        /// True while this thread runs a test under shuttle. A thread-local flag is enough, because shuttle runs all
+        /// threads of a test on the calling thread.
         static IS_EXPLORING: Cell<bool> = const { Cell::new(false) };
     }
 
@@ -87,7 +88,8 @@ mod preempted {
 
         fn deref(&self) -> &T {
             if can_switch() {
-                // Shuttle has no clock, so this only lets its scheduler choose a thread.
+                // This sleep takes no time, because shuttle has no clock. It only lets shuttle switch to another
+                // thread.
                 shuttle::thread::sleep(Duration::ZERO);
             }
             &self.0
@@ -120,7 +122,8 @@ mod preempted {
         }
 
         pub fn lock(&self) -> MutexGuard<'_, T> {
-            // Blocking would also stop the holder of the lock, which shares this thread.
+            // Poll the lock instead of blocking. Under shuttle, the lock's holder runs on this same OS thread, so
+            // blocking would deadlock.
             while can_switch() {
                 if let Some(guard) = self.try_lock() {
                     return guard;
@@ -144,7 +147,7 @@ mod preempted {
                 *writer.0.lock() = true;
                 writer.1.notify_waiters();
             });
-            // The injected bug: the check comes before the subscription.
+            // This is the bug that the test must find: the flag is checked before subscribing to the notification.
             if !*shared.0.lock() {
                 shuttle::future::block_on(shared.1.notified());
             }

@@ -17,7 +17,7 @@ use super::blocking::SimScheduler;
 pub struct Worker {
     /// The worker's thread. Taken by the first caller of [`Worker::finish`].
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// Set in a simulation, which has no thread.
+    /// The scheduler that runs the work in a simulation, where the worker has no thread. `None` outside simulations.
     turns: Option<SimScheduler>,
 }
 
