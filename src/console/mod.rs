@@ -100,7 +100,6 @@ pub struct Console {
     logins: Semaphore,
     /// The thread that runs all calls, so that they use at most one CPU and never delay a member's other threads.
     thread: LocalPoolHandle,
-    background: Vec<Task>,
 }
 
 impl Console {
@@ -113,14 +112,16 @@ impl Console {
             waiting_calls: Semaphore::new(MAX_CALLS),
             logins: Semaphore::new(MAX_CALLS),
             thread: LocalPoolHandle::new(1),
-            background: Vec::new(),
         }
     }
 
-    /// Runs a background task on the console's thread, until the console is dropped.
-    pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let task = task::spawn_in_pool(name, &self.thread, || task);
-        self.background.push(task);
+    /// Runs a background task on the console's thread, until the console or the returned handle is dropped.
+    pub fn spawn(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> Task {
+        task::spawn_in_pool(name, &self.thread, || task)
     }
 
     /// Returns true if [`Console::answer`] serves this path.

@@ -9,7 +9,7 @@
 //! | [`tail`] | follows the applied changes, for watchers |
 //! | [`peers`] | connections to the other members, and what is known about them |
 //! | [`role`] | the leader, as this member knows it |
-//! | [`placement`] [`tasks`] | which thread runs which task |
+//! | [`placement`] | which thread runs openraft's tasks |
 //! | [`sole_voter`] | the fast path of a cluster of one, and why it is safe |
 //! | [`start`] | how a member founds or joins a cluster, or opens its data |
 //! | [`repair`] | replaces a member whose data is damaged |
@@ -31,7 +31,6 @@ mod sole_voter;
 mod start;
 mod state;
 mod tail;
-mod tasks;
 #[cfg(test)]
 mod tests;
 

@@ -3,6 +3,7 @@
 pub mod blocking;
 pub mod clock;
 pub mod signals;
+pub mod supervisor;
 pub mod sync;
 pub mod systemd;
 pub mod task;

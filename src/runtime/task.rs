@@ -7,6 +7,8 @@
 //! | [`Tracker::spawn`] | the holder of the tracker, which waits for it | when the owner signals it, so that it can clean up |
 //! | [`detach`] | the one connection, call or stream that it serves | with that connection, call or stream |
 //!
+//! The long-lived tasks of a member are started by its [`super::supervisor`], which also reports their failures.
+//!
 //! Other modules do not call tokio's functions for spawning. `tests/it/layers.rs` enforces that.
 //!
 //! All tasks are boxed, to keep the binary small. tokio instantiates the code of a task once for each of its

@@ -8,7 +8,7 @@
 //! | logs, metrics and traces | `quorum`, `monitor`, `traces` |
 //! | services for clients and peers | `router`, [`grpc`], [`http`] |
 //! | authentication | `session`, `logins`, `tls` |
-//! | shared by all of these | [`member`], `tasks`, [`body`], `data`, `process` |
+//! | shared by all of these | [`member`], [`body`], `data`, `process` |
 //! | the v2 proxy mode, and a member without sockets | `old_proxy`, [`embedded`] |
 
 #[cfg(test)]
@@ -46,7 +46,6 @@ mod session;
 mod start;
 mod startup_listener;
 mod startup_log;
-mod tasks;
 mod tls;
 mod traces;
 mod version;

@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
-use tracing::error;
 use tracing::info;
 use tracing::warn;
 
@@ -33,7 +31,6 @@ use super::quorum;
 use super::router::Router;
 use super::router::greet;
 use super::router::settings;
-use super::tasks::Tasks;
 use super::tls::Tls;
 use super::traces::Traces;
 use super::version;
@@ -43,6 +40,8 @@ use crate::net::Bound;
 use crate::net::Settings;
 use crate::net::Url;
 use crate::raft::Node;
+use crate::runtime::supervisor::Group;
+use crate::runtime::supervisor::Tasks;
 use crate::runtime::systemd::notify_init;
 use crate::runtime::task::Tracker;
 use crate::telemetry::raw;
@@ -62,17 +61,12 @@ pub struct Security {
     pub logins: Logins,
 }
 
-/// A member with its listeners and background tasks.
+/// A member with its listeners and background tasks. Dropping it aborts them.
 pub struct Running {
     pub member: Arc<Member>,
-    /// Client and metrics listeners. They stop first.
     clients: Tasks,
-    /// Background tasks. They stop after the clients are disconnected.
     background: Tasks,
-    background_stop: CancellationToken,
-    /// Peer listeners. They stop last.
     peers: Tasks,
-    peers_stop: CancellationToken,
     peer_addresses: Vec<String>,
 }
 
@@ -88,11 +82,12 @@ impl Running {
         let (reclaimed, finished) = watch::channel(node.machine().store.compaction_finished());
         let (hub, hub_task) = Hub::new(&node, config.max_receive_bytes(), config.leader_in_headers);
         let limits = ReclaimLimits::of(&config);
-        let background_stop = CancellationToken::new();
-        let (mut background, mut traces) = (Tasks::default(), None);
+        let [clients, background, peers] = [Group::Clients, Group::Background, Group::Peers]
+            .map(|group| node.supervisor().group(group));
+        let mut traces = None;
         if let Some(settings) = config.traces.clone() {
-            let (tracer, export) = Traces::new(settings, background_stop.clone());
-            background.spawn("traces", infallible(export));
+            let (tracer, export) = Traces::new(settings, background.stop.clone());
+            background.spawn_graceful("traces", export);
             traces = Some(tracer);
         }
         let member = Arc::new(Member {
@@ -104,7 +99,7 @@ impl Running {
             logins: security.logins,
             services: Services::new(&node),
             is_open: AtomicBool::new(false),
-            stop: CancellationToken::new(),
+            stop: clients.stop.clone(),
             streams: Tracker::default(),
             peer_connections: Tracker::default(),
             allocated: AtomicU64::new(0),
@@ -113,28 +108,26 @@ impl Running {
             peer_hashes: Semaphore::new(MAX_CONCURRENT_HASHES),
             reclaimed: finished,
         });
-        let mut running = Running {
+        let running = Running {
             member,
-            clients: Tasks::default(),
+            clients,
             background,
-            background_stop,
-            peers: Tasks::default(),
-            peers_stop: CancellationToken::new(),
+            peers,
             peer_addresses: peer.iter().map(|bound| bound.address.clone()).collect(),
         };
         monitor::describe(&running.member);
         running.start_background_tasks(hub_task);
-        let stop = running.background_stop.clone();
+        let stop = running.background.stop.clone();
         let reclaim = compactor::reclaim(node, limits, reclaimed, stop);
-        running.background.spawn("reclaim", reclaim);
+        running.background.spawn_graceful("reclaim", reclaim);
         running.serve_peers(peer);
         running.serve_metrics(metrics);
         running
     }
 
-    fn start_background_tasks(&mut self, hub: HubTask) {
-        let (member, stop) = (&self.member, &self.background_stop);
-        self.background.spawn("hub", hub.run(stop.clone()));
+    fn start_background_tasks(&self, hub: HubTask) {
+        let (member, stop) = (&self.member, &self.background.stop);
+        self.background.spawn_graceful("hub", hub.run(stop.clone()));
         // Stop lease expiry as soon as the shutdown stops lease renewals. Otherwise leases could expire while the
         // client connections are closing.
         let leases = leases::run(member.clone(), member.stop.clone());
@@ -145,22 +138,21 @@ impl Running {
         let quorum = quorum::watch(member.clone(), stop.clone());
         let versions = version::run(member.clone(), stop.clone());
         let version = version::follow(member.clone(), stop.clone());
-        self.background.spawn("leases", infallible(leases));
-        self.background
-            .spawn("certificates", infallible(certificates));
-        self.background.spawn("versions", infallible(versions));
-        self.background.spawn("version", infallible(version));
-        self.background.spawn("compactor", infallible(compactor));
-        self.background.spawn("corruption", infallible(corruption));
-        self.background.spawn("files", infallible(files));
-        self.background.spawn("quorum", infallible(quorum));
+        self.background.spawn_graceful("leases", leases);
+        self.background.spawn_graceful("certificates", certificates);
+        self.background.spawn_graceful("versions", versions);
+        self.background.spawn_graceful("version", version);
+        self.background.spawn_graceful("compactor", compactor);
+        self.background.spawn_graceful("corruption", corruption);
+        self.background.spawn_graceful("files", files);
+        self.background.spawn_graceful("quorum", quorum);
     }
 
     pub fn settings(&self, http1: bool, http2: bool) -> Settings {
         settings(&self.member.config, http1, http2)
     }
 
-    fn serve_peers(&mut self, peer: Vec<Bound>) {
+    fn serve_peers(&self, peer: Vec<Bound>) {
         let service = Arc::new(Http::new(self.member.clone(), Surface::Peer));
         for bound in peer {
             info!(address = bound.address, "serving peer traffic");
@@ -172,14 +164,15 @@ impl Running {
                     is_essential: true,
                     ..self.settings(true, false)
                 },
-                self.peers_stop.clone(),
+                self.peers.stop.clone(),
             );
             let thread = &self.member.node.threads().consensus;
-            self.peers.spawn_on("peer listener", thread, io_task(serve));
+            self.peers
+                .spawn_graceful_on("peer listener", thread, listener_task(serve));
         }
     }
 
-    fn serve_metrics(&mut self, metrics: Vec<Bound>) {
+    fn serve_metrics(&self, metrics: Vec<Bound>) {
         let service = Arc::new(Http::new(self.member.clone(), Surface::Metrics));
         for bound in metrics {
             info!(address = bound.address, "serving metrics");
@@ -195,14 +188,14 @@ impl Running {
             );
             let thread = &self.member.node.threads().monitor;
             self.clients
-                .spawn_on("metrics listener", thread, io_task(serve));
+                .spawn_graceful_on("metrics listener", thread, listener_task(serve));
         }
     }
 
     /// Serves clients once the member is ready. Returns only when a task fails.
-    pub async fn serve(&mut self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
-        let memory = monitor::watch_memory(self.member.node.clone(), self.background_stop.clone());
-        self.background.spawn("memory", infallible(memory));
+    pub async fn serve(&self, client: Vec<Bound>, client_http: Vec<Bound>) -> Fault {
+        let memory = monitor::watch_memory(self.member.node.clone(), self.background.stop.clone());
+        self.background.spawn_graceful("memory", memory);
         if let Err(fault) = self.prepare().await {
             return fault;
         }
@@ -213,7 +206,7 @@ impl Running {
     /// Waits until this member is published and can vote. Fails if a task fails meanwhile.
     ///
     /// The vote matters for a rolling replacement, which stops the next member as soon as this member serves clients.
-    pub async fn prepare(&mut self) -> Result<(), Fault> {
+    pub async fn prepare(&self) -> Result<(), Fault> {
         let member = self.member.clone();
         let ready = async {
             corruption::check_at_start(&member).await?;
@@ -232,17 +225,11 @@ impl Running {
     }
 
     /// Returns when a task of the member has failed.
-    pub async fn failed(&mut self) -> Fault {
-        let (name, fault) = tokio::select! {
-            failed = self.clients.failed() => failed,
-            failed = self.background.failed() => failed,
-            failed = self.peers.failed() => failed,
-        };
-        error!(task = name, error = %fault, "a server task failed; stopping this member");
-        fault
+    pub async fn failed(&self) -> Fault {
+        self.member.node.supervisor().failed().await
     }
 
-    fn serve_clients(&mut self, client: Vec<Bound>, client_http: Vec<Bound>) {
+    fn serve_clients(&self, client: Vec<Bound>, client_http: Vec<Bound>) {
         self.member.is_open.store(true, Ordering::Relaxed);
         let calls = Arc::new(Grpc::new(self.member.clone()));
         let pages = Arc::new(Http::for_clients(self.member.clone(), calls.clone()));
@@ -290,8 +277,11 @@ impl Running {
                     },
                     self.member.stop.clone(),
                 );
-                self.clients
-                    .spawn_on("client listener", &threads.monitor, io_task(serve));
+                self.clients.spawn_graceful_on(
+                    "client listener",
+                    &threads.monitor,
+                    listener_task(serve),
+                );
             }
         }
         notify_init();
@@ -319,17 +309,14 @@ impl Running {
             "closing etcd server"
         );
         self.transfer_leadership().await;
-        self.member.stop.cancel();
-        self.clients.finish(config.request_timeout()).await;
+        self.clients.shut_down(config.request_timeout()).await;
         finish(&self.member.streams, TASK_DRAIN).await;
-        self.background_stop.cancel();
-        self.background.finish(TASK_DRAIN).await;
+        self.background.shut_down(TASK_DRAIN).await;
         node.shutdown().await;
         for address in &self.peer_addresses {
             info!(address, "stopping serving peer traffic");
         }
-        self.peers_stop.cancel();
-        self.peers.finish(PEER_DRAIN).await;
+        self.peers.shut_down(PEER_DRAIN).await;
         finish(&self.member.peer_connections, PEER_DRAIN).await;
         for address in &self.peer_addresses {
             info!(address, "stopped serving peer traffic");
@@ -367,6 +354,14 @@ impl Running {
     }
 }
 
+impl Drop for Running {
+    fn drop(&mut self) {
+        for group in [&self.clients, &self.background, &self.peers] {
+            group.abort();
+        }
+    }
+}
+
 /// Waits up to `limit` for the tasks in `streams`.
 async fn finish(streams: &Tracker, limit: Duration) {
     if tokio::time::timeout(limit, streams.finish()).await.is_err() {
@@ -378,13 +373,10 @@ async fn finish(streams: &Tracker, limit: Duration) {
     }
 }
 
-/// Adapts a task that cannot fail to [`Tasks::spawn`].
-async fn infallible(task: impl Future<Output = ()>) -> Result<(), Fault> {
-    task.await;
-    Ok(())
-}
-
-async fn io_task(task: impl Future<Output = std::io::Result<()>>) -> Result<(), Fault> {
-    let failed = |error| Fault::Stopped(format!("listener failed: {error}"));
+/// Runs a listener, and converts its error to a fault.
+pub(super) async fn listener_task(
+    task: impl Future<Output = std::io::Result<()>>,
+) -> Result<(), Fault> {
+    let failed = |error| Fault::NoResource(format!("listener failed: {error}"));
     task.await.map_err(failed)
 }

@@ -105,7 +105,7 @@ pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, 
     };
     watched.get_or_init(|| node.clone());
     let (peer, metrics) = (sockets.peer, sockets.metrics);
-    let mut running = Running::new(config, node, security, peer, metrics);
+    let running = Running::new(config, node, security, peer, metrics);
     let member = running.member.clone();
     let ended = tokio::select! {
         ending = wait_for_signal_or_removal(&mut signals, &member) => Ok(ending),

@@ -6,26 +6,28 @@ use std::sync::Arc;
 use http::Request;
 use http::Response;
 use http::StatusCode;
-use tokio_util::sync::CancellationToken;
 
 use super::body::Body;
 use super::dial;
 use super::http::error;
 use super::http::pages;
 use super::http::peer;
+use super::running::listener_task;
 use crate::net;
 use crate::net::Bound;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::Settings;
 use crate::raft::Newcomer;
-use crate::runtime::task;
+use crate::runtime::supervisor::Group;
+use crate::runtime::supervisor::Supervisor;
+use crate::runtime::supervisor::Tasks;
 use crate::runtime::task::Tracker;
+use crate::runtime::threads::Threads;
 
 /// A temporary listener. Its sockets stay bound after it is closed.
 pub struct StartupListener {
-    listeners: task::Set<io::Result<()>>,
-    stop: CancellationToken,
+    tasks: Tasks,
 }
 
 impl StartupListener {
@@ -52,27 +54,31 @@ impl StartupListener {
         sockets: &[Bound],
         settings: &Settings,
     ) -> io::Result<StartupListener> {
-        let stop = CancellationToken::new();
+        // The member's supervisor is created with the Raft node, which does not exist yet.
+        let tasks = Supervisor::new(Threads::current()).group(Group::Startup);
+        let listener = StartupListener { tasks };
+        let tasks = &listener.tasks;
         let service = Arc::new(service);
-        let mut listeners = task::Set::default();
         for bound in sockets {
             let bound = bound.try_clone()?;
-            let serve = net::serve(bound, service.clone(), settings.clone(), stop.clone());
-            listeners.spawn("startup listener", serve);
+            let serve = net::serve(bound, service.clone(), settings.clone(), tasks.stop.clone());
+            tasks.spawn_graceful("startup listener", listener_task(serve));
         }
-        Ok(StartupListener { listeners, stop })
+        Ok(listener)
     }
 
     /// Stops accepting connections. New connections wait in the socket's backlog until the member accepts them.
-    pub async fn close(mut self) {
-        self.stop.cancel();
-        self.listeners.shutdown().await;
+    pub async fn close(self) {
+        let tasks = self.tasks.clone();
+        drop(self);
+        tasks.finish().await;
     }
 }
 
 impl Drop for StartupListener {
     fn drop(&mut self) {
-        self.stop.cancel();
+        self.tasks.stop.cancel();
+        self.tasks.abort();
     }
 }
 

@@ -257,6 +257,26 @@ fn tasks_have_names_and_detached_tasks_are_documented() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
+/// A long-lived task that bypasses the supervisor could fail without stopping the member.
+#[test]
+fn members_start_their_long_lived_tasks_through_the_supervisor() {
+    let exempt = [
+        "src/raft/node/stalls.rs", // the empty tasks that probe the threads
+        "src/server/old_proxy.rs", // not a member
+    ];
+    let files = ["src/raft", "src/server"].map(|dir| rust_files(Path::new(dir)));
+    for path in files.into_iter().flatten() {
+        let is_test = path.iter().any(|it| it == "tests" || it == "tests.rs");
+        if is_test || exempt.iter().any(|file| path == Path::new(file)) {
+            continue;
+        }
+        let text = fs::read_to_string(&path).expect("readable source");
+        let code = text.split("mod tests {").next().unwrap_or_default();
+        let bypasses = code.contains("task::Set") || code.contains("task::spawn_on(");
+        assert!(!bypasses, "{}: use runtime/supervisor.rs", path.display());
+    }
+}
+
 /// Returns true if `line` chooses a gRPC code or writes the text of a refusal. `has_status` is true if `Status` is
 /// tonic's type in the file.
 fn builds_refusal(line: &str, has_status: bool) -> bool {

@@ -83,7 +83,7 @@ impl Node {
         caller: Caller,
     ) -> Result<Unfilled, Error> {
         let node = self.clone();
-        let submitted = self.tasks().spawn_graceful("heavy write", async move {
+        let submitted = self.tasks().spawn_for_call("heavy write", async move {
             let submitted = node.submit(command, caller);
             let submitted = node.0.tasks.stop.run_until_cancelled(submitted).await;
             drop(permit);

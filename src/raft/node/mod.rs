@@ -23,7 +23,6 @@ mod watches;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 
 use openraft::Raft;
@@ -81,13 +80,14 @@ use super::state::checkpoint::Checkpointer;
 use super::state::history::History;
 use super::state::install::Installer;
 use super::state::purger::Purger;
-use super::tasks::Tasks;
 use crate::error::Fault;
 use crate::lease::LeaseId;
 use crate::proto::kvpb::Introduction;
 use crate::runtime::blocking::blocking;
 use crate::runtime::clock::Clock;
-use crate::runtime::task::Task;
+use crate::runtime::supervisor::Group;
+use crate::runtime::supervisor::Supervisor;
+use crate::runtime::supervisor::Tasks;
 use crate::runtime::threads::Threads;
 use crate::storage::disk::DirLock;
 use crate::storage::free_space::FreeSpace;
@@ -130,8 +130,6 @@ struct Inner {
     handed_over_in: AtomicU64,
     progress: watch::Sender<stalls::Progress>,
     /// The task that checks whether this member is stalled. It is not in `tasks`, because it must keep running to
-    /// detect a shutdown that hangs.
-    stall_checks: OnceLock<Task>,
     free_space: Arc<FreeSpace>,
     /// The members that have an alarm for a full disk.
     without_space: RwLock<Vec<u64>>,
@@ -225,7 +223,8 @@ impl Node {
         let is_new = opened.plan.is_none() && opened.log.bounds().0.is_none();
         let is_forced = options.force_new_cluster;
         let components = Components::new(&opened, &options, &environment);
-        let tasks = Tasks::new(environment.threads.unwrap_or_else(Threads::current));
+        let supervisor = Supervisor::new(environment.threads.unwrap_or_else(Threads::current));
+        let tasks = supervisor.group(Group::Node);
         let placement = Placement::new(tasks.threads.clone());
         let peers = Arc::<Peers>::default();
         let links = Arc::new(Links::new(
@@ -277,7 +276,6 @@ impl Node {
             removed: CancellationToken::new(),
             handed_over_in: AtomicU64::new(0),
             progress: watch::Sender::default(),
-            stall_checks: OnceLock::new(),
             free_space: opened.free_space,
             without_space: RwLock::default(),
             missed: AtomicU64::new(0),

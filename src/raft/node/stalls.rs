@@ -16,6 +16,7 @@ use tracing::warn;
 use super::Node;
 use crate::metrics;
 use crate::runtime::clock::Uptime;
+use crate::runtime::supervisor::Group;
 use crate::runtime::task;
 use crate::runtime::task::Task;
 
@@ -124,8 +125,8 @@ impl Node {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
-        let start = || task::spawn_on("stalls", &self.threads().monitor, check);
-        self.0.stall_checks.get_or_init(start);
+        let tasks = self.supervisor().group(Group::Stalls);
+        tasks.spawn_on("stalls", &self.threads().monitor, check);
     }
 
     fn report(&self, now: Progress) {

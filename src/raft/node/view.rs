@@ -37,6 +37,7 @@ use crate::raft::state::install::Installer;
 use crate::raft::tail::Tail;
 use crate::runtime::blocking::blocking;
 use crate::runtime::clock::Clock;
+use crate::runtime::supervisor::Supervisor;
 use crate::runtime::threads::Threads;
 use crate::storage::buffer::Tables;
 
@@ -78,6 +79,11 @@ impl Node {
 
     pub fn threads(&self) -> &Threads {
         &self.0.tasks.threads
+    }
+
+    /// The supervisor of this member's tasks. The server starts its tasks there too.
+    pub fn supervisor(&self) -> &Supervisor {
+        &self.0.tasks.supervisor
     }
 
     pub fn tables(&self) -> &Arc<Tables> {

@@ -36,7 +36,7 @@ use crate::proto::kvpb::PeerResponse;
 pub use crate::proto::kvpb::peer_request::Ask;
 pub use crate::proto::kvpb::peer_response::Answer;
 use crate::raft::identity::Identity;
-use crate::raft::tasks::Tasks;
+use crate::runtime::supervisor::Tasks;
 
 /// Requests are batched into one write until it has this many bytes.
 const WRITE_BYTES: usize = 256 << 10;
@@ -410,6 +410,8 @@ mod tests {
     use crate::proto::kvpb::Append;
     use crate::proto::kvpb::Appended;
     use crate::proto::kvpb::EntryRecord;
+    use crate::runtime::supervisor::Group;
+    use crate::runtime::supervisor::Supervisor;
     use crate::runtime::threads::Threads;
 
     /// A `Connect` that returns one in-memory connection, whose other end the test holds.
@@ -450,7 +452,7 @@ mod tests {
             Arc::new(|_, _, _| {}),
             Arc::new(Once(Mutex::new(Some(near)))),
             TIMEOUT,
-            Tasks::new(Threads::current()),
+            Supervisor::new(Threads::current()).group(Group::Node),
         );
         (links, far)
     }

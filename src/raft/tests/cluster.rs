@@ -317,7 +317,7 @@ async fn entries_due_for_purging_are_not_replicated() {
         Arc::new(|_, _, _| {}),
         Arc::new(net.clone()),
         Duration::from_secs(10),
-        Tasks::new(Threads::current()),
+        Supervisor::new(Threads::current()).group(Group::Node),
     );
     let retention = Arc::new(Retention::default());
     let mut network = Network {

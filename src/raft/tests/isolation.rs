@@ -161,7 +161,7 @@ async fn commit_index_is_raised_before_it_is_sent() {
         Arc::new(|_, _, _| {}),
         Arc::new(Alone),
         Duration::from_secs(10),
-        Tasks::new(Threads::current()),
+        Supervisor::new(Threads::current()).group(Group::Node),
     );
     let mut network = Network {
         links: Arc::new(links),

@@ -381,7 +381,7 @@ async fn address_check_by_a_leader_does_not_count_as_a_waiting_founder() {
         Arc::new(|_, _, _| {}),
         Arc::new(net.clone()),
         Duration::from_secs(1),
-        Tasks::new(Threads::current()),
+        Supervisor::new(Threads::current()).group(Group::Node),
     );
     let waiting = net.newcomer(&founder(&scratch, 2, 3));
     let id = waiting.identity().member_id;

@@ -226,7 +226,7 @@ async fn partial_snapshot_is_deleted_by_a_new_snapshot_or_an_election() {
             Arc::new(|_, _, _| {}),
             Arc::new(net.clone()),
             Duration::from_secs(10),
-            Tasks::new(Threads::current()),
+            Supervisor::new(Threads::current()).group(Group::Node),
         );
         links.separate(other.identity().member_id, Lane::Snapshot)
     };
@@ -299,7 +299,7 @@ fn transfer_with(node: &Node, retention: &Arc<Retention>) -> (Sender, Link, Dupl
         Arc::new(|_, _, _| {}),
         Arc::new(Once(Mutex::new(Some(near)))),
         Duration::from_secs(10),
-        Tasks::new(Threads::current()),
+        Supervisor::new(Threads::current()).group(Group::Node),
     );
     let meta = state::snapshot::meta(&node.machine()).expect("it has members");
     let sender = Sender::new(node.state(), retention, node.vote(), &meta, 2);

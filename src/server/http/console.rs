@@ -32,6 +32,7 @@ use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
 use crate::net::tls;
 use crate::rpc::head;
+use crate::runtime::supervisor::Group;
 use crate::runtime::task;
 use crate::server::body::Body;
 use crate::server::body::Unary;
@@ -67,11 +68,17 @@ pub fn start(member: &Arc<Member>, grpc: &Arc<Grpc>) -> Option<Console> {
             ..tls::Options::default()
         }),
     };
-    let mut console = Console::new(host.clone(), config.console_write);
+    let console = Console::new(host.clone(), config.console_write);
     let record = host.record(console.charts.clone());
-    let record = member.stop.clone().run_until_cancelled_owned(record);
-    console.spawn("charts", async {
-        record.await;
+    let charts = console.spawn("charts", record);
+    // The samples are taken on the console's thread. The supervised task owns that work, and passes on its panic.
+    let clients = member.node.supervisor().group(Group::Clients);
+    clients.spawn("charts", async {
+        if let Err(error) = charts.await
+            && error.is_panic()
+        {
+            std::panic::resume_unwind(error.into_panic());
+        }
     });
     Some(console)
 }
