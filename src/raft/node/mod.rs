@@ -6,6 +6,7 @@
 mod alarms;
 mod calls;
 mod components;
+mod consensus;
 mod election;
 mod given_up;
 mod leaders;
@@ -25,8 +26,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use openraft::Config;
 use openraft::Raft;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::InitializeError;
 use openraft::errors::RaftError;
 use parking_lot::Mutex;
@@ -41,6 +42,7 @@ use tracing::info;
 
 use self::components::Components;
 use self::components::cannot_start;
+use self::consensus::Consensus;
 use self::given_up::GivenUp;
 use self::leaders::Leaders;
 use self::members::Rounds;
@@ -60,7 +62,6 @@ use super::options::Environment;
 use super::options::Options;
 use super::options::Rules;
 use super::peers::Peers;
-use super::peers::link::Introducer;
 use super::peers::link::Links;
 use super::placement::Placement;
 use super::propose;
@@ -82,13 +83,9 @@ use super::state::install::Installer;
 use super::state::purger::Purger;
 use crate::error::Fault;
 use crate::lease::LeaseId;
-use crate::proto::kvpb::Introduction;
 use crate::runtime::blocking::blocking;
 use crate::runtime::clock::Clock;
-use crate::runtime::supervisor::Group;
-use crate::runtime::supervisor::Supervisor;
 use crate::runtime::supervisor::Tasks;
-use crate::runtime::threads::Threads;
 use crate::storage::disk::DirLock;
 use crate::storage::free_space::FreeSpace;
 
@@ -129,7 +126,6 @@ struct Inner {
     /// The last term in which this member began a leadership transfer.
     handed_over_in: AtomicU64,
     progress: watch::Sender<stalls::Progress>,
-    /// The task that checks whether this member is stalled. It is not in `tasks`, because it must keep running to
     free_space: Arc<FreeSpace>,
     /// The members that have an alarm for a full disk.
     without_space: RwLock<Vec<u64>>,
@@ -188,85 +184,92 @@ impl Queues {
     }
 }
 
-/// Returns a function that adds the cluster's incarnation to each request. To the first request of a connection, it
-/// also adds what this member knows about the receiver.
-fn introducer(start: u64, state: Arc<State>, peers: Arc<Peers>) -> Introducer {
-    Arc::new(move |to, is_first, request| {
-        request.incarnation = state.incarnation();
-        request.introduction = is_first.then(|| Introduction {
-            process: start,
-            start: state.cluster().last_start(to),
-            applied: peers.applied(to),
-        });
-    })
+/// The parts of an assembled member that are needed only to start openraft and the background tasks.
+struct Startup {
+    plan: Option<Plan>,
+    placement: Arc<Placement>,
+    components: Components,
+    receivers: QueueReceivers,
+}
+
+/// Opens the member's storage, and applies `--force-new-cluster`. Returns the arguments too, because they move to a
+/// blocking thread.
+async fn open_storage(
+    options: Options,
+    environment: Environment,
+) -> Result<(Options, Environment, Opened), Fault> {
+    // Opening a large store takes long, and must not block probes or signal handling.
+    let opening = blocking(move || {
+        let opened = Opened::open(&options, &environment)?;
+        Ok::<_, Fault>((options, environment, opened))
+    });
+    let (options, environment, mut opened) = opening.await?;
+    if options.force_new_cluster {
+        let timeout = 2 * options.timing.election;
+        opened.check_others(&environment.connect, timeout).await?;
+        let forcing = blocking(move || opened.force_sole_member().map(|()| opened));
+        opened = forcing.await?;
+    }
+    opened.found_alone()?;
+    Ok((options, environment, opened))
 }
 
 impl Node {
     /// Starts the member that `options` describes, or the one that its data directory holds.
     pub async fn start(options: Options, environment: Environment) -> Result<Node, Fault> {
         let config = config::config(&options.timing, options.snapshot_catchup_entries)?;
-        // Opening a large store takes long, and must not block probes or signal handling.
-        let opening = blocking(move || {
-            let opened = Opened::open(&options, &environment)?;
-            Ok::<_, Fault>((options, environment, opened))
-        });
-        let (options, environment, mut opened) = opening.await?;
-        if options.force_new_cluster {
-            let timeout = 2 * options.timing.election;
-            opened.check_others(&environment.connect, timeout).await?;
-            let forcing = blocking(move || opened.force_sole_member().map(|()| opened));
-            opened = forcing.await?;
-        }
-        opened.found_alone()?;
-        let given_up = GivenUp::read(environment.disk.clone(), opened.dir.member.clone())?;
-        let identity = opened.identity;
-        let is_new = opened.plan.is_none() && opened.log.bounds().0.is_none();
         let is_forced = options.force_new_cluster;
+        let (options, environment, opened) = open_storage(options, environment).await?;
+        let (node, startup) = Node::assemble(config, options, environment, opened).await?;
+        if node.is_given_up() {
+            node.set_given_up(!is_forced);
+        }
+        node.run(startup.plan, &startup.placement).await?;
+        node.start_tasks(startup.components, startup.receivers);
+        if is_forced {
+            // Wait until the membership of `--force-new-cluster` is applied. Only then are the former members rejected.
+            // Before that, a former leader could append further entries.
+            node.apply_until(node.0.log.last_index()).await;
+        }
+        // Start the tasks that use the membership last: with `--force-new-cluster`, it contained the former members
+        // until now.
+        let tasks = &node.0.tasks;
+        tasks.spawn_consensus("ping peers", node.clone().watch_peers());
+        tasks.spawn_consensus("transfer when unfit", node.clone().transfer_when_unfit());
+        tasks.spawn("promote members", node.clone().promote_added_members());
+        node.watch_stalls();
+        Ok(node)
+    }
+
+    /// Builds a member on top of its storage. openraft and the background tasks do not run yet.
+    async fn assemble(
+        config: Config,
+        options: Options,
+        environment: Environment,
+        opened: Opened,
+    ) -> Result<(Node, Startup), Fault> {
+        let given_up = GivenUp::read(environment.disk.clone(), opened.dir.member.clone())?;
+        let is_new = opened.plan.is_none() && opened.log.bounds().0.is_none();
         let components = Components::new(&opened, &options, &environment);
-        let supervisor = Supervisor::new(environment.threads.unwrap_or_else(Threads::current));
-        let tasks = supervisor.group(Group::Node);
-        let placement = Placement::new(tasks.threads.clone());
-        let peers = Arc::<Peers>::default();
-        let links = Arc::new(Links::new(
-            identity,
-            introducer(opened.start, opened.state.clone(), peers.clone()),
-            environment.connect,
-            options.timing.election,
-            tasks.clone(),
-        ));
-        let raft = components.build(config, &links, &placement).await?;
-        let term = raft.metrics().borrow_watched().current_term;
-        let role = Arc::new(Role::new(identity.member_id, term));
-        let leaders = Leaders {
-            member_id: identity.member_id,
-            heartbeat: options.timing.heartbeat,
-            election: options.timing.election,
-            raft: raft.clone(),
-            log: opened.log.clone(),
-            state: opened.state.clone(),
-            role: role.clone(),
-            silent_at: AtomicU64::new(0),
-            clock: environment.clock.clone(),
-            fatal: environment.fatal.clone(),
-            stop: tasks.stop.clone(),
-        };
+        let consensus =
+            Consensus::build(config, options.timing, &environment, &opened, &components).await?;
         let (queues, receivers) = Queues::new();
         let node = Node(Arc::new(Inner {
-            identity,
+            identity: opened.identity,
             version: options.version,
             timing: options.timing,
             requests: Requests::new(&options.timing, &environment.clock),
             clock: environment.clock,
             fatal: environment.fatal,
-            raft,
+            raft: consensus.raft,
             log: opened.log,
             state: opened.state,
             installer: components.installer.clone(),
             checkpoint: opened.checkpoint,
-            role,
-            leaders: Arc::new(leaders),
-            links,
-            peers,
+            role: consensus.role,
+            leaders: consensus.leaders,
+            links: consensus.links,
+            peers: consensus.peers,
             start: opened.start,
             is_new,
             given_up,
@@ -285,27 +288,16 @@ impl Node {
             max_request_bytes: options.max_request_bytes,
             queues,
             limits: Limits::default(),
-            tasks,
+            tasks: consensus.tasks,
             lock: Mutex::new(Some(opened.dir.lock)),
         }));
-        if node.is_given_up() {
-            node.set_given_up(!is_forced);
-        }
-        node.run(opened.plan, &placement).await?;
-        node.start_tasks(components, receivers);
-        if is_forced {
-            // Wait until the membership of `--force-new-cluster` is applied. Only then are the former members rejected.
-            // Before that, a former leader could append further entries.
-            node.apply_until(node.0.log.last_index()).await;
-        }
-        // Start the tasks that use the membership last: with `--force-new-cluster`, it contained the former members
-        // until now.
-        let tasks = &node.0.tasks;
-        tasks.spawn_consensus("ping peers", node.clone().watch_peers());
-        tasks.spawn_consensus("transfer when unfit", node.clone().transfer_when_unfit());
-        tasks.spawn("promote members", node.clone().promote_added_members());
-        node.watch_stalls();
-        Ok(node)
+        let startup = Startup {
+            plan: opened.plan,
+            placement: consensus.placement,
+            components,
+            receivers,
+        };
+        Ok((node, startup))
     }
 
     /// Starts openraft. `plan` is the initial membership of a new cluster.

@@ -86,37 +86,8 @@ impl Opened {
         // Allocate the reserve of disk space before anything else takes that space.
         free_space.measure(0);
         let tables = open_tables(options, environment, &dir, &log, &free_space)?;
-        let checkpoint = (options.engine != engine::Kind::Memory).then(|| CheckpointConfig {
-            disk: disk.clone(),
-            dir: dir.snap.clone(),
-            cluster_id: identity.cluster_id,
-            member_id: identity.member_id,
-            min_records: options.checkpoint_records,
-        });
-        if checkpoint.is_some() {
-            pair::check(&**disk, &dir)?;
-            data_dir::note_owner(&**disk, &dir.snap, identity);
-        }
-        let machine = match &checkpoint {
-            Some(place) => place.restore(&tables, &options.machine)?,
-            None => Machine::restore(&*tables, &options.machine)?,
-        };
-        let applied = machine.applied().as_ref().map(entry::log_id_from);
-        check_complete_flush(&dir.snap, applied, tables.flushed())?;
-        let (last, purged) = log.bounds();
-        let place = &options.data_dir;
-        let term_at = |at| log.term_at(at);
-        data_dir::check_order(place, applied, last, purged, was_replaced, term_at)?;
-        let ahead_of_log = applied.filter(|applied| log.advance_to(*applied));
-        if was_replaced && ahead_of_log.is_none() {
-            successor::forget(&**disk, &dir.snap)?;
-        }
-        let members = entry::stored_membership(machine.membership());
-        let known = members.and_then(|it| log.find_membership(&it, applied.map(|it| it.index())));
-        known.map_err(|error| Fault::damaged("the log", error.to_string()))?;
-        if let Some(applied) = applied {
-            log.set_applied(applied.index());
-        }
+        let (machine, checkpoint) = restore_machine(options, disk, &dir, identity, &tables)?;
+        let ahead_of_log = align_log(options, &**disk, &dir, &log, &machine, was_replaced)?;
         let (history, now) = (options.history_bytes, environment.clock.uptime());
         let state = State::new(identity.member_id, machine, tables, history, now)?;
         Ok(Opened {
@@ -126,7 +97,7 @@ impl Opened {
             log,
             state: Arc::new(state),
             checkpoint,
-            ahead_of_log: ahead_of_log.map_or(0, |id| id.index()),
+            ahead_of_log,
             free_space,
             dir,
         })
@@ -196,6 +167,63 @@ impl Opened {
         let at = self.log.next_after(applied);
         self.log.force_membership(at, own, peer)
     }
+}
+
+/// Restores the state machine from the engine, and checks that the engine's last flush was complete. Also returns the
+/// checkpoint's configuration, if the engine is persistent.
+fn restore_machine(
+    options: &Options,
+    disk: &Arc<dyn Disk>,
+    dir: &DataDir,
+    identity: Identity,
+    tables: &Arc<Tables>,
+) -> Result<(Machine, Option<CheckpointConfig>), Fault> {
+    let checkpoint = (options.engine != engine::Kind::Memory).then(|| CheckpointConfig {
+        disk: disk.clone(),
+        dir: dir.snap.clone(),
+        cluster_id: identity.cluster_id,
+        member_id: identity.member_id,
+        min_records: options.checkpoint_records,
+    });
+    if checkpoint.is_some() {
+        pair::check(&**disk, dir)?;
+        data_dir::note_owner(&**disk, &dir.snap, identity);
+    }
+    let machine = match &checkpoint {
+        Some(place) => place.restore(tables, &options.machine)?,
+        None => Machine::restore(&**tables, &options.machine)?,
+    };
+    let applied = machine.applied().as_ref().map(entry::log_id_from);
+    check_complete_flush(&dir.snap, applied, tables.flushed())?;
+    Ok((machine, checkpoint))
+}
+
+/// Checks that the log matches the state machine, and sets the log's applied index. `was_replaced` is true if a
+/// snapshot has replaced the engine. Returns the value of [`Opened::ahead_of_log`].
+fn align_log(
+    options: &Options,
+    disk: &dyn Disk,
+    dir: &DataDir,
+    log: &Arc<Log>,
+    machine: &Machine,
+    was_replaced: bool,
+) -> Result<u64, Fault> {
+    let applied = machine.applied().as_ref().map(entry::log_id_from);
+    let (last, purged) = log.bounds();
+    let place = &options.data_dir;
+    let term_at = |at| log.term_at(at);
+    data_dir::check_order(place, applied, last, purged, was_replaced, term_at)?;
+    let ahead_of_log = applied.filter(|applied| log.advance_to(*applied));
+    if was_replaced && ahead_of_log.is_none() {
+        successor::forget(disk, &dir.snap)?;
+    }
+    let members = entry::stored_membership(machine.membership());
+    let known = members.and_then(|it| log.find_membership(&it, applied.map(|it| it.index())));
+    known.map_err(|error| Fault::damaged("the log", error.to_string()))?;
+    if let Some(applied) = applied {
+        log.set_applied(applied.index());
+    }
+    Ok(ahead_of_log.map_or(0, |id| id.index()))
 }
 
 /// Opens the engine and its write buffer, which flushes only what is durable in the log.
