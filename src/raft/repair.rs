@@ -22,18 +22,20 @@
 //! | damaged, outdated, | asks the others for a new identity, moves the old files away, creates an empty log, and  |
 //! | or removed         | deletes the note                                                                         |
 
+mod joining;
+
 use std::ffi::OsStr;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tracing::info;
 use tracing::warn;
 
+pub use self::joining::Joining;
 use super::identity::Identity;
 use super::node::Node;
 use super::options::Environment;
@@ -187,100 +189,81 @@ impl Repair {
     /// Determines how this member starts: with its data, as a founder, or under an identity from the other members.
     /// Changes nothing in the data directory except the note.
     ///
-    /// `find` asks the other members under which identity they know this member. `wait` is the delay before the member
-    /// is replaced, because its disk may be mounted late. `now` is the wall clock time in milliseconds.
-    pub async fn identify<'a>(
+    /// `now` is the wall clock time in milliseconds.
+    pub async fn identify(
         &self,
         initial: &Initial,
         now: i64,
-        connect: &Arc<dyn Connect>,
-        find: &'a Find<'a>,
-        wait: Duration,
-        receive: &Receive<'a>,
+        joining: Joining<'_, '_>,
     ) -> Result<InitialState, Fault> {
-        let join = |known: KnownMember| {
-            let joiner = Arc::new(Newcomer::joiner(&known, connect.clone()));
-            let newcomer = joiner.clone();
-            let joined = async move { newcomer.join(known, find, wait).await };
-            receive(joiner, joined.boxed())
-        };
-        let note = self.note()?;
-        let is_damaged = matches!(note, Some(Note::Damaged(_)));
-        let joined = match note {
-            Some(Note::Damaged(reason) | Note::Outdated(reason)) => {
-                warn!(
-                    error = reason,
-                    "the data of this member must not be used; asking the other members to replace it"
-                );
-                let joined = async {
-                    if is_damaged {
-                        self.check_rate(now)?;
-                    }
-                    let known = find_with_retries(find).await?;
-                    match known.dispensable {
-                        true => join(known).await,
-                        false => Err("the other members have no quorum without it".into()),
-                    }
-                };
-                let joined = joined.await;
-                // If the repair has failed, let the next start read the old data again: it may be the last copy. The
-                // exception is a missing log. The files may then have been moved already, so the next start continues
-                // the repair.
-                if joined.is_err() && is_damaged && data_dir::has_log(&*self.disk, &self.wal)? {
-                    self.write(&Note::Suspected(reason.clone()))?;
-                }
-                joined.map_err(|error| {
-                    format!("{reason}; and the other members cannot replace it: {error}")
-                })
-            }
-            Some(Note::Removed) => match find_with_retries(find).await {
-                Ok(known) => join(known).await,
-                Err(reason) => Err(format!("{}: {reason}", newcomer::removed_message())),
-            },
+        match self.note()? {
+            Some(Note::Damaged(reason)) => self.replace_data(reason, Some(now), &joining).await,
+            Some(Note::Outdated(reason)) => self.replace_data(reason, None, &joining).await,
+            Some(Note::Removed) => joining.join_after_removal().await,
             _ if data_dir::is_blank(&*self.disk, &self.data_dir, Some(&self.wal))? => {
-                if initial.state == InitialState::New {
-                    let founder = Arc::new(Newcomer::founder(initial, connect.clone())?);
-                    if founder.is_alone() && initial.is_local() {
-                        return Ok(InitialState::New);
-                    }
-                    let newcomer = founder.clone();
-                    let founded = async move { newcomer.found(find).await };
-                    let founded = receive(founder, founded.boxed()).await;
-                    match founded.map_err(Fault::CannotJoin)? {
-                        InitialState::Existing(None) => {
-                            info!("the cluster runs already, so this member joins it again");
-                        }
-                        state => return Ok(state),
-                    }
-                }
-                match find().await {
-                    Ok(known) => join(known).await,
-                    Err(reason) if initial.state == InitialState::New => Err(format!(
-                        "the cluster of this member runs already, but cannot be joined: {reason}. Start this member with \
-                         an --initial-cluster that lists all members which \"member list\" shows. If this is to be a new \
-                         cluster, stop the members of the other one, or remove this member there with \"member remove\""
-                    )),
-                    Err(reason) => Err(reason),
-                }
+                joining.found_or_join(initial).await
             }
-            _ => {
-                let Some(own) = self.waiting_member(initial) else {
-                    return Ok(initial.state);
-                };
-                let known = find().await;
-                let is_gone = is_gone(own, &known, initial, connect).await;
-                match known {
-                    Ok(known) if is_gone => {
-                        self.write(&Note::Removed)?;
-                        join(known).await
-                    }
-                    Ok(_) => return Ok(InitialState::Existing(Some(own))),
-                    Err(_) if is_gone => Err(newcomer::removed_message()),
-                    Err(_) => return Ok(initial.state),
-                }
+            _ => self.resume(initial, &joining).await,
+        }
+    }
+
+    /// Asks the other members to replace this member, because its data must not be used. `damaged_at` is the current
+    /// time if the data is damaged, and `None` if it is outdated.
+    async fn replace_data(
+        &self,
+        reason: String,
+        damaged_at: Option<i64>,
+        joining: &Joining<'_, '_>,
+    ) -> Result<InitialState, Fault> {
+        warn!(
+            error = reason,
+            "the data of this member must not be used; asking the other members to replace it"
+        );
+        let joined = async {
+            if let Some(now) = damaged_at {
+                self.check_rate(now)?;
+            }
+            let known = find_with_retries(joining.find).await?;
+            match known.dispensable {
+                true => joining.join(known).await,
+                false => Err("the other members have no quorum without it".into()),
             }
         };
-        joined.map_err(Fault::CannotJoin)
+        let joined = joined.await;
+        // If the repair has failed, let the next start read the old data again: it may be the last copy. The
+        // exception is a missing log. The files may then have been moved already, so the next start continues
+        // the repair.
+        let is_damaged = damaged_at.is_some();
+        if joined.is_err() && is_damaged && data_dir::has_log(&*self.disk, &self.wal)? {
+            self.write(&Note::Suspected(reason.clone()))?;
+        }
+        joined.map_err(|error| {
+            Fault::CannotJoin(format!(
+                "{reason}; and the other members cannot replace it: {error}"
+            ))
+        })
+    }
+
+    /// Starts with the existing files. A member that has received no data yet first checks whether it was removed.
+    async fn resume(
+        &self,
+        initial: &Initial,
+        joining: &Joining<'_, '_>,
+    ) -> Result<InitialState, Fault> {
+        let Some(own) = self.waiting_member(initial) else {
+            return Ok(initial.state);
+        };
+        let known = (joining.find)().await;
+        let is_gone = is_gone(own, &known, initial, joining.connect).await;
+        match known {
+            Ok(known) if is_gone => {
+                self.write(&Note::Removed)?;
+                joining.join(known).await.map_err(Fault::CannotJoin)
+            }
+            Ok(_) => Ok(InitialState::Existing(Some(own))),
+            Err(_) if is_gone => Err(Fault::CannotJoin(newcomer::removed_message())),
+            Err(_) => Ok(initial.state),
+        }
     }
 
     /// Returns this member's identity if it was admitted but has not received any data yet. Such a member would never

@@ -43,6 +43,7 @@ use crate::raft;
 use crate::raft::Connect;
 use crate::raft::Fatal;
 use crate::raft::Node;
+use crate::raft::repair::Joining;
 use crate::raft::repair::Receive;
 use crate::release::VERSION;
 use crate::runtime::blocking::blocking;
@@ -321,7 +322,13 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
     let connect: Arc<dyn Connect> = Arc::new(PeerDialer::new(tls.dialer.clone()));
     let (now, wait) = (RealClock::new().wall_ms(), config.wait_for_disk);
     let repair = repair::of(config);
-    let state = repair.identify(&initial, now, &connect, &find, wait, receive);
+    let joining = Joining {
+        connect: &connect,
+        find: &find,
+        wait,
+        receive,
+    };
+    let state = repair.identify(&initial, now, joining);
     initial.state = state.await?;
     Ok(initial)
 }

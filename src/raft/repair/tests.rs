@@ -1,6 +1,7 @@
 //! Tests of repair with damaged and lost data on a simulated disk, against fake members.
 
 use bytes::BytesMut;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::io::DuplexStream;
@@ -207,7 +208,13 @@ async fn identify<'a>(
     let connect: Arc<dyn Connect> = Arc::new(others.clone());
     let receive: &Receive<'_> = &|_, decision| decision;
     let repair = repair(disk);
-    let identified = repair.identify(&initial, now, &connect, find, WAIT, receive);
+    let joining = Joining {
+        connect: &connect,
+        find,
+        wait: WAIT,
+        receive,
+    };
+    let identified = repair.identify(&initial, now, joining);
     match identified.await? {
         InitialState::Existing(Some(identity)) => Ok(identity),
         state => panic!("{state:?}"),

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::raft::peers::link::Links;
+use crate::raft::repair::Joining;
 use crate::raft::repair::Receive;
 use crate::raft::repair::Repair;
 use crate::raft::start::newcomer::Find;
@@ -74,7 +75,13 @@ impl Net {
         };
         let repair = Repair::new(environment.disk.clone(), &options.data_dir, None);
         let (initial, connect) = (options.initial.clone(), &environment.connect);
-        let state = repair.identify(&initial, 0, connect, find, Duration::ZERO, receive);
+        let joining = Joining {
+            connect,
+            find,
+            wait: Duration::ZERO,
+            receive,
+        };
+        let state = repair.identify(&initial, 0, joining);
         options.initial.state = state.await?;
         repair::start(options, environment).await
     }

@@ -28,6 +28,7 @@ use kv::raft::Node;
 use kv::raft::Slice;
 use kv::raft::Wire;
 use kv::raft::repair;
+use kv::raft::repair::Joining;
 use kv::raft::repair::Receive;
 use kv::raft::repair::Repair;
 use kv::server::embedded;
@@ -433,7 +434,13 @@ impl Server {
             async move { receive(&newcomer, &mut *arrivals.lock().await, decision).await }.boxed()
         };
         let (now, connect) = (environment.clock.wall_ms(), &environment.connect);
-        let identified = repair.identify(initial, now, connect, &find, WAIT_FOR_DISK, receive);
+        let joining = Joining {
+            connect,
+            find: &find,
+            wait: WAIT_FOR_DISK,
+            receive,
+        };
+        let identified = repair.identify(initial, now, joining);
         tokio::select! {
             biased;
             () = self.process.stop.cancelled() => Err(ASKED.into()),

@@ -1,0 +1,83 @@
+//! Negotiates an identity with the other members, for a member that has no usable data. Changes no files.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tracing::info;
+
+use super::Decision;
+use super::Receive;
+use super::find_with_retries;
+use crate::error::Fault;
+use crate::raft::peers::wire::Connect;
+use crate::raft::start::initial::Initial;
+use crate::raft::start::initial::InitialState;
+use crate::raft::start::newcomer;
+use crate::raft::start::newcomer::Find;
+use crate::raft::start::newcomer::KnownMember;
+use crate::raft::start::newcomer::Newcomer;
+
+/// How a starting member communicates with the other members. `'a` is the lifetime of a [`Decision`].
+pub struct Joining<'a, 'b> {
+    pub connect: &'b Arc<dyn Connect>,
+    /// Asks the other members under which identity they know this member.
+    pub find: &'a Find<'a>,
+    /// The delay before this member is replaced, because its disk may be mounted late.
+    pub wait: Duration,
+    pub receive: &'b Receive<'a>,
+}
+
+impl<'a> Joining<'a, '_> {
+    /// Joins the cluster as the `known` member, or as its replacement.
+    pub(super) fn join(&self, known: KnownMember) -> Decision<'a> {
+        let (find, wait) = (self.find, self.wait);
+        let joiner = Arc::new(Newcomer::joiner(&known, self.connect.clone()));
+        let newcomer = joiner.clone();
+        let joined = async move { newcomer.join(known, find, wait).await };
+        (self.receive)(joiner, joined.boxed())
+    }
+
+    /// Joins as the member that the cluster now has at this member's address.
+    pub(super) async fn join_after_removal(&self) -> Result<InitialState, Fault> {
+        let joined = match find_with_retries(self.find).await {
+            Ok(known) => self.join(known).await,
+            Err(reason) => Err(format!("{}: {reason}", newcomer::removed_message())),
+        };
+        joined.map_err(Fault::CannotJoin)
+    }
+
+    /// For a member without any files: founds the cluster if the flags describe a new one, or joins the running one.
+    pub(super) async fn found_or_join(&self, initial: &Initial) -> Result<InitialState, Fault> {
+        if initial.state == InitialState::New {
+            match self.found(initial).await? {
+                InitialState::Existing(None) => {
+                    info!("the cluster runs already, so this member joins it again");
+                }
+                state => return Ok(state),
+            }
+        }
+        let joined = match (self.find)().await {
+            Ok(known) => self.join(known).await,
+            Err(reason) if initial.state == InitialState::New => Err(format!(
+                "the cluster of this member runs already, but cannot be joined: {reason}. Start this member with \
+                 an --initial-cluster that lists all members which \"member list\" shows. If this is to be a new \
+                 cluster, stop the members of the other one, or remove this member there with \"member remove\""
+            )),
+            Err(reason) => Err(reason),
+        };
+        joined.map_err(Fault::CannotJoin)
+    }
+
+    /// Negotiates with the other founders. Returns `Existing(None)` if the cluster is already running.
+    async fn found(&self, initial: &Initial) -> Result<InitialState, Fault> {
+        let founder = Arc::new(Newcomer::founder(initial, self.connect.clone())?);
+        if founder.is_alone() && initial.is_local() {
+            return Ok(InitialState::New);
+        }
+        let (newcomer, find) = (founder.clone(), self.find);
+        let founded = async move { newcomer.found(find).await };
+        let founded = (self.receive)(founder, founded.boxed()).await;
+        founded.map_err(Fault::CannotJoin)
+    }
+}
