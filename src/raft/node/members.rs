@@ -19,6 +19,7 @@ use tracing::warn;
 use super::Node;
 use super::election::MAX_LAG_ENTRIES;
 use super::pings;
+use crate::cluster::Cluster;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::proto::kvpb::LogId;
@@ -235,7 +236,6 @@ impl Node {
     /// etcd forwards promotions to the leader.
     fn check_change(&self, change: &MemberChange) -> Result<(), Error> {
         let (rules, is_strict) = (self.rules(), !change.skip_strict_check);
-        let own = format!("{:x}", self.identity().member_id);
         // Call `connected` before locking the state machine, because `connected` takes the same lock.
         let connected = self.connected();
         let machine = self.machine();
@@ -244,37 +244,14 @@ impl Node {
             Some(Change::Add(request)) => {
                 let (urls, learner) = (&request.peer_ur_ls, request.is_learner);
                 if is_strict {
-                    let safe = cluster.strict_add(learner, connected);
-                    safe.inspect_err(|error| {
-                        warn!(
-                            "local-member-id" = own,
-                            "requested-member-add" = urls.join(","),
-                            error = %error,
-                            "rejecting member add request; {}",
-                            quorum_risk(*error, "majority")
-                        );
-                    })?;
+                    self.check_strict_add(cluster, urls, learner, connected)?;
                 }
                 cluster.check_add(change.new_id, urls, learner, rules.max_learners)?;
             }
             Some(Change::Remove(request)) => {
                 cluster.check_member(request.id)?;
                 if is_strict {
-                    let itself = request.id == self.identity().member_id;
-                    let linked = itself || self.peers().is_active(request.id);
-                    let mut safe = cluster.strict_remove(request.id, linked, connected);
-                    if safe.is_ok() && linked && self.is_needed_for_quorum(request.id) {
-                        safe = Err(ApiError::Unhealthy);
-                    }
-                    safe.inspect_err(|error| {
-                        warn!(
-                            "local-member-id" = own,
-                            "requested-member-remove-id" = format!("{:x}", request.id),
-                            error = %error,
-                            "rejecting member remove request; {}",
-                            quorum_risk(*error, "all")
-                        );
-                    })?;
+                    self.check_strict_remove(cluster, request.id, connected)?;
                 }
             }
             Some(Change::Update(request)) => {
@@ -310,6 +287,54 @@ impl Node {
             }
             None => return Err(ApiError::MemberNotFound.into()),
         }
+        Ok(())
+    }
+
+    /// Fails if adding a member would endanger the quorum. `connected` is the number of voters with a healthy link.
+    fn check_strict_add(
+        &self,
+        cluster: &Cluster,
+        urls: &[String],
+        learner: bool,
+        connected: usize,
+    ) -> Result<(), Error> {
+        let own = format!("{:x}", self.identity().member_id);
+        let safe = cluster.strict_add(learner, connected);
+        safe.inspect_err(|error| {
+            warn!(
+                "local-member-id" = own,
+                "requested-member-add" = urls.join(","),
+                error = %error,
+                "rejecting member add request; {}",
+                quorum_risk(*error, "majority")
+            );
+        })?;
+        Ok(())
+    }
+
+    /// Fails if removing member `id` would endanger the quorum.
+    fn check_strict_remove(
+        &self,
+        cluster: &Cluster,
+        id: u64,
+        connected: usize,
+    ) -> Result<(), Error> {
+        let own = format!("{:x}", self.identity().member_id);
+        let itself = id == self.identity().member_id;
+        let linked = itself || self.peers().is_active(id);
+        let mut safe = cluster.strict_remove(id, linked, connected);
+        if safe.is_ok() && linked && self.is_needed_for_quorum(id) {
+            safe = Err(ApiError::Unhealthy);
+        }
+        safe.inspect_err(|error| {
+            warn!(
+                "local-member-id" = own,
+                "requested-member-remove-id" = format!("{id:x}"),
+                error = %error,
+                "rejecting member remove request; {}",
+                quorum_risk(*error, "all")
+            );
+        })?;
         Ok(())
     }
 

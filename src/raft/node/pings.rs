@@ -17,6 +17,7 @@ use crate::error::Fault;
 use crate::metrics;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::kvpb::Ping;
+use crate::proto::kvpb::Pong;
 use crate::proto::kvpb::StateMark;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
@@ -236,20 +237,7 @@ impl Node {
         match answer {
             Ok(Answer::Pong(pong)) => {
                 active.set(1);
-                metrics::PEER_ROUND_TRIP
-                    .with_label_values(&[&peer])
-                    .observe(took.as_secs_f64());
-                self.peers().record_round_trip(id, took);
-                let now = self.clock().uptime();
-                if self.peers().answered(id, &pong, now) {
-                    info!("peer-id" = peer, "peer became active");
-                    // The member is reachable again, so end openraft's retry backoff for it.
-                    let raft = self.raft().clone();
-                    self.tasks().spawn_consensus("reset backoff", async move {
-                        raft.trigger().reset_backoff([id]).await.ok();
-                    });
-                }
-                self.compare_hashes(&pong.marks);
+                self.handle_pong(id, &pong, took);
             }
             other => {
                 active.set(0);
@@ -258,32 +246,56 @@ impl Node {
                     Ok(_) => String::new(),
                     Err(error) => error.to_string(),
                 };
-                let now = self.clock().uptime();
-                if self.peers().missed(id, now) {
-                    metrics::DISCONNECTED_PEERS
-                        .with_label_values(&[&own, &peer])
-                        .inc();
-                    warn!(
-                        "peer-id" = peer,
-                        error, "peer became inactive (message send to peer failed)"
-                    );
-                }
-                if !is_foreign && let Some(trips) = self.peers().silence_to_log(id, now) {
-                    let last = Duration::from_secs_f64(trips.last);
-                    warn!(
-                        "round-tripper-name" = "ROUND_TRIPPER_RAFT_MESSAGE",
-                        "remote-peer-id" = peer,
-                        rtt = %text::format_duration(last),
-                        error,
-                        "prober detected unhealthy status"
-                    );
-                }
+                self.handle_failed_ping(id, &error, is_foreign);
             }
         }
     }
-}
 
-impl Node {
+    /// Records that a member has responded to a ping. `took` is the round-trip time.
+    fn handle_pong(&self, id: u64, pong: &Pong, took: Duration) {
+        let peer = format!("{id:x}");
+        metrics::PEER_ROUND_TRIP
+            .with_label_values(&[&peer])
+            .observe(took.as_secs_f64());
+        self.peers().record_round_trip(id, took);
+        let now = self.clock().uptime();
+        if self.peers().answered(id, pong, now) {
+            info!("peer-id" = peer, "peer became active");
+            // The member is reachable again, so end openraft's retry backoff for it.
+            let raft = self.raft().clone();
+            self.tasks().spawn_consensus("reset backoff", async move {
+                raft.trigger().reset_backoff([id]).await.ok();
+            });
+        }
+        self.compare_hashes(&pong.marks);
+    }
+
+    /// Records that a member has rejected a ping or has not responded, and logs etcd's warnings.
+    fn handle_failed_ping(&self, id: u64, error: &str, is_foreign: bool) {
+        let own = format!("{:x}", self.identity().member_id);
+        let peer = format!("{id:x}");
+        let now = self.clock().uptime();
+        if self.peers().missed(id, now) {
+            metrics::DISCONNECTED_PEERS
+                .with_label_values(&[&own, &peer])
+                .inc();
+            warn!(
+                "peer-id" = peer,
+                error, "peer became inactive (message send to peer failed)"
+            );
+        }
+        if !is_foreign && let Some(trips) = self.peers().silence_to_log(id, now) {
+            let last = Duration::from_secs_f64(trips.last);
+            warn!(
+                "round-tripper-name" = "ROUND_TRIPPER_RAFT_MESSAGE",
+                "remote-peer-id" = peer,
+                rtt = %text::format_duration(last),
+                error,
+                "prober detected unhealthy status"
+            );
+        }
+    }
+
     /// On the leader, compares state hashes, and raises the CORRUPT alarm if they differ.
     fn compare_hashes(&self, theirs: &[StateMark]) {
         if !self.is_leader() {

@@ -73,6 +73,19 @@ enum Submission {
     Unknown(Batch),
 }
 
+/// The entries that were sent and have no result yet.
+type InFlight = FuturesUnordered<BoxFuture<'static, Submission>>;
+
+/// Why [`Proposer::send_entries`] has returned.
+enum Sending {
+    /// There is no leader, no queued proposal, or no capacity for another entry.
+    Done,
+    /// The log's disk is behind, so the proposer must pause.
+    Backlog,
+    /// openraft has stopped.
+    Stopped,
+}
+
 /// Passes queued proposals to openraft, or to the remote leader.
 pub struct Proposer {
     pub raft: Raft<Types, Adapter>,
@@ -93,8 +106,7 @@ impl Proposer {
     pub async fn run(mut self) {
         let mut route = self.role.route();
         let mut queue = Queue::default();
-        let mut in_flight: FuturesUnordered<BoxFuture<'static, Submission>> =
-            FuturesUnordered::new();
+        let mut in_flight = InFlight::new();
         let mut is_paused = false;
         loop {
             let to = *route.borrow_and_update();
@@ -103,35 +115,13 @@ impl Proposer {
                 false => ENTRIES_IN_FLIGHT_TO_OTHERS,
             };
             queue.refuse_outdated(to);
-            while to != Route::Nowhere && !is_paused && in_flight.len() < max_in_flight {
-                // The followers can commit without this member's disk. Wait for that disk here, or a full queue of the
-                // log would block the consensus thread, and with it the heartbeats.
-                let leads_others = matches!(to, Route::Here { .. }) && !self.log.is_sole_voter();
-                if leads_others && self.log.has_backlog() {
-                    is_paused = true;
-                    break;
+            if !is_paused {
+                let sending = self.send_entries(to, &mut queue, &mut in_flight, max_in_flight);
+                match sending.await {
+                    Sending::Done => {}
+                    Sending::Backlog => is_paused = true,
+                    Sending::Stopped => return,
                 }
-                while queue.has_capacity()
-                    && let Ok(waiting) = self.queue.try_recv()
-                {
-                    queue.push(waiting);
-                }
-                let Some((batch, taken)) = queue.next_entry(self.clock.wall_ms()) else {
-                    break;
-                };
-                let sent = match to {
-                    Route::To { leader, term } => {
-                        debug_assert!(taken.is_empty(), "forwarded twice");
-                        Some(self.forward(leader, term, batch))
-                    }
-                    Route::Here { term } => self.submit(term, batch, taken).await,
-                    Route::Nowhere => None,
-                };
-                match sent {
-                    Some(submission) => in_flight.push(submission),
-                    None => return,
-                }
-                debug_assert!(in_flight.len() <= ENTRIES_IN_FLIGHT);
             }
             let can_receive = queue.is_empty() && in_flight.len() < max_in_flight;
             tokio::select! {
@@ -164,6 +154,46 @@ impl Proposer {
                 () = tokio::time::sleep(PAUSE), if is_paused => is_paused = false,
             }
         }
+    }
+
+    /// Batches queued proposals into entries and sends them, until `max_in_flight` entries are in flight.
+    async fn send_entries(
+        &mut self,
+        to: Route,
+        queue: &mut Queue,
+        in_flight: &mut InFlight,
+        max_in_flight: usize,
+    ) -> Sending {
+        while to != Route::Nowhere && in_flight.len() < max_in_flight {
+            // The followers can commit without this member's disk. Wait for that disk here, or a full queue of the
+            // log would block the consensus thread, and with it the heartbeats.
+            let leads_others = matches!(to, Route::Here { .. }) && !self.log.is_sole_voter();
+            if leads_others && self.log.has_backlog() {
+                return Sending::Backlog;
+            }
+            while queue.has_capacity()
+                && let Ok(waiting) = self.queue.try_recv()
+            {
+                queue.push(waiting);
+            }
+            let Some((batch, taken)) = queue.next_entry(self.clock.wall_ms()) else {
+                break;
+            };
+            let sent = match to {
+                Route::To { leader, term } => {
+                    debug_assert!(taken.is_empty(), "forwarded twice");
+                    Some(self.forward(leader, term, batch))
+                }
+                Route::Here { term } => self.submit(term, batch, taken).await,
+                Route::Nowhere => None,
+            };
+            match sent {
+                Some(submission) => in_flight.push(submission),
+                None => return Sending::Stopped,
+            }
+            debug_assert!(in_flight.len() <= ENTRIES_IN_FLIGHT);
+        }
+        Sending::Done
     }
 
     /// Submits an entry to openraft. Returns `None` if openraft has stopped.

@@ -304,22 +304,8 @@ impl Newcomer {
             let waited = start.elapsed();
             let is_majority = missing.len() * 2 < self.others.len() + 1;
             let is_enough = is_majority && missing.is_subset(&absent) && doubts.is_empty();
-            // If an unknown member has connected, wait for the other founders before giving up this identity. This
-            // founder may just be late: an added member can connect before the other founders have responded.
-            match self.met_non_founder.load(Ordering::Relaxed) {
-                true if missing.is_empty() || waited >= STRANGER_TIMEOUT => {
-                    return Ok(InitialState::Existing(None));
-                }
-                true => {}
-                false if self.is_alone() && waited < FOUNDERS_TIMEOUT => {}
-                false if missing.is_empty() || is_enough => {
-                    self.check_own_address().await?;
-                    // Check again: an unknown member may have connected while this member checked its own address.
-                    if !self.met_non_founder.load(Ordering::Relaxed) {
-                        return Ok(InitialState::New);
-                    }
-                }
-                false => {}
+            if let Some(state) = self.conclude(&missing, is_enough, waited).await? {
+                return Ok(state);
             }
             tokio::select! {
                 Some((id, answer)) = greetings.next() => {
@@ -352,16 +338,48 @@ impl Newcomer {
                     if met_other_cluster && find().await.is_ok() {
                         return Ok(InitialState::Existing(None));
                     }
-                    let missing: Vec<&str> = missing.iter().map(|id| &*self.urls[id]).collect();
-                    warn!(
-                        reason,
-                        "this member has no data; waiting for the members of --initial-cluster at {}, to find out \
-                         whether the cluster already exists",
-                        missing.join(" and ")
-                    );
+                    self.log_waiting(&missing, &reason);
                 }
             }
         }
+    }
+
+    /// Returns how this founder starts, or `None` if it must keep waiting. `missing` has the founders that are not known
+    /// to wait too. `is_enough` is true if the cluster can be founded without them.
+    async fn conclude(
+        &self,
+        missing: &BTreeSet<u64>,
+        is_enough: bool,
+        waited: Duration,
+    ) -> Result<Option<InitialState>, String> {
+        // If an unknown member has connected, wait for the other founders before giving up this identity. This
+        // founder may just be late: an added member can connect before the other founders have responded.
+        match self.met_non_founder.load(Ordering::Relaxed) {
+            true if missing.is_empty() || waited >= STRANGER_TIMEOUT => {
+                return Ok(Some(InitialState::Existing(None)));
+            }
+            true => {}
+            false if self.is_alone() && waited < FOUNDERS_TIMEOUT => {}
+            false if missing.is_empty() || is_enough => {
+                self.check_own_address().await?;
+                // Check again: an unknown member may have connected while this member checked its own address.
+                if !self.met_non_founder.load(Ordering::Relaxed) {
+                    return Ok(Some(InitialState::New));
+                }
+            }
+            false => {}
+        }
+        Ok(None)
+    }
+
+    fn log_waiting(&self, missing: &BTreeSet<u64>, reason: &str) {
+        let missing: Vec<&str> = missing.iter().map(|id| &*self.urls[id]).collect();
+        warn!(
+            reason,
+            "this member has no data; waiting for the members of --initial-cluster at {}, to find out \
+             whether the cluster already exists",
+            missing.join(" and ")
+        );
     }
 
     /// Fails if this member's own address leads to another process with the same ID. An unreachable address is no
