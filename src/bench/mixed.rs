@@ -117,6 +117,21 @@ struct Workload {
 }
 
 impl Mixed {
+    /// Creates the state of a mix that starts after `revision`.
+    fn workload(&self, keys: KeySpace, prefix: String, revision: i64) -> Workload {
+        let checker = Checker::new(keys.size(), revision);
+        Workload {
+            keys,
+            filler: random_bytes(self.val_size - STAMP_BYTES as i64),
+            start: Instant::now(),
+            writes: Cell::new(0),
+            newest: RefCell::new(vec![(0, 0); keys.size() as usize]),
+            checker: self.check.then(|| RefCell::new(checker)),
+            is_written: Cell::new(false),
+            prefix,
+        }
+    }
+
     pub async fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let mix = shares(&self.mix)?;
         let keys = KeySpace::new(self.key_space_size, false, self.zipf)?;
@@ -130,17 +145,7 @@ impl Mixed {
             start_revision: revision(&control_client, &prefix).await? + 1,
             ..Default::default()
         };
-        let checker = Checker::new(keys.size(), everything.start_revision - 1);
-        let workload = Workload {
-            keys,
-            filler: random_bytes(self.val_size - STAMP_BYTES as i64),
-            start: Instant::now(),
-            writes: Cell::new(0),
-            newest: RefCell::new(vec![(0, 0); keys.size() as usize]),
-            checker: self.check.then(|| RefCell::new(checker)),
-            is_written: Cell::new(false),
-            prefix,
-        };
+        let workload = self.workload(keys, prefix, everything.start_revision - 1);
         let mut watcher = control_client.watch().create(everything.clone()).await?;
         let silent = Recorder::new(workload.start);
         tokio::try_join!(

@@ -185,32 +185,7 @@ impl Follower {
             ));
         }
         let is_verified = Cell::new(false);
-        let compare = async {
-            loop {
-                let (start, at) = (Instant::now(), revision.get());
-                let pause = match compare::compare(&source, &target, at).await {
-                    Ok(()) => {
-                        let lag = source.revision().await? - revision.get();
-                        say(format_args!(
-                            "Equal at revision {at}; the copy is {} revisions behind.",
-                            lag.max(0)
-                        ));
-                        if !is_verified.replace(true) {
-                            cut_over.changed.notify_one();
-                        }
-                        COMPARE_PAUSE
-                    }
-                    Err(Stop::Retry(reason)) => {
-                        cli::remark(format_args!(
-                            "cannot compare revision {at}: {reason}; retrying"
-                        ));
-                        POLL_PAUSE
-                    }
-                    fatal => return fatal,
-                };
-                tokio::time::sleep(pause.max(start.elapsed() * PAUSE_FACTOR)).await;
-            }
-        };
+        let compare = compare_periodically(&source, &target, &revision, &is_verified, cut_over);
         let is_due = || cut_over.is_set.get() && is_verified.get();
         let follow = async {
             let mut has_reported_lag = false;
@@ -547,6 +522,41 @@ impl Follower {
     async fn replace_users(&self, users: FollowUsers) -> Result<()> {
         self.step(Step::Users(users)).await?;
         self.target.check(self.target.client.login().await)
+    }
+}
+
+/// Compares the clusters at the copy's current `revision`, repeatedly. The first success sets `is_verified` and wakes a
+/// waiting cut-over. Returns only with an error.
+async fn compare_periodically(
+    source: &Side,
+    target: &Side,
+    revision: &Cell<i64>,
+    is_verified: &Cell<bool>,
+    cut_over: &Trigger,
+) -> Result<()> {
+    loop {
+        let (start, at) = (Instant::now(), revision.get());
+        let pause = match compare::compare(source, target, at).await {
+            Ok(()) => {
+                let lag = source.revision().await? - revision.get();
+                say(format_args!(
+                    "Equal at revision {at}; the copy is {} revisions behind.",
+                    lag.max(0)
+                ));
+                if !is_verified.replace(true) {
+                    cut_over.changed.notify_one();
+                }
+                COMPARE_PAUSE
+            }
+            Err(Stop::Retry(reason)) => {
+                cli::remark(format_args!(
+                    "cannot compare revision {at}: {reason}; retrying"
+                ));
+                POLL_PAUSE
+            }
+            fatal => return fatal,
+        };
+        tokio::time::sleep(pause.max(start.elapsed() * PAUSE_FACTOR)).await;
     }
 }
 
