@@ -1,15 +1,18 @@
 //! Schedules requests: either as fast as possible, or at a fixed rate.
 //!
 //! The runtime's timer has a resolution of one millisecond, which is longer than most requests take. So a separate
-//! thread sleeps in the kernel and sends each due time when it arrives.
+//! thread sleeps in the kernel and releases each request when it is due.
 
 use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::sync::Weak;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 use std::time::Instant;
 
-use tokio::sync::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::Semaphore;
 
 use crate::cli::failure::Failure;
 use crate::runtime::threads;
@@ -44,76 +47,102 @@ impl Plan {
             ..self
         })
     }
+
+    /// Returns how long after the start request `number` is due. Requires a rate limit.
+    fn due_after(&self, number: u64) -> Duration {
+        Duration::from_secs_f64(number as f64 / self.rate as f64)
+    }
+
+    /// Returns true if request `number`, which is due `after` the start, is part of the load.
+    fn includes(&self, number: u64, after: Duration) -> bool {
+        number < self.total && (self.duration.is_zero() || after < self.duration)
+    }
 }
 
 /// Yields the request numbers `0..total`, each with its due time.
 pub struct Pacer {
     plan: Plan,
     start: Instant,
-    /// The next request number and due time. One lock protects both, so that a worker gets a matching pair.
-    due: Mutex<Due>,
-}
-
-enum Due {
-    /// No rate limit: the next request is due when a client is free.
-    Free { next: u64 },
-    /// With a rate limit: due times arrive at that rate, whether or not a client is free.
-    Paced {
-        next: u64,
-        moments: mpsc::UnboundedReceiver<Instant>,
-    },
+    /// The number of the next request.
+    next: AtomicU64,
+    /// One permit for each request that is due and not sent yet. Closed once all requests are due.
+    due: Arc<Semaphore>,
 }
 
 impl Pacer {
     pub fn new(plan: Plan) -> Pacer {
-        let due = match plan.rate {
-            0 => Due::Free { next: 0 },
-            _ => Due::Paced {
-                next: 0,
-                moments: keep_rate(plan),
-            },
-        };
+        let (start, due) = (Instant::now(), Arc::new(Semaphore::new(0)));
+        if plan.rate == 0 {
+            due.close();
+        } else {
+            let due = Arc::downgrade(&due);
+            let started = threads::spawn("pacer", move || keep_rate(plan, start, &due));
+            started.expect("the system can start a thread");
+        }
         Pacer {
             plan,
-            start: Instant::now(),
-            due: Mutex::new(due),
+            start,
+            next: AtomicU64::new(0),
+            due,
         }
     }
 
     pub async fn next(&self) -> Option<(u64, Instant)> {
-        let mut due = self.due.lock().await;
-        let (next, moment) = match &mut *due {
-            Due::Free { next } => (next, Instant::now()),
-            Due::Paced { next, moments } => (next, moments.recv().await?),
+        if let Ok(permit) = self.due.acquire().await {
+            permit.forget();
+        }
+        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let after = match self.plan.rate {
+            // Without a rate limit, a request is due when a client is free.
+            0 => self.start.elapsed(),
+            _ => self.plan.due_after(number),
         };
-        let number = *next;
-        *next += 1;
-        let late = !self.plan.duration.is_zero() && moment - self.start >= self.plan.duration;
-        (number < self.plan.total && !late).then_some((number, moment))
+        let is_included = self.plan.includes(number, after);
+        is_included.then(|| (number, self.start + after))
     }
 }
 
-fn keep_rate(plan: Plan) -> mpsc::UnboundedReceiver<Instant> {
-    // The channel holds the due times of overdue requests. It is unbounded, because dropping one would hide a latency.
-    let (sender, moments) = mpsc::unbounded_channel();
-    let start = Instant::now();
-    let started = threads::spawn("pacer", move || {
-        // By default the kernel may extend each sleep by 50 µs. If disabling that fails, sleeps are only less precise.
-        let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
-        for n in 0..plan.total {
-            let after = Duration::from_secs_f64(n as f64 / plan.rate as f64);
-            if !plan.duration.is_zero() && after >= plan.duration {
-                return;
-            }
-            let early = (start + after).saturating_duration_since(Instant::now());
-            if !early.is_zero() {
-                thread::sleep(early);
-            }
-            if sender.send(start + after).is_err() {
-                return;
-            }
+/// Adds a permit to `due` at each due time, whether or not a client is free. Ends early if the [`Pacer`] is dropped.
+fn keep_rate(plan: Plan, start: Instant, due: &Weak<Semaphore>) {
+    // By default the kernel may extend each sleep by 50 µs. If disabling that fails, sleeps are only less precise.
+    let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
+    for number in 0..plan.total {
+        let after = plan.due_after(number);
+        if !plan.includes(number, after) {
+            break;
         }
-    });
-    started.expect("the system can start a thread");
-    moments
+        let early = (start + after).saturating_duration_since(Instant::now());
+        if !early.is_zero() {
+            thread::sleep(early);
+        }
+        match due.upgrade() {
+            Some(due) => due.add_permits(1),
+            None => return,
+        }
+    }
+    if let Some(due) = due.upgrade() {
+        due.close();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn paced_requests_are_never_early_and_end_with_the_duration() {
+        let pacer = Pacer::new(Plan {
+            total: u64::MAX,
+            rate: 1000,
+            is_open: true,
+            duration: Duration::from_micros(4500),
+        });
+        for expected in 0..5 {
+            let (number, due) = pacer.next().await.unwrap();
+            assert_eq!(number, expected);
+            assert_eq!(due, pacer.start + Duration::from_millis(expected));
+            assert!(due <= Instant::now());
+        }
+        assert_eq!(pacer.next().await, None);
+    }
 }
