@@ -34,6 +34,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 pub use self::connections::Admission;
@@ -191,9 +192,9 @@ pub struct Account {
     /// Bytes that the client has read since the last check for a stall.
     sent: AtomicUsize,
     released: Notify,
-    /// Orders the calls of this connection that wait for memory. Only the lock holder is woken when another connection
-    /// releases memory.
-    queue: tokio::sync::Mutex<()>,
+    /// Orders the calls of this connection that wait for memory. It has one permit, and only the call with the permit is
+    /// woken when another connection releases memory.
+    queue: Semaphore,
 }
 
 #[derive(Default)]
@@ -231,7 +232,7 @@ impl Account {
             held: Mutex::default(),
             sent: AtomicUsize::new(0),
             released: Notify::new(),
-            queue: tokio::sync::Mutex::new(()),
+            queue: Semaphore::new(1),
         }
     }
 
@@ -428,7 +429,7 @@ impl Charge {
         // A stream that has started must not wait for other responses: its client may read those only afterwards.
         let is_new = self.bytes == 0 && !self.is_urgent;
         let _first = match is_new {
-            true => Some(account.queue.lock().await),
+            true => Some(account.queue.acquire().await.expect("never closed")),
             false => None,
         };
         let pool = &account.budget.pools[kind as usize];

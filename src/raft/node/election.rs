@@ -139,10 +139,11 @@ impl Node {
 
     /// Begins a leadership transfer, without waiting for it.
     pub(in crate::raft) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
-        // Take the lock that blocks membership changes: if the target were removed now, openraft would wait for it
-        // forever and accept no writes. A stalled member continues without the lock. The lock may never be released
+        // Take the permit for membership changes: if the target were removed now, openraft would wait for it
+        // forever and accept no writes. A stalled member continues without the permit. The permit may never be released
         // then, but no membership change can begin either.
-        let no_change = tokio::time::timeout(self.timing().election, self.changing().lock()).await;
+        let no_change =
+            tokio::time::timeout(self.timing().election, self.changing().acquire()).await;
         if no_change.is_err() && self.stall().is_none() || !self.has_vote(to) {
             return Err(ApiError::BadLeaderTransferee);
         }

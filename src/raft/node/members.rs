@@ -54,7 +54,7 @@ enum Failure {
 /// time. A round ends when the member has reached that index. Under load, a member may never have the whole log, so it
 /// counts as caught up once a round takes little more than an election timeout.
 #[derive(Debug, Default)]
-pub struct Rounds(BTreeMap<u64, (u64, Uptime)>);
+struct Rounds(BTreeMap<u64, (u64, Uptime)>);
 
 impl Rounds {
     /// Returns true if the member has completed its catch-up round within `limit`. A completed round starts the next
@@ -202,7 +202,7 @@ impl Node {
     }
 
     async fn change_here(&self, change: &MemberChange) -> Result<LogId, Failure> {
-        let _one_at_a_time = self.changing().lock().await;
+        let _one_at_a_time = self.changing().acquire().await.expect("never closed");
         loop {
             if !self.is_leader() {
                 return Err(Failure::Later);
@@ -492,17 +492,18 @@ impl Node {
 
     /// While this member leads, promotes added members to voters once they have caught up.
     pub(super) async fn promote_added_members(self) {
+        let mut rounds = Rounds::default();
         loop {
             self.0.pinged.notified().await;
-            self.promote_added_member().await;
+            self.promote_added_member(&mut rounds).await;
         }
     }
 
-    async fn promote_added_member(&self) {
+    async fn promote_added_member(&self, rounds: &mut Rounds) {
         if !self.is_leader() {
             return;
         }
-        let Ok(mut rounds) = self.changing().try_lock() else {
+        let Ok(_one_at_a_time) = self.changing().try_acquire() else {
             return;
         };
         let (log_id, effective) = self.effective();
@@ -512,7 +513,7 @@ impl Node {
                 && !voters.contains(id)
                 && self.peers().is_active(**id)
                 && self.has_caught_up(**id)
-                && self.keeps_up(**id, &mut rounds)
+                && self.keeps_up(**id, rounds)
         });
         let Some(id) = joining.map(|(id, _)| *id) else {
             return;

@@ -33,6 +33,7 @@ use openraft::errors::RaftError;
 use parking_lot::Mutex;
 use parking_lot::RwLock;
 use tokio::sync::Notify;
+use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
@@ -45,7 +46,6 @@ use self::components::cannot_start;
 use self::consensus::Consensus;
 use self::given_up::GivenUp;
 use self::leaders::Leaders;
-use self::members::Rounds;
 use self::ranges::Limits;
 pub use self::ranges::response_memory;
 use self::reads::QUORUM_TIMEOUT;
@@ -117,8 +117,8 @@ struct Inner {
     given_up: GivenUp,
 
     rules: Rules,
-    /// Held while this member, as the leader, changes the membership. Contains the progress of joining members.
-    changing: tokio::sync::Mutex<Rounds>,
+    /// One permit: the leader runs one membership change or begins one leadership transfer at a time, in FIFO order.
+    changing: Semaphore,
     /// Notified after each round of pings.
     pinged: Notify,
     /// Cancelled once this member was removed from the cluster.
@@ -137,9 +137,11 @@ struct Inner {
     missed_soon: AtomicU64,
     /// Leases whose forwarded renewals timed out on this member. See [`Node::scan_leases`].
     late_renewals: Mutex<BTreeSet<LeaseId>>,
-    /// The leader's last response about the start revision of new watches. Locked while this member asks the leader
-    /// again.
-    watch_answer: tokio::sync::Mutex<Option<watches::LeaderAnswer>>,
+    /// One permit: one request to the leader about the start revision of watches is in flight at a time. The watch
+    /// requests that wait meanwhile can often use its response.
+    watch_request: Semaphore,
+    /// The leader's last response about the start revision of new watches.
+    watch_answer: Mutex<Option<watches::LeaderAnswer>>,
 
     requests: Requests,
     max_request_bytes: usize,
@@ -274,7 +276,7 @@ impl Node {
             is_new,
             given_up,
             rules: options.rules,
-            changing: tokio::sync::Mutex::default(),
+            changing: Semaphore::new(1),
             pinged: Notify::new(),
             removed: CancellationToken::new(),
             handed_over_in: AtomicU64::new(0),
@@ -284,7 +286,8 @@ impl Node {
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),
             late_renewals: Mutex::default(),
-            watch_answer: tokio::sync::Mutex::default(),
+            watch_request: Semaphore::new(1),
+            watch_answer: Mutex::default(),
             max_request_bytes: options.max_request_bytes,
             queues,
             limits: Limits::default(),

@@ -10,11 +10,11 @@ use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::RwLockReadGuard;
 use parking_lot::RwLockWriteGuard;
+use tokio::sync::Semaphore;
 use tokio::sync::watch;
 
 use super::Node;
 use super::leaders;
-use super::members::Rounds;
 use crate::cluster::Cluster;
 use crate::error::Fault;
 use crate::machine::Machine;
@@ -300,7 +300,7 @@ impl Node {
         self.0.rules
     }
 
-    pub(in crate::raft) fn changing(&self) -> &tokio::sync::Mutex<Rounds> {
+    pub(in crate::raft) fn changing(&self) -> &Semaphore {
         &self.0.changing
     }
 

@@ -41,6 +41,7 @@ impl Arrival {
 
 /// The leader's last report of how far it has applied the log. It is valid for watch requests that arrived between
 /// `from` and `until`.
+#[derive(Clone, Copy)]
 pub(super) struct LeaderAnswer {
     from: Uptime,
     until: Uptime,
@@ -83,8 +84,9 @@ impl Node {
     /// Returns what the leader had applied shortly before `at`, or zeros if no leader responds. Watch requests that
     /// arrive together share one request to the leader.
     async fn leader_before(&self, at: Uptime) -> kvpb::Applied {
-        let mut last = self.0.watch_answer.lock().await;
-        if let Some(last) = &*last {
+        let _one_at_a_time = self.0.watch_request.acquire().await.expect("never closed");
+        let last = *self.0.watch_answer.lock();
+        if let Some(last) = last {
             let last_contact = self.0.role.last_contact_of_any_leader().unwrap_or_default();
             let is_still_alone =
                 last.applied.is_none() && !self.has_leader() && last_contact <= last.until;
@@ -96,7 +98,7 @@ impl Node {
         let asked = self.ask_applied_before(at, shortly);
         let asked = tokio::time::timeout(self.timing().election, asked).await;
         let applied = asked.ok().and_then(Result::ok);
-        *last = Some(LeaderAnswer {
+        let answer = LeaderAnswer {
             from: at,
             until: match applied {
                 Some(_) => at + shortly,
@@ -105,7 +107,8 @@ impl Node {
                 None => self.clock().uptime(),
             },
             applied,
-        });
+        };
+        *self.0.watch_answer.lock() = Some(answer);
         applied.unwrap_or_default()
     }
 

@@ -624,7 +624,7 @@ async fn removal_is_rejected_if_the_quorum_would_need_a_joining_member() {
     .await;
     add(&leader, 77).await;
     // While this lock is held, no member is promoted to voter.
-    let changing = leader.changing().lock().await;
+    let changing = leader.changing().acquire().await.expect("never closed");
     let joining = join(&scratch, &net, &leader).await;
     assert!(!leader.is_needed_for_quorum(id(&removed)));
 
@@ -650,7 +650,7 @@ async fn member_without_a_vote_does_not_take_over_leadership() {
     let leader = &nodes[0];
     add(leader, 77).await;
     // While this lock is held, no member is promoted to voter.
-    let changing = leader.changing().lock().await;
+    let changing = leader.changing().acquire().await.expect("never closed");
     let joining = join(&scratch, &net, leader).await;
     let id = leader.identity().member_id;
     // The leader's address refuses connections from now on, as if its process had exited.

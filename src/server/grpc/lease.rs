@@ -1,11 +1,12 @@
 //! The Lease service: grant, revoke, keep alive, time to live and list.
 
 use std::sync::Arc;
+use std::sync::OnceLock;
 
 use futures_util::StreamExt;
 use futures_util::stream;
 use http_body_util::BodyExt;
-use tokio::sync::Mutex;
+use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::codec::EncodeBody;
 use tonic::codec::SingleMessageCompressionOverride;
@@ -121,7 +122,8 @@ pub async fn list(session: &mut Session, _: LeaseLeasesRequest) -> Result<LeaseL
 pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
     let renewals = Arc::new(Renewals {
         session,
-        who: Mutex::default(),
+        who: OnceLock::new(),
+        identifying: Semaphore::new(1),
     });
     let requests = stream::try_unfold(requests, |mut requests| async move {
         let Some(request) = requests.message::<LeaseKeepAliveRequest>().await? else {
@@ -152,9 +154,10 @@ pub fn keep_alive(session: Session, requests: Inbound<Received>) -> Messages {
 
 struct Renewals {
     session: Session,
-    /// The user of the keep-alive stream. The first renewal after authentication is enabled identifies the user, and
-    /// later renewals wait for this mutex.
-    who: Mutex<Who>,
+    /// The user of the keep-alive stream. It is set by the first renewal after authentication is enabled.
+    who: OnceLock<Who>,
+    /// One permit: one renewal at a time checks the credentials, and the renewals behind it use the result.
+    identifying: Semaphore,
 }
 
 impl Renewals {
@@ -185,14 +188,15 @@ impl Renewals {
     }
 
     async fn identify(&self) -> Result<Who, Error> {
-        let (session, mut who) = (&self.session, self.who.lock().await);
-        if *who == Who::Anonymous {
-            *who = session
-                .member
-                .identify(&session.credentials)
-                .await?
-                .without_expiry();
+        let _one_at_a_time = self.identifying.acquire().await.expect("never closed");
+        if let Some(who) = self.who.get() {
+            return Ok(who.clone());
         }
-        Ok(who.clone())
+        let session = &self.session;
+        let who = session.member.identify(&session.credentials).await?;
+        Ok(match who.without_expiry() {
+            Who::Anonymous => Who::Anonymous,
+            who => self.who.get_or_init(|| who).clone(),
+        })
     }
 }

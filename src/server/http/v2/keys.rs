@@ -334,6 +334,7 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
 
 /// Serializes an event. Caches the last result, because thousands of watchers may receive the same event.
 fn page_of(event: &Arc<V2Event>) -> Bytes {
+    /// The last event and its serialized form.
     static LAST: Mutex<Option<(Arc<V2Event>, Bytes)>> = Mutex::new(None);
     let mut last = LAST.lock();
     if let Some((known, page)) = &*last
