@@ -1,5 +1,6 @@
 //! Checks of the source tree: modules import only lower layers, core modules are deterministic, all refusals
-//! are in the catalogue, tasks have names and owners, no to-do markers remain, and tests do not sleep.
+//! are in the catalogue, tasks have names and owners, no lock is asynchronous, no to-do markers remain, and tests do
+//! not sleep.
 
 use std::fs;
 use std::path::Path;
@@ -174,6 +175,32 @@ fn grpc_services_do_not_lock_the_store() {
         let locks = text.contains(".machine()") || text.contains(".machine_mut()");
         assert!(!locks, "{}", path.display());
     }
+}
+
+/// tokio's locks exist to be held across an `.await`. For all other locks, clippy's `await_holding_lock` rejects that.
+#[test]
+fn sources_use_no_async_locks() {
+    // The last three imports would hide a lock from this check.
+    let names = [
+        "tokio::sync::Mutex",
+        "tokio::sync::RwLock",
+        "futures_util::lock",
+        "tokio::sync::{",
+        "tokio::sync::*",
+        "tokio::sync;",
+    ];
+    let mut found = Vec::new();
+    for path in rust_files(Path::new("src")) {
+        let text = fs::read_to_string(&path).expect("readable source");
+        for name in names.iter().filter(|name| text.contains(**name)) {
+            found.push(format!("{}: {name}", path.display()));
+        }
+    }
+    assert!(
+        found.is_empty(),
+        "see \"Locks\" in docs/architecture.md:\n{}",
+        found.join("\n")
+    );
 }
 
 /// Returns the first argument of each call of a function whose name starts with `prefix`.
