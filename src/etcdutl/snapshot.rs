@@ -21,6 +21,7 @@ use crate::machine::snapshot::Status;
 use crate::proto::json::Json;
 use crate::raft;
 use crate::raft::Initial;
+use crate::raft::InitialCluster;
 use crate::storage::engine::Kind;
 use crate::text::human_size;
 use crate::text::table::Grid;
@@ -239,7 +240,7 @@ impl Restore {
             wal_dir: dir(&self.wal_dir),
             initial: Initial {
                 name: self.name.clone(),
-                cluster: self.initial_cluster.clone(),
+                cluster: InitialCluster::parse(&self.initial_cluster),
                 token: self.initial_cluster_token.clone(),
                 advertise_peer_urls: urls.map(|url| url.trim().to_string()).collect(),
                 ..Initial::default()

@@ -54,6 +54,7 @@ pub use start::data_dir::member_dirs;
 pub use start::data_dir::remove_unfinished;
 pub use start::imported::Imported;
 pub use start::initial::Initial;
+pub use start::initial::InitialCluster;
 pub use start::initial::InitialState;
 pub use start::newcomer::KnownMember;
 pub use start::newcomer::Newcomer;

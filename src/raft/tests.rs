@@ -542,7 +542,7 @@ fn founder(scratch: &Scratch, number: usize, members: usize) -> Options {
     options.data_dir.push(number.to_string());
     options.initial = Initial {
         name: format!("m{number}"),
-        cluster: cluster.join(","),
+        cluster: InitialCluster::parse(&cluster.join(",")),
         advertise_peer_urls: vec![format!("http://m{number}:1")],
         ..Initial::default()
     };

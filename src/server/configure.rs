@@ -40,21 +40,22 @@ pub fn log_command_line() {
 }
 
 /// Adds the environment variables to the flags, or replaces the flags with a configuration file, and validates them.
-pub fn configure(typed: FlagValues, for_people: bool) -> Result<Config, ConfigError> {
+pub fn configure(typed: FlagValues, is_at_terminal: bool) -> Result<Config, ConfigError> {
     let environment: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
         .collect();
     let typed = match config_file(&typed, &environment) {
         Some(path) => from_file(&path)?,
-        None => from_environment(typed, environment, for_people)?,
+        None => from_environment(typed, environment, is_at_terminal)?,
     };
     let logging = config::logging(&typed).map_err(|refusal| match refusal {
         LogRefusal::Level(_) => ConfigError::Level(refusal.to_string()),
         LogRefusal::Flags(reason) => early(reason),
     })?;
-    let wishes = ["logger", "log-outputs", "log-level", "log-format"];
-    let for_people = for_people && !wishes.iter().any(|flag| typed.is_explicit(flag));
-    if !for_people && let Err(error) = telemetry::configure(logging) {
+    let log_flags = ["logger", "log-outputs", "log-level", "log-format"];
+    let keeps_terminal_log =
+        is_at_terminal && !log_flags.iter().any(|flag| typed.is_explicit(flag));
+    if !keeps_terminal_log && let Err(error) = telemetry::configure(logging) {
         return Err(early(os_text(&error)));
     }
     let checked = Config::check(&typed);

@@ -44,9 +44,13 @@ struct Row {
 
 /// The addresses of the other members in `--initial-cluster`.
 pub fn others(config: &Config) -> Vec<Url> {
-    let members = Url::parse_members(&config.initial_cluster).unwrap_or_default();
-    let others = members.into_iter().filter(|(name, _)| *name != config.name);
-    others.flat_map(|(_, urls)| urls).collect()
+    // As in etcd, a member with data ignores an invalid value. For a member without data, `Config::bootstrap_members`
+    // reports the error.
+    let Ok(members) = config.initial_cluster.members() else {
+        return Vec::new();
+    };
+    let others = members.iter().filter(|(name, _)| **name != config.name);
+    others.flat_map(|(_, urls)| urls).cloned().collect()
 }
 
 /// Fetches the member list from `others`, and finds the member that has this member's peer URLs.

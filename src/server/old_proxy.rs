@@ -52,6 +52,7 @@ use crate::net::RequestBody;
 use crate::net::Settings;
 use crate::net::Target;
 use crate::net::Url;
+use crate::raft::InitialCluster;
 use crate::runtime::signals::ShutdownCause;
 use crate::runtime::signals::Signals;
 use crate::runtime::systemd::notify_init;
@@ -104,10 +105,10 @@ pub fn is_wanted(config: &Config) -> Result<bool, Fault> {
     }
 }
 
-/// Runs the proxy until it receives a signal. `members` has the format of `--initial-cluster`, if already discovered.
+/// Runs the proxy until it receives a signal. `members` is `None` unless discovery has already found them.
 pub async fn run(
     config: &Config,
-    members: Option<String>,
+    members: Option<InitialCluster>,
     signals: &mut Signals,
 ) -> Result<ShutdownCause, Fault> {
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
@@ -121,8 +122,8 @@ pub async fn run(
                 ending = signals.next() => return Ok(ending),
             },
         };
-        let members = Url::parse_members(&members).map_err(Fault::Misconfigured)?;
-        peers = members.into_values().flatten().collect();
+        let members = members.members().map_err(Fault::Misconfigured)?;
+        peers = members.values().flatten().cloned().collect();
     }
     let client_tls = match config.client_tls.is_empty() {
         true => config.peer_tls.clone(),

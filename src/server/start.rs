@@ -100,6 +100,7 @@ pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, 
         Ok(started) => started,
         Err(StartError::Full(members)) => {
             info!("discovery cluster full, falling back to proxy");
+            let members = raft::InitialCluster::parse(&members);
             return old_proxy::run(&config, Some(members), &mut signals).await;
         }
         Err(StartError::Fault(fault)) => return Err(fault),

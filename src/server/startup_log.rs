@@ -84,7 +84,7 @@ fn cluster_fields(config: &Config) -> Fields {
         ),
         ("cors", config.cors.clone().into()),
         ("host-whitelist", config.host_whitelist.clone().into()),
-        ("initial-cluster", config.initial_cluster.clone().into()),
+        ("initial-cluster", config.initial_cluster.text().into()),
         ("initial-cluster-state", state.into()),
         ("initial-cluster-token", config.token.clone().into()),
     ]

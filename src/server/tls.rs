@@ -16,7 +16,6 @@ use crate::net::Url;
 use crate::net::tls::Acceptor;
 use crate::net::tls::Endpoint;
 use crate::net::tls::Options;
-use crate::net::tls::Settings;
 use crate::net::tls::make_certificate;
 use crate::runtime::blocking::blocking;
 
@@ -209,9 +208,8 @@ impl Side {
         auto_tls: bool,
         config: &Config,
     ) -> Result<Side, String> {
-        let (min, max) = &config.tls_versions;
         let mut options = given.clone();
-        options.settings = Settings::new(min, max, &config.cipher_suites)?;
+        options.settings = config.tls_policy.settings()?;
         let secure = urls.iter().filter(|url| url.is_secure());
         let hosts: Vec<String> = secure.map(|url| url.host().to_string()).collect();
         if auto_tls && !options.is_empty() {
@@ -231,7 +229,7 @@ impl Side {
         if !options.is_empty() {
             info!(
                 "tls-info" = %options,
-                "cipher-suites" = config.cipher_suites.join(","),
+                "cipher-suites" = config.logged.cipher_suites,
                 "starting with {name} TLS"
             );
         }

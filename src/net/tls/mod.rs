@@ -24,8 +24,8 @@ pub use self::accept::Endpoint;
 pub use self::connect::Connector;
 pub use self::errors::reworded;
 pub use self::self_signed::make as make_certificate;
+pub use self::settings::Policy;
 pub use self::settings::Settings;
-pub use self::settings::check_versions;
 pub use self::summary::Summary;
 
 use self::verify::Rules;

@@ -52,20 +52,59 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// `suites` applies only to TLS 1.2. The suites of TLS 1.3 are not configurable.
+    /// Parses the flags, and reports their errors and warnings at once.
     pub fn new(min: &str, max: &str, suites: &[String]) -> Result<Settings, String> {
-        let settings = Settings::default();
+        Policy::parse(min, max, suites)?.settings()
+    }
+}
+
+/// The flags for TLS versions and cipher suites, parsed.
+#[derive(Clone, Debug)]
+pub struct Policy {
+    /// An error if the cipher suites are invalid. etcd reports that only when it sets up its listeners.
+    settings: Result<Settings, String>,
+    /// The requested suites that are in `WEAK`.
+    ignored: Vec<String>,
+}
+
+impl Policy {
+    /// Fails if the versions are invalid. `suites` applies only to TLS 1.2: the suites of TLS 1.3 are not configurable.
+    pub fn parse(min: &str, max: &str, suites: &[String]) -> Result<Policy, String> {
+        let all = Settings::default();
         let (min, max) = check_versions(min, max, suites)?;
-        let versions = settings.versions.into_iter();
+        let versions = all.versions.into_iter();
         let versions = versions.filter(|it| (min..=max).contains(&rank(it.version)));
-        Ok(Settings {
-            versions: versions.collect(),
-            provider: match suites.is_empty() {
-                true => settings.provider,
-                false => Arc::new(limited(suites, max)?),
-            },
+        let provider = match suites.is_empty() {
+            true => Ok(all.provider),
+            false => limited(suites, max).map(Arc::new),
+        };
+        Ok(Policy {
+            settings: provider.map(|provider| Settings {
+                versions: versions.collect(),
+                provider,
+            }),
+            ignored: suites
+                .iter()
+                .filter(|name| is_weak(name))
+                .cloned()
+                .collect(),
         })
     }
+
+    /// Logs a warning for each ignored suite. Fails if the cipher suites are invalid.
+    pub fn settings(&self) -> Result<Settings, String> {
+        for name in &self.ignored {
+            warn!(
+                suite = name,
+                "ignoring a weak TLS cipher suite; remove it from --cipher-suites"
+            );
+        }
+        self.settings.clone()
+    }
+}
+
+fn is_weak(name: &str) -> bool {
+    WEAK.contains(&name)
 }
 
 fn rank(version: ProtocolVersion) -> usize {
@@ -74,7 +113,7 @@ fn rank(version: ProtocolVersion) -> usize {
 }
 
 /// Checks that the TLS version and cipher suite flags are consistent. Returns the versions' positions in `VERSIONS`.
-pub fn check_versions(min: &str, max: &str, suites: &[String]) -> Result<(usize, usize), String> {
+fn check_versions(min: &str, max: &str, suites: &[String]) -> Result<(usize, usize), String> {
     let find = |name: &str, default: usize| match name {
         "" => Ok(default),
         _ => VERSIONS
@@ -103,14 +142,8 @@ fn limited(names: &[String], newest: usize) -> Result<CryptoProvider, String> {
         let mut suites = provider.cipher_suites.iter();
         suites.any(|suite| suite.tls13().is_none() && has_name(suite.suite(), name))
     };
-    for name in names.iter().filter(|name| !known(name)) {
-        match WEAK.contains(&name.as_str()) {
-            true => warn!(
-                suite = name,
-                "ignoring a weak TLS cipher suite; remove it from --cipher-suites"
-            ),
-            false => return Err(format!("unexpected TLS cipher suite {name:?}")),
-        }
+    if let Some(name) = names.iter().find(|name| !known(name) && !is_weak(name)) {
+        return Err(format!("unexpected TLS cipher suite {name:?}"));
     }
     if newest == 0 && !names.iter().any(|name| known(name)) {
         return Err("--cipher-suites has only weak cipher suites, which are not supported; add a stronger one".into());

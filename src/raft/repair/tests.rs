@@ -16,6 +16,7 @@ use crate::proto::kvpb::Refusal;
 use crate::proto::kvpb::member_change::Change;
 use crate::raft::Alone;
 use crate::raft::Fatal;
+use crate::raft::InitialCluster;
 use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::peers::wire::Frames;
@@ -201,7 +202,7 @@ async fn identify<'a>(
 ) -> Result<Identity, Fault> {
     let initial = Initial {
         name: "m".into(),
-        cluster: "m=http://m:1,a=http://a:1,b=http://b:1".into(),
+        cluster: InitialCluster::parse("m=http://m:1,a=http://a:1,b=http://b:1"),
         state,
         ..Initial::default()
     };

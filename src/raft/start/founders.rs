@@ -6,6 +6,7 @@
 
 use super::data_dir::DataDir;
 use super::initial::Initial;
+use super::initial::InitialCluster;
 use crate::storage;
 use crate::storage::disk;
 use crate::storage::disk::Disk;
@@ -20,17 +21,17 @@ pub fn load_or_save(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> storag
         return Ok(initial.clone());
     }
     if !dir.has_log {
-        let text = serde_json::json!([initial.cluster, initial.token]).to_string();
+        let text = serde_json::json!([initial.cluster.text(), initial.token]).to_string();
         disk::replace_text(disk, &dir.member, NAME, &text)?;
         return Ok(initial.clone());
     }
     // If no founders were saved, use the flags unchanged. The flags only matter if the log is empty, and are then
     // rejected.
     let text = disk::read_text(disk, &dir.member.join(NAME)).unwrap_or_default();
-    let noted = text.and_then(|text| serde_json::from_str(&text).ok());
+    let noted = text.and_then(|text| serde_json::from_str::<(String, String)>(&text).ok());
     Ok(match noted {
         Some((cluster, token)) => Initial {
-            cluster,
+            cluster: InitialCluster::parse(&cluster),
             token,
             ..initial.clone()
         },

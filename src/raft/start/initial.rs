@@ -20,12 +20,49 @@ pub enum InitialState {
     Existing(Option<Identity>),
 }
 
+/// `--initial-cluster`, parsed. It can hold an error, because etcd rejects an invalid value only if it needs the members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InitialCluster {
+    text: String,
+    members: Result<BTreeMap<String, Vec<Url>>, String>,
+}
+
+impl InitialCluster {
+    /// Parses `name=url[,name=url...]`. Repeated names collect URLs, and empty items are skipped.
+    pub fn parse(text: &str) -> InitialCluster {
+        InitialCluster {
+            text: text.to_string(),
+            members: Url::parse_members(text),
+        }
+    }
+
+    /// The value as it was entered, for the server's log and the data directory.
+    pub fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// Returns the peer URLs by member name, or etcd's message for an invalid value.
+    pub fn members(&self) -> Result<&BTreeMap<String, Vec<Url>>, String> {
+        self.members.as_ref().map_err(String::clone)
+    }
+
+    /// Returns the URLs as text, from which the member IDs are computed.
+    fn url_texts(&self) -> Result<Members, Fault> {
+        let members = self.members().map_err(Fault::Misconfigured)?;
+        let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
+        let members = members
+            .iter()
+            .map(|(name, urls)| (name.clone(), texts(urls)));
+        Ok(members.collect())
+    }
+}
+
 /// The flags that are used only when the data directory is new.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Initial {
     pub name: String,
     /// The value of `--initial-cluster`: `name=url[,name=url...]`.
-    pub cluster: String,
+    pub cluster: InitialCluster,
     pub token: String,
     pub state: InitialState,
     /// The value of `--initial-advertise-peer-urls`. The server has already checked that these URLs match this member's
@@ -39,7 +76,7 @@ impl Default for Initial {
     fn default() -> Initial {
         Initial {
             name: "default".into(),
-            cluster: "default=http://localhost:2380".into(),
+            cluster: InitialCluster::parse("default=http://localhost:2380"),
             token: "etcd-cluster".into(),
             state: InitialState::New,
             advertise_peer_urls: vec!["http://localhost:2380".into()],
@@ -57,14 +94,6 @@ pub struct Plan {
 
 /// Peer URLs by member name, sorted and without repeats.
 pub type Members = BTreeMap<String, BTreeSet<String>>;
-
-/// Reads `--initial-cluster`: repeated names collect URLs, empty items are skipped.
-pub fn parse_initial_cluster(text: &str) -> Result<Members, Fault> {
-    let members = Url::parse_members(text).map_err(Fault::Misconfigured)?;
-    let texts = |urls: Vec<Url>| urls.iter().map(Url::to_string).collect();
-    let members = members.into_iter().map(|(name, urls)| (name, texts(urls)));
-    Ok(members.collect())
-}
 
 /// Rejects an invalid URL with etcd's error message.
 pub fn check_url(url: &str) -> Result<(), Fault> {
@@ -95,7 +124,7 @@ impl Initial {
                 ));
             }
         }
-        let members = parse_initial_cluster(&self.cluster)?;
+        let members = self.cluster.url_texts()?;
         self.check(&members)?;
         // The first entry must be identical on all founders, but their flags may name each other differently.
         // So names are left empty, and each member publishes its own later.
@@ -151,7 +180,7 @@ impl Initial {
     /// Fails unless this member's URLs in `--initial-cluster` and `--initial-advertise-peer-urls` match exactly.
     pub fn check_advertised(&self) -> Result<(), Fault> {
         let refuse = |text: String| Err(Fault::Misconfigured(text));
-        let members = parse_initial_cluster(&self.cluster)?;
+        let members = self.cluster.url_texts()?;
         let planned = members.get(&self.name).cloned().unwrap_or_default();
         let advertised: BTreeSet<String> = self.advertise_peer_urls.iter().cloned().collect();
         let missing: Vec<String> = planned
@@ -200,7 +229,7 @@ mod tests {
     fn initial(name: &str, cluster: &str, advertised: &str) -> Initial {
         Initial {
             name: name.into(),
-            cluster: cluster.into(),
+            cluster: InitialCluster::parse(cluster),
             advertise_peer_urls: advertised.split(',').map(String::from).collect(),
             ..Initial::default()
         }
@@ -216,7 +245,7 @@ mod tests {
             ("a=https://[::1]:1", "a=https://[::1]:1"),
         ];
         for (text, read) in cases {
-            let members = parse_initial_cluster(text).expect(text);
+            let members = InitialCluster::parse(text).url_texts().expect(text);
             assert_eq!(canonical(&members), read);
         }
         let refused = [
@@ -233,7 +262,10 @@ mod tests {
             ("a=http://h:1/path", "URL must not contain a path"),
         ];
         for (text, reason) in refused {
-            let error = parse_initial_cluster(text).expect_err(text).to_string();
+            let error = InitialCluster::parse(text)
+                .url_texts()
+                .expect_err(text)
+                .to_string();
             assert!(error.contains(reason), "{text}: {error}");
         }
     }

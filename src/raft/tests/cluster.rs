@@ -162,7 +162,8 @@ async fn stopped_leader_is_replaced_before_the_election_timeout() {
         options.data_dir.push(number.to_string());
         options.timing.election = Duration::from_secs(5);
         options.initial.name = format!("m{number}");
-        options.initial.cluster = "m1=http://a:1,m2=http://a:2,m3=http://a:3".into();
+        options.initial.cluster =
+            InitialCluster::parse("m1=http://a:1,m2=http://a:2,m3=http://a:3");
         options.initial.advertise_peer_urls = vec![format!("http://a:{number}")];
         nodes.push(net.start(options).await);
     }
@@ -596,7 +597,7 @@ async fn member_behind_the_purged_log_gets_a_snapshot() {
         options.snapshot_count = 20;
         options.snapshot_catchup_entries = 10;
         let mut joining = options.clone();
-        options.initial.cluster = format!("default=http://{engine}:1");
+        options.initial.cluster = InitialCluster::parse(&format!("default=http://{engine}:1"));
         options.initial.advertise_peer_urls = vec![format!("http://{engine}:1")];
         let node = net.start(options).await;
         for number in 0..600 {

@@ -538,7 +538,7 @@ async fn admit_with_empty_log(scratch: &Scratch, node: &Node, has_voted: bool) -
     options.data_dir.push("new");
     options.initial = Initial {
         name: "new".into(),
-        cluster: "m1=http://m1:1,new=http://new:1".into(),
+        cluster: InitialCluster::parse("m1=http://m1:1,new=http://new:1"),
         state: InitialState::Existing(Some(Identity {
             member_id: 77,
             ..node.identity()

@@ -62,7 +62,7 @@ async fn discovered_founders_survive_a_crash_before_the_first_entry() {
     opened.log.close().expect("closed");
     drop(opened);
 
-    options.initial.cluster = String::new();
+    options.initial.cluster = InitialCluster::parse("");
     options.initial.token = Initial::default().token;
     let node = start(options.clone()).await;
     assert_eq!(node.identity(), identity);

@@ -31,7 +31,7 @@ fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {
     options.data_dir.push(number.to_string());
     options.initial = Initial {
         name: format!("m{number}"),
-        cluster: cluster.join(","),
+        cluster: InitialCluster::parse(&cluster.join(",")),
         advertise_peer_urls: vec![url(number)],
         ..Initial::default()
     };

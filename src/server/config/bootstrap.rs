@@ -1,4 +1,4 @@
-//! Parses and validates the members in `--initial-cluster`.
+//! Validates the members in `--initial-cluster`.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ impl Config {
         &self,
         resolve: &dyn Fn(&str) -> Option<String>,
     ) -> Result<BTreeMap<String, Vec<Url>>, String> {
-        let members = Url::parse_members(&self.initial_cluster);
+        let members = self.initial_cluster.members();
         let members =
             members.map_err(|error| format!("error setting up initial cluster: {error}"))?;
         let Some(own) = members.get(&self.name) else {
@@ -27,13 +27,13 @@ impl Config {
         if all.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(format!(
                 "initial cluster {} has duplicate url",
-                canonical(&members)
+                canonical(members)
             ));
         }
         if !self.existing {
-            self.check_own_urls(own, &members, resolve)?;
+            self.check_own_urls(own, members, resolve)?;
         }
-        Ok(members)
+        Ok(members.clone())
     }
 
     fn check_own_urls(

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::AuthToken;
 use super::Config;
 use super::FlagValues;
 use super::Retention;
@@ -17,6 +18,7 @@ use super::source::Service;
 use super::source::Source;
 use crate::client::Keepalive;
 use crate::net::tls;
+use crate::raft::InitialCluster;
 use crate::runtime::threads;
 use crate::server::flags;
 use crate::server::flags::Value;
@@ -34,7 +36,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
     let traces = traces(typed)?;
     let gates = gates::read(typed)?;
     let compact_hash_check = compact_hash_check(typed)?;
-    tls::check_versions(
+    let tls_policy = tls::Policy::parse(
         typed.text("tls-min-version"),
         typed.text("tls-max-version"),
         typed.list("cipher-suites"),
@@ -74,7 +76,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
         listen_metrics: typed.urls("listen-metrics-urls").to_vec(),
         advertise_peer: typed.urls("initial-advertise-peer-urls").to_vec(),
         advertise_client: typed.urls("advertise-client-urls").to_vec(),
-        initial_cluster: typed.text("initial-cluster").to_string(),
+        initial_cluster: InitialCluster::parse(typed.text("initial-cluster")),
         discovery: discovery(typed),
         existing: typed.text("initial-cluster-state") == "existing",
         wait_for_disk: duration(typed, "wait-for-disk"),
@@ -133,11 +135,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
         auto_tls: typed.bool("auto-tls"),
         peer_auto_tls: typed.bool("peer-auto-tls"),
         self_signed_years: typed.uint("self-signed-cert-validity"),
-        tls_versions: (
-            typed.text("tls-min-version").to_string(),
-            typed.text("tls-max-version").to_string(),
-        ),
-        cipher_suites: typed.list("cipher-suites").to_vec(),
+        tls_policy,
         console: typed.bool("console") || typed.bool("console-write"),
         console_write: typed.bool("console-write"),
         enable_gateway: typed.bool("enable-grpc-gateway"),
@@ -149,7 +147,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
         cors: typed.list("cors").to_vec(),
         host_whitelist: typed.list("host-whitelist").to_vec(),
         unsafe_no_fsync: typed.bool("unsafe-no-fsync"),
-        auth_token: typed.text("auth-token").to_string(),
+        auth_token: AuthToken::parse(typed.text("auth-token")),
         auth_token_ttl: Duration::from_secs(typed.uint("auth-token-ttl")),
         bcrypt_cost: match typed.uint("bcrypt-cost") {
             cost if BCRYPT_COSTS.contains(&cost) => cost as u32,

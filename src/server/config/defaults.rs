@@ -80,16 +80,22 @@ mod tests {
     fn defaults_follow_from_other_flags() {
         let plain = config("");
         assert_eq!(plain.data_dir, PathBuf::from("default.etcd"));
-        assert_eq!(plain.initial_cluster, "default=http://localhost:2380");
+        assert_eq!(
+            plain.initial_cluster.text(),
+            "default=http://localhost:2380"
+        );
         assert_eq!(plain.request_timeout(), Duration::from_secs(7));
         assert_eq!(plain.effective_quota(), 2_147_483_648);
         assert_eq!(plain.progress_interval, Duration::from_secs(600));
         assert_eq!(plain.batch_interval, Duration::from_secs(1));
         let named = config("--name abc");
-        assert_eq!(named.initial_cluster, "abc=http://localhost:2380");
+        assert_eq!(named.initial_cluster.text(), "abc=http://localhost:2380");
         assert_eq!(named.data_dir, PathBuf::from("abc.etcd"));
         let everywhere = config("--name abc --listen-peer-urls http://0.0.0.0:1234");
-        assert_eq!(everywhere.initial_cluster, "abc=http://10.0.0.7:1234");
+        assert_eq!(
+            everywhere.initial_cluster.text(),
+            "abc=http://10.0.0.7:1234"
+        );
         let eager = config("--watch-progress-notify-interval 1ms --snapshot-count 0");
         assert_eq!(eager.progress_interval, Duration::from_millis(100));
         assert_eq!(eager.snapshot_count, 10_000);

@@ -1,4 +1,4 @@
-//! The flags that the startup log line shows as entered. No other code uses these values.
+//! The flags that the startup log shows as entered. No other code uses these values.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ pub struct Logged {
     pub max_snapshots: u64,
     pub feature_gates: String,
     pub compaction_mode: String,
+    pub cipher_suites: String,
     /// The log fields for the `--discovery-*` flags, in the order of the startup log line. They are logged even if
     /// discovery is off.
     pub discovery: Vec<(&'static str, Value)>,
@@ -54,6 +55,7 @@ impl Logged {
             max_snapshots: typed.uint("max-snapshots"),
             feature_gates: typed.list("feature-gates").join(","),
             compaction_mode: typed.text("auto-compaction-mode").to_string(),
+            cipher_suites: typed.list("cipher-suites").join(","),
             discovery,
         }
     }

@@ -3,17 +3,21 @@
 //! [`Config::check`] is the only conversion, and it is pure. Anything that depends on the network (resolving names,
 //! this machine's address) is passed as an argument or handled by a separate method.
 //!
+//! etcd reports some invalid values only when it uses them. The field then holds the error, which is reported at the
+//! same step of the startup as in etcd.
+//!
 //! | | |
 //! |---|---|
 //! | `defaults` | defaults that depend on other flags |
 //! | `check` | invalid combinations, and warnings |
-//! | `convert` | conversion of each value; `gates` and `retention` have their own rules |
+//! | `convert` | conversion of each value; `auth_token`, `gates` and `retention` have their own rules |
 //! | `bootstrap` | the members in `--initial-cluster` |
 //! | [`source`] | discovery of the initial members |
 //! | [`proxy`] | options of the v2 proxy mode |
 //! | `logging` | logging flags, which are read first |
 //! | `logged` | flags that only the startup log line shows |
 
+mod auth_token;
 mod bootstrap;
 mod check;
 mod convert;
@@ -30,6 +34,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub use self::auth_token::AuthToken;
+pub use self::auth_token::JwtOptions;
 pub use self::bootstrap::resolved;
 pub use self::defaults::derive_defaults;
 pub use self::defaults::use_default_host;
@@ -45,6 +51,7 @@ use crate::etcd_files::dirs::Dirs;
 use crate::machine::command;
 use crate::net::Url;
 use crate::net::tls;
+use crate::raft::InitialCluster;
 use crate::storage::engine;
 
 /// The number of bytes by which a gRPC message may exceed `--max-request-bytes`.
@@ -68,7 +75,7 @@ pub struct Config {
     pub listen_metrics: Vec<Url>,
     pub advertise_peer: Vec<Url>,
     pub advertise_client: Vec<Url>,
-    pub initial_cluster: String,
+    pub initial_cluster: InitialCluster,
     /// How to discover the initial members if `initial_cluster` does not list them.
     pub discovery: Option<Source>,
     pub existing: bool,
@@ -119,9 +126,8 @@ pub struct Config {
     pub peer_auto_tls: bool,
     /// Years for which the certificates from `--auto-tls` and `--peer-auto-tls` are valid.
     pub self_signed_years: u64,
-    /// Names of the minimum and maximum TLS version. Empty means the default.
-    pub tls_versions: (String, String),
-    pub cipher_suites: Vec<String>,
+    /// The allowed TLS versions and cipher suites.
+    pub tls_policy: tls::Policy,
     /// True if the JSON gateway is served under `/v3/`.
     pub enable_gateway: bool,
     pub console: bool,
@@ -139,7 +145,7 @@ pub struct Config {
     pub host_whitelist: Vec<String>,
     pub unsafe_no_fsync: bool,
     /// The value of `--auth-token`: the token type and its options.
-    pub auth_token: String,
+    pub auth_token: Result<AuthToken, String>,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
     pub storage_engine: engine::Kind,
@@ -174,15 +180,15 @@ impl Config {
     /// Returns the source address for peer connections if `SetMemberLocalAddr` is on: the first advertised peer IP
     /// address that is not loopback or unspecified.
     pub fn local_address(&self) -> Option<IpAddr> {
-        let told = self
+        let urls = self
             .advertise_peer
             .iter()
             .filter(|_| self.gate("SetMemberLocalAddr"));
-        let mut told = told.filter_map(|url| {
+        let mut addresses = urls.filter_map(|url| {
             let host = url.host().trim_start_matches('[').trim_end_matches(']');
             host.parse::<IpAddr>().ok()
         });
-        told.find(|address| !address.is_loopback() && !address.is_unspecified())
+        addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
     }
 
     /// How long a request may wait for the cluster.

@@ -23,6 +23,7 @@ use super::config::source::Source;
 use crate::cluster;
 use crate::error::Fault;
 use crate::net::Url;
+use crate::raft::InitialCluster;
 
 /// The longest pause between two attempts.
 const MAX_BACKOFF: Duration = Duration::from_secs(256);
@@ -100,7 +101,7 @@ pub async fn complete(config: &Config) -> Result<Option<Config>, Refusal> {
         return Ok(None);
     };
     let mut found = config.clone();
-    found.initial_cluster = match source {
+    let cluster = match source {
         Source::Domain(domain) => srv::find(config, domain, true).await?,
         Source::Service(service) => {
             found.token.clone_from(&service.token);
@@ -115,27 +116,26 @@ pub async fn complete(config: &Config) -> Result<Option<Config>, Refusal> {
             with_retries(|| registry.join(Some(&own))).await?
         }
     };
-    info!(
-        cluster = found.initial_cluster,
-        "discovery found all members of the new cluster"
-    );
+    found.initial_cluster = InitialCluster::parse(&cluster);
+    info!(cluster, "discovery found all members of the new cluster");
     Ok(Some(found))
 }
 
-/// Returns the members in the format of `--initial-cluster`, without registering. The v2 proxy uses this.
-pub async fn observe(config: &Config) -> Result<String, Refusal> {
-    match &config.discovery {
-        None => Ok(config.initial_cluster.clone()),
-        Some(Source::Domain(domain)) => Ok(srv::find(config, domain, false).await?),
+/// Returns the initial members, without registering. The v2 proxy uses this.
+pub async fn observe(config: &Config) -> Result<InitialCluster, Refusal> {
+    let cluster = match &config.discovery {
+        None => return Ok(config.initial_cluster.clone()),
+        Some(Source::Domain(domain)) => srv::find(config, domain, false).await?,
         Some(Source::Service(service)) => {
             let registry = v3::Registry::open(service).await?;
-            with_retries(|| registry.join(None)).await
+            with_retries(|| registry.join(None)).await?
         }
         Some(Source::Directory(directory)) => {
             let registry = v2::Registry::open(directory)?;
-            with_retries(|| registry.join(None)).await
+            with_retries(|| registry.join(None)).await?
         }
-    }
+    };
+    Ok(InitialCluster::parse(&cluster))
 }
 
 /// Retries transient failures with exponential backoff.

@@ -25,10 +25,7 @@ use crate::auth::Who;
 use crate::error::Error;
 use crate::error::Unlisted;
 use crate::runtime::blocking::blocking;
-use crate::text::go;
-
-/// The default lifetime of a token.
-const TTL: Duration = Duration::from_secs(300);
+use crate::server::config::JwtOptions;
 
 /// Maximum number of cached tokens. The limit on request headers bounds the size of each token.
 const MAX_CACHED: usize = 4096;
@@ -96,22 +93,18 @@ fn decode<T: DeserializeOwned>(part: &str) -> Option<T> {
 }
 
 impl Jwt {
-    /// Reads `sign-method`, `priv-key`, `pub-key` and `ttl`.
-    pub fn open(options: &HashMap<&str, &str>) -> Result<Jwt, String> {
-        let option = |name| options.get(name).copied().unwrap_or_default();
-        let read = |name| match option(name) {
+    /// Reads the key files.
+    pub fn open(options: JwtOptions) -> Result<Jwt, String> {
+        let read = |name: &str, path: &str| match path {
             "" => Ok(Vec::new()),
-            path => fs::read(path).map_err(|error| format!("{name} {path}: {error}")),
+            _ => fs::read(path).map_err(|error| format!("{name} {path}: {error}")),
         };
         let files = Files {
-            private: read("priv-key")?,
-            public: read("pub-key")?,
+            private: read("priv-key", &options.private_key)?,
+            public: read("pub-key", &options.public_key)?,
         };
-        let ttl = match option("ttl") {
-            "" => TTL,
-            ttl => go::parse_duration(ttl)?,
-        };
-        Jwt::new(option("sign-method"), &files.private, &files.public, ttl)
+        let ttl = options.ttl?;
+        Jwt::new(&options.sign_method, &files.private, &files.public, ttl)
     }
 
     fn new(method: &str, private: &[u8], public: &[u8], ttl: Duration) -> Result<Jwt, String> {
@@ -211,6 +204,8 @@ mod tests {
     use super::*;
     use futures_util::FutureExt;
     use serde_json::Value;
+
+    const TTL: Duration = Duration::from_secs(300);
 
     const NOW_MS: i64 = 4_000_000_000_000;
     const NOW: i64 = NOW_MS / 1000;

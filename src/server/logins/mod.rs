@@ -4,16 +4,14 @@ mod jwt;
 pub mod passwords;
 mod signing;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use self::jwt::Jwt;
 use self::passwords::Passwords;
 use self::passwords::random;
+use super::config::AuthToken;
 use super::config::Config;
 use crate::auth::tokens;
-
-const BAD_OPTIONS: &str = "auth: invalid auth options";
 
 /// The kind of tokens that this member issues and accepts.
 pub(super) enum Tokens {
@@ -30,22 +28,12 @@ pub struct Logins {
 }
 
 impl Logins {
-    /// Parses `--auth-token`, and reads its key files.
+    /// Reads the key files of `--auth-token`. Fails if the flag is invalid.
     pub fn open(config: &Config) -> Result<Logins, String> {
-        let mut words = config.auth_token.split(',');
-        let kind = words.next().unwrap_or_default();
-        let mut options = HashMap::new();
-        for word in words {
-            let (name, value) = word.split_once('=').ok_or(BAD_OPTIONS)?;
-            if value.contains('=') || options.insert(name, value).is_some() {
-                return Err(BAD_OPTIONS.into());
-            }
-        }
-        let tokens = match kind {
-            "" => Tokens::Off,
-            "simple" => Tokens::Simple,
-            "jwt" => Tokens::Signed(Arc::new(Jwt::open(&options)?)),
-            _ => return Err(BAD_OPTIONS.into()),
+        let tokens = match config.auth_token.clone()? {
+            AuthToken::Off => Tokens::Off,
+            AuthToken::Simple => Tokens::Simple,
+            AuthToken::Jwt(options) => Tokens::Signed(Arc::new(Jwt::open(options)?)),
         };
         Ok(Logins {
             tokens,

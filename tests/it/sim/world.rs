@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use kv::raft::Initial;
+use kv::raft::InitialCluster;
 use kv::raft::InitialState;
 use kv::raft::Node;
 use kv::storage::disk::sim::Failure;
@@ -131,7 +132,7 @@ impl World {
         let members = (1..=size).map(|host| {
             let initial = Initial {
                 name: format!("m{host}"),
-                cluster: initial_cluster(1..=size),
+                cluster: InitialCluster::parse(&initial_cluster(1..=size)),
                 advertise_peer_urls: vec![member::url(host)],
                 ..Initial::default()
             };
@@ -275,7 +276,9 @@ impl World {
     fn join(&mut self, host: Host) {
         let initial = Initial {
             name: format!("m{host}"),
-            cluster: initial_cluster(self.members.keys().copied().chain([host])),
+            cluster: InitialCluster::parse(&initial_cluster(
+                self.members.keys().copied().chain([host]),
+            )),
             state: InitialState::Existing(None),
             advertise_peer_urls: vec![member::url(host)],
             ..Initial::default()
