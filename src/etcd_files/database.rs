@@ -278,6 +278,14 @@ impl Database {
     ///
     /// Needs as much memory as the index of a server with this data.
     pub fn read(&self, keep: &mut dyn FnMut(Batch, f64) -> Result<()>) -> Result<Contents> {
+        self.try_read(keep)
+    }
+
+    /// Like [`Database::read`], but `keep` can end the reading with an error of its own type.
+    pub fn try_read<E: From<Fault>>(
+        &self,
+        keep: &mut dyn FnMut(Batch, f64) -> std::result::Result<(), E>,
+    ) -> std::result::Result<Contents, E> {
         keep(self.small.clone(), 0.0)?;
         let mut history = History::new(self.compacted.unwrap_or_default());
         let encoder = Encoder::new(&Origin::default());
@@ -294,7 +302,7 @@ impl Database {
                 let change = Change::parse(&self.bolt, &key, &value)?;
                 let Some(change) = change else {
                     if contents.last_change > history.compacted {
-                        return Err(self.bolt.damaged("a revision is empty"));
+                        return Err(self.bolt.damaged("a revision is empty").into());
                     }
                     continue;
                 };

@@ -129,17 +129,19 @@ impl Database {
     }
 
     /// Reads the whole database, passes its records to `keep`, and advances `bar` by the bytes that were read.
-    pub fn read(
+    pub fn read<E: From<Fault> + From<io::Error>>(
         &self,
         bar: &ProgressBar,
-        keep: &mut dyn FnMut(Batch) -> Result<(), Fault>,
-    ) -> Result<Status, ReadError> {
+        keep: &mut dyn FnMut(Batch) -> Result<(), E>,
+    ) -> Result<Status, E> {
         match self {
-            Database::Saved(saved) => snapshot::read(&mut bar.wrap_read(saved.stream()), keep),
-            Database::Member(member) => snapshot::read(&mut bar.wrap_read(member.stream()?), keep),
+            Database::Saved(saved) => snapshot::try_read(&mut bar.wrap_read(saved.stream()), keep),
+            Database::Member(member) => {
+                snapshot::try_read(&mut bar.wrap_read(member.stream()?), keep)
+            }
             Database::Etcd(file) => {
                 let size = bar.length().unwrap_or_default() as f64;
-                let contents = file.database.read(&mut |records, share| {
+                let contents = file.database.try_read::<E>(&mut |records, share| {
                     bar.set_position((share * size) as u64);
                     keep(records)
                 })?;

@@ -17,6 +17,7 @@ use crate::cli::progress;
 use crate::cli::render::Format;
 use crate::cli::render::Page;
 use crate::cli::render::Render;
+use crate::machine::snapshot::ReadError;
 use crate::machine::snapshot::Status;
 use crate::proto::json::Json;
 use crate::raft;
@@ -213,7 +214,9 @@ impl Restore {
         let status = database.status(&bar)?;
         bar.finish_and_clear();
         let bar = progress::bytes(globals.voice, "restoring", size);
-        let made = planned.run_from(&status, &mut |keep| database.read(&bar, keep));
+        let made = planned.run_from(&status, &mut |keep| {
+            database.read(&bar, &mut |batch| keep(batch).map_err(ReadError::Fault))
+        });
         bar.finish_and_clear();
         made.map_err(Failure::error)?;
         log_step("restored snapshot");

@@ -74,7 +74,7 @@ impl Directories {
                     "a disk with data was mounted over the data directory; starting again with that data"
                 );
                 repair::restart();
-                return Fault::Stopped("a disk was mounted over the data directory".into());
+                return Fault::WrongFiles("a disk was mounted over the data directory".into());
             }
         }
     }

@@ -48,6 +48,18 @@ pub struct Head {
     pub compacted: i64,
 }
 
+/// Why the reading thread ended before the end of the file.
+#[derive(Debug, thiserror::Error)]
+enum Interrupted {
+    /// The [`Snapshot`] was dropped, so the remaining records are not needed.
+    #[error("the snapshot was closed")]
+    Dropped,
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Fault(#[from] Fault),
+}
+
 impl Snapshot {
     /// Saves a snapshot in the directory for temporary files, and starts to read it.
     pub async fn download(source: &Side) -> Result<(Snapshot, Head)> {
@@ -67,9 +79,9 @@ impl Snapshot {
                 let text = |failure: cli::failure::Failure| failure.message.unwrap_or_default();
                 let database = Database::open(&path, Duration::ZERO).map_err(text)?;
                 database.check_digest().map_err(text)?;
-                let read = database.read(&ProgressBar::hidden(), &mut |batch| {
+                let read = database.read::<Interrupted>(&ProgressBar::hidden(), &mut |batch| {
                     let sent = sender.blocking_send(Ok(Some(batch)));
-                    sent.map_err(|_| Fault::Stopped("the rest is not needed".into()))
+                    sent.map_err(|_| Interrupted::Dropped)
                 });
                 read.map(|_| None).map_err(|error| error.to_string())
             };

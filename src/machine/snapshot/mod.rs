@@ -116,6 +116,14 @@ pub fn read(
     source: &mut dyn io::Read,
     keep: &mut dyn FnMut(Batch) -> storage::Result<()>,
 ) -> Result<Status, ReadError> {
+    try_read(source, &mut |batch| keep(batch).map_err(ReadError::Fault))
+}
+
+/// Like [`read`], but `keep` can end the reading with an error of its own type.
+pub fn try_read<E: From<Fault> + From<io::Error>>(
+    source: &mut dyn io::Read,
+    keep: &mut dyn FnMut(Batch) -> Result<(), E>,
+) -> Result<Status, E> {
     let mut import = Import::new();
     let mut piece = vec![0; STEP_BYTES];
     loop {

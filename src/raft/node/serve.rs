@@ -21,6 +21,7 @@ use super::reads;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
+use crate::error::Unlisted;
 use crate::lease::LeaseId;
 use crate::machine::command;
 use crate::metrics;
@@ -541,8 +542,7 @@ impl Connection {
         };
         self.snapshot.store(number, Ordering::Relaxed);
         if part.offset > 0 && begun.is_none() {
-            let reason = "snapshot chunk rejected: earlier chunks are missing; send the snapshot again from the start";
-            return Err(Fault::Stopped(reason.into()).into());
+            return Err(Unlisted::SnapshotChunkMissing.into());
         }
         let taken = blocking(move || {
             // Drop the previous transfer first: the disk may not have space for both.

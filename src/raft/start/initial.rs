@@ -61,7 +61,6 @@ impl InitialCluster {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Initial {
     pub name: String,
-    /// The value of `--initial-cluster`: `name=url[,name=url...]`.
     pub cluster: InitialCluster,
     pub token: String,
     pub state: InitialState,
