@@ -291,7 +291,9 @@ fn calls_on_a_member_have_only_the_permissions_of_their_user() {
     let server = Server::start(dir.path(), &["--console-write", "--bcrypt-cost=4"]);
     add_users(&server);
     let anonymous = Browser::new(server.client_url());
-    let secret = json!({ "key": "/secret", "query": "s", "after": 1, "to": 1, "revision": 2 });
+    let secret = json!({
+        "key": "/secret", "query": "s", "after": 1, "to": 1, "revision": 2, "fingerprint": "0",
+    });
     let reads = [
         "tree",
         "search",

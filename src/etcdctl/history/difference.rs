@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_value_that_expands_too_much_is_not_decoded() {
-        let lines = io::repeat(b'\n').take(MAX_DECODED_BYTES as u64);
+        let lines = io::repeat(b'\n').take(MAX_DECODED_BYTES as u64 + 1);
         let (mut packed, fast) = (Vec::new(), flate2::Compression::fast());
         flate2::read::GzEncoder::new(lines, fast)
             .read_to_end(&mut packed)

@@ -617,12 +617,19 @@ async fn removal_is_rejected_if_the_quorum_would_need_a_joining_member() {
     let leader = nodes.remove(leader(&nodes).await);
     let (removed, failed) = (nodes.remove(0), nodes.remove(0));
     let id = |node: &Node| node.identity().member_id;
-    let is_settled = |id| leader.peers().is_settled(id, leader.clock().uptime());
-    until("the links are settled", || {
-        is_settled(id(&removed)) && is_settled(id(&failed))
-    })
-    .await;
-    add(&leader, 77).await;
+    // The founders have not published their names, so etcd's check would count them as not started.
+    let add = MemberAddRequest {
+        peer_ur_ls: vec!["http://new:1".into()],
+        is_learner: false,
+    };
+    let added = leader.change_members(MemberChange {
+        change: Some(Change::Add(add)),
+        new_id: 77,
+        skip_strict_check: true,
+        ..MemberChange::default()
+    });
+    added.await.expect("a quorum");
+    until("all answer", || leader.peers().active().len() == 2).await;
     // While this lock is held, no member is promoted to voter.
     let changing = leader.changing().acquire().await.expect("never closed");
     let joining = join(&scratch, &net, &leader).await;
