@@ -309,7 +309,7 @@ async fn thousands_of_connections_stay_below_the_limit_and_remove_no_history() {
         member
             .server
             .log()
-            .contains("closing the newest connections")
+            .contains("too many connections for the memory limit")
     })
     .await;
     kv.put(put("other", 10)).await.expect("an older connection");

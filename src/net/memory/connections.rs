@@ -44,6 +44,8 @@ pub struct Connections {
     tolerated: AtomicUsize,
     /// The penalty points of each client whose connections recently had to wait for memory: see [`MAX_PENALTY`].
     penalties: Mutex<BTreeMap<String, usize>>,
+    /// The connections that were rejected since the last measurement.
+    rejected: AtomicUsize,
     next_number: AtomicU64,
     /// The open connections by client and number. Dropping a sender closes its connection.
     open: Mutex<BTreeMap<String, BTreeMap<u64, oneshot::Sender<()>>>>,
@@ -56,6 +58,7 @@ impl Connections {
             admitted: AtomicUsize::new(0),
             tolerated: AtomicUsize::new(0),
             penalties: Mutex::new(BTreeMap::new()),
+            rejected: AtomicUsize::new(0),
             next_number: AtomicU64::new(0),
             open: Mutex::new(BTreeMap::new()),
         }
@@ -70,6 +73,7 @@ impl Connections {
             let is_rejected = *points >= MAX_PENALTY;
             *points = (*points + 2).min(2 * MAX_PENALTY);
             if is_rejected {
+                self.rejected.fetch_add(1, Ordering::Relaxed);
                 return None;
             }
         }
@@ -88,6 +92,11 @@ impl Connections {
         (self.open.lock().entry(client.clone()).or_default()).insert(number, sender);
         let _entry = Entry(self, client, number);
         let _ = dropped.await;
+    }
+
+    /// Returns the number of connections that were rejected since the last call.
+    pub(super) fn take_rejected(&self) -> usize {
+        self.rejected.swap(0, Ordering::Relaxed)
     }
 
     /// Limits the connections for a process that now has `size` bytes: sets how many new ones may be accepted, and

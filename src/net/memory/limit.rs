@@ -114,12 +114,17 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
             pool.released.notify_waiters();
         }
         let closed = CONNECTIONS.enforce(size, limit);
-        if closed > 0 && last_warning.is_none_or(|at: Instant| at.elapsed() > WARNING_INTERVAL) {
+        let rejected = CONNECTIONS.take_rejected();
+        if closed + rejected > 0
+            && last_warning.is_none_or(|at: Instant| at.elapsed() > WARNING_INTERVAL)
+        {
             last_warning = Some(Instant::now());
             warn!(
                 "resident-bytes" = size,
                 "memory-limit" = limit,
-                "memory limit nearly reached: closing the newest connections; use fewer connections, or raise --memory-limit"
+                closed,
+                rejected,
+                "too many connections for the memory limit: closing or rejecting the newest; use fewer connections, or raise --memory-limit"
             );
         }
         let is_full = size > limit / 20 * 19;
