@@ -250,9 +250,10 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
             drop(permit);
         });
     };
-    let result = accept(bound.socket, settings.is_essential, &stop, start).await;
+    // Report a failure at once: the connections end only after `stop`.
+    accept(bound.socket, settings.is_essential, &stop, start).await?;
     connections.finish().await;
-    result
+    Ok(())
 }
 
 /// Serves a connection on the calling thread until it ends.
@@ -354,16 +355,20 @@ pub fn connection_limit() -> usize {
     usize::try_from(limit).map_or(MAX_CONNECTIONS, |limit| limit.min(MAX_CONNECTIONS))
 }
 
-/// Returns true for errors of a single connection, or a temporary lack of file descriptors. The listener still works.
+/// Returns true for errors of a single connection, or a temporary lack of file descriptors or memory. The listener still works.
 fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::*;
-    const TOO_MANY_FILES: [i32; 2] = [23, 24];
+    const ERRORS: [Errno; 5] = [
+        Errno::NFILE,
+        Errno::MFILE,
+        Errno::NOMEM,
+        Errno::NOBUFS,
+        Errno::PROTO,
+    ];
     matches!(
         error.kind(),
         ConnectionAborted | ConnectionReset | Interrupted
-    ) || error
-        .raw_os_error()
-        .is_some_and(|code| TOO_MANY_FILES.contains(&code))
+    ) || Errno::from_io_error(error).is_some_and(|errno| ERRORS.contains(&errno))
 }
 
 /// An accepted connection that is not assigned to a thread yet.
