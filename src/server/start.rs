@@ -117,7 +117,7 @@ pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, 
     tokio::select! {
         () = running.stop() => ended,
         // A second signal skips the graceful shutdown.
-        again = signals.next() => Ok(again),
+        again = signals.next() => ended.and(Ok(again)),
     }
 }
 
