@@ -44,8 +44,12 @@ const KEEP_ALIVE: Method<LeaseKeepAliveRequest, LeaseKeepAliveResponse> =
 /// The pause before a broken keep-alive stream is opened again.
 const REOPEN_AFTER: Duration = Duration::from_millis(500);
 
-/// Maximum number of unread keep-alive responses. Further responses are dropped.
+/// Maximum number of unread keep-alive responses, as in etcd's client. Further responses are dropped, so that renewals
+/// continue if the application reads none.
 const MAX_UNREAD_RESPONSES: usize = 16;
+
+/// One slot is enough, because a renewal is sent only after the previous one is answered.
+const QUEUED_RENEWALS: usize = 1;
 
 /// Grants, revokes and renews leases.
 #[derive(Clone)]
@@ -187,7 +191,7 @@ impl Renewer {
 
     /// Renews the lease over one stream. Returns `Ok` when the lease is gone, and an error when the stream fails.
     async fn renew_while_open(&mut self) -> Result<()> {
-        let (requests, queue) = mpsc::channel(1);
+        let (requests, queue) = mpsc::channel(QUEUED_RENEWALS);
         let mut stream: Option<Responses<LeaseKeepAliveResponse>> = None;
         let mut queue = Some(queue);
         loop {

@@ -12,7 +12,7 @@ use crate::cli::terminal::Terminal;
 use crate::runtime::task;
 use crate::runtime::task::Task;
 
-/// Capacity of the output queue.
+/// Capacity of the output queue: many screens of text, so that a briefly stalled terminal does not fill it.
 const QUEUED_LINES: usize = 1024;
 
 /// How long to wait for the queue to drain on exit.

@@ -44,7 +44,7 @@ use crate::runtime::task;
 use crate::runtime::task::Task;
 use crate::telemetry::Level;
 
-/// Capacity of the event queue.
+/// Capacity of the event queue: enough for a burst from all members at once, as at their start.
 const QUEUED_EVENTS: usize = 256;
 
 /// Time for all members to shut down cleanly. After it, they are killed.

@@ -162,11 +162,14 @@ impl<S: Service> Service for Fallback<S> {
     }
 }
 
+/// A piped body is only one frame ahead of its connection, so that a slow client causes back-pressure at once.
+const QUEUED_FRAMES: usize = 1;
+
 type Piped<B> = StreamBody<ReceiverStream<Result<Frame<<B as Body>::Data>, Failure>>>;
 
 /// Polls `body` on the calling thread, because the body of a stream does its work when it is polled.
 fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(body: B) -> Piped<B> {
-    let (frames, received) = mpsc::channel(1);
+    let (frames, received) = mpsc::channel(QUEUED_FRAMES);
     task::detach("response body", async move {
         let mut body = pin!(body.map_err(Into::into));
         while let Ok(capacity) = frames.reserve().await {

@@ -39,13 +39,14 @@ use crate::rpc::Encoding;
 use crate::rpc::message;
 use crate::runtime::task;
 
-/// Maximum number of unanswered lease renewals on one stream to the cluster.
+/// Maximum number of unanswered lease renewals on one stream to the cluster. It limits memory while the cluster stalls.
 const MAX_IN_FLIGHT: usize = 1024;
-/// Maximum number of unanswered lease renewals of one client.
+/// Maximum number of unanswered lease renewals of one client, so that one client cannot fill the shared stream.
 const MAX_IN_FLIGHT_PER_CLIENT: usize = 64;
 const _: () = assert!(MAX_IN_FLIGHT_PER_CLIENT <= MAX_IN_FLIGHT);
 
-/// Maximum number of responses queued for a client's connection.
+/// Maximum number of responses queued for a client's connection: enough to batch writes, and little memory for a client
+/// that does not read.
 const MAX_QUEUED_RESPONSES: usize = 16;
 
 /// A stream to the cluster is closed after this long without renewals.

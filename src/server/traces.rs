@@ -27,7 +27,7 @@ use crate::client::collector::SpanStatus;
 use crate::release::VERSION;
 use crate::rpc::Method;
 
-/// Maximum number of spans that wait to be exported.
+/// Maximum number of spans that wait to be exported: the default of OpenTelemetry's batch processor, which etcd uses.
 const MAX_QUEUED_SPANS: usize = 2048;
 /// Maximum number of spans in one export request.
 const MAX_BATCH_SPANS: usize = 512;

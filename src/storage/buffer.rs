@@ -47,6 +47,9 @@ use super::successor::Replaced;
 use crate::error::Fault;
 use crate::runtime::worker::Worker;
 
+/// The engine thread answers each request once, so with one slot it never waits for the caller.
+const REPLIES: usize = 1;
+
 /// Options that decide when the write buffer is flushed to the engine.
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -241,7 +244,7 @@ impl Tables {
 
     /// Returns unused space to the file system; blocks until done. See [`Engine::compact`].
     pub fn compact(&self) -> Result<()> {
-        let (reply, wait) = mpsc::channel();
+        let (reply, wait) = mpsc::sync_channel(REPLIES);
         {
             let mut control = self.shared.control.lock();
             control.check()?;
@@ -256,7 +259,7 @@ impl Tables {
 
     /// Blocks until the engine thread has finished its current work, which can take a long time.
     pub fn wait_idle(&self) {
-        let (reply, wait) = mpsc::channel();
+        let (reply, wait) = mpsc::sync_channel(REPLIES);
         {
             let mut control = self.shared.control.lock();
             if control.check().is_err() {
@@ -277,7 +280,7 @@ impl Tables {
     /// Replaces the engine with `ready` and discards all buffered writes. The caller must not write meanwhile.
     /// Dropping the result deletes the old files.
     pub fn replace(&self, ready: Ready) -> Result<Replaced> {
-        let (reply, wait) = mpsc::channel();
+        let (reply, wait) = mpsc::sync_channel(REPLIES);
         {
             let mut control = self.shared.control.lock();
             control.check()?;
@@ -431,9 +434,9 @@ struct Control {
     /// The "disk full" fault of the last flush, if it could not write.
     no_space: Option<Fault>,
     no_space_logged: Option<Instant>,
-    compactions: Vec<mpsc::Sender<Result<()>>>,
-    settling: Vec<mpsc::Sender<()>>,
-    replacement: Option<(Ready, mpsc::Sender<Result<Replaced>>)>,
+    compactions: Vec<mpsc::SyncSender<Result<()>>>,
+    settling: Vec<mpsc::SyncSender<()>>,
+    replacement: Option<(Ready, mpsc::SyncSender<Result<Replaced>>)>,
     stop: Option<Stop>,
     /// True once the engine thread has exited.
     ended: bool,

@@ -31,6 +31,9 @@ use crate::storage::Table;
 use crate::storage::Write;
 use crate::storage::engine::memory::Memory;
 
+/// How many batches the reading thread may be ahead. Two keep it busy while a batch is sent; more only use memory.
+const QUEUED_BATCHES: usize = 2;
+
 /// A snapshot that is being read. The file is deleted when this is dropped.
 pub struct Snapshot {
     path: PathBuf,
@@ -66,7 +69,7 @@ impl Snapshot {
         // The file name depends only on the source cluster, so that the next run removes the file that a killed run has
         // left.
         let path = std::env::temp_dir().join(format!("kv-adopt-follow-{:x}.db", source.id));
-        let (sender, batches) = mpsc::channel(2);
+        let (sender, batches) = mpsc::channel(QUEUED_BATCHES);
         let mut snapshot = Snapshot {
             path: path.clone(),
             batches,

@@ -45,6 +45,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long one login is used. Tokens expire after five minutes by default.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Key presses that wait for the next redraw: more than a user types in that time. Further input stays in the terminal.
+const QUEUED_KEYS: usize = 64;
+
 /// A configuration with a token, and the time of its login.
 type Login = (Config, Instant);
 
@@ -177,14 +180,13 @@ impl Drop for Screen {
 }
 
 /// Reads key presses on a separate thread until the receiver is dropped.
-fn read_keys() -> io::Result<mpsc::UnboundedReceiver<Key>> {
-    // The channel for key presses can be unbounded, because a user types slowly.
-    let (sender, receiver) = mpsc::unbounded_channel();
+fn read_keys() -> io::Result<mpsc::Receiver<Key>> {
+    let (sender, receiver) = mpsc::channel(QUEUED_KEYS);
     threads::spawn("input", move || {
         let mut input = io::stdin();
         while !sender.is_closed() {
             match Key::read(&mut input) {
-                Ok(Some(key)) => drop(sender.send(key)),
+                Ok(Some(key)) => drop(sender.blocking_send(key)),
                 // No key was pressed before the read timed out.
                 Ok(None) => {}
                 Err(_) => return,

@@ -21,6 +21,9 @@ use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::runtime::task;
 use crate::runtime::threads;
 
+/// Lines are executed one at a time, so reading further ahead would only use memory.
+const QUEUED_LINES: usize = 1;
+
 /// A line of interactive input.
 #[derive(Debug, Parser)]
 #[command(name = "watch")]
@@ -68,7 +71,7 @@ pub(super) async fn run(variables: Variables, context: &mut Context) -> Result<(
 
 /// Reads lines of standard input on a separate thread, because a blocking read cannot be cancelled.
 fn lines(context: &mut Context) -> io::Result<mpsc::Receiver<Vec<u8>>> {
-    let (sender, receiver) = mpsc::channel(1);
+    let (sender, receiver) = mpsc::channel(QUEUED_LINES);
     let mut input = context.input();
     threads::spawn("input", move || {
         while let Ok(line) = input::line(&mut input) {

@@ -22,7 +22,8 @@ use crate::proxy::caller::Caller;
 use crate::proxy::caller::Requests;
 use crate::runtime::task;
 
-/// Maximum number of responses queued for the connection. A response of `LARGE_BYTES` or more waits for an empty queue.
+/// Maximum number of responses queued for the connection: enough to batch writes, and little memory for a client that
+/// does not read. A response of `LARGE_BYTES` or more waits for an empty queue.
 const MAX_QUEUED_RESPONSES: usize = 16;
 const LARGE_BYTES: usize = 64 << 10;
 

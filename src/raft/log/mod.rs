@@ -235,6 +235,7 @@ impl Log {
     /// `at` is the result of [`Log::next_after`].
     pub fn force_membership(&self, at: LogId, id: u64, peer: Peer) -> Result<(), Fault> {
         let entry = sole_member(at, id, peer)?;
+        // The channel needs no limit, because the callback runs once.
         let (done, written) = std::sync::mpsc::channel();
         let done = Box::new(move |result: Result<(), Arc<Fault>>| {
             done.send(result).ok();

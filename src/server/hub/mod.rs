@@ -49,7 +49,8 @@ use crate::raft::Slice;
 use crate::raft::Tail;
 use crate::rpc::request_bytes;
 
-/// Maximum number of queued requests from all streams to the hub. When the queue is full, streams wait.
+/// Maximum number of queued requests from all streams to the hub: enough for a burst of new watchers after clients
+/// reconnect. When the queue is full, streams wait.
 const QUEUED_COMMANDS: usize = 1024;
 /// Maximum number of changes, and of requests, that the hub handles before it yields to other tasks.
 const ITEMS_PER_STEP: usize = 256;

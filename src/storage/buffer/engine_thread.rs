@@ -46,9 +46,9 @@ const LOG_NO_SPACE_EVERY: Duration = Duration::from_secs(60);
 struct Step {
     is_awaited: bool,
     stop: Option<Stop>,
-    replacement: Option<(Ready, mpsc::Sender<Result<Replaced>>)>,
-    compactions: Vec<mpsc::Sender<Result<()>>>,
-    settling: Vec<mpsc::Sender<()>>,
+    replacement: Option<(Ready, mpsc::SyncSender<Result<Replaced>>)>,
+    compactions: Vec<mpsc::SyncSender<Result<()>>>,
+    settling: Vec<mpsc::SyncSender<()>>,
 }
 
 impl Control {

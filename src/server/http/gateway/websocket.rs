@@ -49,7 +49,8 @@ use crate::server::body::Body;
 /// RFC 6455 has the server append this to the client's key.
 const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// Maximum number of queued client messages that the call has not read yet.
+/// Maximum number of client messages that the call has not read yet. It is small, because each can be as large as a
+/// request. When the queue is full, the socket is not read.
 const QUEUED_MESSAGES: usize = 4;
 
 /// Size limit for a message from a client.

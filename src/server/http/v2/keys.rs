@@ -52,6 +52,8 @@ const INSUFFICIENT: &str = "Insufficient credentials";
 
 /// Maximum number of queued events for a streaming watch, as in etcd.
 const QUEUED_EVENTS: usize = 100;
+/// A watch without `stream` ends after its first event, so it needs one slot.
+const QUEUED_EVENTS_ONCE: usize = 1;
 
 pub async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<Body> {
     let method = request.method().clone();
@@ -312,7 +314,7 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
     let (sender, events) = mpsc::channel(if watch_options.stream {
         QUEUED_EVENTS
     } else {
-        1
+        QUEUED_EVENTS_ONCE
     });
     let sink = Box::new(move |event: &Arc<V2Event>| sender.try_send(event.clone()).is_ok());
     let watch = member.node.machine().v2.watch(&watch_options, sink)?;
