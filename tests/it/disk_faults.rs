@@ -20,6 +20,7 @@ use kv::proto::etcdserverpb::DeleteRangeRequest;
 use kv::proto::etcdserverpb::DeleteRangeResponse;
 use kv::proto::etcdserverpb::PutRequest;
 use kv::proto::etcdserverpb::RangeRequest;
+use kv::proto::etcdserverpb::StatusRequest;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tonic::Status;
@@ -28,7 +29,6 @@ use crate::cluster::corrupt_files;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::ask_until;
-use crate::support::inject_delay;
 use crate::support::wait_until;
 
 const ENGINES: [&str; 2] = ["sled", "redb"];
@@ -368,16 +368,24 @@ fn on_small_disk(dir: &Path, engine: &str, mebibytes: u32) -> (SmallDisk, PathBu
     (disk, filler, server)
 }
 
+/// Waits until the member has noticed that its disk is full. It sends no writes, which would need space.
+fn wait_for_space_alarm(server: &Server) {
+    let errors = async || {
+        let mut maintenance = MaintenanceClient::new(server.channel());
+        let status = maintenance.status(StatusRequest {}).await;
+        status.expect("a status").into_inner().errors
+    };
+    ask_until(
+        || block_on(errors()),
+        |errors| errors.iter().any(|error| error.contains("NOSPACE")),
+    );
+}
+
 /// Repeats a put until it succeeds (`is_accepted`) or fails (otherwise).
 fn put_until(server: &Server, is_accepted: bool) -> Option<Status> {
     wait_until("the wanted result of a put", || {
         let (done, refusal) = fill(server, 0, 1, 10);
-        if (done == 1) == is_accepted {
-            return Some(refusal);
-        }
-        // Write slowly, so that the member notices a full disk before these puts need more space.
-        inject_delay(Duration::from_millis(50));
-        None
+        ((done == 1) == is_accepted).then_some(refusal)
     })
 }
 
@@ -389,6 +397,7 @@ fn a_full_disk_refuses_writes_and_loses_nothing() {
         server.restart();
         assert_eq!(fill(&server, 0, 100, 10_000).0, 100);
         fill_disk(&filler);
+        wait_for_space_alarm(&server);
         let refusal = put_until(&server, false).expect("a refusal");
         let is_right = refusal.message().ends_with("database space exceeded");
         assert!(is_right, "{engine}: {refusal}");
@@ -423,6 +432,7 @@ fn member_without_any_disk_space_serves_reads_and_waits_at_its_next_start() {
             fill_disk(&filler);
             is_freed
         });
+        wait_for_space_alarm(&server);
         put_until(&server, false);
         block_on(async {
             delete(&server, b"key-000000".into(), Vec::new()).await;

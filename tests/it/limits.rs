@@ -7,7 +7,6 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::pin::Pin;
 use std::time::Duration;
-use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::future::select_all;
@@ -1209,8 +1208,8 @@ fn unread_proxy_responses_do_not_block_other_clients() {
             let limit = Duration::from_secs(300);
             let first = tokio::time::timeout(limit, client.kv().range(range.clone())).await;
             first.expect("other clients are served").expect("an answer");
-            let until = Instant::now() + Duration::from_secs(5);
-            while Instant::now() < until {
+            // The proxy must keep serving while the unread responses remain.
+            for _ in 0..500 {
                 let limit = Duration::from_secs(30);
                 let read = tokio::time::timeout(limit, client.kv().range(range.clone())).await;
                 assert_eq!(read.expect("in time").expect("an answer").count, 1);
