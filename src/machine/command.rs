@@ -242,11 +242,46 @@ pub fn proposal(
 /// The default of `--quota-backend-bytes`, as in etcd.
 pub const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
-/// Returns the quota for a `--quota-backend-bytes` value: 0 means 2 GiB, and a negative value means no quota.
-pub fn quota(configured: i64) -> Option<u64> {
-    match configured {
-        0 => Some(DEFAULT_QUOTA_BYTES),
-        _ => u64::try_from(configured).ok(),
+/// The storage quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Quota {
+    Bytes(u64),
+    /// No limit. etcd reports the negative value of the flag as the quota.
+    Unlimited {
+        reported: i64,
+    },
+}
+
+impl Default for Quota {
+    fn default() -> Quota {
+        Quota::Bytes(DEFAULT_QUOTA_BYTES)
+    }
+}
+
+impl Quota {
+    /// Converts a value of `--quota-backend-bytes`: 0 means the default, and a negative value means no limit.
+    pub fn from_flag(value: i64) -> Quota {
+        match value {
+            ..0 => Quota::Unlimited { reported: value },
+            0 => Quota::default(),
+            1.. => Quota::Bytes(value as u64),
+        }
+    }
+
+    /// Returns the limit in bytes, if there is one.
+    pub fn limit(self) -> Option<u64> {
+        match self {
+            Quota::Bytes(bytes) => Some(bytes),
+            Quota::Unlimited { .. } => None,
+        }
+    }
+
+    /// Returns the number that the status, the metrics and the log show.
+    pub fn reported(self) -> i64 {
+        match self {
+            Quota::Bytes(bytes) => bytes as i64,
+            Quota::Unlimited { reported } => reported,
+        }
     }
 }
 
@@ -287,7 +322,7 @@ mod tests {
     #[test]
     fn quota_zero_is_the_default_and_negative_is_unlimited() {
         for (configured, in_force) in [(0, Some(2 << 30)), (-1, None), (5, Some(5))] {
-            assert_eq!(quota(configured), in_force);
+            assert_eq!(Quota::from_flag(configured).limit(), in_force);
         }
     }
 }

@@ -94,8 +94,7 @@ static NO_ORIGIN: Origin = Origin {
 pub struct Options {
     /// The size of the value cache in bytes.
     pub cache_bytes: usize,
-    /// `--quota-backend-bytes` as configured, see [`command::quota`].
-    pub quota_bytes: i64,
+    pub quota: command::Quota,
     /// How long a simple auth token stays valid after its last use. Zero means five minutes.
     pub token_ttl: Duration,
 }
@@ -144,7 +143,7 @@ pub struct Machine {
     /// True if no other member will ever apply the next entry, not even a member that is added later. If any branch of
     /// a command depends on a damaged record, the command is then rejected, and the member continues.
     pub is_alone: bool,
-    quota_bytes: i64,
+    quota: command::Quota,
     applied: Option<LogId>,
     membership: Option<MembershipRecord>,
     hash: StateHash,
@@ -187,7 +186,7 @@ impl Machine {
             v2: v2::Store::restore(view)?,
             auth: Auth::restore(view, options.token_ttl)?,
             is_alone: false,
-            quota_bytes: options.quota_bytes,
+            quota: options.quota,
             applied,
             membership,
             hash,
@@ -301,7 +300,7 @@ impl Machine {
 
     /// Returns true if a command of this cost exceeds the quota, when the tables have `size` bytes.
     pub fn is_over_quota(&self, cost: u64, size: u64) -> bool {
-        cost > 0 && command::quota(self.quota_bytes).is_some_and(|quota| size + cost >= quota)
+        cost > 0 && self.quota.limit().is_some_and(|quota| size + cost >= quota)
     }
 
     fn cluster_mut(&mut self) -> &mut Cluster {

@@ -11,7 +11,6 @@ use crate::proto::etcdserverpb::StatusResponse;
 use crate::runtime::clock::Uptime;
 
 use super::Machine;
-use super::command;
 
 /// The maximum number of bytes of a lease's keys that are copied in one step. A step locks the store for well under a
 /// millisecond.
@@ -78,7 +77,6 @@ impl Machine {
     /// The part of `Status` that the machine knows. `leader` is 0 if there is none.
     pub fn status(&self, member_id: u64, leader: u64, alarms: &[AlarmMember]) -> StatusResponse {
         let member = self.cluster.member(member_id);
-        let quota = command::quota(self.quota_bytes).map(|quota| quota as i64);
         StatusResponse {
             header: self.header(),
             leader,
@@ -86,7 +84,7 @@ impl Machine {
             errors: errors(leader, alarms),
             is_learner: member.is_some_and(|member| member.is_learner),
             storage_version: self.storage_version(),
-            db_size_quota: quota.unwrap_or(self.quota_bytes),
+            db_size_quota: self.quota.reported(),
             downgrade_info: Some(self.cluster.downgrade()),
             ..StatusResponse::default()
         }

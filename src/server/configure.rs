@@ -15,6 +15,7 @@ use super::flags;
 use super::flags::Conflict;
 use super::flags::FlagValues;
 use super::flags::Note;
+use crate::cli::voice::Voice;
 use crate::error::os_text;
 use crate::telemetry;
 use crate::telemetry::raw;
@@ -60,10 +61,8 @@ pub fn configure(typed: FlagValues, is_at_terminal: bool) -> Result<Config, Conf
     }
     let checked = Config::check(&typed);
     if let Ok(checked) = &checked {
-        let default_warnings = checked
-            .default_warnings
-            .iter()
-            .filter(|_| !telemetry::is_plain());
+        let default_warnings = config::default_warnings(&typed, Voice::current());
+        let default_warnings = default_warnings.iter().filter(|_| !telemetry::is_plain());
         for warning in default_warnings.chain(&checked.warnings) {
             warn!("{warning}");
         }

@@ -93,7 +93,7 @@ async fn fetch_hash(member: &Member, url: &str, revision: i64) -> io::Result<Pee
 
 /// With the feature gate InitialCorruptCheck, fails if this member's data differs from another member's.
 pub async fn check_at_start(member: &Member) -> Result<(), Fault> {
-    if !member.config.gate("InitialCorruptCheck") {
+    if !member.config.gates.initial_corrupt_check {
         return Ok(());
     }
     let id = format!("{:x}", member.identity().member_id);
@@ -147,7 +147,7 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
         }
     };
     let compactions = async {
-        let interval = match member.config.gate("CompactHashCheck") {
+        let interval = match member.config.gates.compact_hash_check {
             true => member.config.compact_hash_check,
             false => Duration::ZERO,
         };

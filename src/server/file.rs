@@ -501,7 +501,7 @@ snapshot-count: 10000
         let typed = read(text).expect("a good file");
         let checked = Config::check(&typed).expect("a good configuration");
         assert_eq!(checked.config.progress_interval.as_secs(), 5);
-        assert!(checked.config.gate("InitialCorruptCheck"));
+        assert!(checked.config.gates.initial_corrupt_check);
         let renamed = checked
             .warnings
             .iter()

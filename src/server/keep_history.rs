@@ -14,7 +14,6 @@ use super::compactor;
 use super::member::Member;
 use crate::error::ApiError;
 use crate::error::Error;
-use crate::machine::command;
 use crate::net::memory::BUDGET;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::text;
@@ -98,7 +97,7 @@ pub async fn continue_postponed(member: &Member) {
 /// removed.
 fn shortage(member: &Member) -> Option<&'static str> {
     let node = &member.node;
-    let quota = command::quota(member.config.quota);
+    let quota = member.config.quota.limit();
     let mut alarms = node.alarms().into_iter();
     if quota.is_some_and(|quota| node.size() > quota / 4 * 3) {
         Some("the store uses 75 % of its quota; raise --quota-backend-bytes or shorten the period")

@@ -31,7 +31,7 @@ const CHECKPOINTS_PER_ENTRY: usize = 1000;
 
 /// Revokes expired leases and deletes expired v2 keys while this member is the leader, until `stop`.
 pub async fn run(member: Arc<Member>, stop: CancellationToken) {
-    let checkpoints = member.config.gate("LeaseCheckpoint");
+    let checkpoints = member.config.gates.lease_checkpoint;
     let mut leadership = member.node.leadership();
     loop {
         let mut has_backlog = false;

@@ -189,7 +189,7 @@ fn run(mut config: Config) -> ExitCode {
     let limit = net::memory::set_limit(config.memory_limit);
     config.cache_bytes = config.cache_bytes.min(limit / 4);
     let started = threads::runtime().and_then(|runtime| {
-        let threads = Threads::start(runtime.handle().clone(), config.threads)?;
+        let threads = Threads::start(runtime.handle().clone(), config.connection_threads())?;
         Ok((runtime, threads))
     });
     let (runtime, threads) = match started {

@@ -9,7 +9,6 @@ use tracing::info;
 use tracing::warn;
 
 use super::config::Config;
-use super::flags::GATES;
 use super::member::Member;
 use super::process;
 use super::version;
@@ -95,14 +94,14 @@ pub fn describe(member: &Member) {
     metrics::KV_VERSION.with_label_values(&[own]).set(1);
     metrics::GO_VERSION.with_label_values(&["none"]).set(1);
     metrics::SERVER_ID.with_label_values(&[&id]).set(1);
-    metrics::QUOTA.set(member.config.effective_quota());
+    metrics::QUOTA.set(member.config.quota.reported());
     // Create these two metric series now. They always exist in etcd, which uses its v2 store at startup.
     metrics::STORE_READS.with_label_values(&["getRecursive"]);
     metrics::STORE_WRITES.with_label_values(&["set"]);
-    for (name, stage, _) in GATES {
+    for (name, stage, is_on) in &member.config.gates.reported {
         metrics::FEATURE_ENABLED
             .with_label_values(&[name, stage])
-            .set(i64::from(member.config.gate(name)));
+            .set(i64::from(*is_on));
     }
 }
 

@@ -26,7 +26,6 @@ use crate::error::Unlisted;
 use crate::machine::Command;
 use crate::machine::Machine;
 use crate::machine::Reply;
-use crate::machine::command;
 use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
@@ -126,7 +125,7 @@ impl Session {
     pub async fn check_space(&self, cost: u64, command: impl Fn() -> Command) -> Result<(), Error> {
         let member = &self.member;
         let fits = |quota| member.node.size().saturating_add(cost) < quota;
-        if cost == 0 || command::quota(member.config.quota).is_none_or(fits) {
+        if cost == 0 || member.config.quota.limit().is_none_or(fits) {
             return Ok(());
         }
         // The alarm stops all writes, so only a user who may write can raise it.

@@ -357,7 +357,7 @@ fn raft_options(config: &Config, initial: raft::Initial) -> raft::Options {
         max_request_bytes: config.max_request_bytes,
         machine: machine::Options {
             cache_bytes: config.cache_bytes,
-            quota_bytes: config.quota,
+            quota: config.quota,
             token_ttl: config.auth_token_ttl,
         },
         tables: buffer::Options {

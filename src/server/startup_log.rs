@@ -42,7 +42,7 @@ fn identity_fields(config: &Config, initialized: bool) -> Fields {
         ("go-version", "none".into()),
         ("go-os", "linux".into()),
         ("go-arch", ARCH.into()),
-        ("max-cpu-set", config.threads.into()),
+        ("max-cpu-set", config.connection_threads().into()),
         ("max-cpu-available", cpus.into()),
         ("member-initialized", initialized.into()),
         ("name", config.name.clone().into()),
@@ -98,7 +98,7 @@ fn limit_fields(config: &Config) -> Fields {
     };
     let retention = text::format_duration(retention);
     let mut fields: Fields = vec![
-        ("quota-backend-bytes", config.effective_quota().into()),
+        ("quota-backend-bytes", config.quota.reported().into()),
         ("max-request-bytes", config.max_request_bytes.into()),
         (
             "max-concurrent-streams",
@@ -108,7 +108,7 @@ fn limit_fields(config: &Config) -> Fields {
         ("feature-gates", config.logged.feature_gates.clone().into()),
         (
             "initial-corrupt-check",
-            config.gate("InitialCorruptCheck").into(),
+            config.gates.initial_corrupt_check.into(),
         ),
         (
             "corrupt-check-time-interval",

@@ -18,6 +18,7 @@ use kv::machine::Options;
 use kv::machine::Outcome;
 use kv::machine::Reply;
 use kv::machine::command;
+use kv::machine::command::Quota;
 use kv::machine::founding;
 use kv::machine::snapshot;
 use kv::mvcc::Event;
@@ -273,7 +274,7 @@ fn transcripts_match_the_golden_texts() {
     transcript::replay("tests/golden/machine", || {
         let options = Options {
             cache_bytes: 1 << 20,
-            quota_bytes: 100_000,
+            quota: Quota::from_flag(100_000),
             ..Options::default()
         };
         let mut member = Some(Member::new(options));
@@ -974,12 +975,12 @@ fn restarts_snapshots_and_local_state_do_not_affect_replicated_data() {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut steady = Member::new(Options {
             cache_bytes: 1 << 20,
-            quota_bytes: -1,
+            quota: Quota::from_flag(-1),
             ..Options::default()
         });
         let mut disturbed = Member::new(Options {
             cache_bytes: 4096,
-            quota_bytes: 1 << 40,
+            quota: Quota::from_flag(1 << 40),
             ..Options::default()
         });
         for _ in 0..400 {
@@ -1063,7 +1064,7 @@ fn put_many(member: &mut Member, count: usize, length: usize) {
 fn snapshot_excludes_writes_applied_during_the_export() {
     let mut member = Member::new(Options {
         cache_bytes: 1 << 20,
-        quota_bytes: -1,
+        quota: Quota::from_flag(-1),
         ..Options::default()
     });
     put_many(&mut member, 2000, 1500);
@@ -1107,7 +1108,7 @@ fn snapshot_excludes_writes_applied_during_the_export() {
 fn snapshot_chunks_stay_small_when_value_sizes_jump() {
     let mut member = Member::new(Options {
         cache_bytes: 1 << 20,
-        quota_bytes: -1,
+        quota: Quota::from_flag(-1),
         ..Options::default()
     });
     put_many(&mut member, 5000, 100);

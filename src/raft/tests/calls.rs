@@ -1,6 +1,7 @@
 //! Proposals and reads on one member: their order, their limits, and a slow storage engine.
 
 use super::*;
+use crate::machine::command::Quota;
 
 #[tokio::test]
 async fn slow_engine_blocks_writes_but_not_other_tasks() {
@@ -473,7 +474,7 @@ async fn raft_stopping_is_fatal_except_during_shutdown() {
 async fn a_member_over_its_quota_raises_the_alarm_before_it_answers() {
     let scratch = Scratch::new();
     let mut options = scratch.options(Kind::Memory);
-    options.machine.quota_bytes = 1;
+    options.machine.quota = Quota::from_flag(1);
     let node = start(options).await;
     let refused = node.propose(put("k", "v"), Caller::default()).await;
     assert!(

@@ -4,6 +4,7 @@ use tonic::Code;
 use tonic::Status;
 
 use super::*;
+use crate::machine::command::Quota;
 use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
 use crate::proto::kvpb::LeaseExpireRequest;
 use crate::proto::kvpb::Membership;
@@ -325,7 +326,7 @@ async fn member_over_its_quota_raises_the_alarm_without_local_writes() {
     let mut nodes = Vec::new();
     for number in 1..=3 {
         let mut options = founder(&scratch, number, 3);
-        options.machine.quota_bytes = i64::from(number == 1);
+        options.machine.quota = Quota::from_flag(i64::from(number == 1));
         nodes.push(net.start(options).await);
     }
     let full = id(&nodes[0]);

@@ -7,6 +7,7 @@ use tonic::Status;
 
 use super::restore::export;
 use super::*;
+use crate::machine::command::Quota;
 use crate::machine::snapshot;
 use crate::machine::snapshot::Export;
 use crate::mvcc::HashScan;
@@ -444,7 +445,7 @@ async fn a_snapshot_is_canceled_for_a_compaction_only_near_the_quota() {
     for (quota_bytes, is_canceled) in [(6_500_000, true), (20_000_000, false)] {
         let scratch = Scratch::new();
         let mut options = scratch.options(Kind::Memory);
-        options.machine.quota_bytes = quota_bytes;
+        options.machine.quota = Quota::from_flag(quota_bytes);
         let node = start(options).await;
         let fill_times = async |times| {
             for value in 0..times {

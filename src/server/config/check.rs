@@ -112,11 +112,11 @@ fn timing(typed: &FlagValues) -> Result<(), String> {
 }
 
 /// Returns the warnings that etcd logs for every server with default flags.
-pub fn default_warnings(typed: &FlagValues) -> Vec<String> {
+pub fn default_warnings(typed: &FlagValues, voice: Voice) -> Vec<String> {
     texts_that_apply(&[
         (
             // Only the `etcd` program logs this warning: it is about Go's HTTP/2 server, and does not apply to kv.
-            typed.urls("listen-client-http-urls").is_empty() && Voice::current() == Voice::Etcd,
+            typed.urls("listen-client-http-urls").is_empty() && voice == Voice::Etcd,
             "Running http and grpc server on single port. This is not recommended for production.",
         ),
         (

@@ -17,6 +17,7 @@ use super::source::Domain;
 use super::source::Service;
 use super::source::Source;
 use crate::client::Keepalive;
+use crate::machine::command::Quota;
 use crate::net::tls;
 use crate::raft::InitialCluster;
 use crate::runtime::threads;
@@ -90,7 +91,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
         snapshot_count: or_default("snapshot-count"),
         catchup_entries: or_default("snapshot-catchup-entries"),
         max_wals: typed.uint("max-wals"),
-        quota: typed.int("quota-backend-bytes"),
+        quota: Quota::from_flag(typed.int("quota-backend-bytes")),
         batch_interval: at_least(
             "backend-batch-interval",
             Duration::from_millis(1),
@@ -157,8 +158,8 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
         memory_limit: typed.uint("memory-limit"),
         cache_bytes: size("value-cache-bytes"),
         threads: match size("threads") {
-            0 => threads::default_connection_threads(),
-            count => count.min(threads::MAX_CONNECTION_THREADS),
+            0 => None,
+            count => Some(count.min(threads::MAX_CONNECTION_THREADS)),
         },
         checkpoint_records: typed.uint("index-checkpoint-records").max(1),
         logged: Logged::read(typed),
@@ -192,10 +193,10 @@ fn discovery(typed: &FlagValues) -> Option<Source> {
         return Some(Source::Service(Box::new(discovery_service(typed))));
     }
     if !typed.text("discovery").is_empty() {
-        return Some(Source::Directory(Directory {
-            url: text("discovery"),
-            proxy: text("discovery-proxy"),
-        }));
+        return Some(Source::Directory(Directory::parse(
+            typed.text("discovery"),
+            typed.text("discovery-proxy"),
+        )));
     }
     None
 }

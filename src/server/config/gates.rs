@@ -5,8 +5,21 @@ use std::collections::BTreeMap;
 use super::FlagValues;
 use crate::server::flags::GATES;
 
+/// The feature gates that change kv's behaviour. Each field is named after etcd's gate.
+#[derive(Clone, Debug)]
+pub struct Gates {
+    pub compact_hash_check: bool,
+    pub initial_corrupt_check: bool,
+    pub lease_checkpoint: bool,
+    pub set_member_local_addr: bool,
+    /// True if the member reports that it is not serving during a defragmentation.
+    pub stop_grpc_service_on_defrag: bool,
+    /// The name, stage and state of all of etcd's gates, for the metrics.
+    pub reported: Vec<(&'static str, &'static str, bool)>,
+}
+
 /// Returns the state of every gate. A gate set by name overrides `AllAlpha` and `AllBeta`.
-pub fn read(typed: &FlagValues) -> Result<BTreeMap<&'static str, bool>, String> {
+pub fn read(typed: &FlagValues) -> Result<Gates, String> {
     let mut gates: BTreeMap<&'static str, bool> =
         GATES.iter().map(|(name, _, on)| (*name, *on)).collect();
     let given: Vec<(&str, bool)> = typed
@@ -32,7 +45,17 @@ pub fn read(typed: &FlagValues) -> Result<BTreeMap<&'static str, bool>, String> 
                 .into(),
         );
     }
-    Ok(gates)
+    let reported = GATES
+        .iter()
+        .map(|&(name, stage, _)| (name, stage, gates[name]));
+    Ok(Gates {
+        compact_hash_check: gates["CompactHashCheck"],
+        initial_corrupt_check: gates["InitialCorruptCheck"],
+        lease_checkpoint: gates["LeaseCheckpoint"],
+        set_member_local_addr: gates["SetMemberLocalAddr"],
+        stop_grpc_service_on_defrag: gates["StopGRPCServiceOnDefrag"],
+        reported: reported.collect(),
+    })
 }
 
 #[cfg(test)]
@@ -43,7 +66,16 @@ mod tests {
     fn gates_follow_their_stage_unless_named() {
         let gates =
             config("--feature-gates AllAlpha=true,PriorityRequest=false,AllBeta=false").gates;
-        assert!(gates["LeaseCheckpoint"] && !gates["PriorityRequest"]);
-        assert!(!gates["FastLeaseKeepAlive"]);
+        assert!(gates.lease_checkpoint);
+        assert!(
+            gates
+                .reported
+                .contains(&("PriorityRequest", "ALPHA", false))
+        );
+        assert!(
+            gates
+                .reported
+                .contains(&("FastLeaseKeepAlive", "BETA", false))
+        );
     }
 }

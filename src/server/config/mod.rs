@@ -29,7 +29,6 @@ pub mod proxy;
 mod retention;
 pub mod source;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -37,21 +36,24 @@ use std::time::Duration;
 pub use self::auth_token::AuthToken;
 pub use self::auth_token::JwtOptions;
 pub use self::bootstrap::resolved;
+pub use self::check::default_warnings;
 pub use self::defaults::derive_defaults;
 pub use self::defaults::use_default_host;
 pub use self::logging::LogRefusal;
 pub use self::logging::logging;
 pub use self::retention::Retention;
 
+use self::gates::Gates;
 use self::logged::Logged;
 use self::source::Source;
 use super::flags::FlagValues;
 use super::traces;
 use crate::etcd_files::dirs::Dirs;
-use crate::machine::command;
+use crate::machine::command::Quota;
 use crate::net::Url;
 use crate::net::tls;
 use crate::raft::InitialCluster;
+use crate::runtime::threads;
 use crate::storage::engine;
 
 /// The number of bytes by which a gRPC message may exceed `--max-request-bytes`.
@@ -91,8 +93,7 @@ pub struct Config {
     pub snapshot_count: u64,
     pub catchup_entries: u64,
     pub max_wals: u64,
-    /// The value of `--quota-backend-bytes`: 0 means the default, and a negative value means no limit.
-    pub quota: i64,
+    pub quota: Quota,
     pub batch_interval: Duration,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
@@ -116,7 +117,7 @@ pub struct Config {
     pub warn_unary: Duration,
     pub warn_apply: Duration,
     pub defrag_threshold: u64,
-    pub gates: BTreeMap<&'static str, bool>,
+    pub gates: Gates,
     /// The settings for distributed tracing. `None` if it is disabled.
     pub traces: Option<traces::Settings>,
     pub extensive_metrics: bool,
@@ -153,16 +154,14 @@ pub struct Config {
     pub memory_limit: u64,
     pub cache_bytes: usize,
     pub checkpoint_records: u64,
-    /// The number of threads that serve client connections. It is at least 1.
-    pub threads: usize,
+    /// The number of threads that serve client connections. `None` means that it depends on the CPUs.
+    pub threads: Option<usize>,
     pub logged: Logged,
 }
 
 /// A validated configuration and its warnings.
 pub struct Checked {
     pub config: Config,
-    /// The warnings that etcd logs for every server with default flags.
-    pub default_warnings: Vec<String>,
     pub warnings: Vec<String>,
 }
 
@@ -172,7 +171,6 @@ impl Config {
         check::combinations(typed)?;
         Ok(Checked {
             config: convert::convert(typed)?,
-            default_warnings: check::default_warnings(typed),
             warnings: check::warnings(typed),
         })
     }
@@ -183,7 +181,7 @@ impl Config {
         let urls = self
             .advertise_peer
             .iter()
-            .filter(|_| self.gate("SetMemberLocalAddr"));
+            .filter(|_| self.gates.set_member_local_addr);
         let mut addresses = urls.filter_map(|url| {
             let host = url.host().trim_start_matches('[').trim_end_matches(']');
             host.parse::<IpAddr>().ok()
@@ -191,23 +189,20 @@ impl Config {
         addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
     }
 
+    /// Returns the number of threads that serve client connections, at least 1. The default depends on this machine.
+    pub fn connection_threads(&self) -> usize {
+        self.threads
+            .unwrap_or_else(threads::default_connection_threads)
+    }
+
     /// How long a request may wait for the cluster.
     pub fn request_timeout(&self) -> Duration {
         Duration::from_secs(5) + 2 * self.election
     }
 
-    /// Returns the quota in bytes, or a negative number if there is no limit.
-    pub fn effective_quota(&self) -> i64 {
-        command::quota(self.quota).map_or(self.quota, |bytes| bytes as i64)
-    }
-
     /// Returns the size limit for a message from a client.
     pub fn max_receive_bytes(&self) -> usize {
         self.max_request_bytes.saturating_add(GRPC_OVERHEAD)
-    }
-
-    pub fn gate(&self, name: &str) -> bool {
-        self.gates.get(name).copied().unwrap_or(false)
     }
 }
 
@@ -291,7 +286,7 @@ pub mod tests {
         ];
         for check in checks {
             let config = config(&format!("{common} {check}"));
-            assert!(config.gate("InitialCorruptCheck"), "{check}");
+            assert!(config.gates.initial_corrupt_check, "{check}");
             assert_eq!(config.progress_interval, Duration::from_secs(5), "{check}");
         }
     }

@@ -110,9 +110,10 @@ pub async fn complete(config: &Config) -> Result<Option<Config>, Refusal> {
             with_retries(|| registry.join(Some(&own))).await?
         }
         Source::Directory(directory) => {
-            found.token.clone_from(&directory.url);
+            let directory = directory.clone()?;
+            found.token.clone_from(&directory.token);
             let own = OwnEntry::new(config, &found.token);
-            let registry = v2::Registry::open(directory)?;
+            let registry = v2::Registry::new(directory);
             with_retries(|| registry.join(Some(&own))).await?
         }
     };
@@ -131,7 +132,7 @@ pub async fn observe(config: &Config) -> Result<InitialCluster, Refusal> {
             with_retries(|| registry.join(None)).await?
         }
         Some(Source::Directory(directory)) => {
-            let registry = v2::Registry::open(directory)?;
+            let registry = v2::Registry::new(directory.clone()?);
             with_retries(|| registry.join(None)).await?
         }
     };

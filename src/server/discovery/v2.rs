@@ -11,10 +11,8 @@ use http::header;
 use http_body_util::Full;
 use serde_json::Value;
 
-use crate::net::Address;
 use crate::net::Dialer;
 use crate::net::Page;
-use crate::net::Target;
 use crate::server::config::source::Directory;
 
 use super::Failure;
@@ -28,67 +26,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Registry {
     dialer: Dialer,
-    target: Target,
-    /// The value of the Host header.
-    host: String,
-    /// The URL path of this cluster's directory at the discovery service. With an HTTP proxy, it is the absolute URL.
-    path: String,
-}
-
-/// Splits `scheme://host/path` into whether it uses TLS, the host, and the path.
-fn split(url: &str) -> Option<(bool, &str, &str)> {
-    let (scheme, rest) = url.split_once("://")?;
-    let secure = match scheme {
-        "http" => false,
-        "https" => true,
-        _ => return None,
-    };
-    let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    Some((secure, host, path)).filter(|_| !host.is_empty())
-}
-
-fn with_port(host: &str, secure: bool) -> String {
-    let has_port = host
-        .rsplit_once(':')
-        .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    match (has_port, secure) {
-        (true, _) => host.to_string(),
-        (false, true) => format!("{host}:443"),
-        (false, false) => format!("{host}:80"),
-    }
+    directory: Directory,
 }
 
 impl Registry {
-    pub fn open(directory: &Directory) -> Result<Registry, String> {
-        let url = directory.url.as_str();
-        let bad = || {
-            format!(
-                "invalid --discovery {url:?}: expected a discovery URL, such as http://HOST:8087/TOKEN"
-            )
-        };
-        let (secure, host, path) = split(url).ok_or_else(bad)?;
-        let path = path.trim_end_matches('/');
-        let address = Address::read(&with_port(host, secure)).1;
-        let mut registry = Registry {
+    pub fn new(directory: Directory) -> Registry {
+        Registry {
             dialer: Dialer::default(),
-            target: Target {
-                address,
-                is_secure: secure,
-            },
-            host: host.to_string(),
-            path: path.to_string(),
-        };
-        let proxy = directory.proxy.as_str();
-        if !proxy.is_empty() {
-            if secure {
-                return Err("--discovery-proxy supports only discovery URLs with http, not https; remove the flag or use an http URL".into());
-            }
-            let proxy = proxy.split_once("://").map_or(proxy, |(_, host)| host);
-            let proxy = proxy.trim_end_matches('/');
-            registry.target.address = Address::read(&with_port(proxy, false)).1;
-            registry.path = format!("http://{host}{path}");
+            directory,
         }
-        Ok(registry)
     }
 
     async fn send(
@@ -100,15 +46,18 @@ impl Registry {
     ) -> Result<Page, Failure> {
         let request = Request::builder()
             .method(method)
-            .uri(format!("{}{rest}", self.path))
-            .header(header::HOST, &self.host)
+            .uri(format!("{}{rest}", self.directory.path))
+            .header(header::HOST, &self.directory.host)
             .header(
                 header::CONTENT_TYPE,
                 HeaderValue::from_static("application/x-www-form-urlencoded"),
             )
             .body(Full::new(Bytes::from(body)));
         let request = request.map_err(|error| Failure::permanent(error.to_string()))?;
-        let page = self.dialer.fetch(&self.target, request, timeout).await;
+        let page = self
+            .dialer
+            .fetch(&self.directory.target, request, timeout)
+            .await;
         page.map_err(|error| Failure::Transient(error.to_string()))
     }
 
@@ -184,29 +133,5 @@ impl Registry {
                 .send(Method::GET, &rest, String::new(), 12 * REQUEST_TIMEOUT)
                 .await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_discovery_url_has_an_address_and_a_directory() {
-        let cases = [
-            ("http://a:1/v2/keys/x", Some((false, "a:1", "/v2/keys/x"))),
-            (
-                "https://discovery.etcd.io/3e8",
-                Some((true, "discovery.etcd.io", "/3e8")),
-            ),
-            ("ftp://a/x", None),
-            ("a:1/x", None),
-            ("http:///x", None),
-        ];
-        for (url, expected) in cases {
-            assert_eq!(split(url), expected, "{url}");
-        }
-        assert_eq!(with_port("a", true), "a:443");
-        assert_eq!(with_port("a:1", true), "a:1");
     }
 }

@@ -15,14 +15,12 @@ use crate::rpc::Encoded;
 use crate::rpc::message;
 use crate::server::session::Session;
 
-/// With this feature gate, a member reports that it is not serving during a defragmentation.
-const DEFRAG_GATE: &str = "StopGRPCServiceOnDefrag";
-
 /// How often a health watch checks the serving status, if that status can change.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 fn state(session: &Session, service: &str) -> HealthCheckResponse {
-    let is_paused = session.member.config.gate(DEFRAG_GATE) && metrics::DEFRAG_INFLIGHT.get() > 0;
+    let is_paused = session.member.config.gates.stop_grpc_service_on_defrag
+        && metrics::DEFRAG_INFLIGHT.get() > 0;
     let status = match service {
         "" if is_paused => ServingStatus::NotServing,
         "" => ServingStatus::Serving,
@@ -49,7 +47,7 @@ pub fn watch(session: Session, request: HealthCheckRequest) -> impl Stream<Item 
     let service = if request.service.is_empty() { "" } else { "?" };
     stream::unfold((session, None), move |(session, sent)| async move {
         while sent == Some(state(&session, service)) {
-            match session.member.config.gate(DEFRAG_GATE) {
+            match session.member.config.gates.stop_grpc_service_on_defrag {
                 true => tokio::time::sleep(POLL_INTERVAL).await,
                 false => std::future::pending().await,
             }
