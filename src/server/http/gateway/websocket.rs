@@ -62,6 +62,9 @@ const READ_BUFFER_BYTES: usize = 4 << 10;
 /// Longer messages are sent in fragments, so that the stall check sees progress and the write buffer stays small.
 const FRAGMENT_BYTES: usize = 128 << 10;
 
+/// Limit of the write buffer: one fragment, and some pongs. The library drops further pongs, except for the last one.
+const WRITE_BUFFER_BYTES: usize = FRAGMENT_BYTES + (16 << 10);
+
 /// Returns true if the request asks for an upgrade to a WebSocket.
 pub fn is_wanted(headers: &HeaderMap) -> bool {
     lists(headers, header::CONNECTION, "upgrade") && lists(headers, header::UPGRADE, "websocket")
@@ -183,11 +186,7 @@ async fn serve(
     socket: TokioIo<Upgraded>,
     remote: &Arc<Remote>,
 ) {
-    let config = WebSocketConfig::default()
-        .read_buffer_size(READ_BUFFER_BYTES)
-        .max_frame_size(Some(MAX_MESSAGE_BYTES))
-        .max_message_size(Some(MAX_MESSAGE_BYTES));
-    let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
+    let socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config())).await;
     let (mut output, input) = socket.split();
     let (sender, texts) = mpsc::channel(QUEUED_MESSAGES);
     let answer = async {
@@ -202,8 +201,12 @@ async fn serve(
             data.each(&mut |piece| text.extend_from_slice(piece));
             for fragment in String::from_utf8_lossy(&text).lines().flat_map(fragments) {
                 let bytes = fragment.payload().len();
-                // Ignore a send error: if the client has disconnected, `read` returns and ends the call.
-                let _ = output.send(Message::Frame(fragment)).await;
+                // Ignore other send errors: if the client has disconnected, `read` returns and ends the call.
+                if let Err(Error::WriteBufferFull(_)) = output.send(Message::Frame(fragment)).await
+                {
+                    // Unread pongs fill the buffer, so the fragment is lost.
+                    return CloseCode::Policy;
+                }
                 remote.memory.note_sent(bytes);
             }
         }
@@ -218,6 +221,15 @@ async fn serve(
     // Ignore errors: the client may have closed the socket already.
     let _ = output.send(close).await;
     let _ = output.close().await;
+}
+
+fn config() -> WebSocketConfig {
+    WebSocketConfig::default()
+        .read_buffer_size(READ_BUFFER_BYTES)
+        .write_buffer_size(FRAGMENT_BYTES)
+        .max_write_buffer_size(WRITE_BUFFER_BYTES)
+        .max_frame_size(Some(MAX_MESSAGE_BYTES))
+        .max_message_size(Some(MAX_MESSAGE_BYTES))
 }
 
 /// The frames of a text message.
@@ -282,6 +294,21 @@ mod tests {
             let received = client.next().await.expect("open").expect("valid");
             assert_eq!(received, Message::text(text));
         }
+    }
+
+    #[tokio::test]
+    async fn unread_pongs_do_not_grow_the_write_buffer_without_limit() {
+        let (server, client) = tokio::io::duplex(1024);
+        let mut server =
+            WebSocketStream::from_raw_socket(server, Role::Server, Some(config())).await;
+        let mut client = WebSocketStream::from_raw_socket(client, Role::Client, None).await;
+        for _ in 0..2 * WRITE_BUFFER_BYTES / 100 {
+            let ping = Message::Ping(Bytes::from_static(&[0; 100]));
+            client.send(ping).await.expect("open");
+            assert!(server.next().await.expect("open").expect("valid").is_ping());
+        }
+        let queued = server.feed(Message::text("x".repeat(200))).await;
+        assert!(matches!(queued, Err(Error::WriteBufferFull(_))));
     }
 
     #[test]
