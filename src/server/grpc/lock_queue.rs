@@ -66,7 +66,7 @@ use crate::raft::response_memory;
 const TTL: i64 = 60;
 const RENEWAL: Duration = Duration::from_secs(TTL as u64 / 3);
 
-/// Maximum number of granted locks that this member remembers. Acquiring any other lock again costs a write.
+/// With this many keys or more, the member forgets the granted locks. Acquiring such a lock again costs a write.
 const MAX_GRANTED: usize = 10_000;
 
 /// Maximum bytes of watch responses that are taken from the hub at once.
@@ -77,6 +77,8 @@ const BATCH_BYTES: usize = 32 << 10;
 pub struct Keys {
     hasher: RandomState,
     states: HashMap<u64, KeyState>,
+    /// The number of keys that were in use at the last sweep. The next sweep waits until the map has twice that size.
+    kept: usize,
 }
 
 #[derive(Default)]
@@ -100,8 +102,9 @@ impl KeyState {
 impl Keys {
     fn at(&mut self, key: &[u8]) -> &mut KeyState {
         let hash = self.hasher.hash_one(key);
-        if self.states.len() >= MAX_GRANTED && !self.states.contains_key(&hash) {
+        if self.states.len() >= MAX_GRANTED.max(2 * self.kept) && !self.states.contains_key(&hash) {
             self.states.retain(|_, state| state.calls > 0);
+            self.kept = self.states.len();
         }
         self.states.entry(hash).or_default()
     }
@@ -503,6 +506,17 @@ mod tests {
         assert_eq!(keys.leave(b"k", Some(&acquired(7))), None);
         assert_eq!(keys.leave(b"k", None), None, "the lock is held");
         assert_eq!(keys.at(b"k").granted, Some(7));
+    }
+
+    #[test]
+    fn many_waiting_calls_do_not_cause_a_sweep_for_each_new_key() {
+        let mut keys = Keys::default();
+        for name in 0..=MAX_GRANTED {
+            keys.at(&name.to_be_bytes()).calls += 1;
+        }
+        keys.at(b"k").granted = Some(1);
+        keys.at(b"other").calls += 1;
+        assert_eq!(keys.at(b"k").granted, Some(1));
     }
 
     #[test]
