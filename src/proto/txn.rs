@@ -235,7 +235,12 @@ fn merge<T: Nesting>(
 /// hundredfold. Returns `None` if there are more than `max` of them, including nested ones. Malformed input is left for
 /// the decoder to reject.
 pub fn decoded_bytes(max: usize, request: &[u8]) -> Option<usize> {
-    let parts = max - take_parts(request, 0, max)?;
+    let mut is_malformed = false;
+    let mut parts = max - take_parts(request, 0, max, &mut is_malformed)?;
+    if is_malformed {
+        // prost checks a nested length only against the whole request. It can decode all the rest before it fails.
+        parts = request.len() / 2;
+    }
     // Count each element twice, because a `Vec` that has grown by pushes can have twice the capacity that it needs.
     Some(parts * 2 * size_of::<RequestOp>())
 }
@@ -247,7 +252,13 @@ pub fn has_more_fields_than(max: usize, mut message: &[u8]) -> bool {
 }
 
 /// Subtracts the number of comparisons and operations from `left`. Returns `None` if there are more than `left`.
-fn take_parts(mut txn: &[u8], depth: usize, mut left: usize) -> Option<usize> {
+/// Sets `is_malformed` if an operation or a nested transaction cannot be read to its end.
+fn take_parts(
+    mut txn: &[u8],
+    depth: usize,
+    mut left: usize,
+    is_malformed: &mut bool,
+) -> Option<usize> {
     while let Some((tag, mut part)) = next_bytes(&mut txn) {
         if !matches!(tag, 1..=3) {
             continue;
@@ -258,25 +269,31 @@ fn take_parts(mut txn: &[u8], depth: usize, mut left: usize) -> Option<usize> {
         }
         while let Some((tag, inner)) = next_bytes(&mut part) {
             if tag == INNER {
-                left = take_parts(inner, depth + 1, left)?;
+                left = take_parts(inner, depth + 1, left, is_malformed)?;
             }
         }
+        *is_malformed |= !part.is_empty();
     }
+    *is_malformed |= depth > 0 && !txn.is_empty();
     Some(left)
 }
 
-/// Advances to the next length-delimited field, and returns its number and content.
-fn next_bytes<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
-    loop {
-        let (tag, wire_type) = decode_key(message).ok()?;
+/// Advances to the next length-delimited field, and returns its number and content. Stops before a malformed field, so
+/// `message` is empty afterwards only if it was well-formed.
+pub(super) fn next_bytes<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+    while !message.is_empty() {
+        let mut field = *message;
+        let (tag, wire_type) = decode_key(&mut field).ok()?;
         if wire_type == WireType::LengthDelimited {
-            let length = decode_varint(message).ok()?;
-            let (bytes, rest) = message.split_at_checked(usize::try_from(length).ok()?)?;
+            let length = decode_varint(&mut field).ok()?;
+            let (bytes, rest) = field.split_at_checked(usize::try_from(length).ok()?)?;
             *message = rest;
             return Some((tag, bytes));
         }
-        skip_field(wire_type, tag, message, DecodeContext::default()).ok()?;
+        skip_field(wire_type, tag, &mut field, DecodeContext::default()).ok()?;
+        *message = field;
     }
+    None
 }
 
 #[expect(deprecated, reason = "there is no other way to make one")]
@@ -377,6 +394,19 @@ mod tests {
         assert!(!has_more_than(0, &[0x12, 9, 0x22]));
         let deep = request(2000).encode_to_vec();
         assert!(!has_more_than(2 * MAX_DEPTH + 2, &deep));
+    }
+
+    #[test]
+    fn operations_behind_a_wrong_nested_length_are_charged() {
+        let hidden = [0x12, 0].repeat(1000);
+        let honest = decoded_bytes(usize::MAX, &hidden);
+        // Each start ends with a key whose length, 2007, is outside the enclosing message.
+        for start in [&[0x12_u8, 1, 0x22][..], &[0x12, 3, 0x22, 1, 0x12][..]] {
+            let request = [start, &[0xd7, 0x0f][..], &hidden[..], &[0; 7][..]].concat();
+            assert!(decoded_bytes(usize::MAX, &request) >= honest, "{start:?}");
+        }
+        // The decoder rejects a truncated request before it builds the truncated operation.
+        assert_eq!(decoded_bytes(0, &[0x12, 9, 0x22]), Some(0));
     }
 
     /// Protobuf groups are obsolete. Unknown groups are discarded, and do not bypass the depth limit.
