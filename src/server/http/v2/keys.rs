@@ -16,6 +16,7 @@ use http_body::Frame;
 use http_body_util::BodyExt;
 use http_body_util::StreamBody;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::sync::mpsc;
 
 use super::BufferedRequest;
@@ -26,6 +27,10 @@ use super::form;
 use super::form::Form;
 use super::propose;
 use super::registry;
+use crate::net::Remote;
+use crate::net::memory::Account;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
@@ -54,6 +59,9 @@ const INSUFFICIENT: &str = "Insufficient credentials";
 const QUEUED_EVENTS: usize = 100;
 /// A watch without `stream` ends after its first event, so it needs one slot.
 const QUEUED_EVENTS_ONCE: usize = 1;
+
+/// An event in the queue of a watcher, and the charge for its memory.
+type Queued = (Arc<V2Event>, Charge);
 
 pub async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<Body> {
     let method = request.method().clone();
@@ -119,7 +127,9 @@ async fn run(
                 path,
                 recursive,
             };
-            watch(listener, watch_options)
+            let remote = request.extensions().get::<Arc<Remote>>();
+            let account = remote.expect("`route` has added it").memory.clone();
+            watch(listener, watch_options, account)
         }
         Operation::Change { request, quiet } => {
             let event = propose(member, request).await?;
@@ -309,14 +319,18 @@ impl Listener {
 }
 
 /// Starts a watch. Sends the headers immediately, and each event when it happens.
-fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Body>, Refusal> {
+fn watch(
+    listener: Listener,
+    watch_options: WatchOptions,
+    account: Arc<Account>,
+) -> Result<Response<Body>, Refusal> {
     let member = listener.member.clone();
     let (sender, events) = mpsc::channel(if watch_options.stream {
         QUEUED_EVENTS
     } else {
         QUEUED_EVENTS_ONCE
     });
-    let sink = Box::new(move |event: &Arc<V2Event>| sender.try_send(event.clone()).is_ok());
+    let sink = Box::new(move |event: &Arc<V2Event>| enqueue(&sender, &account, event));
     let watch = member.node.machine().v2.watch(&watch_options, sink)?;
     let index = watch.index;
     let stopped = member.stop.clone().cancelled_owned();
@@ -332,6 +346,15 @@ fn watch(listener: Listener, watch_options: WatchOptions) -> Result<Response<Bod
         index,
         streamed_body(pieces.take_until(stopped)),
     ))
+}
+
+/// Queues an event for a watcher. Returns false if the queue is full, or if the budget has no memory for the event.
+fn enqueue(queue: &mpsc::Sender<Queued>, account: &Arc<Account>, event: &Arc<V2Event>) -> bool {
+    // Charge only a backlog: thousands of watchers that keep up share one copy of the event.
+    let is_empty = queue.capacity() == queue.max_capacity();
+    let bytes = if is_empty { 0 } else { event.encoded_len() };
+    let charge = account.try_charge(Kind::Events, bytes);
+    charge.is_ok_and(|charge| queue.try_send((event.clone(), charge)).is_ok())
 }
 
 /// Serializes an event. Caches the last result, because thousands of watchers may receive the same event.
@@ -352,13 +375,14 @@ fn page_of(event: &Arc<V2Event>) -> Bytes {
 /// Yields past events, then new ones. Ends when the store drops the watcher, for example because its queue is full.
 fn watch_events(
     watch: Watch,
-    events: mpsc::Receiver<Arc<V2Event>>,
+    events: mpsc::Receiver<Queued>,
 ) -> impl Stream<Item = Arc<V2Event>> + Send {
     let past = stream::iter(watch.past);
     let next = stream::unfold(
         (events, watch.registration),
         async |(mut events, registration)| {
-            let event = events.recv().await?;
+            let (event, charge) = events.recv().await?;
+            charge.account().note_sent(charge.bytes());
             Some((event, (events, registration)))
         },
     );
@@ -368,6 +392,26 @@ fn watch_events(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::net::memory::Budget;
+    use crate::proto::kvpb::V2Node;
+
+    #[test]
+    fn a_backlog_of_events_is_limited_by_the_budget() {
+        // The share for events is 1 MB.
+        static SMALL: Budget = Budget::new(10_000_000);
+        let account = Arc::new(Account::new(&SMALL));
+        let node = V2Node {
+            value: Some("x".repeat(700_000)),
+            ..Default::default()
+        };
+        let event = Arc::new(V2Event {
+            node: Some(node),
+            ..Default::default()
+        });
+        let (queue, _events) = mpsc::channel(QUEUED_EVENTS);
+        let queued = [(); 3].map(|()| enqueue(&queue, &account, &event));
+        assert_eq!(queued, [true, true, false]);
+    }
 
     #[test]
     fn watchers_share_one_serialized_event() {
