@@ -83,16 +83,8 @@ impl Machine {
         let Some(step) = &request.step else {
             return Ok(());
         };
-        let alarms = self.cluster.alarms(AlarmType::Corrupt as i32);
-        let fences: Option<Vec<Fence>> = alarms.iter().map(Fence::of).collect();
-        let fences = fences.ok_or(ApiError::Corrupt)?;
+        let fences = self.check_step(step, request.source)?;
         let following = Fence::new(Stage::Following, request.source);
-        match step {
-            Step::Begin(_) if fences.is_empty() && !self.is_unused() => Err(Unlisted::NotEmpty),
-            Step::Begin(_) => Ok(()),
-            _ if fences != [following] => Err(Unlisted::NotFollowing),
-            _ => Ok(()),
-        }?;
         if request.revision != self.store.revision() {
             return Err(Unlisted::OtherRevision.into());
         }
@@ -112,6 +104,21 @@ impl Machine {
             }
         }
         Ok(())
+    }
+
+    /// Fails unless the state of the migration allows this step from the cluster `source`. Returns the current fences.
+    pub fn check_step(&self, step: &Step, source: u64) -> Result<Vec<Fence>, Error> {
+        let alarms = self.cluster.alarms(AlarmType::Corrupt as i32);
+        let fences: Option<Vec<Fence>> = alarms.iter().map(Fence::of).collect();
+        let fences = fences.ok_or(ApiError::Corrupt)?;
+        let following = Fence::new(Stage::Following, source);
+        match step {
+            Step::Begin(_) if fences.is_empty() && !self.is_unused() => Err(Unlisted::NotEmpty),
+            Step::Begin(_) => Ok(()),
+            _ if fences != [following] => Err(Unlisted::NotFollowing),
+            _ => Ok(()),
+        }?;
+        Ok(fences)
     }
 
     /// Returns true if the cluster has no data. The user root may exist, to protect a new cluster.

@@ -184,7 +184,15 @@ pub async fn move_leader(
 pub async fn follow(session: &mut Session, request: FollowRequest) -> Result<FollowResponse> {
     // A request without a migration step only checks that the server is kv. Propose nothing for it: members of an older
     // version could not apply the entry.
-    if request.step.is_some() {
+    if let Some(step) = &request.step {
+        // Keep a step that would be rejected out of the log, because every member would have to decode it.
+        let node = &session.member.node;
+        let check = || node.query_local(|machine| machine.check_step(step, request.source));
+        if check().is_err() {
+            // This member may not have applied the start of the migration yet.
+            node.read_index().await?;
+            check()?;
+        }
         session.submit(Command::Follow(request)).await?;
     }
     let header = Some(session.member.header());

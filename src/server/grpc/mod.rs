@@ -52,6 +52,7 @@ use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
 use crate::net::memory::call_bytes;
 use crate::proto::Answer;
+use crate::proto::follow::decoded_bytes;
 use crate::raft::Node;
 use crate::rpc::Encoded;
 use crate::rpc::Encoding;
@@ -216,12 +217,14 @@ impl Grpc {
     }
 }
 
-/// Rejects a request with too many items to decode. Returns the extra bytes of memory that decoding a transaction
-/// needs, or 0 for other requests.
+/// Rejects a request with too many items to decode. Returns the extra bytes of memory that decoding its lists needs.
 fn check_size(session: &Session, method: Method, message: &[u8]) -> Result<usize> {
     match method {
         Method::MemberAdd => cluster::check_add(message).map(|()| 0),
         Method::Txn => kv::check_count(session, message),
+        // An empty URL has two bytes.
+        Method::MemberUpdate => Ok(message.len() / 2 * size_of::<String>()),
+        Method::Follow => Ok(decoded_bytes(message).ok_or(ApiError::RequestTooLarge)?),
         Method::Origins => message::check_origins(message).map(|()| 0),
         _ => Ok(0),
     }
