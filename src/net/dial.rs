@@ -30,7 +30,8 @@ use super::url::Address;
 use super::url::Target;
 use crate::runtime::task;
 
-/// The size limit for a response body. It is enough for all plain HTTP responses that members and tools exchange.
+/// The size limit in bytes for the body of an HTTP response. It is enough for all plain HTTP responses that members and
+/// tools exchange.
 const MAX_PAGE_BYTES: usize = 4 << 20;
 
 /// A complete HTTP response.
@@ -54,7 +55,8 @@ pub struct Dialer {
 /// A server in this process, which is reached without a socket.
 struct Local {
     address: Address,
-    /// Opens a connection. The argument is true for HTTP/2.
+    /// Opens an in-memory connection to the server in this process. The argument is true for HTTP/2, and false for
+    /// HTTP/1.1.
     connect: Box<dyn Fn(bool) -> DuplexStream + Send + Sync>,
 }
 
@@ -185,7 +187,8 @@ impl Dialer {
     {
         let stream = TokioIo::new(stream);
         let (mut sender, connection) = http1::handshake(stream).await.map_err(io::Error::other)?;
-        // The connection's task ends when the response is finished or dropped, or the connection is upgraded.
+        // Run the HTTP connection in its own task. The task ends when the response is finished or dropped, or the
+        // connection is upgraded.
         task::detach("HTTP request", connection.with_upgrades());
         sender.send_request(request).await.map_err(io::Error::other)
     }

@@ -20,7 +20,7 @@ const SERVERS_VARIABLE: &str = "KV_NAME_SERVERS";
 
 /// How long to wait before querying the next name server. Responses are fast unless the packet was lost.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of name servers to query.
+/// A DNS lookup tries at most this many name servers, the same limit as in the C library's resolver.
 const MAX_SERVERS: usize = 3;
 const PORT: u16 = 53;
 const PTR: u16 = 12;
@@ -35,9 +35,9 @@ const RESPONSE_CODE: u16 = 0xf;
 /// The two response codes that count as an answer: success, and "the name does not exist".
 const NO_ERROR: u16 = 0;
 const NO_SUCH_NAME: u16 = 3;
-/// The maximum response size, which is announced to the server with EDNS.
+/// The size limit of a DNS response in bytes. Each query announces it to the name server with EDNS.
 const MAX_RESPONSE_BYTES: usize = 4096;
-/// The maximum length of a name. Also limits the number of labels.
+/// The maximum length of a DNS name in bytes (RFC 1035). It also serves as the limit on the number of labels in a name.
 const MAX_NAME_BYTES: usize = 255;
 
 /// The contents of an SRV record.
@@ -163,7 +163,7 @@ async fn query(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
         SocketAddr::V4(_) => [0; 4].into(),
         SocketAddr::V6(_) => [0; 16].into(),
     };
-    // Use a new port for each query, and connect it so that only this server's responses arrive.
+    // Use a new UDP socket for each query. Connect the socket, so that it receives only this name server's responses.
     let socket = UdpSocket::bind(SocketAddr::new(own, 0)).await?;
     socket.connect(server).await?;
     socket.send(question).await?;
@@ -233,7 +233,7 @@ fn question(id: u16, name: &str, kind: u16) -> Option<Vec<u8>> {
     (name.len() <= MAX_NAME_BYTES).then_some(bytes)
 }
 
-/// A record in a response: its type, and the offset of its data.
+/// A record in a DNS response: the record's type, and the byte offset of its data in the response.
 struct Record {
     kind: u16,
     at: usize,
@@ -271,7 +271,7 @@ fn srv_record(bytes: &[u8], at: usize) -> Option<SrvRecord> {
     })
 }
 
-/// Decodes a name, following compression pointers. Returns it with the offset after it.
+/// Decodes a DNS name, following compression pointers. Returns the name, and the offset of the first byte after it.
 fn name(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
     let (mut text, mut end) = (String::new(), None);
     for _ in 0..MAX_NAME_BYTES {

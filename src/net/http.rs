@@ -40,18 +40,20 @@ use crate::runtime::task::Executor;
 const GREETING_TIMEOUT: Duration = Duration::from_secs(300);
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(1);
 const STREAM_WINDOW: u32 = 2 << 20;
-/// Limit on the received but unread bytes of a connection.
+/// The HTTP/2 flow-control window of a connection, which limits the bytes that are received but not read yet.
 ///
 /// h2 closes a connection if its unread frames exceed half of this window, counting 256 bytes per small frame. With 16
 /// MiB, a client can renew 30,000 leases at once.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 const FRAME_BYTES: u32 = 64 << 10;
-/// Limit on pending stream resets. It is high because a client that cancels many watches resets many streams at once.
+/// How many HTTP/2 stream resets may be pending on one connection. The limit is high because a client that cancels many
+/// watches resets many streams at once.
 const PENDING_RESETS: usize = 4096;
-/// Limit on the concurrent streams of a connection, if the flag sets none. Each stream uses a few kilobytes.
+/// The default limit on the concurrent HTTP/2 streams of a connection. Each stream uses a few kilobytes of memory.
 const STREAMS: u32 = 1 << 14;
 const _: () = assert!(CONNECTION_WINDOW / 2 >= STREAMS * FRAME_OVERHEAD as u32);
-/// Size limit for the request line and headers in HTTP/1. The v2 API has values in its URLs.
+/// The size limit in bytes for the request line and headers in HTTP/1. It is large, because the v2 API has values in
+/// its URLs.
 const HEAD_BYTES: usize = 128 << 10;
 
 /// An HTTP request handler.
@@ -141,7 +143,7 @@ pub async fn serve_stream<S: Service>(
     }
 }
 
-/// An accepted connection's service and settings.
+/// Everything that is needed to serve one accepted connection, apart from its socket.
 pub struct Connection<S> {
     pub service: Arc<S>,
     pub settings: Settings,
@@ -329,8 +331,8 @@ async fn detect_protocol(stream: &mut Stream) -> io::Result<Protocol> {
         if waited >= PREFACE_TIMEOUT {
             return Ok(Protocol::Nothing);
         }
-        // Poll for the rest of the preface: the peeked bytes keep the socket readable, so waiting for readiness would
-        // spin.
+        // Sleep and peek again until the rest of the HTTP/2 preface has arrived. Waiting for the socket to become
+        // readable would spin, because the peeked bytes keep it readable.
         tokio::time::sleep(pause).await;
         waited += pause;
         pause *= 2;

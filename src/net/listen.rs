@@ -119,7 +119,7 @@ impl Bound {
         }
     }
 
-    /// Duplicates the socket, for a temporary acceptor.
+    /// Duplicates the listening socket, so that a temporary server can accept connections on the same address.
     pub fn try_clone(&self) -> io::Result<Bound> {
         let socket = match &self.socket {
             Listener::Tcp(socket) => Listener::Tcp(socket.try_clone()?),
@@ -250,7 +250,7 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
             drop(permit);
         });
     };
-    // Report a failure at once: the connections end only after `stop`.
+    // Report a failed listener at once. Waiting for its connections first would delay the report until `stop`.
     accept(bound.socket, settings.is_essential, &stop, start).await?;
     connections.finish().await;
     Ok(())
@@ -281,7 +281,8 @@ async fn accept(
     stop: &CancellationToken,
     start: impl Fn(Accepted, Arc<Remote>, (OwnedSemaphorePermit, Option<Admission<'static>>)),
 ) -> io::Result<()> {
-    // Reserve some of the shared permits for this listener, so that a flood on another listener cannot block it.
+    // Reserve some connection permits for this listener alone, so that a flood of connections on another listener
+    // cannot block it.
     let count = connection_limit() / OWN_SHARE;
     let taken = SHARED.clone().try_acquire_many_owned(count as u32);
     let own = Arc::new(Semaphore::new(taken.as_ref().map_or(1, |_| count.max(1))));

@@ -30,7 +30,7 @@ use tokio::time::Sleep;
 
 use crate::net::packet::Packet;
 
-/// The longest delay of a PING acknowledgement.
+/// How long the acknowledgement of an HTTP/2 PING may wait for other data, so that both are sent in one write.
 const PONG_DELAY: Duration = Duration::from_millis(10);
 
 /// A connection is closed if its client reads nothing for this long. With TLS, reading less than one packet may count
@@ -47,7 +47,8 @@ thread_local! {
     static SPARE: Cell<Packet> = const { Cell::new(Packet::new()) };
 }
 
-/// A stream that buffers all writes. Its [`Sender`] sends them. The lock guards the buffer and the socket, which both use.
+/// A stream that buffers all writes until its [`Sender`] sends them. The two share the buffer and the socket behind one
+/// lock.
 pub struct Outgoing<IO>(Arc<Mutex<Buffered<IO>>>);
 
 /// Polls the connection that writes to an [`Outgoing`], and sends what it wrote.

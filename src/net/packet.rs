@@ -36,7 +36,7 @@ impl Packet {
         self.bytes.is_empty()
     }
 
-    /// Returns true if the packet must be sent before it accepts more bytes.
+    /// Returns true if the write buffer is full, and must be sent before it accepts more bytes.
     pub fn is_full(&self) -> bool {
         self.bytes.len() >= FULL_BYTES
     }
@@ -46,7 +46,7 @@ impl Packet {
         self.sent
     }
 
-    /// Returns the contents, or `None` if sending has started.
+    /// Returns the buffered bytes, or `None` if some of them were already written to the socket.
     pub fn unsent(&self) -> Option<&[u8]> {
         (self.sent == 0).then_some(&self.bytes)
     }
@@ -58,7 +58,7 @@ impl Packet {
         taken
     }
 
-    /// Writes the remaining bytes, flushes, and empties the packet.
+    /// Writes the unsent bytes of the buffer to the stream, flushes the stream, and empties the buffer.
     pub fn poll_send(
         &mut self,
         io: &mut (impl AsyncWrite + Unpin),

@@ -167,7 +167,8 @@ const QUEUED_FRAMES: usize = 1;
 
 type Piped<B> = StreamBody<ReceiverStream<Result<Frame<<B as Body>::Data>, Failure>>>;
 
-/// Polls `body` on the calling thread, because the body of a stream does its work when it is polled.
+/// Polls a response `body` in a task on the calling thread, and returns a body that receives its frames. A streaming
+/// response does its work when it is polled, so that work then stays on this thread.
 fn pipe<B: Body<Data: Send, Error: Into<Failure>> + Send + 'static>(body: B) -> Piped<B> {
     let (frames, received) = mpsc::channel(QUEUED_FRAMES);
     task::detach("response body", async move {

@@ -17,7 +17,7 @@ pub struct Remote {
     pub is_secure: bool,
     /// The user in the client's certificate, with `--client-cert-auth`. Empty if the certificate names no user.
     pub common_name: Option<String>,
-    /// Counts the requests from this address.
+    /// The metric that counts the requests from this client's address.
     pub calls: IntCounter,
     pub memory: Arc<Account>,
 }

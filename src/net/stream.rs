@@ -189,7 +189,7 @@ impl AsyncWrite for Stream {
 /// A Unix socket that buffers its first bytes, because tokio's `UnixStream` has no `peek`.
 pub struct PeekableUnix {
     first: [u8; FIRST_BYTES],
-    /// The number of peeked bytes that were consumed. `first[taken..seen]` is buffered, and not consumed yet.
+    /// How many of the peeked bytes in `first` the reader has consumed. The next read starts with `first[taken..seen]`.
     taken: usize,
     seen: usize,
     stream: UnixStream,

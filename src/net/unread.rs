@@ -57,7 +57,8 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub struct Unread {
     bytes: AtomicUsize,
-    /// Not zero while a request body may have buffered data: see [`RequestBody::is_active`] and [`Arrival::has_data`].
+    /// Counts the signs that a request body may have buffered data: see [`RequestBody::is_active`] and
+    /// [`Arrival::has_data`]. Zero means that the calls of this connection have read all received data.
     busy: AtomicUsize,
 }
 
@@ -206,7 +207,8 @@ impl Drop for RequestBody {
 struct Scanner {
     /// How many bytes remain of the HTTP/2 preface, or of the current frame's payload.
     skip: usize,
-    /// The size of the current frame. It counts only once the frame is complete, because no call can take it earlier.
+    /// The size in bytes of the DATA frame that is being received. It is counted as unread only once the frame is
+    /// complete, because no call can read it earlier.
     pending: usize,
     header: [u8; HEADER_BYTES],
     header_len: usize,
@@ -222,7 +224,8 @@ impl Scanner {
         }
     }
 
-    /// Returns the size of the DATA frames that end in `bytes`.
+    /// Scans the next `bytes` from the socket. Returns the total size of the HTTP/2 DATA frames that these bytes
+    /// complete.
     fn scan(&mut self, mut bytes: &[u8]) -> usize {
         let mut total = 0;
         while let Some(rest) = bytes.get(self.skip..) {
@@ -255,8 +258,8 @@ pub struct Reader<IO> {
     scanner: Scanner,
     charge: Charge,
     pause: Option<Box<Pause>>,
-    /// True if the last read of the socket had to wait. Only then has the HTTP/2 library created the request bodies for
-    /// all counted frames.
+    /// True if the last read of the socket found no data. Only then is it certain that the HTTP/2 library has processed
+    /// all received frames, and has created their request bodies.
     has_waited: bool,
 }
 
@@ -280,7 +283,8 @@ impl<IO> Reader<IO> {
         }
     }
 
-    /// Waits until the unread data is charged. Fails after [`PAUSE_TIMEOUT`] without progress.
+    /// Waits until the memory budget covers the connection's unread request data. Fails if the connection's calls read
+    /// nothing for [`PAUSE_TIMEOUT`].
     fn poll_charge(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             let unread = self.unread.bytes.load(Relaxed);

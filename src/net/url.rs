@@ -80,7 +80,7 @@ impl Address {
         }
     }
 
-    /// The name that the server's certificate must match.
+    /// Returns the host without the port. The server's TLS certificate must match this name.
     pub fn host(&self) -> String {
         let authority = self.authority();
         let host = split_host_port(&authority).map_or(&*authority, |(host, _)| host);
@@ -100,7 +100,7 @@ impl Address {
         let text = error.to_string();
         if let Some(why) = text.strip_prefix("failed to lookup address information: ") {
             let why = match why {
-                // After a temporary failure the host may still exist, so do not report "no such host".
+                // A temporary DNS failure does not prove that the host is unknown, so do not report "no such host".
                 "Temporary failure in name resolution" => why,
                 _ => "no such host",
             };

@@ -51,8 +51,8 @@ pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
         heartbeat_interval: heartbeat.max(election * 2 / 5),
         // openraft sends no heartbeats. `Leaders::send_heartbeats` sends them, every `--heartbeat-interval`.
         enable_heartbeat: false,
-        // With these election timeouts, a follower campaigns after a silence of `max + min` to `2 * max`. In etcd, the
-        // range is `max` to `2 * max`.
+        // In openraft, a follower campaigns once the leader was silent for a time between `election_timeout_max +
+        // election_timeout_min` and twice `election_timeout_max`. In etcd, the range is one to two election timeouts.
         election_timeout_min: (election / 2).max(2 * heartbeat),
         election_timeout_max: election,
         enable_pre_vote: Some(timing.pre_vote),
@@ -62,7 +62,7 @@ pub fn config(timing: &Timing, keep: u64) -> Result<Config, Fault> {
         // openraft limits the number of entries in a message. The log reader limits the bytes.
         max_payload_entries: 1024,
         max_append_entries: Some(4096),
-        // `Purger` triggers the snapshots.
+        // Turn off openraft's automatic snapshots: `Purger` decides when to take one.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: keep,
         purge_batch_size: keep.clamp(1, 256),

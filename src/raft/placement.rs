@@ -72,8 +72,8 @@ impl Placement {
             let mut isolated = pin!(self.isolated.notified());
             let mut is_registered = false;
             let here = poll_fn(|context| {
-                // Register the waker only once: a task's waker does not change, and each write polls about ten of these
-                // tasks.
+                // Subscribe to the signal to change threads only at the first poll. Once is enough, because a task's
+                // waker does not change. It also saves time: each write polls about ten of openraft's tasks.
                 if !std::mem::replace(&mut is_registered, true) {
                     let _ = isolated.as_mut().poll(context);
                 }
@@ -101,7 +101,8 @@ pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) 
                 false => for_openraft(&Handle::current(), boxed(placement.run_movable(task))),
             }
         }
-        // Stay on this thread: the task either applies entries, or its parent already runs on its final thread.
+        // Spawn the task on the current thread. Either it is the task that applies entries, which never moves, or the
+        // task that spawns it has no further move ahead.
         _ => for_openraft(&Handle::current(), task),
     }
 }

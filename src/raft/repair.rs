@@ -165,8 +165,8 @@ pub async fn start(options: Options, environment: Environment) -> Result<Node, F
             repair.begin_as(identity, &options, now)?;
             Node::start(options, environment).await
         }
-        // Outdated data is still here only if no other members are known. If any were, `Repair::identify` would have
-        // asked them to replace this member.
+        // The data is outdated and no other members are known, so the start fails. If other members were known,
+        // `Repair::identify` would already have asked them to replace this member.
         (Some(Note::Outdated(reason)), _) => Err(Fault::Misconfigured(format!(
             "{reason}. Start this member with an --initial-cluster that lists the other members, to get their data"
         ))),
@@ -283,7 +283,8 @@ impl Repair {
         let own = node.identity();
         for _ in 0..LAG_ATTEMPTS {
             match find().await {
-                // The member that answered has not applied the removal yet.
+                // The responding member still reports this member's old identity, so it has not applied the removal
+                // yet. Ask again.
                 Ok(known) if known.own == own => tokio::time::sleep(RETRY_PAUSE).await,
                 Ok(known) => {
                     return address_is_ours(node, &known).await
@@ -378,7 +379,8 @@ impl Repair {
         if applied.wait_for(|it| it.index >= last).await.is_err() {
             return;
         }
-        // Keep a note about another problem that was found meanwhile.
+        // Delete only a "suspected" note. Any other note records a problem that was found since the start, and must
+        // stay.
         if !matches!(self.note(), Ok(Some(Note::Suspected(_)))) {
             return;
         }
@@ -461,14 +463,15 @@ impl Repair {
             member_id: identity.member_id,
             ..wal::Options::default()
         };
-        // Ignore the fault here, because `close` returns it too.
+        // The log's fault callback does nothing, because `close` returns the same fault.
         let fatal = Box::new(|_: &Fault| {});
         let (log, _) = Wal::open(self.disk.clone(), &self.wal, options, fatal)?;
         log.close()
     }
 }
 
-/// Returns false if the address of the `known` member leads to another process.
+/// Checks whether this process is reachable at the peer address of the `known` member. Returns false only if a
+/// different member responds there.
 async fn address_is_ours(node: &Node, known: &KnownMember) -> bool {
     let (own, id) = (node.identity().member_id, known.own.member_id);
     for (member, urls) in &known.members {

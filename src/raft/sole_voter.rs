@@ -89,7 +89,8 @@ impl SoleVoter {
     /// Records an appended membership, which takes effect at once.
     pub fn appended(&self, index: u64, membership: &Membership) {
         let mut memberships = self.memberships.lock();
-        // The oldest membership is exempt from the order check, because it stays after a truncation.
+        // Memberships must be recorded in log order. The oldest one is exempt: it survives a log truncation, so a new
+        // membership may have a lower index.
         debug_assert!(
             memberships.len() <= 1 || memberships[memberships.len() - 1].0 < index,
             "memberships are recorded in log order"

@@ -68,8 +68,8 @@ impl Tail {
             let machine = self.state.machine.read();
             (machine.store.past(from, upto), machine.store.compacted())
         };
-        // Try the in-memory history first, even for compacted revisions. The exception is the revision of the
-        // compaction itself: for that revision, only live keys are reported.
+        // Try the in-memory history first, even for compacted revisions. The exception is the compaction revision
+        // itself: it must be read from the store, because only its keys that were not deleted are reported.
         if from != compacted
             && let Some((events, next)) = self.recent(from, upto, revisions, bytes)
         {
@@ -103,7 +103,8 @@ impl Tail {
                 break;
             }
             size += change.bytes();
-            // A change can start before `from`: an expiry of several leases has one revision for each.
+            // Skip the events before revision `from`. One change can span several revisions: if several leases expire
+            // together, each gets its own.
             let later = change.events.iter().filter(|it| it.revision() >= from);
             events.extend(later.cloned());
             next = change.revision + 1;

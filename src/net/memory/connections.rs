@@ -47,7 +47,8 @@ pub struct Connections {
     /// The connections that were rejected since the last measurement.
     rejected: AtomicUsize,
     next_number: AtomicU64,
-    /// The open connections by client and number. Dropping a sender closes its connection.
+    /// The open connections of each client, numbered from oldest to newest. Dropping the channel sender of a connection
+    /// closes that connection.
     open: Mutex<BTreeMap<String, BTreeMap<u64, oneshot::Sender<()>>>>,
 }
 
@@ -85,7 +86,8 @@ impl Connections {
         Some(Admission(self))
     }
 
-    /// Counts a connection of `client` as open while this future runs. Returns if the connection has to be closed.
+    /// Counts a connection of `client` as open while this future runs. The future completes when the connection must be
+    /// closed to free memory.
     pub async fn evicted(&self, client: String) {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let (sender, dropped) = oneshot::channel();
@@ -129,8 +131,8 @@ impl Connections {
             return 0;
         }
         if excess <= MIN_ADMISSIONS {
-            // The stored data uses the memory, not the connections. Leave new connections open, because an operator
-            // needs one to delete keys.
+            // The memory is used by stored data, not by connections. So leave new connections open: an operator needs
+            // one to delete keys.
             self.tolerated.store(size + limit / 32, Ordering::Relaxed);
             return 0;
         }

@@ -57,7 +57,7 @@ fn installed(root: &Path) -> Option<u64> {
     limits.into_iter().min()
 }
 
-/// A size in bytes from a file in `/proc`, which lists it in KiB.
+/// Reads a size from a file in `/proc`, and converts it from KiB to bytes.
 fn field(text: &str, name: &str) -> Option<u64> {
     let kib = text.split_once(name)?.1.split_whitespace().next()?;
     Some(kib.parse::<u64>().ok()? << 10)
@@ -105,8 +105,9 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
             blocking(|| mi_collect(true)).await;
             size = resident();
         }
-        // Charged memory may not be resident yet. So the data's size is between the resident size minus all charges,
-        // and the resident size.
+        // Update the estimated size of the data. It is at most the resident size of the process, and at least that size
+        // minus the memory charged to clients. Only these bounds are known, because charged memory may not be resident
+        // yet.
         let charged: usize = BUDGET.pools.iter().map(used).sum();
         data = data.clamp(size.saturating_sub(charged), size);
         BUDGET.capacity.store(capacity(limit, data), SeqCst);

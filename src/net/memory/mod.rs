@@ -64,7 +64,7 @@ const TABLE: [(&str, usize, usize); 6] = [
     ("responses", 50, 128 << 20),
     ("watches", 15, usize::MAX),
     ("events", 10, 512 << 20),
-    // The five shares above add up to 100 % of the budget. The share for unread request data is extra: it comes from
+    // This share is in addition to the other five, which add up to 100 % of the memory budget. Unread request data uses
     // the memory that `limit.rs` reserves for buffers.
     ("unread", 5, usize::MAX),
 ];
@@ -73,8 +73,8 @@ const TABLE: [(&str, usize, usize); 6] = [
 /// can send other requests while it reads one large response.
 const FEW_CHARGES: usize = 16;
 
-/// For a response that must not wait, the connection's limit on bytes that the client has not read is multiplied by
-/// this factor.
+/// Each connection has a limit on the response bytes that its client has not read. An urgent response, such as the
+/// response to an applied write, may use this multiple of the limit.
 const URGENT_BACKLOGS: usize = 4;
 
 /// Bytes of each kind that every account always gets. Enough for a few small calls, so that a new client is served
@@ -102,7 +102,8 @@ const GROWTH_TIMEOUT: Duration = Duration::from_secs(5);
 const STALL_BYTES: usize = 1 << 20;
 const STALL_TIME: Duration = Duration::from_secs(5);
 
-/// Memory of a call that keeps `bytes` of a message. Rounded, so that a small message does not change a charge.
+/// Returns the bytes to charge to the memory budget for a call that holds a message of `bytes`. The message size is
+/// rounded down, so that a small message needs no update of the charge.
 pub fn call_bytes(bytes: usize) -> usize {
     CALL_BYTES + bytes - bytes % (CALL_BYTES / 2)
 }
@@ -187,7 +188,8 @@ impl Budget {
 /// The memory that is charged to one connection.
 pub struct Account {
     budget: &'static Budget,
-    /// The sums of this account's charges. Locked while a charge changes, so that they match the shared pools.
+    /// The total bytes that this connection is charged. The lock is held while a charge changes, so that these totals
+    /// stay consistent with the counters of the whole memory budget.
     held: Mutex<Held>,
     /// Bytes that the client has read since the last check for a stall.
     sent: AtomicUsize,
@@ -205,7 +207,7 @@ struct Held {
     unsent: [usize; TABLE.len()],
     /// The lowest number of unsent bytes since the last check for a stalled client, for each kind of memory.
     least_unsent: [usize; TABLE.len()],
-    /// Bytes in charges of more than [`LARGE_BYTES`].
+    /// For each kind of memory, the total bytes of this connection's charges that are larger than [`LARGE_BYTES`].
     large: [usize; TABLE.len()],
 }
 
@@ -253,7 +255,7 @@ impl Account {
         charge.resize(bytes).map(|()| charge)
     }
 
-    /// Charges an open call that keeps `bytes` of its request.
+    /// Charges the memory of an open call to this connection, including the `bytes` of its request that the call holds.
     pub fn open_call(self: &Arc<Account>, bytes: usize) -> Result<Charge, ApiError> {
         self.try_charge(Kind::Requests, call_bytes(bytes))
     }
@@ -280,8 +282,8 @@ impl Account {
         self.held.lock().bytes[kind as usize]
     }
 
-    /// Returns true if the connection may use more memory of this kind: it is within its backlog limit, and holds less
-    /// than is still free.
+    /// Returns true if the connection may use more memory of this kind. The connection must be within its backlog
+    /// limit, and must hold less of that memory than is still free in the budget.
     pub fn has_capacity(&self, kind: Kind) -> bool {
         let held = self.held.lock();
         let own = held.bytes[kind as usize].saturating_sub(FREE_BYTES);
@@ -380,12 +382,14 @@ impl Charge {
         std::mem::replace(self, empty)
     }
 
-    /// Changes the size without a check, for memory that is allocated already.
+    /// Sets the number of charged bytes, even if that exceeds the memory budget. Use it for memory that is already
+    /// allocated.
     pub fn set(&mut self, bytes: usize) {
         self.change(bytes, false);
     }
 
-    /// Changes the size, if the budget allows it. Never waits.
+    /// Sets the number of charged bytes. Fails with `TooManyRequests` if the memory budget does not allow it. Never
+    /// waits.
     pub fn resize(&mut self, bytes: usize) -> Result<(), ApiError> {
         match self.change(bytes, true) {
             true => Ok(()),
@@ -405,13 +409,14 @@ impl Charge {
         self.resize(self.wanted)
     }
 
-    /// After [`Charge::reserve`] has failed: frees the charge, and waits for the size that it could not get.
+    /// Call this after [`Charge::reserve`] has failed. Releases all charged bytes, then waits until the memory budget
+    /// grants the amount that `reserve` asked for.
     pub async fn retry(&mut self) -> Result<(), ApiError> {
         self.set(0);
         self.wait(self.wanted).await
     }
 
-    /// Waits until the budget allows the new size, then changes the size.
+    /// Waits until the memory budget has enough free memory, then sets this charge to `bytes`.
     pub async fn wait(&mut self, bytes: usize) -> Result<(), ApiError> {
         match self.resize(bytes) {
             Ok(()) => Ok(()),
@@ -426,7 +431,8 @@ impl Charge {
             return Err(ApiError::TooManyRequests);
         }
         let (mut start, mut last_fit) = (Instant::now(), Instant::now());
-        // A stream that has started must not wait for other responses: its client may read those only afterwards.
+        // The next message of a stream must not wait until the client has read other responses: the client may read
+        // those only after the stream ends.
         let is_new = self.bytes == 0 && !self.is_urgent;
         let _first = match is_new {
             true => Some(account.queue.acquire().await.expect("never closed")),
@@ -446,7 +452,8 @@ impl Charge {
                 true => last_fit = Instant::now(),
                 false => deadline = deadline.min(last_fit + GROWTH_TIMEOUT),
             }
-            // Subscribe before the check, so that no release between the check and the wait is missed.
+            // Subscribe to notifications of released memory before checking the budget. Otherwise a release right after
+            // the check would be missed.
             let (_waiter, released) = (fits.then(|| Waiter::new(pool)), pool.released.notified());
             if self.resize(bytes).is_ok() {
                 return Ok(());
@@ -476,7 +483,7 @@ impl Charge {
         Bytes::from_owner(Charged(bytes, self))
     }
 
-    /// The part of the share that must stay free for other connections if this charge grows to `bytes`.
+    /// Returns how many bytes of the memory share must stay free for other connections if this charge grows to `bytes`.
     fn headroom(&self, held: &Held, bytes: usize) -> usize {
         let kind = self.kind as usize;
         let others = match bytes {
@@ -488,7 +495,8 @@ impl Charge {
         if self.is_urgent { others / 8 } else { others }
     }
 
-    /// Changes the size. If `checked` is set and the budget does not allow the size, returns false and changes nothing.
+    /// Sets the number of charged bytes. If `checked` is set and the memory budget does not allow that number, returns
+    /// false and changes nothing.
     fn change(&mut self, bytes: usize, checked: bool) -> bool {
         if bytes == self.bytes {
             return true;
@@ -563,7 +571,8 @@ impl Drop for Charge {
 struct Charged(Bytes, Charge);
 
 impl Drop for Charged {
-    /// Counts the bytes as read by the client. `Bytes` does not report partial consumption, so this happens on drop.
+    /// Counts the bytes of a response as read by the client. This happens only on drop, because `Bytes` does not report
+    /// when a part is consumed.
     fn drop(&mut self) {
         if self.1.is_unsent {
             self.1.account.note_sent(self.1.bytes);

@@ -37,7 +37,8 @@ use crate::net::stream::Stream;
 /// Minimum interval between log lines for rejections with the same host and reason. Members retry many times a second.
 const LOG_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// Maximum number of remembered rejections. Rejections beyond this limit are logged every time.
+/// How many TLS rejections are remembered in order to suppress repeated log lines. The limit bounds the memory;
+/// rejections beyond it are logged every time.
 const MAX_REMEMBERED: usize = 1000;
 
 const PEER_ADVICE: &str = "the --peer-cert-file of every member must be valid, name the member's host, and be signed by \
@@ -165,7 +166,8 @@ impl Acceptor {
 
     fn should_log(&self, from: &str, reason: &str) -> bool {
         let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
-        // Cut the current time off the error text. Otherwise every rejection would have a different reason.
+        // Remove the current time from the error text. Otherwise repeated rejections would all look different, and each
+        // would be logged.
         let reason = reason.split(": current time").next().unwrap_or_default();
         let (now, mut logged) = (Instant::now(), self.logged.lock());
         logged.retain(|_, at| now - *at < LOG_AGAIN_AFTER);

@@ -72,7 +72,8 @@ impl Names {
         Ok(found)
     }
 
-    /// True if `remote` is allowed without a DNS lookup.
+    /// Returns true if the certificate lists the IP address `remote`, or lists no hosts at all. No DNS lookup is needed
+    /// then.
     fn allow(&self, remote: IpAddr) -> bool {
         let is_for_all = self.addresses.is_empty() && self.hosts.is_empty();
         is_for_all || self.addresses.contains(&remote)

@@ -147,7 +147,7 @@ impl LoadedClient {
     }
 }
 
-/// Rejects a certificate that has a common name.
+/// Fails if the client certificate at `path` has a common name, because servers would treat that name as the user.
 fn check_nameless(path: &str) -> Result<(), String> {
     if path.is_empty() {
         return Ok(());

@@ -126,7 +126,7 @@ impl Revoked {
         ))
     }
 
-    /// The serial number of a certificate, if it is on the list.
+    /// Returns the serial number of `certificate` in hex if the certificate is revoked, and `None` otherwise.
     pub fn find(&self, certificate: &X509Certificate<'_>) -> Option<String> {
         let serial = strip_zeros(certificate.raw_serial());
         let hex = || serial.iter().map(|byte| format!("{byte:02x}")).collect();

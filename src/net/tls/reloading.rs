@@ -16,7 +16,8 @@ use tracing::warn;
 
 use crate::telemetry::raw;
 
-/// A file written more recently than this may change again without a change in its timestamps.
+/// File timestamps are coarse, so a second write within this time may leave them unchanged. A file that is younger than
+/// this is therefore reloaded on every access.
 const SETTLED_AFTER: Duration = Duration::from_millis(100);
 
 pub struct Reloading<T> {
@@ -71,7 +72,8 @@ impl<T> Reloading<T> {
     /// Reloads the value if the files have changed. Returns the last valid value.
     pub fn get(&self) -> Arc<T> {
         let mut cached = self.cached.lock();
-        // Take the metadata before reading, so that a concurrent change causes another reload.
+        // Get the files' timestamps and sizes before their contents, so that a change during the reload causes another
+        // reload.
         let stamps = stamps(&self.paths);
         if stamps.is_some() && stamps == cached.stamps {
             return self.last();

@@ -52,7 +52,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Parses the flags, and reports their errors and warnings at once.
+    /// Parses the flags for TLS versions and cipher suites. Fails if one is invalid, and logs a warning for each
+    /// ignored suite.
     pub fn new(min: &str, max: &str, suites: &[String]) -> Result<Settings, String> {
         Policy::parse(min, max, suites)?.settings()
     }

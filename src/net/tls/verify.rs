@@ -284,7 +284,8 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match (&self.trusted, &self.chains) {
-            // As in etcd, an unverified certificate matches no allowed name.
+            // Certificate verification is off, but only certain names are allowed. As in etcd, every certificate is
+            // then rejected.
             (None, _) if !self.rules.is_empty() => {
                 return Err(CertificateError::NotValidForName.into());
             }

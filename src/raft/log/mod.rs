@@ -135,7 +135,8 @@ impl Log {
         self.committed.load(Ordering::Acquire)
     }
 
-    /// Lowers the commit index that openraft reads at startup. The next leader raises it again.
+    /// Lowers the commit index to the `applied` entry, so that openraft applies no later entries at startup. The next
+    /// leader raises the commit index again.
     pub fn forget_commits_after(&self, applied: Option<LogId>) {
         self.state.lock().committed = applied;
     }
@@ -220,7 +221,8 @@ impl Log {
         ends_before
     }
 
-    /// Purges the log if it ends before `applied`, and returns the ID that the next entry would have in the last term.
+    /// Returns the log ID that the next entry would have if it reused the term of the last entry. If the log ends
+    /// before `applied`, it is purged up to `applied` first.
     pub fn next_after(&self, applied: Option<LogId>) -> LogId {
         if let Some(applied) = applied {
             self.advance_to(applied);
@@ -342,7 +344,8 @@ impl Log {
 
     /// Evicts the oldest entries from memory while the byte limit is exceeded. Evicts only durable entries.
     fn evict(&self, state: &mut State) {
-        // Evict nothing while the durable index is 0: that can also mean that no entry is durable yet.
+        // Keep all entries in memory while the durable index is 0. That value is ambiguous: either entry 0 is durable,
+        // or no entry is.
         let durable = self.wal.durable();
         while let Some((oldest, _)) = state.tail.front()
             && durable > 0
@@ -359,7 +362,7 @@ impl Log {
         );
     }
 
-    /// Returns how many bytes of entries may stay in memory before the entry `oldest` is evicted.
+    /// Returns the memory limit in bytes for log entries, above which the entry `oldest` is evicted.
     fn memory_limit_for(&self, oldest: &Entry) -> usize {
         let (index, unapplied) = (
             oldest.log_id.index(),
@@ -488,7 +491,8 @@ impl Log {
         }
         debug_assert!(!state.tail.is_empty() || state.bytes == 0);
         state.purged = state.purged.max(Some(upto));
-        // Compare indexes, not log IDs: uncommitted entries here may have a later term than the end of the snapshot.
+        // Keep the log's last entry only if its index is after the purged range. Do not compare whole log IDs: an
+        // uncommitted entry inside that range may have a later term than the last purged entry.
         let beyond = state.last.filter(|last| last.index() > upto.index());
         state.last = beyond.or(Some(upto));
         self.sole_voter.purged(upto.index());

@@ -24,9 +24,11 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct Retention {
-    /// The lower bound of the log's size limit, in bytes. Above it, the limit grows with the size of the data.
+    /// The log may always grow to this many bytes. If the stored data is larger, the log may grow to the size of the
+    /// data.
     min_bytes: u64,
-    /// The upper bound of the log's size limit, in bytes, so that the log does not fill its disk.
+    /// The log's size limit never exceeds this many bytes, however large the stored data is, so that the log does not
+    /// fill its disk.
     max_bytes: u64,
     /// Entries up to this index are purged even if a follower still needs them.
     given_up: AtomicU64,
@@ -128,8 +130,8 @@ impl Sending<'_> {
         self.change(|receiver| receiver.taken = receiver.taken.max(bytes));
     }
 
-    /// Records that the transfer is complete. Purging then waits at least `took` for the follower to install the
-    /// snapshot.
+    /// Records that the snapshot transfer is complete after the time `took`. Log purging then waits at least that long
+    /// again, so that the follower can install the snapshot.
     pub fn arrived(&self, took: Duration) {
         self.change(|receiver| receiver.timeout = took.max(PROGRESS_TIMEOUT));
     }

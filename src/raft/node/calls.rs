@@ -228,7 +228,8 @@ impl Node {
         let own = self.0.identity.member_id;
         let voters: Vec<u64> = self.0.raft.voter_ids().collect();
         let is_here = |id: &&u64| **id == own || self.0.peers.is_connected(**id);
-        // `live` relies on openraft, which can count an old response for a new request: see `followed.rs`.
+        // Check the quorum in `followed` too. `live` alone is not enough: it relies on openraft, which can mistake a
+        // response to an old request for the response to a new one. See `followed.rs`.
         let (followed, term) = (&self.0.links.followed, self.0.role.term());
         self.0.leaders.live() == own
             && followed.is_recent_majority(own, &voters, term, self.0.timing.election)
@@ -280,8 +281,9 @@ impl Node {
         self.apply_within(limit, index, &self.0.missed_soon).await;
     }
 
-    /// Like `apply_until`, but waits at most for `limit`. `missed` is the highest index for which a wait timed out.
-    /// Until that index is applied, no request waits, because the delays of the requests on one stream would add up.
+    /// Waits until entry `index` is applied, but at most for `limit`. `missed` is the highest index for which such a
+    /// wait has timed out. Until that index is applied, no request waits, because the delays of the requests on one
+    /// stream would add up.
     pub(super) async fn apply_within(&self, limit: Duration, index: u64, missed: &AtomicU64) {
         if self.0.state.index() < missed.load(Ordering::Relaxed) {
             return;

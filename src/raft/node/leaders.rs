@@ -49,8 +49,8 @@ pub struct Leaders {
     pub log: Arc<Log>,
     pub state: Arc<State>,
     pub role: Arc<Role>,
-    /// The last log index at the last time that this leader had no quorum. The leader renews no leases until it has
-    /// applied that entry.
+    /// The last log index when this leader was last found to have no quorum. Entries up to it may revoke leases, so the
+    /// leader renews no leases until it has applied them.
     pub silent_at: AtomicU64,
     pub clock: Arc<dyn Clock>,
     pub fatal: Fatal,
@@ -134,7 +134,8 @@ impl Leaders {
     /// up to then. Those entries may revoke leases, and a lease must not be renewed just before it is revoked.
     fn lacks_quorum(&self) -> bool {
         if !self.role.leads() {
-            // Forget the log index at which the quorum was lost: the next leader may truncate the log below it.
+            // This member no longer leads, so forget the log index at which it lost the quorum. The next leader may
+            // truncate the log below that index.
             self.silent_at.store(0, Ordering::Relaxed);
             return false;
         }

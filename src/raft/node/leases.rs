@@ -136,7 +136,8 @@ impl Node {
                     self.apply_soon(committed).await;
                     confirmed = true;
                 }
-                // Another member may have acknowledged the lease grant before this member has applied it.
+                // The lease may exist although it is unknown here: another member may have applied and acknowledged the
+                // grant first. So apply all committed entries, and retry the renewal.
                 Renewal::NotFound if !confirmed => {
                     let committed = self.confirm_leadership().await?;
                     self.apply_until(committed).await;
@@ -151,9 +152,10 @@ impl Node {
                         metrics::LEASES_RENEWED.inc();
                         return Ok(renewed(ttl));
                     }
-                    // After the lease's checkpoint is cleared, the loop renews the lease again. A leader that was
-                    // elected meanwhile, possibly this member, has taken the remaining TTL from the old checkpoint. If
-                    // this member no longer leads, the caller retries.
+                    // Clear the remaining TTL that a lease checkpoint has stored, then renew the lease again in the
+                    // next iteration. The second renewal is needed because a leader that was elected meanwhile,
+                    // possibly this member, has taken the TTL from the old checkpoint. If this member no longer leads,
+                    // the caller retries.
                     self.clear_checkpoint(id).await?;
                 }
                 Renewal::NotFound => return Ok(renewed(0)),
@@ -163,7 +165,8 @@ impl Node {
         }
     }
 
-    /// Records a forwarded renewal that this member was too busy to handle in time. Does not take the store's lock.
+    /// Records a forwarded lease renewal that this member was too busy to handle in time, so that `scan_leases` applies
+    /// it later. Does not take the store's lock.
     pub(super) fn record_late_renewal(&self, id: LeaseId) {
         let mut late = self.0.late_renewals.lock();
         if late.len() < MAX_LATE_RENEWALS {
@@ -171,8 +174,8 @@ impl Node {
         }
     }
 
-    /// Prepares a check for expired leases, and returns its time. Late renewals are applied first, so that no lease
-    /// expires only because this member was busy.
+    /// Applies the lease renewals that this member was too busy to handle in time, so that those leases do not expire.
+    /// Call it before checking for expired leases. Returns the time to use for that check.
     pub fn scan_leases(&self) -> Uptime {
         let mut machine = self.machine_mut();
         let late = std::mem::take(&mut *self.0.late_renewals.lock());

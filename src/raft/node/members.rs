@@ -175,7 +175,8 @@ impl Node {
             if !self.is_leader() {
                 return Err(ApiError::NoLeader.into());
             }
-            // Validate first, so that an invalid change causes no connection to the address.
+            // Validate the membership change first, so that this leader never connects to the address in an invalid
+            // request.
             self.check_change(change)?;
             self.check_address(change).await?;
         }
@@ -207,8 +208,9 @@ impl Node {
             if !self.is_leader() {
                 return Err(Failure::Later);
             }
-            // The change is validated against the applied members, and built on the newest ones. These differ if the
-            // call for the previous change was cancelled.
+            // Wait until the newest membership in the log is applied. The change is validated against the applied
+            // membership but built on the newest one, so the two must be equal. They can differ if the call for the
+            // previous change was cancelled.
             let newest = self.effective().0.map_or(0, |id| id.index());
             let is_applied = self.0.state.index() >= newest;
             self.check_change(change).map_err(Failure::Refused)?;
@@ -450,8 +452,8 @@ impl Node {
             Some(Change::Begin(id)) => {
                 let joins = nodes.get(id).is_some_and(|peer| peer.joins);
                 if voters.remove(id) && !joins {
-                    // An openraft membership change updates either a node's data or the set of voters. Update the data
-                    // now, and the voters in the retry.
+                    // openraft cannot change a member's data and the set of voters in one step. So update the member's
+                    // data now, and return `Later`: the caller's retry then updates the voters.
                     let mut peer = nodes[id].clone();
                     peer.joins = true;
                     self.set_peer(*id, peer).await?;

@@ -194,8 +194,8 @@ struct Startup {
     receivers: QueueReceivers,
 }
 
-/// Opens the member's storage, and applies `--force-new-cluster`. Returns the arguments too, because they move to a
-/// blocking thread.
+/// Opens the member's storage on a blocking thread, and applies `--force-new-cluster`. `options` and `environment` move
+/// to that thread, and are returned with the storage.
 async fn open_storage(
     options: Options,
     environment: Environment,
@@ -306,8 +306,8 @@ impl Node {
     /// Starts openraft. `plan` is the initial membership of a new cluster.
     async fn run(&self, plan: Option<Plan>, placement: &Arc<Placement>) -> Result<(), Fault> {
         let Inner { raft, log, .. } = &*self.0;
-        // Disable openraft's timer, which would start a second election in another term. `Leaders::follow` enables it
-        // later.
+        // Disable openraft's election timer during startup, because it could start a second election in another term.
+        // `Leaders::follow` enables the timer later.
         raft.runtime_config().tick(false);
         placement.start(|| raft.run());
         if let Some(plan) = plan.filter(|plan| !plan.members.is_empty()) {
@@ -329,7 +329,8 @@ impl Node {
             // A sole voter need not wait for an election timeout.
             let elected = raft.trigger().elect(false).await;
             elected.map_err(|fatal| cannot_start(&fatal))?;
-            // openraft handles commands in order, so the election has started when this call returns.
+            // Send openraft an empty request, and wait for the response. openraft handles requests in order, so the
+            // election has started by then.
             let asked = raft.with_raft_state(|_| ()).await;
             asked.map_err(|fatal| cannot_start(&fatal))?;
         }

@@ -26,24 +26,26 @@ impl Node {
         .await
     }
 
-    /// Finds the revision at a time, for any authenticated user.
+    /// Returns the revision that the store had at the wall clock time `time_ms`. Any authenticated user may ask.
     pub async fn moment(&self, who: &Who, time_ms: i64) -> Result<Moment, Error> {
         let find = |it: &Machine| it.auth.check_user(who).map(|()| it.store.timeline());
         self.read_for_client(find, move |timeline, view| timeline.find(view, time_ms))
             .await
     }
 
-    /// Like [`Node::moment`], for the member itself. It does not wait behind the requests of clients.
+    /// Like [`Node::moment`], but for this member's own use: it checks no permissions, and does not queue behind client
+    /// requests.
     pub async fn own_moment(&self, time_ms: i64) -> Result<Moment, Error> {
         let timeline = self.query(|machine| machine.store.timeline()).await?;
         let tables = self.tables().clone();
         blocking(move || timeline.find(&*tables, time_ms)).await
     }
 
-    /// Runs `find` as a linearizable query, and then `read` on a blocking thread.
+    /// Runs `find` as a linearizable query on the state machine. Then passes its result to `read`, which reads the
+    /// stored records on a blocking thread.
     ///
-    /// The permit is acquired first, because `find` pins records and so delays their deletion by a compaction. The
-    /// thread holds the permit, because it continues if the call is cancelled.
+    /// A permit from `Limits::origins` is acquired before `find`, because `find` pins records and so delays their
+    /// deletion by a compaction. The thread holds the permit, because it continues if the call is cancelled.
     async fn read_for_client<F: Send + 'static, T: Send + 'static>(
         &self,
         find: impl FnOnce(&Machine) -> Result<F, ApiError>,

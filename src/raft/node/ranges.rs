@@ -43,13 +43,14 @@ use crate::runtime::blocking::blocking;
 use crate::runtime::blocking::blocking_if;
 use crate::storage::buffer::SLOW_READ_RECORDS;
 
-/// If the response to a write may contain this many keys or more, memory is reserved before the keys are read.
+/// If the response to a write may contain this many keys or more, its memory is reserved before the keys are read. Such
+/// a read cannot restart if memory runs out.
 const LONG_REPLY_KEYS: usize = 64;
 
 /// Size limit of the response to a write. If the response already exceeds it, reading a further range fails.
 const MAX_REPLY_BYTES: usize = 256 << 20;
 
-/// The estimated memory in bytes that a range takes before it is read.
+/// The estimated memory in bytes for the scan of one key range, before the scan has read any keys.
 const SCAN_BYTES: usize = 1 << 10;
 /// The estimated memory in bytes that each key takes in a response.
 const KEY_BYTES: usize = 128;
@@ -57,7 +58,7 @@ const KEY_BYTES: usize = 128;
 /// How many keys of a lease are counted in one step. A step then takes well under a millisecond.
 const COUNTED_KEYS: usize = 4096;
 
-/// With this many keys or more, a large result is decoded on a blocking thread.
+/// A range result with this many keys or more is decoded on a blocking thread, so that it does not delay other tasks.
 const BLOCKING_DECODE_KEYS: usize = 4096;
 
 /// A range stream reads ahead by at most `1 / STREAM_FRACTION` of the memory budget for responses.
@@ -74,7 +75,8 @@ pub struct Limits {
     /// Permits for loading values on blocking threads. There are half as many as tokio has blocking threads, so that a
     /// thread is always free to load the values that a log entry needs.
     pub loads: Arc<Semaphore>,
-    /// Permits for reading origins. One small request can read a thousand large records.
+    /// Limits the concurrent requests for origins (when and by which client a change was made). One small request can
+    /// read a thousand large records from disk.
     pub origins: Arc<Semaphore>,
 }
 
@@ -103,7 +105,8 @@ fn extrapolate(bytes: usize, done: usize, all: usize) -> usize {
     bytes.div_ceil(done.max(1)).saturating_mul(all)
 }
 
-/// Returns `Ok` if a read should restart after `error`. Nothing was sent yet, so the read may use a newer revision.
+/// Decides whether a failed range read can restart, and returns `Ok` if so. After a lack of memory, it first waits for
+/// the memory. Nothing was sent to the client yet, so the restarted read may use a newer revision.
 async fn restart(error: Error, memory: &mut Charge) -> Result<(), Error> {
     match error {
         // A snapshot has replaced the data during the read.
@@ -316,7 +319,8 @@ impl Node {
         if missing == 0 {
             return scan.finish(&**tables);
         }
-        // Move the charge into the closure, which keeps running if the call is cancelled.
+        // Move the memory charge into the closure. The closure keeps running, and using that memory, if the call is
+        // cancelled.
         let (tables, mut charge) = (tables.clone(), memory.take());
         let finish = move || {
             let mut values = 0;
@@ -415,14 +419,15 @@ impl Node {
         }
     }
 
-    /// Loads the missing values for a command.
+    /// Loads from disk the stored values that a command depends on and that are not in memory yet.
     pub async fn load_values(&self, values: Values, permit: &Permit) -> Values {
         let (tables, missing) = (self.tables().clone(), values.missing());
         self.load(missing, permit, move || values.load(&*tables))
             .await
     }
 
-    /// Runs `work`, which loads `missing` values, on a blocking thread if it may be slow. Holds `permit` until it ends.
+    /// Runs `work`, which loads `missing` values from disk. Uses a blocking thread if the load may be slow. Holds
+    /// `permit` until `work` ends.
     pub async fn load<T: Send + 'static>(
         &self,
         missing: usize,

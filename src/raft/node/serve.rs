@@ -128,7 +128,8 @@ impl Node {
         let _ = self.0.queues.forwarded.send(forwarded).await;
     }
 
-    /// Records an append or a snapshot chunk from `leader`.
+    /// Records that `leader` has just sent entries or a snapshot chunk. A live leader shows that the cluster still
+    /// works, so this also clears the mark that the cluster was given up.
     fn record_leader_contact(&self, leader: u64) {
         let now = self.0.clock.uptime();
         self.0.role.record_leader_contact(leader, now);
@@ -193,8 +194,9 @@ impl Node {
             // without a leader. An empty log also counts, because this member was then added to a running cluster.
             bootstrapped: self.log_end().is_none_or(|last| last.term > 0),
             known: cluster.has_started(from),
-            // Report a vote only if another member took part in the election. With pre-vote, that is also true of this
-            // member's vote for itself, because a quorum has granted the pre-vote.
+            // Report that this member has voted only if another member took part in the election. That is certain if
+            // the vote went to another member. With pre-vote it is always certain, because a quorum has granted the
+            // pre-vote.
             voted: vote.term() > 0
                 && (self.timing().pre_vote || *vote.node_id() != self.identity().member_id),
             members: cluster.members().cloned().collect(),
@@ -352,7 +354,8 @@ impl Connection {
             }
             Ask::Forward(forward) => self.forward(forward).await?,
             Ask::ReadIndex(_) => match reads::read_index(node.raft(), node.links()).await {
-                // A sole voter may have acknowledged a write that openraft does not yet know to be committed.
+                // Raise the read index to the log's commit index: a sole voter may have acknowledged a write that
+                // openraft does not yet know to be committed.
                 Ok(index) => Answer::ReadIndex(index.max(node.log().committed())),
                 Err(reason) => refuse(reason),
             },
@@ -397,8 +400,8 @@ impl Connection {
         run_on(&self.node.threads().main, work(self.node.clone())).await
     }
 
-    /// Awaits `answer`, but fails shortly before the sender's timeout. The sender will retry, and abandoned requests
-    /// would count towards [`MAX_PENDING_REQUESTS`].
+    /// Awaits `answer`, but fails shortly before the requesting member would time out. That member will retry, and its
+    /// abandoned requests would count towards [`MAX_PENDING_REQUESTS`].
     async fn with_timeout<T>(
         &self,
         answer: impl Future<Output = Result<T, Error>>,
@@ -495,12 +498,13 @@ impl Connection {
         if !commands.is_empty() {
             let load = self.on_main(async move |node| {
                 for command in &commands {
-                    // Ignore damaged values: other members may still be able to apply the command.
+                    // Preload the stored values that the command depends on. Ignore a damaged value: other members may
+                    // still be able to apply the command.
                     let _ = node.load_stored(command).await;
                 }
             });
-            // Wait only briefly, because the sender times out after an election timeout. Applying loads any remaining
-            // values.
+            // Limit the preloading to half an election timeout, because the forwarding member times out after a whole
+            // one. Values that are still missing are loaded when the entry is applied.
             let _ = tokio::time::timeout(self.node.timing().election / 2, load).await;
         }
         let (taken, result) = oneshot::channel();
@@ -545,7 +549,8 @@ impl Connection {
             return Err(Unlisted::SnapshotChunkMissing.into());
         }
         let taken = blocking(move || {
-            // Drop the previous transfer first: the disk may not have space for both.
+            // Drop the partly received snapshot of an earlier transfer before starting a new one: the disk may not have
+            // space for both.
             let mut receiver = match begun.filter(|_| part.offset > 0) {
                 Some(receiver) => receiver,
                 None => Box::new(installer.receive(&from)?),

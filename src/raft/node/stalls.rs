@@ -78,8 +78,8 @@ struct Watchdog {
     threads: Wait,
     apply: Wait,
     engine: Wait,
-    /// An empty task on each monitored thread. A thread that has not run its task by the next check has made no
-    /// progress.
+    /// One empty task for each monitored thread. If a task has not finished by the next stall check, its thread has
+    /// made no progress.
     probes: Vec<Task>,
 }
 

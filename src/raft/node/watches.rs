@@ -102,8 +102,8 @@ impl Node {
             from: at,
             until: match applied {
                 Some(_) => at + shortly,
-                // Record the failure too, so that the watch requests that waited for this attempt do not each wait for
-                // another one.
+                // Cache the result even if the leader did not respond. Otherwise each waiting watch request would ask
+                // the leader again, one after the other.
                 None => self.clock().uptime(),
             },
             applied,
@@ -142,7 +142,7 @@ impl Node {
         if !self.is_leader() {
             return Err(ApiError::NoLeader.into());
         }
-        // A deposed leader would miss the writes that its successor has acknowledged.
+        // Confirm the leadership first: a deposed leader would not know the writes that its successor has acknowledged.
         self.confirm_leadership().await?;
         let history = &self.0.state.history;
         let last = then.and_then(|then| history.last(|change| change.at <= then));

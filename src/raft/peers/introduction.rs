@@ -39,8 +39,9 @@ pub enum Rejection {
 }
 
 impl Receiver {
-    /// Checks a request from a member whose cluster has this `incarnation`. `has_started` returns whether the sender is
-    /// known to have started in the receiver's cluster.
+    /// Returns why a request from another member must be refused, or `None` if it is accepted. `incarnation` is that of
+    /// the sender's cluster. `has_started` returns whether the sender is known to have started in the receiver's
+    /// cluster.
     pub fn objection(
         &self,
         incarnation: u64,

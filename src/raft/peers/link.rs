@@ -38,7 +38,8 @@ pub use crate::proto::kvpb::peer_response::Answer;
 use crate::raft::identity::Identity;
 use crate::runtime::supervisor::Tasks;
 
-/// Requests are batched into one write until it has this many bytes.
+/// Queued requests are combined into one socket write until the write has this many bytes. Combining them saves system
+/// calls.
 const WRITE_BYTES: usize = 256 << 10;
 
 /// The lowest supported bandwidth, in bytes per second. Timeouts are extended by the transmission time at this rate.

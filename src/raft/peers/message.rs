@@ -35,7 +35,7 @@ fn vote(record: &Option<kvpb::Vote>) -> io::Result<entry::Vote> {
 }
 
 impl kvpb::Refusal {
-    /// Returns the API error whose text is the reason, if there is one.
+    /// Converts the reason of this refusal to the API error with the same text. `None` if no API error has that text.
     pub fn error(&self) -> Option<ApiError> {
         ApiError::from_text(&self.reason)
     }

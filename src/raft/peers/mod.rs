@@ -37,10 +37,11 @@ const LOG_SILENCE_EVERY: Duration = Duration::from_secs(5);
 /// The shortest interval between two log lines about a candidate that gets no vote.
 const LOG_REFUSED_VOTE_EVERY: Duration = Duration::from_secs(60);
 
-/// For this long, a voter that has never responded might still contradict a report that this member was removed. The
-/// time is short, because such a voter most likely stopped long ago.
+/// When a peer reports that this member was removed, how long to wait for a voter that has never responded and might
+/// contradict the report. The time is short, because such a voter most likely stopped long ago.
 const NEVER_SEEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// For this long, a voter that has stopped responding might still contradict a report that this member was removed.
+/// When a peer reports that this member was removed, a voter that might contradict the report is ignored once it has
+/// not responded for this long.
 const SILENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state of the other members, mostly from their responses to pings.

@@ -68,7 +68,8 @@ pub struct Network {
 }
 
 impl Network {
-    /// Moves consensus to its own thread, because there are other members.
+    /// Ends the sole voter's fast path, and moves openraft's tasks to the consensus thread. Called once the cluster has
+    /// other members.
     pub fn isolate(&self) {
         self.log.sole_voter.end_fast_path();
         self.placement.isolate();
@@ -359,8 +360,8 @@ where
             self.input = None;
             self.in_flight.clear();
         } else {
-            // Send more appends now that the response has freed capacity. A full pipeline registers no waker for the
-            // input.
+            // This response has freed a slot in the pipeline, so send more appends now. Nothing else would trigger
+            // that: while the pipeline is full, new appends do not wake this task.
             self.send(context);
         }
         Poll::Ready(Some(result))

@@ -42,8 +42,8 @@ const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The size of a snapshot chunk in bytes. It is limited because the consensus thread copies and checksums each chunk.
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// The timeout of each chunk but the last, because no compaction runs during a transfer. A chunk takes 32 s at the
-/// lowest supported bandwidth.
+/// The timeout for each snapshot chunk except the last. A stuck transfer must end, because it pauses compaction. A
+/// chunk takes 32 s at the lowest supported bandwidth.
 pub const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader's side of a transfer.

@@ -87,7 +87,8 @@ const _: () = assert!(MAX_FRAME_BYTES <= u32::MAX as usize);
 /// connection for minutes. It is longer than TCP's retransmission delay after a short outage.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes reserved before each read. The buffer grows with the received data, not with the length field.
+/// The receive buffer gets this many bytes of free space before each read. It is never sized by a frame's length field,
+/// which may be damaged.
 const READ_BYTES: usize = 64 << 10;
 
 /// Appends a message to `out` as one frame.

@@ -204,7 +204,8 @@ impl Proposer {
         taken: Vec<Taken>,
     ) -> Option<BoxFuture<'static, Submission>> {
         let waiters = self.waiters.clone();
-        // No other member can truncate the log of a sole voter, so the waiters stay with the batch.
+        // A sole voter leaves the waiters in the batch instead of registering them, because no other member can
+        // truncate its log.
         let alone = self.log.is_sole_voter();
         if !alone {
             // Register the waiters first, because the entry may be applied before `write` returns. A waiter registered
@@ -225,8 +226,8 @@ impl Proposer {
             match result {
                 Ok(Ok(_)) => Submission::Sent,
                 Ok(Err(_)) if never => Submission::Refused(refused(&waiters, &batch, term)),
-                // The entry was truncated. All other errors are about memberships and preconditions, and this entry has
-                // none.
+                // An error from openraft means that the entry was truncated from the log. openraft's other errors
+                // concern memberships and preconditions, which this entry does not have.
                 Ok(Err(_)) if alone => Submission::Unknown(batch),
                 // No result means that openraft has stopped. Dropping the batch closes the waiters.
                 Ok(Err(_)) | Err(_) => Submission::Sent,
@@ -269,7 +270,8 @@ impl Proposer {
     }
 }
 
-/// Returns the proposals of a rejected entry that still have a waiter, either in the batch or in `registered`.
+/// Returns the proposals of an entry that the leader has rejected, if a local request still waits for them. Their
+/// waiters are taken from `batch`, or else from `registered`.
 fn refused(registered: &Waiters, batch: &Batch, term: u64) -> Vec<Pending> {
     let mut waiters = batch.take_waiters();
     if waiters.is_empty() {

@@ -63,7 +63,7 @@ pub type Taken = oneshot::Sender<bool>;
 pub struct Forwarded {
     pub term: u64,
     pub proposals: Vec<kvpb::Proposal>,
-    /// The encoded size of `proposals`.
+    /// The total size of `proposals` in bytes, when they are encoded.
     pub bytes: usize,
     pub taken: Taken,
 }

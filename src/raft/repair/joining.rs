@@ -23,7 +23,7 @@ pub struct Joining<'a, 'b> {
     pub connect: &'b Arc<dyn Connect>,
     /// Asks the other members under which identity they know this member.
     pub find: &'a Find<'a>,
-    /// The delay before this member is replaced, because its disk may be mounted late.
+    /// How long to wait before asking the cluster to replace this member. The member's disk may only be mounted late.
     pub wait: Duration,
     pub receive: &'b Receive<'a>,
 }

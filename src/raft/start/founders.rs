@@ -25,8 +25,8 @@ pub fn load_or_save(disk: &dyn Disk, dir: &DataDir, initial: &Initial) -> storag
         disk::replace_text(disk, &dir.member, NAME, &text)?;
         return Ok(initial.clone());
     }
-    // If no founders were saved, use the flags unchanged. The flags only matter if the log is empty, and are then
-    // rejected.
+    // If the file with the initial members is missing or invalid, use the `--initial-*` flags unchanged. They matter
+    // only if the log is empty, and are then rejected.
     let text = disk::read_text(disk, &dir.member.join(NAME)).unwrap_or_default();
     let noted = text.and_then(|text| serde_json::from_str::<(String, String)>(&text).ok());
     Ok(match noted {

@@ -59,7 +59,7 @@ impl Imported {
             member_id: identity.member_id,
             ..wal::Options::default()
         };
-        // `close` and `flush` return the faults that the two callbacks would get.
+        // The fault callbacks of the log and the tables do nothing, because `close` and `flush` return the same faults.
         let (log, _) = Wal::open(Arc::new(RealDisk), &dir.wal, options, Box::new(|_| {}))?;
         log.purge(applied);
         let tables = Tables::open(
@@ -100,7 +100,8 @@ impl Imported {
         Ok(())
     }
 
-    /// Writes the `last` records, which contain the applied mark, and syncs everything. `term` is etcd's last term.
+    /// Completes the import: writes the final batch `last`, which records the applied index, and syncs the tables and
+    /// the log. `term` is etcd's last term.
     pub fn finish(self, last: Batch, committed: Position, term: u64) -> Result<(), Fault> {
         let leader = RaftLeaderId::new(term + TERM_GAP, self.member_id);
         let vote = entry::encode_vote(&Vote::from_leader_id(leader, false));

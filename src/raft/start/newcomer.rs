@@ -86,8 +86,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// The timeout for a founder's check of its own address. It is long enough for a response from another process there
-/// that is just starting. Failed connections are retried only for `SELF_CHECK_RETRY_TIME`.
+/// How long a founder waits for a response when it checks which process runs at its own peer address. The time is long
+/// enough for another process that is just starting. Failed connections are retried only for `SELF_CHECK_RETRY_TIME`.
 const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const SELF_CHECK_RETRY_TIME: Duration = Duration::from_secs(1);
 
@@ -168,8 +168,8 @@ impl Newcomer {
         Ok(Newcomer::new(plan.identity, others, connect))
     }
 
-    /// Creates a member that joins a running cluster. It responds under a random ID. It keeps that ID if it must
-    /// replace the member that the cluster knows at its address.
+    /// Creates a newcomer that joins a running cluster. It responds to other members under a random member ID. That ID
+    /// becomes permanent if the newcomer must replace the member that the cluster knows at its address.
     pub fn joiner(known: &KnownMember, connect: Arc<dyn Connect>) -> Newcomer {
         let own = Identity {
             member_id: fastrand::u64(1..),
@@ -554,8 +554,9 @@ impl Newcomer {
             .request_admission(former.own, Change::Begin(id))
             .await;
         let found = match verdict {
-            // The member at that address may be the leader, which was not asked. Greet it under its own ID, because a
-            // waiting founder would treat any other ID as a sign of a running cluster.
+            // No verdict may mean that the leader itself runs at this member's address, because that address was not
+            // asked. So send a greeting there, with the ID of the member at that address as the sender. A waiting
+            // founder would treat any other ID as a sign of a running cluster.
             Verdict::Open(_) | Verdict::Doubt(_) => {
                 let (_, answer) = former.greet(id, Duration::ZERO).await;
                 matches!(answer, Ok(Answer::Greeting(there)) if there.member_id == id)
@@ -564,7 +565,8 @@ impl Newcomer {
             Verdict::KnownMember => match self.greet(id, Duration::ZERO).await.1 {
                 Ok(Answer::Greeting(there)) => there.member_id != self.own.member_id,
                 Ok(_) => true,
-                // This machine may resolve its own name to an address where the server does not listen.
+                // A failed connection is not an error: this machine may resolve its own name to an address where the
+                // server does not listen.
                 Err(_) => false,
             },
             Verdict::Granted | Verdict::Gone => false,
@@ -618,7 +620,8 @@ impl Newcomer {
                 Ok(Answer::Refusal(refusal)) => match refusal.error() {
                     Some(ApiError::MemberExist) => return Verdict::KnownMember,
                     Some(ApiError::MemberNotFound) => return Verdict::Gone,
-                    // Only the leader sends this error, so the other responses do not matter.
+                    // Only the leader sends `Unhealthy`, so there is no need to wait for the responses of the other
+                    // members.
                     Some(ApiError::Unhealthy) => return Verdict::Open(refusal.reason),
                     // A refusal is more informative than a connection error, so keep it as the reason.
                     _ => (reason, is_refused) = (refusal.reason, true),
@@ -633,7 +636,7 @@ impl Newcomer {
 
     /// Returns true if another member rejects `member`, because it was removed or belongs to a different cluster.
     pub async fn is_rejected(&self, member: Identity) -> bool {
-        // Send a ping: a waiting founder would treat a greeting as coming from another founder.
+        // Send a ping instead of a greeting: a waiting founder would count the sender of a greeting as another founder.
         let asked = self.others.iter().map(|id| {
             let ping = Ask::Ping(Ping {});
             self.ask(member, *id, Lane::Hello, ping)

@@ -235,8 +235,8 @@ fn open_tables(
     free_space: &Arc<FreeSpace>,
 ) -> Result<Arc<Tables>, Fault> {
     let disk = &environment.disk;
-    // With a checkpoint, the engine can skip its own full check. The checkpoint lists the pairs that must exist, and
-    // `CheckpointConfig::restore` and the audit verify them.
+    // Skip the engine's own full integrity check if an index checkpoint exists. The checkpoint lists the key-value
+    // pairs that must exist, and `CheckpointConfig::restore` and the background audit verify them.
     let verify_engine = !storage::checkpoint::exists(&**disk, &dir.snap)?;
     let engine = disk.open_engine(options.engine, &dir.snap, verify_engine)?;
     let (log, fatal) = (log.clone(), environment.fatal.clone());
@@ -277,8 +277,8 @@ fn open_wal(
     Ok(opened)
 }
 
-/// Detects a partial flush. The state machine's applied index is written first and the engine's count record last, so
-/// both must name the same entry.
+/// Fails if the engine's last flush was incomplete. A flush writes the applied index first and a record with the number
+/// of pairs last. After a complete flush, both name the same log index: `applied` and `recorded`.
 pub(super) fn check_complete_flush(
     engine: &Path,
     applied: Option<entry::LogId>,

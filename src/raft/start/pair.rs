@@ -36,7 +36,7 @@ pub fn check(disk: &dyn Disk, dir: &DataDir) -> Result<(), Fault> {
     };
     for (place, _) in dirs.iter().zip(known).filter(|(_, known)| known.is_none()) {
         if let Err(fault) = write(disk, place, number) {
-            // A failed write of the number is not fatal: nothing else has changed, and the next start tries again.
+            // Failing to write the `pair` file is not fatal: nothing else has changed, and the next start tries again.
             warn!(error = %fault, "cannot save which data the log belongs to; the next start tries again");
         }
     }

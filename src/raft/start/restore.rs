@@ -149,7 +149,8 @@ impl Planned {
         let done = self.fill(&dir, status, snapshot);
         if done.is_err() {
             for (dir, existed) in dirs.into_iter().flatten() {
-                // Report the original error. A server rejects any files that remain.
+                // Ignore a failed cleanup, and report the error of the restore. A server refuses to start with any
+                // files that remain.
                 let _ = undo(dir, existed);
             }
         }
@@ -166,7 +167,8 @@ impl Planned {
         missing.retain(|dir| !dir.exists());
         let opened = DataDir::open(&RealDisk, data_dir, wal_dir.as_deref());
         if let Err(Fault::Io { .. }) = &opened {
-            // Directories created so far would block the next attempt. `remove_dir` only removes empty ones.
+            // Remove the directories that this restore has created, because they would block the next attempt. No data
+            // is lost: `remove_dir` removes only empty directories.
             for dir in missing {
                 fs::remove_dir(dir).ok();
             }
@@ -197,7 +199,7 @@ impl Planned {
             engine::open(self.restore.engine, &dir.snap)?,
             buffer::Options::default(),
             Box::new(|| u64::MAX),
-            // Ignore the fault here, because the next flush returns it too.
+            // The fault callback of the tables does nothing, because the next flush returns the same fault.
             Box::new(|_| {}),
         )?;
         info!("Trimming membership information from the backend...");
@@ -250,7 +252,7 @@ impl Planned {
             member_id: identity.member_id,
             ..wal::Options::default()
         };
-        // Ignore the fault here, because `close` returns it too.
+        // The log's fault callback does nothing, because `close` returns the same fault.
         let (log, _) = Wal::open(Arc::new(RealDisk), dir, options, Box::new(|_| {}))?;
         log.purge(start);
         // Save a vote for an arbitrary member, so that no election can succeed in this term.

@@ -34,7 +34,7 @@ use crate::storage::wal;
 use crate::storage::wal::Position;
 use crate::storage::wal::Wal;
 
-/// Log entries are read in steps of about this size.
+/// Log entries are read in batches of about this many bytes, so that a long log is never in memory at once.
 const READ_BYTES: usize = 4 << 20;
 
 /// The data directory of a stopped member. Its lock prevents the member from starting.
@@ -111,7 +111,7 @@ impl Stopped {
         Ok((machine, view))
     }
 
-    /// Returns at least one entry, starting at `index`.
+    /// Reads the next batch of log entries, starting at `index`. Fails if the log does not have that entry.
     fn read(&self, index: u64) -> Result<Vec<wal::Entry>, Fault> {
         let entries = self.wal.read(index..self.last.index + 1, READ_BYTES)?;
         match entries.first().is_some_and(|first| first.index == index) {
@@ -140,7 +140,8 @@ fn apply(machine: &mut Machine, view: &dyn View, record: &wal::Entry) -> Result<
     Ok(machine.apply(context, batch.proposals(), values)?.writes)
 }
 
-/// The stored revisions, followed by the newer ones in memory. All other tables are copied into memory.
+/// A writable view of a stopped member's tables that changes nothing on disk. Revisions are read from disk, followed by
+/// the newer ones in memory. All other tables are copied into memory.
 struct Overlay {
     stored: Tables,
     memory: Memory,

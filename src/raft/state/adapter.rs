@@ -33,7 +33,8 @@ use crate::raft::log::entry::Types;
 use crate::runtime::blocking::blocking;
 use crate::storage::buffer::Tables;
 
-/// Proposals to apply under one acquisition of the store's lock: two full entries. Readers can run in between.
+/// How many proposals are applied before the store's lock is released, so that readers can run. The value equals two
+/// full log entries.
 const PROPOSALS_PER_LOCK: usize = 512;
 
 /// While the storage engine is too far behind to accept writes, how often to check whether it has caught up.

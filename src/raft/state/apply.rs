@@ -162,8 +162,9 @@ impl Applier {
                 outcome.applied || !changed,
                 "a run with changes publishes them"
             );
-            // Publish only after the run has taken its waiters. A new term makes `take_lost` requeue all proposals that
-            // still have a waiter from an earlier term, and those of this run must not be repeated.
+            // Publish the new state only after the waiters of the applied entries were collected. Publishing a new term
+            // makes `take_lost` propose again every proposal that still has a waiter from an earlier term, which would
+            // apply these proposals twice.
             let push = |history: &History| history.push(outcome.changes);
             _evicted = outcome.applied.then(|| self.publish(&machine, push));
         }
@@ -290,7 +291,8 @@ impl Applier {
                     "rejected a request: it depends on a damaged record. If it was acknowledged before the last restart, \
                      its changes are lost"
                 );
-                // Take a snapshot, so that the entry is purged from the log and no member that joins later applies it.
+                // Trigger a snapshot, so that the rejected entry is purged from the log. Otherwise a member that joins
+                // later would apply it.
                 self.schedule.due.notify_one();
             }
         }

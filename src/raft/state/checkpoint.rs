@@ -47,7 +47,8 @@ const WAIT_PER_RECORD: Duration = Duration::from_micros(100);
 /// checkpoint then delays no writes.
 const IDLE_WAIT_SHARE: u32 = 10;
 
-/// At shutdown, a checkpoint is written if a tenth of all records is new.
+/// At shutdown, an index checkpoint is written only if at least one in this many records is newer than the last
+/// checkpoint. Fewer new records hardly slow down the next start.
 const ALL_PER_NEW_AT_STOP: u64 = 10;
 
 /// How often to check whether a checkpoint is due.
@@ -102,8 +103,8 @@ impl CheckpointConfig {
                     error = %fault,
                     "cannot use the index checkpoint; reading all records instead"
                 );
-                // Delete the checkpoint, so that no later start uses it: the store no longer keeps the tombstones that
-                // it needs.
+                // Delete the unusable checkpoint, so that no later start tries it again. From now on, the store does
+                // not keep the tombstones that this checkpoint depends on.
                 checkpoint::discard(&*self.disk, &self.dir)?;
                 None
             }
@@ -152,7 +153,8 @@ impl CheckpointConfig {
     }
 }
 
-/// Counts the pairs in the small tables, because checksums do not detect a missing pair.
+/// Fails unless the tables other than `Revisions` and `Storage` have `expected` key-value pairs in total. Checksums
+/// alone would not detect a missing pair.
 fn check_others(tables: &Tables, expected: u64) -> Result<(), Fault> {
     let mut found = 0;
     for table in Table::ALL {
@@ -361,7 +363,7 @@ impl Checkpointer {
         self.state.tables.damage().is_some()
     }
 
-    /// Drops the tombstones that were held back for an older checkpoint.
+    /// Deletes the tombstones that compaction had to keep because an older index checkpoint depended on them.
     fn release(&self) {
         loop {
             let mut machine = self.machine().write();
@@ -388,7 +390,8 @@ impl Checkpointer {
         })
     }
 
-    /// Compares records with the index for about [`CHECK_INTERVAL`]. Returns the records that remain.
+    /// Verifies stored records that were not read at startup against the index, for about [`CHECK_INTERVAL`]. Returns
+    /// the records that still have to be verified.
     fn audit(&self, unread: Option<Unread>) -> Result<Option<Unread>, Fault> {
         let Some(mut unread) = unread else {
             return Ok(None);
@@ -418,8 +421,8 @@ impl Checkpointer {
         Ok(Some(unread))
     }
 
-    /// Reads and compares the next page of an audit that began in `engine`. After the last page, returns the revision
-    /// at which the next audit starts.
+    /// Reads the next page of stored records, and verifies them against the index. `engine` is the ID of the engine in
+    /// which the audit began. After the last page, returns the revision at which the next audit starts.
     pub(in crate::raft) fn compare(
         &self,
         audit: &mut Audit,
@@ -539,7 +542,8 @@ impl Checkpointer {
                 if !self.is_same(owner.engine) {
                     return Ok(false);
                 }
-                // Only the work is timed: waiting for the lock or the disk uses no CPU.
+                // Time only the encoding of the checkpoint block. Waiting for the lock or the disk uses no CPU, so it
+                // must not lengthen the pause that follows.
                 let start = Instant::now();
                 let block = machine.checkpoint_block(checkpoint);
                 (block, start.elapsed(), StoreStats::at(&machine.store))

@@ -42,7 +42,8 @@ impl Change {
 }
 
 struct Link {
-    /// In the first link of a history, this change has no events and only marks the starting revision.
+    /// The change that this link holds. The first link of a new history holds a placeholder without events, which only
+    /// marks the starting revision.
     change: Arc<Change>,
     bytes: usize,
     next: OnceLock<Arc<Link>>,
@@ -101,7 +102,8 @@ pub struct Cursor(Weak<Link>);
 pub struct Behind;
 
 impl History {
-    /// Creates an empty history that keeps about `limit` bytes. It begins after `start`, a change without events.
+    /// Creates an empty history that keeps about `limit` bytes of changes. `start` is a placeholder without events: it
+    /// gives the revision and log index after which the history begins.
     pub fn new(start: Change, limit: usize) -> History {
         History {
             limit,
@@ -110,7 +112,8 @@ impl History {
         }
     }
 
-    /// Restarts the history after `start`. The skipped changes are unknown, so every reader is then behind.
+    /// Discards all changes, and continues the history after the revision of `start`. Every existing cursor becomes
+    /// invalid, so its reader must catch up from the store.
     pub fn restart(&self, start: Change) {
         let old = std::mem::replace(&mut *self.chain.lock(), Chain::new(start));
         // Drop the old links before waking the readers: only a dropped link shows a reader that it is behind.
@@ -158,7 +161,8 @@ impl History {
         Cursor(Arc::downgrade(tip))
     }
 
-    /// Returns a cursor after the last change at or below `revision`, if all later changes are still here.
+    /// Returns a cursor that reads the changes after `revision`. `None` if some of them were already evicted from the
+    /// history.
     pub fn after(&self, revision: i64) -> Option<Cursor> {
         let position = self.last_link(|change| change.revision <= revision)?;
         Some(Cursor(Arc::downgrade(&position)))

@@ -58,7 +58,8 @@ impl Installer {
         let start = clock.uptime();
         info!("applying snapshot");
         metrics::SNAPSHOT_APPLY_IN_PROGRESS.set(1);
-        // Wait for the engine's current work before taking the lock, so that readers do not wait for it too.
+        // Wait until the engine is idle before taking the store's write lock. Waiting under the lock would block all
+        // readers.
         state.tables.wait_idle();
         let (now, replaced) = {
             let mut machine = state.machine.write();
@@ -70,11 +71,12 @@ impl Installer {
             debug_assert_eq!(meta.last_log_id.map_or(0, |id| id.index()), flushed);
             self.ahead_of_log.store(flushed, Ordering::Release);
             let former = mem::replace(&mut *machine, received.machine);
-            // The size of the old tables must not raise a quota alarm for the new ones.
+            // Reset the measured size on disk, so that the size of the old tables cannot raise a quota alarm for the
+            // new ones.
             state.measured.store(0, Ordering::Relaxed);
             log.set_membership(meta.last_membership.membership());
-            // Always notify about compaction: the new tables may have an unfinished compaction, even at the same
-            // compacted revision.
+            // Notify the subscribers even if the compacted revision is unchanged: the new tables may contain an
+            // unfinished compaction.
             let compacted = machine.store.compacted();
             state.compacted.send_replace(compacted);
             let now = Applied {

@@ -51,7 +51,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// Returns a change without events, as the starting point of a history.
+    /// Returns a placeholder change with this index and revision and no events. It marks where a new history begins.
     fn as_change(self, at: Uptime) -> Change {
         Change {
             index: self.index,

@@ -69,7 +69,8 @@ impl Purger {
         Ok(())
     }
 
-    /// Purges entries that openraft would keep unnecessarily. Returns true if there were any.
+    /// Asks openraft to purge the log entries that its own settings would keep, but that exceed the log's size limit or
+    /// that no other member can need. Returns true if there were such entries.
     async fn purge(&self) -> Result<bool, Ended<Types>> {
         let upto = self.surplus().min(self.snapshot());
         let (_, purged) = self.log.bounds();

@@ -26,7 +26,8 @@ use crate::storage::successor::Ready;
 use crate::storage::successor::Successor;
 use crate::text;
 
-/// The receiver syncs after this many bytes, because a large sync would delay every log on the same disk.
+/// The receiver of a snapshot syncs after this many bytes, because one large sync would delay the writes of every log
+/// on the same disk.
 const SYNC_BYTES: u64 = 2 << 20;
 
 /// openraft's snapshot data.
@@ -165,8 +166,8 @@ impl Receiver {
             let timer = metrics::SNAP_DB_FSYNC.start_timer();
             tables.flush().map_err(|fault| self.space.lose(fault))?;
             timer.observe_duration();
-            // Check the space after the flush, so that a write that has already failed is reported to `Space::lose`
-            // first.
+            // Check the free disk space only after the flush. If a write has already failed, the flush must report it
+            // first, so that `Space::lose` counts the failed engine.
             self.space.check(self.offset)?;
             self.synced = self.offset;
         }
