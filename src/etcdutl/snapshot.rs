@@ -19,6 +19,7 @@ use crate::cli::render::Page;
 use crate::cli::render::Render;
 use crate::machine::snapshot::ReadError;
 use crate::machine::snapshot::Status;
+use crate::net::Url;
 use crate::proto::json::Json;
 use crate::raft;
 use crate::raft::Initial;
@@ -237,7 +238,7 @@ impl Restore {
             ));
         }
         let dir = |path: &str| (!path.is_empty()).then(|| PathBuf::from(path));
-        let urls = self.initial_advertise_peer_urls.split(',');
+        let urls = Url::parse_list(&self.initial_advertise_peer_urls).map_err(Failure::error)?;
         Ok(raft::Restore {
             data_dir: dir(&self.data_dir).unwrap_or_else(|| format!("{}.etcd", self.name).into()),
             wal_dir: dir(&self.wal_dir),
@@ -245,7 +246,7 @@ impl Restore {
                 name: self.name.clone(),
                 cluster: InitialCluster::parse(&self.initial_cluster),
                 token: self.initial_cluster_token.clone(),
-                advertise_peer_urls: urls.map(|url| url.trim().to_string()).collect(),
+                advertise_peer_urls: urls,
                 ..Initial::default()
             },
             engine,

@@ -156,7 +156,7 @@ async fn discover(
 /// Runs the proxy until it receives a signal.
 async fn run(mut start: Start) -> Result<ShutdownCause, String> {
     discover(&start.discovery, &mut start.endpoints).await?;
-    net::memory::set_limit(start.memory_limit);
+    net::memory::set_limit(Some(start.memory_limit).filter(|bytes| *bytes > 0));
     let _memory = task::spawn("memory", net::memory::enforce(|_| 0));
     let mut signals = Signals::new().map_err(|error| error.to_string())?;
     let tls = acceptor(&start)?;

@@ -56,6 +56,7 @@ use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::machine::Reply;
 use crate::mvcc::RangeScan;
+use crate::net::Url;
 use crate::net::memory;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::CompactionRequest;
@@ -543,7 +544,7 @@ fn founder(scratch: &Scratch, number: usize, members: usize) -> Options {
     options.initial = Initial {
         name: format!("m{number}"),
         cluster: InitialCluster::parse(&cluster.join(",")),
-        advertise_peer_urls: vec![format!("http://m{number}:1")],
+        advertise_peer_urls: Url::parse_list(&format!("http://m{number}:1")).expect("a URL"),
         ..Initial::default()
     };
     options

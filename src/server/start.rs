@@ -287,7 +287,7 @@ async fn initial(config: &Config, tls: &Tls, peer: &[Bound]) -> Result<raft::Ini
             true => raft::InitialState::Existing(None),
             false => raft::InitialState::New,
         },
-        advertise_peer_urls: config.advertise_peer.iter().map(Url::to_string).collect(),
+        advertise_peer_urls: config.advertise_peer.clone(),
         is_found: config.discovery.is_some(),
     };
     let others = join::others(config);

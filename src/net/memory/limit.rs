@@ -27,11 +27,11 @@ unsafe extern "C" {
     safe fn mi_collect(force: bool);
 }
 
-/// Sets and returns the memory limit of this process in bytes. 0 means three quarters of the available memory.
-pub fn set_limit(bytes: u64) -> usize {
+/// Sets and returns the memory limit of this process in bytes. `None` means three quarters of the available memory.
+pub fn set_limit(bytes: Option<u64>) -> usize {
     let bytes = match bytes {
-        0 => installed(Path::new("/")).map_or(u64::MAX, |bytes| bytes / 4 * 3),
-        bytes => bytes,
+        None => installed(Path::new("/")).map_or(u64::MAX, |bytes| bytes / 4 * 3),
+        Some(bytes) => bytes,
     };
     let limit = usize::try_from(bytes).unwrap_or(usize::MAX);
     BUDGET.limit.store(limit, SeqCst);

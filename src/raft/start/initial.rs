@@ -66,7 +66,7 @@ pub struct Initial {
     pub state: InitialState,
     /// The value of `--initial-advertise-peer-urls`. The server has already checked that these URLs match this member's
     /// URLs in `cluster`, or resolve to the same addresses.
-    pub advertise_peer_urls: Vec<String>,
+    pub advertise_peer_urls: Vec<Url>,
     /// True if `cluster` and `token` come from discovery. The flags of the next start then do not contain them.
     pub is_found: bool,
 }
@@ -78,7 +78,9 @@ impl Default for Initial {
             cluster: InitialCluster::parse("default=http://localhost:2380"),
             token: "etcd-cluster".into(),
             state: InitialState::New,
-            advertise_peer_urls: vec!["http://localhost:2380".into()],
+            advertise_peer_urls: vec![
+                Url::parse("http://localhost:2380").expect("a valid literal"),
+            ],
             is_found: false,
         }
     }
@@ -94,16 +96,10 @@ pub struct Plan {
 /// Peer URLs by member name, sorted and without repeats.
 pub type Members = BTreeMap<String, BTreeSet<String>>;
 
-/// Rejects an invalid URL with etcd's error message.
-pub fn check_url(url: &str) -> Result<(), Fault> {
-    Url::parse(url).map(drop).map_err(Fault::Misconfigured)
-}
-
 impl Initial {
     /// Returns true if no other machine can reach this member.
     pub fn is_local(&self) -> bool {
-        let is_local = |url: &String| Url::parse(url).is_ok_and(|url| url.is_local());
-        self.advertise_peer_urls.iter().all(is_local)
+        self.advertise_peer_urls.iter().all(Url::is_local)
     }
 
     /// The identity and the members that the flags describe.
@@ -181,7 +177,11 @@ impl Initial {
         let refuse = |text: String| Err(Fault::Misconfigured(text));
         let members = self.cluster.url_texts()?;
         let planned = members.get(&self.name).cloned().unwrap_or_default();
-        let advertised: BTreeSet<String> = self.advertise_peer_urls.iter().cloned().collect();
+        let advertised: BTreeSet<String> = self
+            .advertise_peer_urls
+            .iter()
+            .map(Url::to_string)
+            .collect();
         let missing: Vec<String> = planned
             .difference(&advertised)
             .map(|url| format!("{}={url}", self.name))
@@ -229,7 +229,7 @@ mod tests {
         Initial {
             name: name.into(),
             cluster: InitialCluster::parse(cluster),
-            advertise_peer_urls: advertised.split(',').map(String::from).collect(),
+            advertise_peer_urls: Url::parse_list(advertised).expect("URLs"),
             ..Initial::default()
         }
     }

@@ -21,7 +21,6 @@ use tracing::info;
 use super::data_dir::DataDir;
 use super::data_dir::LOST_AND_FOUND;
 use super::data_dir::member_dirs;
-use super::initial;
 use super::initial::Initial;
 use super::initial::Plan;
 use super::pair;
@@ -68,9 +67,6 @@ pub struct Restore {
 impl Restore {
     /// Computes the member's identity and checks that the target directories are unused. Changes nothing.
     pub fn plan(self) -> Result<Planned, Fault> {
-        for url in &self.initial.advertise_peer_urls {
-            initial::check_url(url)?;
-        }
         let plan = self.initial.plan()?;
         self.initial.check_advertised()?;
         if !is_vacant(&self.data_dir) && !is_new_disk(&self.data_dir) {

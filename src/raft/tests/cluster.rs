@@ -164,7 +164,8 @@ async fn stopped_leader_is_replaced_before_the_election_timeout() {
         options.initial.name = format!("m{number}");
         options.initial.cluster =
             InitialCluster::parse("m1=http://a:1,m2=http://a:2,m3=http://a:3");
-        options.initial.advertise_peer_urls = vec![format!("http://a:{number}")];
+        options.initial.advertise_peer_urls =
+            Url::parse_list(&format!("http://a:{number}")).expect("a URL");
         nodes.push(net.start(options).await);
     }
     let elect = nodes[0].raft().trigger().elect(false).await;
@@ -598,7 +599,8 @@ async fn member_behind_the_purged_log_gets_a_snapshot() {
         options.snapshot_catchup_entries = 10;
         let mut joining = options.clone();
         options.initial.cluster = InitialCluster::parse(&format!("default=http://{engine}:1"));
-        options.initial.advertise_peer_urls = vec![format!("http://{engine}:1")];
+        options.initial.advertise_peer_urls =
+            Url::parse_list(&format!("http://{engine}:1")).expect("a URL");
         let node = net.start(options).await;
         for number in 0..600 {
             put_at(&node, &format!("{}", number % 100), &number.to_string()).await;

@@ -32,7 +32,7 @@ fn restore(scratch: &Scratch, number: usize, snapshot: &[u8]) -> Options {
     options.initial = Initial {
         name: format!("m{number}"),
         cluster: InitialCluster::parse(&cluster.join(",")),
-        advertise_peer_urls: vec![url(number)],
+        advertise_peer_urls: Url::parse_list(&url(number)).expect("a URL"),
         ..Initial::default()
     };
     let restore = Restore {

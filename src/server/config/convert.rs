@@ -155,7 +155,7 @@ pub fn convert(typed: &FlagValues) -> Result<Config, String> {
             _ => DEFAULT_BCRYPT_COST,
         },
         storage_engine: typed.text("storage-engine").parse()?,
-        memory_limit: typed.uint("memory-limit"),
+        memory_limit: Some(typed.uint("memory-limit")).filter(|bytes| *bytes > 0),
         cache_bytes: size("value-cache-bytes"),
         threads: match size("threads") {
             0 => None,

@@ -150,8 +150,8 @@ pub struct Config {
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
     pub storage_engine: engine::Kind,
-    /// `--memory-limit` in bytes. 0 means three quarters of the available memory.
-    pub memory_limit: u64,
+    /// `--memory-limit` in bytes. `None` means three quarters of the available memory.
+    pub memory_limit: Option<u64>,
     pub cache_bytes: usize,
     pub checkpoint_records: u64,
     /// The number of threads that serve client connections. `None` means that it depends on the CPUs.

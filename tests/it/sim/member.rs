@@ -173,7 +173,7 @@ impl Member {
 
     /// Returns the host of the peer URL in the member's flags.
     pub fn address(&self) -> Host {
-        host(&self.flags().advertise_peer_urls[0]).expect("every member has an address")
+        host(&self.flags().advertise_peer_urls[0].to_string()).expect("every member has an address")
     }
 
     pub fn node(&self) -> Option<Node> {

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fastrand::Rng;
+use kv::net::Url;
 use kv::raft::Initial;
 use kv::raft::InitialCluster;
 use kv::raft::InitialState;
@@ -133,7 +134,7 @@ impl World {
             let initial = Initial {
                 name: format!("m{host}"),
                 cluster: InitialCluster::parse(&initial_cluster(1..=size)),
-                advertise_peer_urls: vec![member::url(host)],
+                advertise_peer_urls: Url::parse_list(&member::url(host)).expect("a URL"),
                 ..Initial::default()
             };
             (host, Member::new(host, rng.u64(..), initial))
@@ -280,7 +281,7 @@ impl World {
                 self.members.keys().copied().chain([host]),
             )),
             state: InitialState::Existing(None),
-            advertise_peer_urls: vec![member::url(host)],
+            advertise_peer_urls: Url::parse_list(&member::url(host)).expect("a URL"),
             ..Initial::default()
         };
         let member = Member::new(host, self.rng.u64(..), initial);
