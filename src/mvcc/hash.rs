@@ -141,24 +141,26 @@ impl HashScan {
         } else {
             revision
         };
+        let mut scan = HashScan::at(store, revision);
+        scan.known = known;
+        Ok(scan)
+    }
+
+    /// Starts a scan for the hash at `revision`, which the store must have.
+    fn at(store: &Store, revision: i64) -> HashScan {
+        let compacted = store.compacted();
         // If no key is live at `revision`, etcd hashes all stored records.
         let kept_at = match store.any_live(revision) {
             true => revision,
             false => compacted,
         };
-        let mut scan = HashScan::new(store, revision, compacted, kept_at);
-        scan.known = known;
-        Ok(scan)
+        HashScan::new(store, revision, compacted, kept_at)
     }
 
     /// Starts a scan for the hash at the current revision. Unlike [`HashScan::start`] with revision 0, it never returns
     /// the stored hash of a compaction at revision 0.
-    pub fn newest(store: &Store) -> Result<HashScan, ApiError> {
-        let scan = HashScan::start(store, 0)?;
-        Ok(HashScan {
-            known: None,
-            ..scan
-        })
+    pub fn newest(store: &Store) -> HashScan {
+        HashScan::at(store, store.revision())
     }
 
     /// Starts a scan for the hash of the compaction at `revision`.

@@ -102,11 +102,7 @@ pub async fn check_at_start(member: &Member) -> Result<(), Fault> {
         timeout = %text::format_duration(member.config.request_timeout()),
         "starting initial corruption check"
     );
-    let own = member.hash_newest().await;
-    let (own, _) = own.map_err(|error| match error {
-        Error::Fault(fault) => fault,
-        refusal => Fault::Stopped(format!("{id} failed to fetch hash ({refusal})")),
-    })?;
+    let (own, _) = member.hash_newest().await?;
     let mut consistent = true;
     for (peer, reported) in fetch_peer_hashes(member, own.hash_revision).await {
         if reported.is_some_and(|reported| contradicts(reported, own)) {

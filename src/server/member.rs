@@ -116,26 +116,26 @@ impl Member {
 
     /// Computes the result of HashKV at `revision`.
     pub async fn hash_kv(&self, revision: i64) -> Result<(HashKv, i64), Error> {
-        self.hash_from(|store| HashScan::start(store, revision))
+        self.hash_from(|store| HashScan::start(store, revision).map_err(Error::from))
             .await
     }
 
     /// Computes the hash at the newest revision, for comparison between members. It may differ from HashKV at revision
     /// 0.
-    pub async fn hash_newest(&self) -> Result<(HashKv, i64), Error> {
-        self.hash_from(HashScan::newest).await
+    pub async fn hash_newest(&self) -> Result<(HashKv, i64), Fault> {
+        self.hash_from(|store| Ok(HashScan::newest(store))).await
     }
 
     /// Computes a hash page by page. Also returns the store's revision at the start of the scan.
-    async fn hash_from(
+    async fn hash_from<E: From<Fault>>(
         &self,
-        start: impl Fn(&Store) -> Result<HashScan, ApiError>,
-    ) -> Result<(HashKv, i64), Error> {
+        start: impl Fn(&Store) -> Result<HashScan, E>,
+    ) -> Result<(HashKv, i64), E> {
         let timer = metrics::HASH_REV_DURATION.start_timer();
         let begin = || {
             let machine = self.node.machine();
             let scan = start(&machine.store)?;
-            Ok::<_, ApiError>((scan, machine.store.revision()))
+            Ok::<_, E>((scan, machine.store.revision()))
         };
         let (mut scan, mut current) = begin()?;
         let hash = loop {
