@@ -38,8 +38,8 @@ use crate::storage::View;
 /// The key in [`Table::Meta`] that stores the cluster version, the downgrade job and the incarnations.
 const CLUSTER: &[u8] = b"cluster";
 
-/// How many former incarnations (random numbers that identify a cluster) are stored. If `--force-new-cluster` stays in
-/// a unit file, each start adds one.
+/// How many former incarnations (random numbers that identify a cluster) are stored. A limit is needed because each
+/// start with `--force-new-cluster` adds one, and that flag may be left in a unit file.
 const MAX_GIVEN_UP: usize = 16;
 
 /// The ID of a member that is part of the first configuration.
@@ -66,8 +66,8 @@ pub fn cluster_id(member_ids: &[u64]) -> u64 {
     restored_cluster_id(member_ids, &[])
 }
 
-/// The ID of the cluster that starts with these members and with restored data, which `data` identifies. The ID depends
-/// on the data, so that members with other data cannot join.
+/// Returns the ID of a cluster that is restored from a snapshot. It is a hash of the member IDs and of `data`, which
+/// identifies the snapshot, so a member that was restored from another snapshot cannot join.
 pub fn restored_cluster_id(member_ids: &[u64], data: &[u64]) -> u64 {
     let mut ids = member_ids.to_vec();
     ids.sort_unstable();
@@ -159,7 +159,7 @@ impl Cluster {
         self.put_record(batch);
     }
 
-    /// Clears the incarnation, because the data is being restored into a new cluster.
+    /// Clears the random number that identifies the cluster, because the data is being restored into a new cluster.
     pub fn forget_incarnation(&mut self, batch: &mut Batch) {
         if self.incarnation != 0 || self.is_imported {
             (self.incarnation, self.is_imported) = (0, false);
@@ -192,8 +192,8 @@ impl Cluster {
         self.members.get(&id)
     }
 
-    /// Returns true if the member has ever announced a start of its process through the log. The member has then
-    /// durably stored the cluster's incarnation.
+    /// Returns true if the member has ever announced a start of its process through the log. Such a member has durably
+    /// stored the random number that identifies the cluster (its incarnation).
     pub fn has_started(&self, id: u64) -> bool {
         self.last_start(id) != 0
     }
@@ -320,7 +320,7 @@ impl Cluster {
 
     // Checks before a change of members is proposed
 
-    /// Checks that `id` can be added with these URLs.
+    /// Checks that a member with this ID and these peer URLs can be added to the cluster.
     pub fn check_add(
         &self,
         id: u64,
@@ -352,7 +352,7 @@ impl Cluster {
         self.members.get(&id).ok_or(ApiError::MemberNotFound)
     }
 
-    /// Checks that member `id` can move to these URLs.
+    /// Checks that member `id` exists, and that its peer URLs can be changed to `peer_urls`.
     pub fn check_update(&self, id: u64, peer_urls: &[String]) -> Result<(), ApiError> {
         self.check_member(id)?;
         self.check_urls(id, peer_urls)

@@ -42,8 +42,8 @@ const SPREAD_FROM: usize = 1000;
 /// After a new leader has spread the deadlines, at most this many leases expire within one second.
 const SPREAD_PER_SECOND: usize = 750;
 
-/// The maximum number of keys of expired leases that one log entry deletes. Deleting them locks the store for a few
-/// milliseconds.
+/// The maximum number of keys of expired leases that one log entry deletes. Deleting that many locks the store for a
+/// few milliseconds.
 const KEYS_AT_ONCE: usize = 2000;
 
 /// The remaining seconds that are reported for a lease without a deadline: Go's longest duration, as in etcd.
@@ -384,8 +384,8 @@ impl Lessor {
         let Some(lease) = self.leases.get_mut(id) else {
             return Renewal::NotFound;
         };
-        // After a pause of the leader, the lease counts as expired only if it had expired at the last scan. The renewal
-        // may have been waiting since that scan.
+        // If the leader was paused, reject the renewal only if the lease had already expired at the last expiry check
+        // before the pause. The renewal may have been waiting since that check.
         let checked = paused_since.unwrap_or(now);
         if lease.deadline.is_some_and(|deadline| deadline <= checked) {
             return Renewal::Expired;
@@ -496,7 +496,8 @@ impl Lessor {
         }
     }
 
-    /// Returns the time of the last scan if the next scan is overdue, which means that this member was busy or paused.
+    /// Returns the time of the last check for expired leases, if the next check is overdue. This member was then busy
+    /// or paused.
     fn paused_since(&self, now: Uptime) -> Option<Uptime> {
         self.scanned
             .filter(|at| now.saturating_sub(*at) > 2 * Lessor::SCAN_INTERVAL)

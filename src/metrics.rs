@@ -265,7 +265,7 @@ const MAX_CLIENTS: usize = 100;
 
 /// Returns the call counter for a client, identified by its address without the port.
 pub fn calls_of(address: &str) -> IntCounter {
-    // The clients that have their own series, across all connections.
+    // The client hosts that have their own label value in the call counter. All connections share this set.
     static KNOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let mut known = KNOWN.lock();

@@ -114,7 +114,7 @@ pub fn complete(name: &str, asked: &[OsString]) -> ExitCode {
     };
     let typed = PartialLine::read(line);
     let words = typed.words.get(1..).unwrap_or_default();
-    // For `kv server --name`, only the server's definitions apply.
+    // In a line such as `kv server --name`, complete only the flags of the program that the first word names.
     let program = match words {
         [program, _, ..] if !NAMES[1..].contains(&name) => {
             let mut family = family().into_iter();

@@ -56,7 +56,8 @@ pub const ROOT: &str = "root";
 /// The key in [`Table::Meta`] that stores whether authentication is on, and the auth revision.
 const AUTH: &[u8] = b"auth";
 
-/// Size limits of all users and roles together, and of a single user or role.
+/// The size limits in bytes for all users and roles together, and for a single user or role. They bound memory, because
+/// all these records are kept in memory.
 const MAX_BYTES: usize = 64 << 20;
 const MAX_RECORD_BYTES: usize = 1 << 20;
 const _: () = assert!(MAX_RECORD_BYTES <= MAX_BYTES);
@@ -161,8 +162,8 @@ impl Auth {
             names.iter().for_each(|it| self.write(batch, table, it, 0));
         }
         self.tokens.clear();
-        // Limit the auth revision, because `epoch` shifts it left by one bit and must not overflow. Subtract one,
-        // because `advance` adds one.
+        // Cap the auth revision so that `epoch`, which shifts it left by one bit, cannot overflow. Subtract one,
+        // because the call of `advance` below adds one.
         (self.enabled, self.revision) = (enabled, revision.clamp(1, u64::MAX >> 2) - 1);
         self.advance(batch);
         Ok(())
@@ -256,7 +257,8 @@ impl Auth {
         write_state(batch, &record);
     }
 
-    /// Writes or deletes the record of a user or a role. The old record had `before` bytes.
+    /// Writes the record of the user or role `name` to `batch`, or deletes the record if `name` no longer exists.
+    /// `before` is the size of the old record in bytes, for updating the total size.
     fn write(&mut self, batch: &mut Batch, table: Table, name: &str, before: usize) {
         let record = match table {
             Table::Users => self.users.get(name).map(|it| it.record.encode_to_vec()),

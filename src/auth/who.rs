@@ -52,8 +52,8 @@ impl Who {
         }
     }
 
-    /// The identity for a long-lived stream. A new password invalidates it, but other changes of users and roles do
-    /// not.
+    /// Returns this identity for use in a long-lived stream. Unlike a JWT, it stays valid when users or roles change,
+    /// unless the user's password changes.
     pub fn without_expiry(mut self) -> Who {
         if let Who::User(user) = &mut self {
             user.signed = false;
@@ -89,8 +89,8 @@ impl Who {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     pub who: Who,
-    /// The name of the user for which the member makes this change with the member's own permissions, as when it cleans
-    /// up after a cancelled call.
+    /// Set if the member makes this change for a user, but with the member's own permissions: the name of that user. An
+    /// example is the cleanup after a cancelled call.
     pub on_behalf_of: Option<String>,
     pub certificate: String,
     pub address: String,

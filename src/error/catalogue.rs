@@ -231,7 +231,7 @@ refusals_with_values! {
     ResponseDropped { reason: String } ResourceExhausted "the proxy dropped this response: {reason}",
     MethodWithoutKeys { method: &'static str } Internal "internal error: {method} does not contain keys",
     WatchEnded { reason: String } Cancelled "the watch was canceled: {reason}",
-    // Errors of a library or of another service. The row gives them a code, and keeps their text.
+    // Errors of a library or of another service. Each gets a gRPC code here, and keeps its original text.
     InvalidJson { reason: String } InvalidArgument "{reason}",
     InvalidWatch { reason: String } InvalidArgument "{reason}",
     WatchNotRecreated { reason: String } Unavailable "{reason}",

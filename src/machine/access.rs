@@ -127,8 +127,8 @@ impl Machine {
         }
     }
 
-    /// A put on a lease requires write permission for all keys of the lease, because its expiry deletes them. Each
-    /// lease is checked once per request: `checked` has the IDs.
+    /// Checks the permissions for a put. A put with a lease requires write permission for all keys of that lease,
+    /// because its expiry deletes them. `checked` holds the leases that were already checked for this request.
     fn check_put(
         &self,
         who: &Who,

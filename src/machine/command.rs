@@ -85,7 +85,7 @@ pub struct Unfilled {
 }
 
 impl Reply {
-    /// Replaces the placeholders for the results of ranges.
+    /// Replaces the placeholders in this reply with the results of its range reads.
     pub fn fill(&mut self, found: Vec<RangeResponse>) {
         let found = &mut found.into_iter();
         match self {
@@ -149,7 +149,8 @@ pub fn kept(command: &Command) -> u64 {
     }
 }
 
-/// The share of a log entry that a proposal takes, see [`mvcc::txn::weight`].
+/// Estimates the work of applying a proposal, which limits how many proposals share a log entry. See
+/// [`mvcc::txn::weight`].
 pub fn weight(proposal: &Proposal) -> usize {
     match of(proposal) {
         Some(Command::Put(request)) => mvcc::txn::put_weight(request),

@@ -11,12 +11,13 @@ const KEYS: [u64; 3] = [
     0x94d0_49bb_1331_11eb,
 ];
 
-/// The hash after some prefix of the log.
+/// The hash of a member's state after it has applied the log up to some entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StateHash(pub u64);
 
 impl StateHash {
-    /// A hash that depends only on the current keys, and not on the entry at which a member began to compute it.
+    /// Returns a hash of only the revision and the number of live keys. It does not depend on the log entry at which a
+    /// member began to hash.
     pub fn of_keys(revision: i64, live_keys: u64) -> StateHash {
         let mut hash = StateHash::default();
         hash.number(revision as u64);
@@ -28,7 +29,7 @@ impl StateHash {
         self.0 = mix(self.0 ^ KEYS[0], number ^ KEYS[1]);
     }
 
-    /// Hashes the bytes and their length.
+    /// Adds `bytes` and their length to the state hash.
     pub fn bytes(&mut self, bytes: &[u8]) {
         let (blocks, rest) = bytes.as_chunks::<16>();
         let mut hash = self.0;
@@ -44,7 +45,7 @@ impl StateHash {
         self.number(bytes.len() as u64);
     }
 
-    /// Hashes the changes of one entry.
+    /// Adds the writes of one log entry to the state hash.
     pub fn batch(&mut self, batch: &Batch) {
         self.writes(batch.writes.iter());
     }
@@ -66,7 +67,7 @@ impl StateHash {
     }
 }
 
-/// XORs the two halves of the 128-bit product.
+/// The mixing step of the state hash: multiplies `a` and `b` to 128 bits, and XORs the two halves of the result.
 fn mix(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
     product as u64 ^ (product >> 64) as u64

@@ -22,11 +22,12 @@ use crate::runtime::clock::Uptime;
 use crate::storage::Batch;
 use crate::v2;
 
-/// Bytes by which a step may exceed `--max-request-bytes`. A revision cannot be split, and one short request can delete
-/// many keys. This is enough for 400,000 keys of 60 bytes.
+/// A log entry that copies revisions from another cluster may exceed `--max-request-bytes` by this many bytes. A
+/// revision cannot be split, and one short request can delete many keys. This is enough for 400,000 keys of 60 bytes.
 pub const EXTRA_REQUEST_BYTES: usize = 32 << 20;
 
-/// The TTL in seconds of a lease whose key has arrived before the lease itself. The real TTL replaces it later.
+/// During a migration, a key can be copied before its lease. The lease then gets this TTL in seconds, until its real
+/// TTL is copied.
 pub const PROVISIONAL_TTL: i64 = 60;
 
 /// A CORRUPT alarm whose member ID records the state of a migration. In etcd and in kv, it is the only alarm that stops
@@ -62,7 +63,7 @@ impl Fence {
         (alarm.alarm() == AlarmType::Corrupt).then(|| Fence::new(stage, alarm.member_id))
     }
 
-    /// The request that raises or clears this fence.
+    /// Returns the alarm request that raises or clears this migration alarm.
     pub fn request(self, action: AlarmAction) -> AlarmRequest {
         AlarmRequest {
             action: action as i32,

@@ -140,8 +140,8 @@ pub struct Machine {
     pub cluster: Arc<Cluster>,
     pub v2: v2::Store,
     pub auth: Auth,
-    /// True if no other member will ever apply the next entry, not even a member that is added later. If any branch of
-    /// a command depends on a damaged record, the command is then rejected, and the member continues.
+    /// True if no other member will ever apply the next entry, not even a member that is added later. A command that
+    /// needs a damaged record in any branch can then be rejected without divergence, so this member need not stop.
     pub is_alone: bool,
     quota: command::Quota,
     applied: Option<LogId>,
@@ -298,7 +298,8 @@ impl Machine {
         self.hash.0
     }
 
-    /// Returns true if a command of this cost exceeds the quota, when the tables have `size` bytes.
+    /// Returns true if a command that adds `cost` bytes would reach the storage quota, when the tables already have
+    /// `size` bytes.
     pub fn is_over_quota(&self, cost: u64, size: u64) -> bool {
         cost > 0 && self.quota.limit().is_some_and(|quota| size + cost >= quota)
     }

@@ -29,7 +29,7 @@ impl Machine {
         RangeScan::start(&self.store, request)
     }
 
-    /// Finds the next keys. Returns true if there may be more.
+    /// Continues a Range by reading its next keys from the index. Returns true if there may be more.
     pub fn step_range(&self, scan: &mut RangeScan) -> Result<bool, ApiError> {
         scan.step(&self.store)
     }
@@ -45,7 +45,7 @@ impl Machine {
         Chunks::start(&self.store, request, max_bytes)
     }
 
-    /// Finds further keys for the next chunk. Returns true if there may be more.
+    /// Continues a RangeStream by reading keys for its next chunk from the index. Returns true if there may be more.
     pub fn step_stream(&self, chunks: &mut Chunks) -> Result<bool, ApiError> {
         chunks.step(&self.store)
     }
@@ -63,7 +63,8 @@ impl Machine {
         Ok(self.store.revision())
     }
 
-    /// Finds the records of changes, if the user may read all their keys.
+    /// Finds the stored records of `changes`, each given by key and revision, so that their origins can be read. Fails
+    /// unless the user may read all these keys.
     pub fn changes(&self, who: &Who, changes: &[Change]) -> Result<Changes, ApiError> {
         for change in changes {
             let key = KeyRange::new(&change.key, &[]);

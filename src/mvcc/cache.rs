@@ -113,7 +113,8 @@ impl Cache {
         rest.get(..length).map(|value| (lease, value))
     }
 
-    /// Returns true if the value of the version written at `at` is cached: at `handle`, or from an earlier read.
+    /// Returns true if the value that was written at revision `at` is in memory: in the cache of recent writes at
+    /// `handle`, or in the cache of records that were read from disk.
     pub fn has(&self, at: Revision, handle: Handle) -> bool {
         self.get(handle).is_some() || self.reread.kept.lock().kvs.contains_key(&at)
     }
@@ -124,7 +125,8 @@ impl Cache {
         record::decode(at, kv).ok()
     }
 
-    /// The lease of the version at `handle`. Returns `None` if it has to be read from the record.
+    /// Returns the lease ID of the key version with this cache handle, or 0 if it has no lease. `None` if the ID must
+    /// be read from disk.
     pub fn lease(&self, handle: Handle) -> Option<i64> {
         match handle.get() & LEASED {
             0 => Some(0),

@@ -75,8 +75,8 @@ struct Cursor {
 /// A checkpoint of the index that is being written.
 pub struct Checkpoint {
     revision: i64,
-    /// The count and size of the records in the newest block of [`Sizes`], copied when the checkpoint began. Earlier
-    /// blocks need no copy: they do not change, because compaction waits for the checkpoint.
+    /// The count and size of the records in the newest range of revisions that [`Sizes`] tracks, copied when the
+    /// checkpoint began. Earlier ranges need no copy: they do not change, because compaction waits for the checkpoint.
     last_block: Block,
     unindexed: Vec<Revision>,
     stage: Stage,
@@ -258,7 +258,7 @@ impl Store {
         self.since_checkpoint -= checkpoint.covers;
     }
 
-    /// How many records a restart would have to read.
+    /// Returns the number of records written since the last index checkpoint. A restart would have to read them.
     pub fn records_since_checkpoint(&self) -> u64 {
         self.since_checkpoint
     }

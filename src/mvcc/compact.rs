@@ -48,8 +48,9 @@ const SLICE_LEAVES: usize = 16;
 /// The number of records that one compaction slice deletes if there is no write load.
 const SLICE_RECORDS: usize = 1024;
 
-/// Under write load, a compaction slice does up to this many times its normal work, to keep up with the writes. It then
-/// deletes twice as many records as large transactions can write while they hold the store's lock once.
+/// Under write load, one step of a compaction does up to this many times its normal work, to keep up with the writes.
+/// At this factor, a step deletes twice as many records as large transactions can write in one hold of the store's
+/// lock.
 const MAX_SLICE_FACTOR: usize = 128;
 
 /// How many hashes of finished compactions are kept, as in etcd.
@@ -58,11 +59,11 @@ const REMEMBERED_HASHES: usize = 10;
 /// The result of one compaction slice, which is a short step that removes compacted records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// More records can be reclaimed immediately.
+    /// More compacted records can be deleted immediately.
     More,
-    /// A running read has pinned the remaining records; try again later.
+    /// A running read still needs the remaining compacted records; try again later.
     Held,
-    /// Everything that was compacted is reclaimed.
+    /// All compacted records are deleted.
     Done,
 }
 
@@ -97,7 +98,8 @@ pub(super) struct Compactor {
     pins: Arc<Pins>,
     /// The revision of the index checkpoint that a restart would load.
     pub(super) checkpoint: Option<i64>,
-    /// Tombstones that were removed from the index, but must stay in the tables for the checkpoint.
+    /// Tombstones that were removed from the index, but must stay in the tables. A restart from the last index
+    /// checkpoint needs them to see that their keys were deleted.
     pub(super) held: BTreeSet<Revision>,
 }
 
@@ -138,8 +140,8 @@ impl Compactor {
         hashes.find(|hash| hash.hash_revision == revision).copied()
     }
 
-    /// Skips the hash of the newest compaction. Copying a history with gaps compacts after each step, and each hash
-    /// would read the records of all earlier steps.
+    /// Marks the newest compaction so that its hash is not computed. A migration that copies a history with gaps
+    /// compacts after each step, and each hash would read the records of all earlier steps.
     pub(super) fn skip_last_hash(&mut self) {
         if let Some(job) = self.jobs.back_mut() {
             job.begun = true;
@@ -272,8 +274,8 @@ impl Store {
     /// call [`Store::compact_slice`] at once.
     pub fn compaction_hash(&self) -> Option<HashScan> {
         let job = self.compactor.jobs.front()?;
-        // Skip the hash if more compactions are queued than hashes are kept: it would be evicted before any client
-        // asks.
+        // Skip the hash of this compaction if many later compactions are queued: their hashes would evict it before any
+        // client asks for it.
         let timely = self.compactor.jobs.len() <= REMEMBERED_HASHES;
         let wanted = job.hash.is_none() && !job.begun && timely;
         wanted.then(|| HashScan::of_compaction(self, job.revision, job.previous))
@@ -400,7 +402,8 @@ fn read(view: &dyn View, key: &'static [u8]) -> storage::Result<Option<i64>> {
 }
 
 impl Store {
-    /// Deletes some tombstones that no checkpoint needs any more. An empty batch means that none can be deleted now.
+    /// Deletes some tombstones that were kept for an index checkpoint and are no longer needed. An empty batch means
+    /// that none can be deleted now.
     pub fn release_held(&mut self) -> Batch {
         self.release(SLICE_HELD)
     }
@@ -472,12 +475,12 @@ impl Sizes {
         }
     }
 
-    /// Returns the number of the block of revisions that contains revision `main`.
+    /// Returns the number of the block that contains revision `main`. Record sizes are summed per block of revisions.
     pub(super) fn number(main: i64) -> i64 {
         main >> BLOCK_BITS
     }
 
-    /// The first and the last revision of a block.
+    /// Returns the first and the last revision of the block of revisions with this `number`.
     pub(super) fn revisions(number: i64) -> (i64, i64) {
         (number << BLOCK_BITS, ((number + 1) << BLOCK_BITS) - 1)
     }

@@ -37,7 +37,7 @@ pub struct HashScan {
     hash: u32,
     revision: i64,
     compacted: i64,
-    /// Records from before the last compaction are hashed only if they are live at this revision.
+    /// A record from before the last compaction is hashed only if it is its key's current version at this revision.
     kept_at: i64,
     /// The ranges of revisions that remain to be hashed, in order. Each has records to read, or a known checksum.
     parts: VecDeque<Part>,
@@ -59,7 +59,8 @@ struct Checksum {
     bytes: usize,
 }
 
-/// Checksums of what was written since the last compaction, by blocks of revisions.
+/// Checksums of the records written since the last compaction, one per block of revisions. With them, the hash of a
+/// compaction need not read those records.
 pub(super) struct Checksums {
     blocks: BTreeMap<i64, Checksum>,
     /// The number of the first block of revisions whose checksum is complete. Earlier blocks have records that were

@@ -140,14 +140,15 @@ impl<const N: usize> Index<N> {
         Some(stamp.version())
     }
 
-    /// Adds a version. Returns it, and the handle that the key had before this revision.
+    /// Adds a new version of `key` at revision `at`. Returns that version, and the cache handle of the key's value
+    /// before this revision.
     pub fn put(&mut self, key: &[u8], at: Revision, value: Handle) -> (Version, Handle) {
         let made = self.write(key, Change::Put { at, value });
         made.expect("a put always makes a version")
     }
 
-    /// Adds a tombstone for `key`. Returns the handle that the key had before this revision. If the key is not live,
-    /// returns `None` and changes nothing.
+    /// Adds a tombstone for `key`. Returns the cache handle of the key's value before this revision. If the key does
+    /// not exist, returns `None` and changes nothing.
     pub fn delete(&mut self, key: &[u8], at: Revision) -> Option<Handle> {
         let (_, before) = self.write(key, Change::Delete { at })?;
         Some(before)
@@ -301,7 +302,8 @@ enum Change {
 }
 
 impl Change {
-    /// The version that follows `prior`, or `None` if nothing changes.
+    /// Returns the version that this put or deletion creates for a key whose newest version is `prior`. `None` if it
+    /// deletes a key that does not exist.
     fn after(self, prior: Option<Version>) -> Option<Version> {
         let prior = prior.filter(|prior| !prior.is_tombstone());
         match self {

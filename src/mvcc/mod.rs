@@ -73,7 +73,8 @@ impl Revision {
         }
     }
 
-    /// The revision that a range sees right before this change.
+    /// Returns the revision that a Range sees if it runs just before this change in the same transaction: the
+    /// transaction's revision if it has already changed a key, and otherwise the revision before it.
     fn current(self) -> i64 {
         self.main - i64::from(self.sub == 0)
     }
@@ -82,7 +83,7 @@ impl Revision {
 /// Bytes that a put is charged against the quota, in addition to its key and value.
 const PUT_OVERHEAD: u64 = 256;
 
-/// The bytes a put may add.
+/// Returns the bytes that a put is charged against the storage quota.
 pub fn put_cost(put: &PutRequest) -> u64 {
     PUT_OVERHEAD + put.key.len() as u64 + put.value.len() as u64
 }

@@ -156,7 +156,7 @@ impl Store {
         }
     }
 
-    /// Returns the revisions that are not compacted.
+    /// Returns the range of revisions that are not compacted, for finding the revision at a given time.
     pub fn timeline(&self) -> Timeline {
         Timeline {
             oldest: self.compacted().max(1),
@@ -166,7 +166,8 @@ impl Store {
     }
 }
 
-/// The records of some changes. They stay pinned until this value is dropped.
+/// The stored records of the changes whose origins a client has requested. Compaction keeps these records until this
+/// value is dropped.
 pub struct Changes {
     records: Vec<Option<Revision>>,
     pin: Pin,
@@ -193,7 +194,8 @@ impl Changes {
     }
 }
 
-/// The revisions that can be read. They stay pinned until this value is dropped.
+/// The range of readable revisions, for finding the revision at a given time. Compaction keeps their records until this
+/// value is dropped.
 pub struct Timeline {
     oldest: i64,
     newest: i64,

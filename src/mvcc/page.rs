@@ -75,7 +75,8 @@ impl Page {
         self.ends.push(self.bytes.len());
     }
 
-    /// Leaves [`HEADROOM_BYTES`] before the first key, which has `length` bytes.
+    /// Before the first key of a response, leaves [`HEADROOM_BYTES`] free for the header. `length` is the encoded size
+    /// of that key in bytes.
     fn reserve_headroom(&mut self, length: usize) {
         if self.bytes.is_empty() {
             // Reserve exactly enough for one key, because most responses have only one.
@@ -121,7 +122,7 @@ impl Page {
         }
     }
 
-    /// Returns the gaps among `items`: the keys whose values were not cached.
+    /// Returns the keys at the positions `items` whose values were not cached.
     fn gaps_in(&self, items: &Range<usize>) -> Range<usize> {
         let before = |end| self.gaps.partition_point(|gap| gap.item < end);
         before(items.start)..before(items.end)
@@ -145,7 +146,7 @@ impl Page {
         }
     }
 
-    /// Removes the first `count` keys, which must be loaded.
+    /// Removes the first `count` keys from the response. Their values must already be loaded.
     pub fn forget_first(&mut self, count: usize) {
         let gone = self.start(0)..self.start(count);
         let gaps = self.gaps_in(&(0..count));
@@ -156,8 +157,8 @@ impl Page {
         self.gaps.iter_mut().for_each(|gap| gap.item -= count);
     }
 
-    /// Loads the uncached values among `items`, until `is_enough` returns true for the bytes loaded so far. `is_enough`
-    /// is called before each value, and after the last one.
+    /// Loads from disk the uncached values of the keys at the positions `items`, until `is_enough` returns true for the
+    /// bytes loaded so far. `is_enough` is called before each value, and after the last one.
     pub fn load(
         &mut self,
         items: Range<usize>,
@@ -187,8 +188,8 @@ impl Page {
         Ok(())
     }
 
-    /// Loads the values at the start of `items`, up to `most` bytes, but at least one item. Returns the index after the
-    /// last item that fits.
+    /// Loads the values of the first keys at the positions `items`: up to `most` bytes, but at least one key. Returns
+    /// the position after the last key that fits.
     pub fn load_first(
         &mut self,
         items: Range<usize>,
@@ -213,7 +214,7 @@ impl Page {
         Ok(items.end)
     }
 
-    /// The encoded size of `items`.
+    /// Returns the encoded size in bytes of the keys at the positions `items`, with their values.
     fn encoded_len(&self, items: &Range<usize>) -> usize {
         let gaps = self.gaps[self.gaps_in(items)].iter();
         let loaded = gaps.map(|gap| {
@@ -242,8 +243,8 @@ impl Page {
         out
     }
 
-    /// Returns the encoded `items`, which must be loaded, and frees their loaded values. If `items` are all keys, the
-    /// page is empty afterwards.
+    /// Returns the encoded keys at the positions `items`, and frees the values that were loaded for them. All these
+    /// values must be loaded. If `items` covers all keys, the page is empty afterwards.
     pub fn take(&mut self, items: Range<usize>) -> Encoded {
         let bytes = match items == (0..self.len()) {
             false => {

@@ -26,7 +26,7 @@ impl PendingDeletes {
         self.runs.is_empty()
     }
 
-    /// Adds a record, which can be popped after the next [`PendingDeletes::seal`].
+    /// Adds a record to delete. [`PendingDeletes::pop`] returns it only after the next [`PendingDeletes::seal`].
     pub fn add(&mut self, at: Revision) {
         debug_assert!(!self.is_sealed(), "no record is added during the merge");
         match self.runs.last_mut() {
@@ -53,7 +53,7 @@ impl PendingDeletes {
         self.next = self.runs.iter().enumerate().filter_map(last).collect();
     }
 
-    /// Returns true from [`PendingDeletes::seal`] until the last record is popped.
+    /// Returns true if adding has ended with [`PendingDeletes::seal`], and records remain to be deleted.
     pub fn is_sealed(&self) -> bool {
         !self.next.is_empty()
     }

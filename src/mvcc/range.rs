@@ -37,12 +37,12 @@ use crate::storage::View;
 pub(super) const STEP_KEYS: usize = 512;
 pub(super) const STEP_BYTES: usize = 1 << 20;
 
-/// The maximum bytes of cached values that one log entry or read-only transaction copies for its single-key reads while
-/// the store is locked. They are copied because the cache cannot find a value once it is overwritten. Values beyond
-/// this limit are loaded later, without the lock.
+/// While the store is locked, one log entry or read-only transaction copies at most this many bytes of cached values
+/// for its single-key reads. The copy is needed because the cache cannot find a value once its key is overwritten.
+/// Further values are loaded from disk later, without the lock.
 const MAX_COPIED_BYTES: usize = 1 << 20;
 
-/// For estimating the work of a Range: sorting this many keys counts as loading one value, which takes longer.
+/// In the estimate of a Range's work, sorting this many keys costs as much as loading one value from disk.
 const SORTED_PER_VALUE: usize = 64;
 
 /// A header with only the revision. The server fills in the other fields.
@@ -172,8 +172,8 @@ impl RangeScan {
         RangeScan::start_before(store, request, Revision::after(store.revision()), 0)
     }
 
-    /// Like [`RangeScan::start`], in a transaction whose next change is `next`. Earlier ranges have copied `copied`
-    /// bytes under the same lock.
+    /// Like [`RangeScan::start`], for a Range inside a transaction. The Range sees only the changes before position
+    /// `next`. Earlier ranges have copied `copied` bytes of values while holding the same lock.
     pub(super) fn start_before(
         store: &Store,
         request: &RangeRequest,
@@ -333,7 +333,7 @@ impl RangeScan {
         self.page.bytes() + self.rows.bytes()
     }
 
-    /// Pins the revision if anything remains to be read after the lock is released.
+    /// Protects the records of this Range from compaction, if any remain to be read after the store's lock is released.
     fn hold(&mut self, store: &Store) {
         let missing = self.page.missing() + self.rows.missing() > 0;
         let unread = self.next.is_some() || missing || self.wanted == CopyValues::Last;
@@ -342,8 +342,8 @@ impl RangeScan {
         }
     }
 
-    /// The revision to pin. In a transaction, this is the revision before the transaction, because its later operations
-    /// may replace what was read.
+    /// Returns the revision that this Range must protect from compaction. In a transaction, that is the revision before
+    /// the transaction, because later operations of the transaction may overwrite the keys that were read.
     fn pinned(&self) -> i64 {
         match self.before {
             None => self.revision,

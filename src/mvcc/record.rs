@@ -143,7 +143,7 @@ fn load_parts(view: &dyn View, at: Revision) -> storage::Result<(Bytes, Bytes)> 
     parts.ok_or_else(|| damaged(at, "the record does not decode"))
 }
 
-/// Decodes what [`load`] has read.
+/// Decodes a `KeyValue` that [`load`] has read. Invalid bytes are reported as damage of the record at revision `at`.
 pub fn decode(at: Revision, encoded: Bytes) -> storage::Result<KeyValue> {
     KeyValue::decode(encoded).map_err(|_| damaged(at, "the record does not decode"))
 }

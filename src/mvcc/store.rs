@@ -79,10 +79,10 @@ pub struct Store {
     pub(super) compactor: Compactor,
     pub(super) sizes: Sizes,
     pub(super) checksums: Checksums,
-    /// The number of records since the last checkpoint.
+    /// The number of records written since the last checkpoint of the index.
     pub(super) since_checkpoint: u64,
     pub(super) events: Vec<Arc<Event>>,
-    /// The ranges that the response to the last command needs. See [`Store::take_ranges`].
+    /// The range reads whose results belong in the response to the last command. See [`Store::take_ranges`].
     ranges: Vec<RangeScan>,
     /// The bytes of cached values that were copied for the responses to the current log entry.
     copied: usize,
@@ -280,8 +280,8 @@ impl Store {
         std::mem::take(&mut self.events)
     }
 
-    /// Takes the ranges for the response to the last command, in order. Each range returns the data that the command
-    /// saw, even if it is read later. [`Fill`](super::txn::Fill) puts the results into the response.
+    /// Takes the range reads whose results belong in the response to the last command, in order. Each returns the data
+    /// that the command saw, even if it runs later. [`Fill`](super::txn::Fill) puts the results into the response.
     pub fn take_ranges(&mut self) -> Vec<RangeScan> {
         std::mem::take(&mut self.ranges)
     }
@@ -362,7 +362,8 @@ impl Store {
         self.log(batch, at, bytes, Event::put(kv).after(before));
         PutResponse {
             header: header(at.main),
-            // This is a placeholder: `Fill` replaces it with the previous value.
+            // An empty `prev_kv` is a placeholder: `Fill` replaces it with the key's previous value, which is read
+            // later.
             prev_kv: request.prev_kv.then(KeyValue::default),
         }
     }
@@ -387,7 +388,7 @@ impl Store {
         DeleteRangeResponse {
             header: header(change.next.current()),
             deleted: deleted as i64,
-            // This is a placeholder: `Fill` replaces it with the previous values.
+            // The previous values are read later. `Fill` puts them in place of this placeholder.
             prev_kvs: match request.prev_kv {
                 true => vec![KeyValue::default()],
                 false => Vec::new(),
@@ -555,7 +556,7 @@ impl Lookup {
     }
 }
 
-/// A range of revisions to read. They stay pinned until this value is dropped.
+/// A range of revisions whose events are to be read. Compaction keeps their records until this value is dropped.
 pub struct Past {
     from: i64,
     to: i64,

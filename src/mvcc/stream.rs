@@ -25,10 +25,12 @@ use crate::rpc::message;
 use crate::storage;
 use crate::storage::View;
 
-/// The first chunk has at most this many keys.
+/// The first chunk of a RangeStream has at most this many keys. The number is then doubled or halved to fit the size of
+/// the values.
 const FIRST_CHUNK: usize = 10;
 
-/// Bytes of keys and values that are read ahead.
+/// A RangeStream reads at most this many bytes of keys and values ahead of the chunk that it sends. Reading ahead lets
+/// it load scattered values in revision order.
 const AHEAD_BYTES: usize = 32 << 20;
 
 pub struct Chunks {
@@ -199,7 +201,8 @@ impl Chunks {
         self.chunk_keys.max(self.all_keys.min(fitting))
     }
 
-    /// Returns true if neither the wanted number of keys nor the byte limit is reached.
+    /// Returns true if more keys should be read from the index before the next chunk is sent: the keys found so far are
+    /// below both the wanted count and the byte limit.
     fn wants_more(&self) -> bool {
         let bytes = match self.found.missing() {
             _ if self.is_whole() => usize::MAX,
@@ -249,7 +252,7 @@ impl Chunks {
         };
         let chunk = page::into_chunk(page::finish(self.found.take(begin..end), tail));
         let size = chunk.message().len();
-        // If all found keys were sent, `found` is empty now.
+        // If the chunk took all keys that were read from the index, `found` is empty now, and the count restarts at 0.
         self.sent = end.min(self.found.len());
         self.all_keys += end - begin;
         debug_assert!(
@@ -273,8 +276,9 @@ impl Chunks {
         }
     }
 
-    /// Loads the missing values of the next chunk. For the first chunk of the found keys, it also reads ahead. Returns
-    /// the end of the chunk: `aim.end`, or less if the chunk would be too large.
+    /// Loads from disk the values of the next chunk, which has the keys at the positions `aim`. If `aim` starts at 0,
+    /// also loads values for later chunks. Returns the end of the chunk: `aim.end`, or less if the chunk would be too
+    /// large.
     fn load(&mut self, aim: Range<usize>, view: &dyn View) -> storage::Result<usize> {
         let (all, is_whole) = (self.found.len(), self.is_whole());
         let (found, reader) = (&mut self.found, &mut self.reader);

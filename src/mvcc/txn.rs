@@ -66,12 +66,12 @@ const MAX_COMPARED_KEYS: usize = 100_000;
 /// The highest sum of [`weight`]s in a log entry. Starting that many ranges locks the state machine for 2 ms.
 pub const ENTRY_WEIGHT: usize = 1024;
 
-/// The weight of a stored value that a transaction needs in memory. A range weighs 1. A value weighs more, because it
-/// can be as long as a request.
+/// The cost of one stored value that a transaction needs in memory, in the units of [`weight`], where one range read
+/// costs 1. A value costs more because it can be as long as a request.
 const VALUE_WEIGHT: usize = 8;
 
-/// A transaction is heavy if it has at least this weight, or if it compares more than `LIGHT_KEYS` keys. Comparing that
-/// many keys takes 30 µs.
+/// A transaction counts as heavy if its [`weight`] is at least this, or if it compares more than `LIGHT_KEYS` keys,
+/// which takes 30 µs. The number of heavy transactions that run at the same time is limited.
 const HEAVY_WEIGHT: usize = ENTRY_WEIGHT / 2;
 const LIGHT_KEYS: u64 = 1000;
 
@@ -206,7 +206,7 @@ pub fn cost(request: &TxnRequest) -> u64 {
     sum_puts(request, put_cost)
 }
 
-/// The number of stored values that a transaction may write again.
+/// Returns how many puts with `ignore_value` a transaction may run. Each of them writes a stored value again.
 pub fn kept(request: &TxnRequest) -> u64 {
     sum_puts(request, |put| u64::from(put.ignore_value))
 }
@@ -225,8 +225,8 @@ fn sum_puts(request: &TxnRequest, each: fn(&PutRequest) -> u64) -> u64 {
     sum(&request.success).max(sum(&request.failure))
 }
 
-/// The share of a log entry's [`ENTRY_WEIGHT`] that a transaction takes. Comparing the values of a range takes all of
-/// it.
+/// Estimates the work of a transaction from its range reads and the stored values that it needs. The transactions in
+/// one log entry may total [`ENTRY_WEIGHT`]. A comparison of the values of a key range costs that whole amount.
 pub fn weight(request: &TxnRequest) -> usize {
     let compare = |it: &Compare| match (compares_stored(it), it.range_end.is_empty()) {
         (true, false) => ENTRY_WEIGHT,
@@ -241,7 +241,7 @@ pub fn weight(request: &TxnRequest) -> usize {
     request.compare.iter().map(compare).chain(ops).sum()
 }
 
-/// The share of a log entry that a put takes: see [`weight`].
+/// Estimates the work of a put that reads its key's previous value, in the units of [`weight`]. Any other put costs 0.
 pub fn put_weight(request: &PutRequest) -> usize {
     let values = stored_by_put(request).into_iter().count();
     usize::from(request.prev_kv) + values * VALUE_WEIGHT
@@ -270,7 +270,7 @@ pub fn stored_by_put(request: &PutRequest) -> Option<(&[u8], &[u8])> {
     reuses.then_some((&request.key, &[]))
 }
 
-/// Returns true if the index alone cannot tell whether a comparison holds.
+/// Returns true if a comparison needs the key's value or lease, which the index does not hold.
 fn compares_stored(compare: &Compare) -> bool {
     matches!(
         compare.target(),
@@ -278,10 +278,10 @@ fn compares_stored(compare: &Compare) -> bool {
     )
 }
 
-/// A response with placeholders for the results of ranges, see [`Store::take_ranges`]. A placeholder for previous
-/// values is a default `KeyValue`.
+/// A response that still has placeholders for the results of its range reads: see [`Store::take_ranges`]. The
+/// placeholder for previous values is a default `KeyValue`.
 pub trait Fill {
-    /// Replaces the placeholders, in order.
+    /// Replaces the placeholders in this response with the results of its range reads, in order.
     fn fill(&mut self, found: &mut dyn Iterator<Item = RangeResponse>);
 }
 
@@ -329,7 +329,8 @@ struct Decision<'a> {
     values: Option<&'a Values>,
     /// How many more keys the transaction may compare before it is rejected.
     left: usize,
-    /// The ranges that the operations checked so far will delete, and the keys in them that they will put again.
+    /// The key ranges that the transaction's earlier operations will delete, and the keys in those ranges that they
+    /// will put again.
     deleted: KeyRanges,
     restored: BTreeSet<&'a [u8]>,
 }

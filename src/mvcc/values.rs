@@ -22,8 +22,8 @@ use crate::proto::KeyRange;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::View;
 
-/// How many values one command may depend on, and how many bytes. A value that is compared twice counts twice. All
-/// members must refuse the same commands, so never change these numbers.
+/// One command may compare or rewrite at most this many stored values, and this many bytes of them. A value that is
+/// compared twice counts twice. All members must reject the same commands, so never change these numbers.
 const MAX_VALUES: usize = 10_000;
 pub const MAX_BYTES: usize = 64 << 20;
 
@@ -141,7 +141,8 @@ fn without_key(kv: KeyValue) -> KeyValue {
 }
 
 impl Store {
-    /// Collects only the values that are not in memory. Loading them puts them into the cache.
+    /// Finds the current values in the key `ranges` that are not cached, so that the caller can load them into the
+    /// cache.
     pub fn missing_values(&self, ranges: &[(&[u8], &[u8])]) -> Values {
         let (mut visited, mut missing) = (0, Vec::new());
         for (key, range_end) in ranges {
@@ -184,8 +185,8 @@ impl Store {
         values
     }
 
-    /// Returns the version that was written at `at`: one of `values`, or a change of the same log entry. Its key
-    /// may be empty.
+    /// Returns the `KeyValue` that was written at revision `at`. It comes from the preloaded `values`, or from an
+    /// earlier change in the same log entry. Its key may be empty.
     pub(super) fn value<'a>(&'a self, values: Option<&'a Values>, at: Revision) -> &'a KeyValue {
         let loaded = values.and_then(|values| values.kvs.get(&at));
         loaded.unwrap_or_else(|| {

@@ -126,7 +126,7 @@ impl fmt::Display for Json {
     }
 }
 
-/// Converts an encoded message. Returns `None` if it does not match the type.
+/// Converts an encoded protobuf message to JSON. Returns `None` if the bytes are not a message of type `of`.
 fn of_message(of: &Type, mut message: &[u8]) -> Option<Json> {
     let mut values: BTreeMap<u32, Vec<Json>> = BTreeMap::new();
     while !message.is_empty() {

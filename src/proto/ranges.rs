@@ -12,13 +12,14 @@ use super::KeyRange;
 pub struct KeyRanges(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl KeyRanges {
-    /// Adds a range. Bounds that stay in the set are not copied, because they can be as long as a request.
+    /// Adds a key range, and merges it with the ranges that it overlaps or touches. Start and end keys are moved
+    /// instead of copied where possible, because a key can be as long as a request.
     pub fn add(&mut self, range: KeyRange) {
         if range.is_empty() {
             return;
         }
         let KeyRange { start, mut end } = range;
-        // Absorb the ranges that start inside the new range or at its end.
+        // Merge into the new range all existing ranges that start inside it or at its end.
         let after = (Bound::Excluded(&start[..]), Bound::Unbounded);
         while let Some((next, _)) = self.0.range::<[u8], _>(after).next()
             && end.as_ref().is_none_or(|end| next <= end)
@@ -30,7 +31,7 @@ impl KeyRanges {
                 break;
             }
         }
-        // If an earlier range reaches the new range, extend it in place.
+        // If an existing range starts earlier and overlaps or touches the new range, extend the existing range.
         let until = (Bound::Unbounded, Bound::Included(&start[..]));
         if let Some((_, own)) = self.0.range_mut::<[u8], _>(until).next_back()
             && own.as_ref().is_none_or(|own| *own >= start)

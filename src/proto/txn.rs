@@ -28,7 +28,7 @@ use super::etcdserverpb::response_op::Response;
 /// Maximum nesting depth of transactions, not counting the outermost one. It matches what etcd accepts by default.
 pub const MAX_DEPTH: usize = 128;
 
-/// The decode error for transactions that nest deeper.
+/// The text of the decode error for transactions that are nested deeper than [`MAX_DEPTH`].
 pub const TOO_DEEP: &str = "too many transactions within each other";
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -106,7 +106,8 @@ impl Message for TxnResponse {
     }
 }
 
-/// A message with operations, each of which can hold another such message in field [`INNER`].
+/// `TxnRequest` or `TxnResponse`: a message with operations, each of which can hold a nested transaction in field
+/// [`INNER`].
 trait Nesting: Message + Default {
     type Operation: Message + Default;
 
@@ -251,7 +252,8 @@ pub fn has_more_fields_than(max: usize, mut message: &[u8]) -> bool {
     fields.nth(max).is_some()
 }
 
-/// Subtracts the number of comparisons and operations from `left`. Returns `None` if there are more than `left`.
+/// Subtracts the number of comparisons and operations in the encoded transaction `txn` from `left`. Returns `None` if
+/// there are more than `left`.
 /// Sets `is_malformed` if an operation or a nested transaction cannot be read to its end.
 fn take_parts(
     mut txn: &[u8],

@@ -60,8 +60,8 @@ pub struct Options {
 }
 
 impl Default for Options {
-    /// The defaults make flushes rare. Each flush takes about six syncs, which delay the log's syncs, and it rewrites
-    /// the engine's last page.
+    /// By default, the write buffer is rarely flushed to the engine. Each flush takes about six syncs, which delay the
+    /// log's syncs, and rewrites the engine's last page.
     fn default() -> Options {
         Options {
             interval: Duration::from_secs(1),
@@ -151,8 +151,8 @@ impl Tables {
         self.shared.id.load(Ordering::Acquire)
     }
 
-    /// Returns two numbers of pairs, as of the last flush: those in [`Table::Revisions`], and those in all other
-    /// tables. `None` for data from an older version, which did not count them separately.
+    /// Returns how many key-value pairs the engine held at the last flush: first in [`Table::Revisions`], then in all
+    /// other tables. `None` for data from an older version, which did not count them separately.
     pub fn pairs(&self) -> Option<(u64, u64)> {
         let live = self.shared.live.lock();
         let others = live.others?;
@@ -185,8 +185,8 @@ impl Tables {
         self.shared.has_capacity() || self.shared.control.lock().check().is_err()
     }
 
-    /// Returns true while the backlog is at least half of its limit. Callers should then delay background writes, or
-    /// all writes will soon block.
+    /// Returns true while the write buffer is at least half full. Callers should then delay background writes, or all
+    /// writes will soon block.
     pub fn is_behind(&self) -> bool {
         self.shared.waiting_bytes.load(Ordering::Relaxed) >= BACKLOG_BYTES / 2
     }
@@ -203,7 +203,7 @@ impl Tables {
         self.shared.flushed.load(Ordering::Acquire)
     }
 
-    /// Returns true while the engine writes a generation to its disk.
+    /// Returns true while buffered writes are being flushed to the engine.
     pub fn is_flushing(&self) -> bool {
         self.shared.is_flushing.load(Ordering::Relaxed)
     }
@@ -268,11 +268,11 @@ impl Tables {
             control.settling.push(reply);
             self.shared.wake_engine_thread(&mut control);
         }
-        // `recv` also returns if the engine thread exits.
+        // Ignore the error: it means that the engine thread has exited, so there is no work to wait for.
         let _ = wait.recv();
     }
 
-    /// True once nothing can be written or read any more.
+    /// Returns true once the engine thread has failed or exited. The tables are then unusable.
     pub fn has_ended(&self) -> bool {
         self.shared.control.lock().check().is_err()
     }
@@ -429,9 +429,9 @@ struct Control {
     waiting_since: Option<Instant>,
     full: bool,
     flush_upto: u64,
-    /// Number of batches that are durable in the engine.
+    /// The number of write batches that were flushed to the engine so far.
     persisted: u64,
-    /// The "disk full" fault of the last flush, if it could not write.
+    /// The "disk full" fault, if the last flush to the engine failed for lack of space.
     no_space: Option<Fault>,
     no_space_logged: Option<Instant>,
     compactions: Vec<mpsc::SyncSender<Result<()>>>,
@@ -441,7 +441,7 @@ struct Control {
     /// True once the engine thread has exited.
     ended: bool,
     failed: Option<Fault>,
-    /// Simulation only: whether a step is running, and when the next step is scheduled.
+    /// Only in a simulation: whether the engine thread's work is running now, and when it is scheduled to run next.
     busy: bool,
     scheduled_at: Option<Instant>,
 }
@@ -511,7 +511,8 @@ impl Shared {
         });
     }
 
-    /// Adds the first pairs of a range to `found`. Returns the key at which to continue, if there may be more.
+    /// Appends the first key-value pairs of a key range to `found`. Returns the key at which to continue, if the range
+    /// may have more pairs.
     fn scan(
         self: &Arc<Self>,
         table: Table,

@@ -30,7 +30,8 @@ const HEADER_BYTES: usize = 48;
 /// The size limit of a block. A greater length in the file means corruption.
 const MAX_BLOCK_BYTES: usize = 64 << 20;
 
-/// The checkpoint file is synced each time that this many bytes were written to it.
+/// The checkpoint file is synced each time that this many bytes were written to it. One large sync at the end would
+/// delay the log's syncs.
 const SYNC_BYTES: u64 = 4 << 20;
 
 /// How many bytes of the checkpoint file are read at once.
@@ -58,7 +59,7 @@ fn header(owner: Owner, applied: u64) -> [u8; HEADER_BYTES] {
     header
 }
 
-/// The checksum of a block that follows a frame with the checksum `chain`.
+/// Returns the checksum of a checkpoint block. It continues `chain`, the checksum of the previous block or the header.
 fn checksum(chain: u32, block: &[u8]) -> u32 {
     let sum = crc32c::crc32c_append(chain, &(block.len() as u32).to_le_bytes());
     crc32c::crc32c_append(sum, block)
@@ -114,7 +115,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes the end marker and syncs. The file is not used before [`Writer::publish`].
+    /// Writes the end marker of the checkpoint file, and syncs the file. A restart ignores the file until
+    /// [`Writer::publish`] renames it.
     pub fn finish(&mut self) -> Result<()> {
         self.frame(&[])?;
         self.file.sync()
@@ -236,7 +238,7 @@ impl Reader {
         Ok(taken)
     }
 
-    /// Reads until the window holds at least `length` unread bytes.
+    /// Reads from the checkpoint file until the read buffer holds at least `length` unread bytes.
     fn fill(&mut self, length: usize) -> Result<()> {
         if self.window.len() - self.at >= length {
             return Ok(());
@@ -267,7 +269,7 @@ pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool> {
 
 /// Durably removes the checkpoint in `dir`, so that no later start uses it.
 pub fn discard(disk: &dyn Disk, dir: &Path) -> Result<()> {
-    // Remove the unfinished file first, because it may be renamed to `FILE` concurrently.
+    // Remove the temporary checkpoint file first, because a concurrent writer may rename it to the final name.
     for name in [UNFINISHED, FILE] {
         remove_if_there(disk, &dir.join(name))?;
     }

@@ -65,13 +65,14 @@ pub struct FreeSpace {
     free: AtomicU64,
     is_low: AtomicBool,
     is_full: AtomicBool,
-    /// False until this process has allocated the reserve. In a copy of a data directory, the file may be sparse.
+    /// False until this process has allocated the disk blocks of the reserve file. In a copy of a data directory, that
+    /// file may be sparse.
     is_allocated: AtomicBool,
 }
 
 impl FreeSpace {
-    /// Creates the reserve if it is missing and `create` is set. Leave `create` unset while the directory may still
-    /// belong to another program.
+    /// Creates the reserve file, which holds disk space for recovering from a full disk, if it is missing and `create`
+    /// is set. Leave `create` unset while the directory may still belong to another program.
     pub fn new(disk: Arc<dyn Disk>, data: &Path, log: &Path, create: bool) -> FreeSpace {
         let is_known = [data, log].iter().all(|dir| match disk.free(dir) {
             Some((0, _)) => !can_allocate(&*disk, dir),
@@ -94,7 +95,8 @@ impl FreeSpace {
     /// Measures the free space, and returns the directory whose disk is full. `buffered` is the number of bytes that
     /// are not yet written. Frees the reserve if the data needs the space, and restores it later. Blocks.
     pub fn measure(&self, buffered: u64) -> Option<&Path> {
-        // Leaving the low state takes extra space (hysteresis). Otherwise, the next few writes would enter it again.
+        // A disk that is low on space needs a quarter more than the threshold to count as normal again. Otherwise, the
+        // next few writes would make it low again.
         let was_low = self.is_low();
         let needed = |size| low(size) + if was_low { low(size) / 4 } else { 0 };
         let (mut is_low, mut is_full) = (false, None);

@@ -37,8 +37,8 @@ pub struct Successor {
     dir: PathBuf,
     tables: Tables,
     engine: OpenEngine,
-    /// The staging directory. It is declared after `engine`, because the engine must be closed before its directory is
-    /// removed.
+    /// The directory in which the new engine is built. This field is declared after the engine, which must be closed
+    /// before its directory is removed.
     staging: TempPath,
 }
 
@@ -133,7 +133,7 @@ pub enum Ready {
 pub type Replaced = Vec<TempPath>;
 
 impl Ready {
-    /// Moves the files to their destination and opens the engine. The old engine must be closed.
+    /// Moves the new engine's files into the data directory, and opens that engine. The old engine must be closed.
     pub(super) fn open(self) -> Result<(OpenEngine, Replaced)> {
         let (kind, staging, dir) = match self {
             Ready::Memory(engine) => return Ok((engine, Vec::new())),
@@ -183,7 +183,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<bool> {
     move_ready_files(disk, dir)
 }
 
-/// Removes files that a former process did not finish.
+/// Removes the staging directories and the temporary checkpoint file that an earlier process left in `dir`.
 pub fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<()> {
     for path in disk.list(dir)? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();

@@ -18,7 +18,7 @@ pub enum Format {
 /// A field value that is already JSON, such as a list. `?raw(..)` logs it without quoting.
 pub struct Raw(serde_json::Value);
 
-/// Marks `value` to be written as JSON and not as text.
+/// Wraps `value` so that the log writes it as JSON, and not as a quoted string.
 pub fn raw(value: impl Into<serde_json::Value>) -> Raw {
     Raw(value.into())
 }

@@ -195,7 +195,8 @@ impl tracing::Subscriber for Writer {
         [Level::Debug, Level::Info]
             .into_iter()
             .find(|known| *known as u8 == level)
-            // Keep warnings enabled at every log level, for those that explain why the process exits (`REASON`).
+            // Keep warnings enabled at every log level, because a warning that explains why the process exits (target
+            // `REASON`) is always written.
             .or(Some(Level::Warn))
             .map(Level::filter)
     }

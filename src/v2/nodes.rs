@@ -13,8 +13,8 @@ use crate::proto::kvpb::V2Node;
 /// The number of nodes that a [`Walk`] fetches at a time.
 const NODES_PER_BATCH: usize = 256;
 
-/// Maximum number of nodes in one part. The first write after a clone copies one part and the list of parts, and this
-/// size keeps both small.
+/// The v2 node map is split into parts of at most this many nodes. The first write after a clone copies one part and
+/// the list of parts, and this size keeps both small.
 const NODES_PER_PART: usize = 256;
 
 type Part = BTreeMap<NodePath, Arc<V2Node>>;
@@ -33,7 +33,7 @@ impl Default for Nodes {
 }
 
 impl Nodes {
-    /// Returns the start of the part that `node_path` belongs to, and the part.
+    /// Returns the part of the node map that `node_path` belongs to, with the path at which that part starts.
     fn part_of(&self, node_path: &NodePath) -> (&NodePath, &Arc<Part>) {
         let upto = self.0.range::<NodePath, _>(..=node_path).next_back();
         upto.expect("the first part begins with the root")

@@ -13,7 +13,7 @@ use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Node;
 
-/// A chunk of a listing ends once it reaches this size.
+/// The JSON of a v2 directory listing is sent in chunks. A chunk ends once it has this many bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Serializes an event, for the response to a write or a watch.
@@ -127,7 +127,8 @@ impl Listing {
         self.open.push((node_path, node, false));
     }
 
-    /// Closes the innermost open nodes while `is_done` returns true.
+    /// Ends the JSON objects of the nodes that are still open in the listing, innermost first, while `is_done` returns
+    /// true for their paths.
     fn close(&mut self, out: &mut String, is_done: impl Fn(&NodePath) -> bool) {
         while let Some((_, node, listed)) = self.open.pop_if(|(node_path, _, _)| is_done(node_path))
         {

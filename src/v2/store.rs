@@ -40,7 +40,7 @@ use crate::storage::Pair;
 use crate::storage::Table;
 use crate::storage::View;
 
-/// The first byte of each key in the table gives the kind of the record.
+/// The first byte of a key in the v2 table says whether the record is a node or an event.
 const NODE: u8 = b'n';
 const EVENT: u8 = b'e';
 

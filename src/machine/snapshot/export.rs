@@ -48,7 +48,8 @@ const STEP: Budget = Budget {
     bytes: STEP_BYTES,
 };
 
-/// Tracks the boundaries of frames. Measuring and writing both use it, so they get the same length.
+/// Tracks where the frames of a snapshot end. It is used both to compute the snapshot's length in advance and to write
+/// the snapshot, so the two lengths agree.
 #[derive(Clone, Copy, Debug)]
 struct Layout {
     closed: u64,
@@ -64,7 +65,7 @@ impl Layout {
         }
     }
 
-    /// Adds a record and returns true if its frame is full.
+    /// Counts one record into the current snapshot frame, and returns true if that frame is now full.
     fn record(&mut self, bytes: usize) -> bool {
         if self.open == 0 {
             self.open = FRAME_HEADER_BYTES + 1;
@@ -102,7 +103,7 @@ struct Sorted {
 /// locked when an export begins.
 type LazySorted = Arc<LazyLock<Sorted, Box<dyn FnOnce() -> Sorted + Send>>>;
 
-/// Reads all records in steps: the small tables, the leases, the tree, then the revisions.
+/// Iterates in steps over all records of a snapshot: the small tables, the leases, the v2 tree, then the revisions.
 #[derive(Clone)]
 struct Walk {
     sorted: LazySorted,
@@ -262,12 +263,13 @@ impl Export {
         Ok(self.total.is_some())
     }
 
-    /// The length of the whole stream, once measured.
+    /// The length of the whole snapshot in bytes; `None` until [`Export::measure`] has finished.
     pub fn total(&self) -> Option<u64> {
         self.total
     }
 
-    /// The bytes that [`Export::next`] has not returned yet, once measured.
+    /// How many bytes of the snapshot [`Export::next`] has not returned yet; `None` until [`Export::measure`] has
+    /// finished.
     pub fn remaining(&self) -> Option<u64> {
         self.total.map(|total| total - self.sent)
     }
@@ -277,12 +279,12 @@ impl Export {
         self.pin.is_some()
     }
 
-    /// Releases the pin, so that compaction can continue. If records remain, reading them fails.
+    /// Stops protecting the snapshot's records from compaction. The export then fails if it still has records to read.
     pub fn give_up(&mut self) {
         self.pin = None;
     }
 
-    /// The next bytes of the stream; `None` after the last.
+    /// Returns the next bytes of the snapshot; `None` at its end.
     pub fn next(&mut self, view: &dyn View) -> Result<Option<Bytes>, Error> {
         let mut out = BytesMut::new();
         if self.walk.done {

@@ -45,7 +45,7 @@ pub(super) fn bisect(range: Range<usize>, before: impl Fn(usize) -> bool) -> usi
     low
 }
 
-/// The shortest string that is above `left` and not above `right`.
+/// Returns the shortest byte string `s` with `left < s <= right`. It separates two sibling nodes of the index.
 pub(super) fn separator(left: &[u8], right: &[u8]) -> Vec<u8> {
     debug_assert!(left < right, "separating keys that are out of order");
     right[..shared(left, right) + 1].to_vec()

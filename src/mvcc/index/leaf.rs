@@ -54,7 +54,7 @@ pub(super) struct Leaf<const N: usize> {
 pub(super) struct Keys {
     heap: Vec<u8>,
     ends: Vec<usize>,
-    /// The keys that are longer than `INLINE_KEY`, by index. They take no bytes in `heap`. They are moved and never
+    /// The keys that are longer than `INLINE_KEY` bytes, by their position in the list. They are moved and never
     /// copied, because a key can be as long as a request.
     long: BTreeMap<usize, Box<[u8]>>,
 }
@@ -156,7 +156,7 @@ impl<const N: usize> Leaf<N> {
         self.live.count_ones()
     }
 
-    /// The number of live keys among `low..high`.
+    /// Returns the number of live keys at the positions `low..high` of this leaf.
     pub(super) fn live_between(&self, low: usize, high: usize) -> u32 {
         let below = |index: usize| 1u64.checked_shl(index as u32).unwrap_or(0).wrapping_sub(1);
         (self.live & below(high) & !below(low)).count_ones()
@@ -225,7 +225,7 @@ impl<const N: usize> Leaf<N> {
         }
     }
 
-    /// The index of the first key that is not below `key`.
+    /// Returns the position of the first key in this leaf that is greater than or equal to `key`.
     pub(super) fn lower_bound(&self, key: &[u8]) -> usize {
         self.search(key).unwrap_or_else(|index| index)
     }

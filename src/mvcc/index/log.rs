@@ -8,7 +8,7 @@ const SUM_LIMIT: usize = 64 * BLOCK;
 
 #[derive(Clone, Copy, Debug)]
 struct Step {
-    /// The revision at which the number of live keys changed, relative to the log's `base`.
+    /// The revision at which the number of live keys changed, as an offset from `Log::base`.
     offset: u32,
     live: u32,
 }
@@ -95,7 +95,8 @@ impl Log {
         if self.steps.is_empty() {
             self.base = revision;
         }
-        // The offset does not fit in 32 bits, so restart the log. Older revisions are counted from the children.
+        // The revision is too far from the base for a 32-bit offset, so restart this log of key counts. Counts at older
+        // revisions are then summed from the node's children.
         let Ok(offset) = u32::try_from(revision - self.base) else {
             *self = Log::starting(revision, live);
             return;
@@ -135,13 +136,14 @@ impl Log {
         last.map_or(self.from, |step| self.base + i64::from(step.offset))
     }
 
-    /// The lowest revision for which [`Log::trim`] would free memory.
+    /// Returns the lowest compaction revision at which [`Log::trim`] can drop old key counts and free memory.
     pub(super) fn droppable(&self) -> i64 {
         let second = self.steps.second_block();
         second.map_or(i64::MAX, |step| self.base + i64::from(step.offset))
     }
 
-    /// Drops up to `limit` whole blocks that only revisions before `revision` need. Returns how many were dropped.
+    /// Drops up to `limit` blocks of key counts that only reads before `revision` need. Returns the number of dropped
+    /// blocks.
     pub(super) fn trim(&mut self, revision: i64, limit: usize) -> usize {
         let mut dropped = 0;
         while dropped < limit && self.droppable() <= revision {

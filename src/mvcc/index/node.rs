@@ -55,7 +55,7 @@ pub(super) struct Outcome<const N: usize> {
     pub(super) delta: i32,
     /// True if the index had no version of the key.
     pub(super) is_new_key: bool,
-    /// The lowest revision at which a compaction can free something that this write made obsolete.
+    /// The lowest compaction revision that frees a version which this write has superseded.
     garbage: i64,
     pub(super) split: Option<Split<N>>,
 }
@@ -73,7 +73,8 @@ pub(super) struct Span<'a> {
 }
 
 impl<'a> Span<'a> {
-    /// Narrows this key range to child `index`. The whole range covers the children `first..=last`.
+    /// Returns the part of this key range that applies to child `index`. The whole range covers the children
+    /// `first..=last`.
     fn of(self, index: usize, first: usize, last: usize) -> Span<'a> {
         Span {
             from: self.from.filter(|_| index == first),
@@ -86,7 +87,7 @@ impl<'a> Span<'a> {
     }
 }
 
-/// The remaining budget of one compaction slice.
+/// How many more nodes and versions the current step of a compaction may process.
 pub(super) struct Allowance {
     pub(super) nodes: usize,
     pub(super) versions: usize,
@@ -258,7 +259,8 @@ impl<const N: usize> Node<N> {
         ControlFlow::Continue(())
     }
 
-    /// Builds the tree above a row of nodes. Each node comes with its separator from the previous node.
+    /// Builds inner nodes over a sorted list of sibling nodes, and returns the root. Each node in `row` comes with the
+    /// key that separates it from the previous node.
     pub(super) fn over(mut row: Vec<(Vec<u8>, Node<N>)>, now: i64, compacted: i64) -> Node<N> {
         while row.len() > 1 {
             let root = row.len() <= N;
@@ -331,7 +333,7 @@ impl<const N: usize> Node<N> {
         }
     }
 
-    /// Puts a new root above this one and the node it was split from.
+    /// Adds a level to the tree after the root has split. The two halves become the children of a new root.
     pub(super) fn grow_root(&mut self, split: Split<N>) {
         let left = std::mem::replace(self, Node::new());
         let mut root = Inner::new(left);
@@ -401,7 +403,8 @@ impl<const N: usize> Inner<N> {
         children.fold(log, |lowest, kid| lowest.min(*kid))
     }
 
-    /// The number of live keys at `revision`, if the log reaches back that far.
+    /// Returns the number of live keys below this node at `revision`. `None` if the node has no recorded key count for
+    /// that revision.
     fn logged(&self, revision: i64) -> Option<u64> {
         self.log.as_ref()?.at(revision).map(u64::from)
     }
@@ -449,8 +452,8 @@ impl<const N: usize> Inner<N> {
     fn write(&mut self, write: &Write<'_>) -> Option<Outcome<N>> {
         let index = self.separators.child(write.key);
         let mut outcome = self.children[index].write(write)?;
-        // Count a replayed change from before the compaction at the compacted revision, because earlier revisions are
-        // never read. All such changes then share one step in the log of key counts.
+        // A replayed change from before the last compaction is counted at the compaction revision, because earlier
+        // revisions are never read. All such changes then share one entry in the log of key counts.
         let now = outcome.made.modified.main.max(write.compacted);
         self.garbage[index] = self.garbage[index].min(outcome.garbage);
         if outcome.delta != 0 {

@@ -41,7 +41,8 @@ impl<const N: usize> Separators<N> {
         self.len
     }
 
-    /// Which child `key` belongs to: the number of separators that are not above it.
+    /// Returns the index of the child node that `key` belongs to: the number of separators that are less than or equal
+    /// to `key`.
     #[inline]
     pub(super) fn child(&self, key: &[u8]) -> usize {
         let rest = match bytes::strip(key, &self.heap[..self.shared]) {
@@ -135,7 +136,7 @@ impl<const N: usize> Separators<N> {
         (middle, right)
     }
 
-    /// Adds a separator and all of `right` at the end.
+    /// Appends the separator `middle`, and then all separators of `right`. Used when two sibling nodes are merged.
     pub(super) fn append(&mut self, middle: &[u8], right: Separators<N>) {
         self.insert(self.len, middle);
         for index in 0..right.len {

@@ -4,8 +4,8 @@ use super::Freed;
 use super::Version;
 use crate::mvcc::Revision;
 
-/// The number of high bits of the version number that are packed with the main revision. With the 32 bits in `low`,
-/// they can count 17.6 trillion writes of one key since its creation.
+/// A key's version number has 32 low bits in a field of their own, and this many high bits in the field of the main
+/// revision. Together they can count 17.6 trillion writes of one key since its creation.
 const HIGH_BITS: u32 = 12;
 
 /// The upper limit for revisions: 2.25 quadrillion, enough for a million revisions a second for 70 years.

@@ -117,7 +117,8 @@ impl Shared {
     fn freeze(&self) -> Option<Arc<Generation>> {
         let frozen = self.buffer.read().frozen.clone();
         if frozen.is_some() {
-            // An earlier step froze this generation, but the log was not yet durable up to it.
+            // A previous attempt has already frozen writes for a flush, but their log entries were not durable yet.
+            // Flush those writes first.
             return frozen;
         }
         let frozen = {
@@ -184,7 +185,7 @@ impl Shared {
         Ok(true)
     }
 
-    /// Commits and flushes one generation.
+    /// Commits one frozen set of buffered writes (a generation) to the engine, and makes it durable.
     fn persist(&self) -> Result<()> {
         let Some(generation) = self.freeze() else {
             return Ok(());
@@ -286,7 +287,8 @@ impl Shared {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Rejects the requests of a step, because the disk is full. The buffered changes stay in memory and in the log.
+    /// Rejects the pending requests to the engine thread, because the disk is full. The buffered changes stay in memory
+    /// and in the log.
     fn refuse(&self, step: Step) -> ControlFlow<()> {
         let fault = || Fault::io("write to", self.engine.path(), Errno::NOSPC.into());
         for reply in step.compactions {
@@ -339,7 +341,8 @@ impl Shared {
 
 /// Simulation: the thread's work runs as scheduled steps.
 impl Shared {
-    /// Schedules a step for the time when work is due, unless an earlier step is scheduled.
+    /// In a simulation, schedules the engine thread's work for the time when it is due, unless it is already scheduled
+    /// earlier.
     pub(super) fn schedule_step(self: &Arc<Self>, turns: &SimScheduler, control: &mut Control) {
         let Some(due) = control.due(self.options.interval) else {
             return;
@@ -355,7 +358,7 @@ impl Shared {
         }
     }
 
-    /// Runs one step if work is due, and schedules the next.
+    /// In a simulation, runs the engine thread's work if it is due, and schedules the next run.
     pub(super) fn step(self: &Arc<Self>) {
         let step = {
             let mut control = self.control.lock();

@@ -24,12 +24,12 @@ pub(super) struct Generation {
     pub bytes: usize,
     /// Log index of the newest write.
     pub applied: u64,
-    /// The number of batches in this generation and all earlier ones.
+    /// The number of write batches that were buffered so far, including those that are already flushed.
     pub batches: u64,
 }
 
 impl Generation {
-    /// An empty generation that continues the counts of `self`.
+    /// Returns an empty set of buffered writes that starts with the log index and the batch count of `self`.
     pub fn successor(&self) -> Generation {
         Generation {
             applied: self.applied,

@@ -18,9 +18,10 @@ use crate::storage::Table;
 /// The length of the checksum that follows each value: CRC32C, little endian.
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
-/// A flush is split into engine commits of about this many bytes.
+/// A flush of the write buffer is split into engine commits of about this many bytes, so that the buffered data is not
+/// copied in memory all at once.
 const COMMIT_BYTES: usize = 1 << 20;
-/// The bytes that each change adds to the size of a commit, besides its key and value.
+/// The estimated overhead in bytes of one put or deletion in an engine commit, besides its key and value.
 const CHANGE_BYTES: usize = 64;
 
 /// Key of the [`Live`] record in [`Table::Storage`].
@@ -174,7 +175,7 @@ impl Live {
         Ok(())
     }
 
-    /// Subtracts removed pairs from the counts.
+    /// Subtracts deleted key-value pairs from the engine's counts of pairs and bytes.
     fn subtract(&mut self, table: Table, Removed { pairs, bytes }: Removed) {
         let bytes = bytes.saturating_sub(pairs * CHECKSUM_BYTES as u64);
         self.pairs = self.pairs.saturating_sub(pairs);
@@ -232,7 +233,8 @@ pub(super) fn id(engine: &dyn Engine, live: &Live) -> Result<u64> {
     let mut batch = Batch::default();
     let sealed = seal(Table::Storage, ID, &id.to_le_bytes());
     batch.put(Table::Storage, ID, sealed);
-    // Also write the count record, because `Live::read` reports data without it as damage.
+    // Also write the record with the counts of pairs and bytes: `Live::read` reports an engine that has data but no
+    // such record as damaged.
     live.put(&mut batch);
     engine.commit(&batch)?;
     Ok(id)
@@ -253,7 +255,7 @@ fn read_number(engine: &dyn Engine, key: &'static [u8]) -> Result<Option<u64>> {
     }
 }
 
-/// Reads everything in `engine`, verifies each checksum, and compares the counts with the record.
+/// Reads every pair in `engine` and verifies its checksum. Compares the totals with the stored counts.
 pub(super) fn check(engine: &dyn Engine) -> Result<Live> {
     const SLICE: usize = 1000;
     let recorded = Live::read(engine)?;

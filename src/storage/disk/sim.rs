@@ -310,7 +310,7 @@ impl State {
         self.pending.push(change);
     }
 
-    /// The path and everything below it, sorted.
+    /// Returns the given path and the paths of all files and directories below it, sorted.
     fn below(&self, path: &Path) -> Vec<(PathBuf, Name)> {
         let names = self.names.range(path.to_path_buf()..);
         let names = names.take_while(|(other, _)| other.starts_with(path));
@@ -456,7 +456,8 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         let sync = |state: &mut State| {
-            // Earlier changes of the same paths become durable too.
+            // Syncing a directory also makes earlier changes in other directories durable, if they involve the same
+            // paths.
             let mut wanted: BTreeSet<PathBuf> = BTreeSet::new();
             let (mut now, mut later) = (Vec::new(), Vec::new());
             for change in std::mem::take(&mut state.pending).into_iter().rev() {

@@ -31,7 +31,8 @@ const VERSION: u32 = 3;
 const HEADER_BYTES: usize = 20;
 const SLOT_BYTES: usize = 28;
 
-/// Flushes alternate between two slots in separate sectors, so a torn write of one slot leaves the other intact.
+/// The marker file records flushes alternately in two slots, each in its own sector of this many bytes. A torn write of
+/// one slot then leaves the other intact.
 const SECTOR: u64 = 512;
 const SLOTS: u64 = 2;
 const FILE_BYTES: usize = (SECTOR * (1 + SLOTS)) as usize;
@@ -192,7 +193,7 @@ impl Marker {
     }
 }
 
-/// The file offset of the slot for `flush`.
+/// Returns the offset in the marker file at which `flush` is recorded.
 fn slot_offset(flush: Flush) -> u64 {
     SECTOR * (1 + flush.sequence % SLOTS)
 }
@@ -240,7 +241,7 @@ fn slot(flush: Flush) -> [u8; SLOT_BYTES] {
     slot[..8].copy_from_slice(&flush.sequence.to_le_bytes());
     slot[8..16].copy_from_slice(&flush.log.to_le_bytes());
     slot[16..24].copy_from_slice(&flush.log_bytes.to_le_bytes());
-    // Use a non-zero seed, so that a zeroed slot is invalid.
+    // Start the checksum at 1, so that a flush record of only zeros fails its checksum.
     let sum = crc32c::crc32c_append(1, &slot[..24]);
     slot[24..].copy_from_slice(&sum.to_le_bytes());
     slot
@@ -329,7 +330,8 @@ pub fn is_bbolt(head: &[u8]) -> bool {
     head.get(16..20) == Some(&BBOLT_MAGIC.to_le_bytes())
 }
 
-/// For a directory without a marker: fails if `db` exists, and says which program wrote it.
+/// Fails if `db` exists although it has no marker file, which means that another program wrote it. The error names that
+/// program.
 fn refuse_foreign(db: &Path) -> Result<()> {
     if !exists(db)? {
         return Ok(());

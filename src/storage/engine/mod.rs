@@ -59,7 +59,8 @@ impl Kind {
         }
     }
 
-    /// Returns true if an engine keeps its buffers in memory after a disk error, until the process exits.
+    /// Returns true if this kind of engine leaks its buffers after a disk error. They stay in memory until the process
+    /// exits.
     pub fn leaks_after_error(self) -> bool {
         self == Kind::Sled
     }
@@ -82,7 +83,8 @@ impl FromStr for Kind {
     }
 }
 
-/// An open engine, and its upkeep if it needs any. The engine is closed when the last clone is dropped.
+/// An open storage engine, with the handle that frees its accumulated memory if it needs one. The engine is closed when
+/// the last clone is dropped.
 #[derive(Clone)]
 pub struct OpenEngine {
     pub engine: Arc<dyn Engine>,
@@ -106,7 +108,8 @@ impl Deref for OpenEngine {
     }
 }
 
-/// Prepares a program that opens engines. Must be called before a second thread starts.
+/// Changes `PATH` so that sled does not run the program `sync`, which waits for every disk of the machine. Call this
+/// before any engine is opened and before a second thread starts.
 pub fn prepare_process() {
     sled::hide_sync();
 }

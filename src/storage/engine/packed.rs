@@ -80,7 +80,7 @@ fn record_key(main: u64, sub: u32) -> [u8; RECORD_KEY] {
 }
 
 impl BlockId {
-    /// The block and slot of a revision.
+    /// Returns the block in which the record of a revision is packed, and the record's slot in that block.
     fn of(main: u64, sub: u32) -> (BlockId, usize) {
         match sub.checked_sub(1) {
             None => {
@@ -96,7 +96,8 @@ impl BlockId {
         }
     }
 
-    /// The block and slot of a key, or `None` if the key is not packed.
+    /// Returns the block and the slot in which the record with this key is packed. `None` for a key that is stored as a
+    /// pair of its own.
     fn of_key(table: Table, key: &[u8]) -> Option<(BlockId, usize)> {
         if table != Table::Revisions || key.len() != RECORD_KEY {
             return None;
@@ -134,7 +135,8 @@ fn put_number(out: &mut Vec<u8>, number: u16) {
     (0..3).for_each(|_| out.put_u16_le(number));
 }
 
-/// Takes a number from the start of `rest`, by the majority of each bit. Returns 0 if `rest` is too short.
+/// Reads a number that is stored in three copies at the start of `rest`. Each bit is decided by majority, which
+/// corrects a flipped bit. Returns 0 if `rest` is too short.
 fn take_number(rest: &mut &[u8]) -> u16 {
     let Some((copies, after)) = rest.split_first_chunk::<6>() else {
         return 0;
@@ -168,7 +170,8 @@ impl<'a> Block<'a> {
 
     fn decode(mut rest: &'a [u8]) -> Block<'a> {
         let bitmap = match take_number(&mut rest) {
-            // Empty blocks are never stored, so this one is damaged. Any slot may have had a record.
+            // The bitmap of used slots is empty. Empty blocks are never stored, so this block is damaged: assume that
+            // every slot has a record.
             0 => u16::MAX,
             bitmap => bitmap,
         };
@@ -339,7 +342,8 @@ impl Merge<'_> {
         }
     }
 
-    /// Adds the records of `block`. The scan finds external records under their own keys.
+    /// Adds the records that are packed in `block` to the scan. Long records are skipped: the scan finds them under
+    /// their own keys.
     fn unpack(&mut self, first: BlockId, block: &Bytes) {
         for (slot, record) in Block::decode(block).0.into_iter().enumerate() {
             if let Some(Record::Inline(value)) = record {
@@ -349,7 +353,8 @@ impl Merge<'_> {
         }
     }
 
-    /// Emits the pending records before `key`. No record before `key` may be added later.
+    /// Moves the unpacked records that sort before `key` to the result of the scan. No record before `key` may be added
+    /// later.
     fn emit_before(&mut self, key: &[u8]) {
         while !self.budget.is_spent()
             && let Some(first) = self.pending.first_entry()
@@ -369,7 +374,7 @@ impl Merge<'_> {
     }
 }
 
-/// A change of a packed record.
+/// A put or deletion of one record in a block of packed records.
 struct Change<'a> {
     first: BlockId,
     slot: usize,
@@ -394,7 +399,8 @@ impl<E: Engine> Packed<E> {
             let Change { slot, write, .. } = same[same.len() - 1];
             let record = &mut block.0[slot];
             match write {
-                // An external record stays external, so that its old pair is overwritten.
+                // A record that is stored under its own key stays there even if it becomes short, so that its old value
+                // is overwritten.
                 Write::Put { table, key, value }
                     if value.len() > MAX_INLINE_BYTES || *record == Some(Record::External) =>
                 {

@@ -25,7 +25,8 @@ use crate::storage::Write;
 use crate::storage::disk::Disk;
 use crate::storage::disk::File;
 
-/// The file is rewritten when it exceeds three times the live data by this many bytes.
+/// The engine's file is rewritten without obsolete records once it is this many bytes larger than three times the live
+/// data.
 const WASTE_BYTES: u64 = 64 << 10;
 
 /// The length in bytes of the header before each record, which holds the record's length and checksum.

@@ -45,7 +45,7 @@ use crate::storage::Write;
 /// The size of redb's cache, for reads and for unflushed writes.
 const CACHE_BYTES: usize = 32 << 20;
 
-/// Bytes copied in one transaction during compaction.
+/// Compaction copies this many bytes to the new file in one redb transaction.
 const COPY_BYTES: usize = 8 << 20;
 
 const PAIRS: TableDefinition<'static, &[u8], &[u8]> = TableDefinition::new("pairs");
@@ -135,7 +135,7 @@ impl Redb {
         Ok(())
     }
 
-    /// Copies everything into a new file; nothing is written to the old one meanwhile.
+    /// Copies all pairs into a new redb file. Nothing is written to the old file meanwhile.
     fn copy(&self, to: &Path, sequence: u64) -> std::result::Result<Database, redb::Error> {
         let mut copy = builder(false).create(to)?;
         let handle = self.handle();
@@ -166,7 +166,8 @@ impl Redb {
 impl View for Redb {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>> {
         let read = || -> std::result::Result<_, redb::Error> {
-            // Hold the handle until the end: dropping the database invalidates its readers' pages.
+            // Keep the database handle until the read ends: dropping the database invalidates the pages that its
+            // readers use.
             let handle = self.handle();
             let pairs = handle.begin_read()?.open_table(PAIRS)?;
             let found = pairs.get(&super::full_key(table, key)[..])?;
@@ -305,14 +306,14 @@ fn prepare(handle: &Database) -> std::result::Result<u64, redb::Error> {
     Ok(number.map_or(0, u64::from_be_bytes))
 }
 
-/// A transaction that becomes durable with the next flush.
+/// Begins a redb write transaction whose commit is not durable until the next flush.
 fn begin(handle: &Database) -> std::result::Result<WriteTransaction, redb::Error> {
     let mut transaction = handle.begin_write()?;
     transaction.set_durability(Durability::None)?;
     Ok(transaction)
 }
 
-/// Makes every commit so far durable, under the number `sequence`.
+/// Makes all earlier commits durable, and stores `sequence` as the number of this flush.
 fn commit_durably(handle: &Database, sequence: u64) -> std::result::Result<(), redb::Error> {
     let mut transaction = handle.begin_write()?;
     transaction.set_quick_repair(true);
@@ -323,7 +324,7 @@ fn commit_durably(handle: &Database, sequence: u64) -> std::result::Result<(), r
     Ok(())
 }
 
-/// True if both writes are of the same kind and their keys are ascending.
+/// Returns true if `a` and `b` are both puts or both deletions, and the key of `a` sorts before the key of `b`.
 fn are_one_run(a: &Write, b: &Write) -> bool {
     discriminant(a) == discriminant(b) && (a.table() as u8, a.key()) < (b.table() as u8, b.key())
 }

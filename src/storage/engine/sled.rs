@@ -75,22 +75,25 @@ const REOPEN_PAUSE_FACTOR: u32 = 4;
 /// between reopens.
 const REOPEN_MAX_FACTOR: usize = 8;
 
-/// How long before a reopen the engine reports [`Condition::Busy`].
+/// The engine reports [`Condition::Busy`] for this long before a reopen of sled blocks readers, so that short reads
+/// that have already started can finish.
 const REOPEN_NOTICE: Duration = Duration::from_millis(5);
 
 /// How long a reopen waits for sled's threads to unlock the directory.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of sled handles for readers. A handle serves one thread at a time.
+/// How many reads can run in sled at the same time. Each needs its own `Db` handle, which serves one thread at a time.
 const READERS: usize = 4;
 
-/// The longest value that is stored without chunks. With [`FANOUT`], this bounds the size of a leaf.
+/// A value longer than this many bytes is split into chunks with their own keys, because sled rewrites a whole leaf on
+/// each change. With [`FANOUT`], this bounds the size of a leaf.
 const CHUNK_BYTES: usize = 32 << 10;
 
 /// How many keys are removed in one step. Readers are blocked during a step, which takes a few milliseconds.
 const REMOVAL_BATCH: usize = 256;
 
-/// The maximum number of flushes in [`Engine::compact`]. Each one moves leaves into free slots.
+/// The maximum number of flushes in [`Engine::compact`]. Each flush moves some of sled's leaves into free space in its
+/// files.
 const COMPACT_ROUNDS: usize = 64;
 
 /// The first byte of chunk keys. It sorts before every table's tag.
@@ -116,9 +119,9 @@ pub struct Sled {
     /// True if any value was ever split into chunks. If false, a write need not read the old value to remove its
     /// chunks.
     chunks: AtomicBool,
-    /// When the current handle was opened.
+    /// When sled was last opened, and how long that took.
     opened: Mutex<Opened>,
-    /// Bytes that scans have loaded since the handle was opened.
+    /// The bytes that scans have loaded since sled was last opened.
     read_bytes: AtomicUsize,
     /// True once sled has returned an error.
     broken: AtomicBool,
@@ -126,7 +129,7 @@ pub struct Sled {
 }
 
 struct Handles {
-    /// The handle for commits and flushes.
+    /// The sled handle that is used for commits and flushes.
     writer: Mutex<Db>,
     /// The sled handles for readers. Each read takes a free handle, or waits for a random one.
     readers: [Mutex<Db>; READERS],
@@ -139,7 +142,7 @@ struct Writer {
     written: usize,
 }
 
-/// When a handle was opened, and how long that took.
+/// When sled was last opened, and how long that took. Both decide how soon it may be reopened.
 #[derive(Clone, Copy)]
 struct Opened {
     at: Instant,
@@ -155,8 +158,8 @@ impl Opened {
         }
     }
 
-    /// Returns true if a handle of this `age` should be reopened after it has written or read `bytes`. `limit` is the
-    /// normal byte limit.
+    /// Returns true if sled should be reopened to free memory, `age` after it was opened and with `bytes` written or
+    /// scanned since. The threshold is `limit` bytes, or a multiple of it if the last reopen was recent.
     fn is_old(self, age: Duration, bytes: usize, limit: usize) -> bool {
         match age >= self.took * REOPEN_PAUSE_FACTOR {
             true => bytes >= limit,
@@ -204,7 +207,8 @@ impl Sled {
         })
     }
 
-    /// Runs `read` with a reader's handle.
+    /// Calls `read` with one of the sled handles that are reserved for readers. The watchdog exits the process if the
+    /// call loops forever.
     fn read<T>(&self, read: impl FnOnce(&Db) -> std::io::Result<T>) -> Result<T> {
         let handles = self.handles.read();
         let (reader, db) = handles.as_ref().ok_or_else(|| closed(&self.db))?.reader();
@@ -212,8 +216,8 @@ impl Sled {
         read.map_err(|error| self.broken(error))
     }
 
-    /// Returns true if the handle should be reopened now, after it has written or read `bytes`. `limit` is the normal
-    /// byte limit.
+    /// Returns true if sled should be reopened now to free memory. `bytes` were written or scanned since it was opened,
+    /// and `limit` is the usual threshold for them.
     fn is_due(&self, bytes: usize, limit: usize) -> bool {
         if bytes < limit {
             return false;
@@ -264,7 +268,7 @@ impl Sled {
         Ok(plan)
     }
 
-    /// Reopens the handle to free memory. Blocks readers meanwhile.
+    /// Closes and reopens sled, which frees the leaves that it holds in memory. Blocks readers meanwhile.
     fn reopen(&self, writer: &mut Writer) -> Result<()> {
         let start = Instant::now();
         self.flush_until_idle(COMPACT_ROUNDS)?;
@@ -277,7 +281,8 @@ impl Sled {
         let deadline = Instant::now() + REOPEN_TIMEOUT;
         let db = loop {
             match open(&self.db) {
-                // sled's metadata thread may hold its lock for a moment more.
+                // The metadata thread of the closed sled instance may still hold the directory lock. Retry until it
+                // exits.
                 Err(Fault::InUse(_)) if Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(1));
                 }
@@ -527,7 +532,7 @@ impl Handles {
         }
     }
 
-    /// Locks a reader handle and returns it with its index.
+    /// Locks one of the sled handles for readers, and returns it with its index.
     fn reader(&self) -> (usize, MutexGuard<'_, Db>) {
         let mut readers = self.readers.iter().enumerate();
         let free = readers.find_map(|(at, reader)| Some((at, reader.try_lock()?)));
@@ -558,7 +563,7 @@ fn remove(db: &Db, key: &[u8], removed: &mut Removed) -> std::io::Result<()> {
     Ok(())
 }
 
-/// The length of a value that is cut into chunks.
+/// Returns the total length of a value that is split into chunks. `None` if `stored` is not the header of such a value.
 fn chunked_length(stored: &[u8]) -> Option<usize> {
     match stored {
         [CHUNKED, a, b, c, d] => Some(u32::from_le_bytes([*a, *b, *c, *d]) as usize),
@@ -597,7 +602,8 @@ pub(super) fn hide_sync() {
     unsafe { std::env::set_var("PATH", "/dev/null") };
 }
 
-/// Syncs what the previous process wrote, before new writes depend on it. Runs once per process.
+/// Syncs the file system of `db`, so that what the previous process wrote is durable before new writes depend on it.
+/// Runs once per process.
 fn sync_previous_writes(db: &Path) {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| sync_file_system(db));

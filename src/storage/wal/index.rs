@@ -59,7 +59,7 @@ impl State {
         }
     }
 
-    /// The records that restore this state at the start of a segment.
+    /// Returns the records for the purge point, the vote and the commit index. Each new segment starts with them.
     pub(super) fn records(&self) -> Vec<Record> {
         let purged = self.purged.map(Record::Purge);
         let vote = self.vote.clone().map(Record::Vote);
@@ -140,7 +140,7 @@ impl Index {
         let mut taken = self.files.back()?.bytes;
         self.files.iter().rev().skip(1).find_map(|file| {
             taken += file.bytes;
-            // Skip files that are already purged and only wait to be removed.
+            // Skip segments whose entries are all purged: they are about to be removed anyway.
             file.highest.filter(|at| taken > bytes && *at >= self.first)
         })
     }
@@ -201,7 +201,7 @@ impl Index {
     }
 }
 
-/// Entries that follow each other in one file.
+/// The locations of consecutive log entries in one segment file.
 struct Run {
     path: PathBuf,
     slots: Vec<Slot>,
@@ -238,7 +238,7 @@ struct Watermark {
     truncations: VecDeque<u64>,
 }
 
-/// What readers see of the log.
+/// The state that the log's writer shares with readers: the locations of the entries, and the durable index.
 pub(super) struct Published {
     disk: Arc<dyn Disk>,
     /// The locations of the entries. The writer changes them, and readers of the log look them up.
@@ -271,7 +271,8 @@ impl Published {
         self.watermark.lock().truncations.push_back(last);
     }
 
-    /// Records that the log is durable up to `last`, including the oldest `truncations` queued truncations.
+    /// Records that the log is durable up to `last`. `truncations` is how many of the queued truncations were written
+    /// with it.
     pub(super) fn advance(&self, last: Option<Position>, truncations: usize) {
         let mut watermark = self.watermark.lock();
         watermark.last = last.map_or(0, |last| last.index);
@@ -304,7 +305,7 @@ impl Published {
     }
 }
 
-/// What a record did to the index.
+/// An update of the log's in-memory index: the location of a new entry, or any other record.
 pub(super) enum Change {
     Entry(u64, Slot),
     Other(Record),

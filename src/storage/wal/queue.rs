@@ -58,7 +58,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// True if there is nothing to write.
+    /// Returns true if no log record waits to be written.
     fn is_idle(&self) -> bool {
         self.requests.is_empty() && !(self.closing && self.committed.is_some())
     }
@@ -88,7 +88,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Waits until the queue is within its limit, and charges `bytes` to it.
+    /// Blocks while the log's write queue is full. Then adds `bytes` to the size of the queue, and returns its lock.
     pub(super) fn reserve(&self, bytes: usize) -> MutexGuard<'_, Queue> {
         let mut queue = self.queue.lock();
         while queue.failed.is_none() && queue.bytes > QUEUE_BYTES {
@@ -217,7 +217,7 @@ impl Shared {
         drop(writer);
         let mut queue = self.queue.lock();
         queue.quick = quick;
-        // Remove no segments after a failure: removal flushes, which would write the failed group again.
+        // After a failed write, remove no more segments: a removal flushes the writer, which would repeat that write.
         queue.removal = removal.filter(|_| queue.failed.is_none());
         let was_busy = std::mem::replace(&mut queue.busy, false);
         assert!(was_busy, "two threads wrote the log at the same time");

@@ -29,7 +29,7 @@ pub const SECTOR: usize = 512;
 /// How many bytes of a sector hold log data. The rest of the sector is its trailer.
 pub const BODY: usize = SECTOR - TRAILER;
 const TRAILER: usize = 16;
-/// Length of a frame's header.
+/// The length in bytes of the header before each log record: payload length, kind, flags and checksum.
 pub const HEAD: usize = 12;
 
 const ENTRY: u8 = 1;
@@ -138,7 +138,7 @@ pub struct Location {
     pub chain: u32,
 }
 
-/// Length of a frame in the body of its group.
+/// Returns the bytes that a log record with `payload` bytes takes with its header and padding, without sector trailers.
 pub fn frame_len(payload: usize) -> usize {
     (HEAD + payload).next_multiple_of(8)
 }
@@ -171,7 +171,8 @@ impl Group {
         }
     }
 
-    /// Empties the group; it will be written at `start`, after a frame with checksum `chain`.
+    /// Clears the buffer for the next write of the log. That write begins at file offset `start`, and continues the
+    /// checksum `chain` of the previous record.
     pub fn begin(&mut self, start: u64, chain: u32) {
         debug_assert_eq!(start % SECTOR as u64, 0);
         self.bytes.clear();
@@ -185,12 +186,12 @@ impl Group {
         self.frames == 0
     }
 
-    /// The group's size on disk if it were sealed now.
+    /// Returns the bytes that the collected records would take on disk, in whole sectors.
     pub fn len(&self) -> usize {
         self.bytes.len().next_multiple_of(SECTOR)
     }
 
-    /// The group's size on disk if `record` were added.
+    /// Returns the bytes that the collected records would take on disk if `record` were added.
     pub fn len_with(&self, record: &Record) -> usize {
         let body = self.bytes.len() - self.bytes.len() / SECTOR * TRAILER;
         (body + frame_len(record.payload_len())).div_ceil(BODY) * SECTOR
@@ -222,7 +223,8 @@ impl Group {
         location
     }
 
-    /// The buffer offset of the next body byte, skipping a trailer.
+    /// Returns the buffer offset for the next byte of log data. At the end of a sector, this skips the sector's
+    /// trailer.
     fn position(&self) -> usize {
         match self.bytes.len() % SECTOR {
             BODY => self.bytes.len() + TRAILER,
@@ -302,9 +304,9 @@ pub fn classify(sector: &[u8], index: u64) -> Sector {
     }
 }
 
-/// Checks a corrupt sector. Returns true if `group` or a later group wrote it, which means that it was damaged after
-/// the write. Returns false if its trailer belongs to an earlier group: at most the front of the new sector has then
-/// reached the disk.
+/// For a sector with a wrong checksum, returns true if write number `group` or a later write produced it: the sector
+/// was then damaged afterwards. Returns false if its trailer is from an earlier write, which means that at most the
+/// front of the new sector reached the disk.
 pub fn was_written(sector: &[u8], index: u64, group: u64) -> bool {
     sector.len() == SECTOR
         && (trailer_group(sector) >= group
@@ -340,7 +342,7 @@ pub fn strip(piece: &[u8], offset: u64) -> Bytes {
     Bytes::from(body)
 }
 
-/// Reads the frames of a group's body one after the other.
+/// Iterates over the log records of one write (a group of sectors), and verifies their checksums.
 pub struct Frames {
     body: Bytes,
     at: usize,
@@ -349,7 +351,8 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// `start` is the file offset of the group, `chain` the checksum of the last frame before it.
+    /// `body` is the data of one write of the log, which begins at file offset `start`. `chain` is the checksum of the
+    /// last record before that write.
     pub fn new(body: Bytes, start: u64, chain: u32) -> Frames {
         Frames {
             body,

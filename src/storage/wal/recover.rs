@@ -89,7 +89,7 @@ impl Listing {
                         path.display()
                     )));
                 }
-                // Files of a replaced member: see `raft/repair.rs`.
+                // Ignore the old files that a repair of this member has renamed: see `raft/repair.rs`.
                 name if name.starts_with("old.") => {}
                 _ => listing.foreign.push(path),
             }
@@ -319,7 +319,7 @@ struct End {
 
 type Visit<'a> = &'a mut dyn FnMut(Record, Location) -> Result<()>;
 
-/// Reads the groups of a segment, up to the header of its successor or to the end of the log.
+/// Reads all writes in a segment, up to the point where the next segment continues or the log ends.
 fn scan(
     disk: &dyn Disk,
     segment: &Segment,
@@ -359,7 +359,7 @@ fn scan(
     }
 }
 
-/// Returns the sectors of a group, if all of them are present and valid.
+/// Returns the sectors of one write of the log (a group), if all of them are present and valid.
 fn whole_group<'a>(
     window: &'a mut Window<'_>,
     offset: u64,
@@ -386,7 +386,8 @@ fn whole_group<'a>(
     Ok((left == 0).then_some(sectors))
 }
 
-/// Classifies the sectors after the last complete group, by the table in the module comment.
+/// Checks the sectors after the last complete write, to tell a torn write from damage. The rules are in the table in
+/// the module comment.
 fn tail(segment: &Segment, window: &mut Window<'_>, mut end: End) -> Result<End> {
     let expected = end.group + 1;
     let mut at = end.offset;
@@ -428,7 +429,7 @@ fn first_bad(segment: &Segment, window: &mut Window<'_>, end: &End) -> Result<Fa
     }
 }
 
-/// A file read in large pieces, from front to back.
+/// A read buffer over a segment file. It reads the file in large pieces, from front to back.
 struct Window<'a> {
     file: &'a dyn File,
     len: u64,
@@ -449,7 +450,7 @@ impl<'a> Window<'a> {
         })
     }
 
-    /// Bytes from `offset` on; fewer than `wanted` if the file ends.
+    /// Returns `wanted` bytes of the file from `offset` on, or fewer if the file ends.
     fn get(&mut self, offset: u64, wanted: usize) -> Result<&[u8]> {
         let wanted = wanted.min(self.len.saturating_sub(offset) as usize);
         let inside =
@@ -467,13 +468,14 @@ impl<'a> Window<'a> {
     }
 }
 
-/// True if the first file holds no entry after `purged`, and is not the last one.
+/// Returns true if the oldest segment can be dropped: it holds no entry after index `purged`, and is not the only
+/// segment.
 pub fn is_droppable(files: &VecDeque<SegmentFile>, purged: u64) -> bool {
     let unneeded = |file: &SegmentFile| file.highest.is_none_or(|highest| highest <= purged);
     files.len() > 1 && files.front().is_some_and(unneeded)
 }
 
-/// Removes up to `limit` droppable files from the front and returns them. See [`is_droppable`].
+/// Removes up to `limit` fully purged segments from the front of `files`, and returns them. See [`is_droppable`].
 pub fn droppable(files: &mut VecDeque<SegmentFile>, purged: u64, limit: usize) -> Vec<SegmentFile> {
     let mut dropped = Vec::new();
     while dropped.len() < limit && is_droppable(files, purged) {

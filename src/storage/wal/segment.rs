@@ -37,7 +37,7 @@ pub fn name(sequence: u64, first_index: u64) -> String {
     format!("{sequence:016x}-{first_index:016x}.wal")
 }
 
-/// Sequence and first index from a file name.
+/// Parses the name of a segment file into its sequence number and its first entry index.
 pub fn parse_name(path: &Path) -> Option<(u64, u64)> {
     let (sequence, first) = path
         .file_name()?
@@ -81,8 +81,8 @@ pub struct Header {
 }
 
 impl Header {
-    /// Returns the sector and the seed of the frames' checksum chain. The seed differs for every use of every file, so
-    /// frames left over from an earlier use never continue the chain.
+    /// Encodes the segment header as a sector. Also returns the seed for the checksums of the segment's records. The
+    /// seed differs for every use of every file, so records left over from an earlier use fail their checksums.
     pub fn encode(&self) -> ([u8; SECTOR], u32) {
         let mut sector = [0; SECTOR];
         let last = self.last.unwrap_or_default();
@@ -105,7 +105,7 @@ impl Header {
         (sector, seed(&sector))
     }
 
-    /// Reads and checks the header of the file at `path`, and returns it with the seed of its chain.
+    /// Reads and checks the header of the segment at `path`. Also returns the seed for the checksums of its records.
     pub fn read(file: &dyn File, path: &Path) -> Result<(Header, u32)> {
         let mut sector = [0; SECTOR];
         let found = file.read_at(&mut sector, 0)?;
@@ -177,7 +177,8 @@ fn seed(header: &[u8; SECTOR]) -> u32 {
 
 const _: () = assert!(16 + 8 * 8 <= BODY);
 
-/// Detects a log written by etcd. It starts with the length of a record that holds only a checksum.
+/// Returns true if `sector` is the start of a WAL file of etcd. Such a file begins with the length of a short record
+/// that holds only a checksum.
 fn is_etcds(sector: &[u8; SECTOR]) -> bool {
     matches!(sector[0], 4..=8) && sector[1..7] == [0; 6]
 }
@@ -197,9 +198,10 @@ pub struct Active {
     /// The file offset after the segment's header and its initial copy of the vote, the commit index and the purge
     /// point.
     pub start: u64,
-    /// Blocks up to this offset are already written, so overwriting them is cheap.
+    /// The file's disk blocks up to this offset were written before. Overwriting them is cheap, because a sync then
+    /// updates no file system metadata.
     pub filled: u64,
-    /// The number of the last group, and the checksum of its last frame.
+    /// The number of the last write to this segment, and the checksum of the last record in that write.
     pub group: u64,
     pub chain: u32,
 }
@@ -294,7 +296,8 @@ impl Spares {
         self.set(slot, Slot::Free);
     }
 
-    /// Takes a file for the next segment. Returns its slot, path and handle, and the value for [`Active::filled`].
+    /// Takes a spare file for the next segment, or creates one. Returns its slot number, its path, its handle, and the
+    /// offset up to which its blocks are already written.
     fn take(&self) -> Result<(usize, PathBuf, Arc<dyn File>, u64)> {
         if let Some(slot) = self.find(Slot::Ready, Slot::Taken) {
             let path = self.path(slot);
@@ -349,7 +352,7 @@ impl Spares {
         Ok(())
     }
 
-    /// Removes the spares, on a clean stop.
+    /// Removes the spare segment files. Called when the log is closed cleanly.
     pub fn clear(&self) -> Result<()> {
         while let Some(slot) = self.find(Slot::Ready, Slot::Taken) {
             self.disk.remove(&self.path(slot))?;

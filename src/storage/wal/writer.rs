@@ -66,7 +66,8 @@ pub struct Writer {
     options: Options,
     spares: Spares,
     published: Arc<Published>,
-    /// The state to write at the start of the next segment. Includes the records in `group`.
+    /// The vote, the commit index and the purge point, with which the next segment starts. Includes the effect of
+    /// records that are collected but not yet written.
     state: State,
     active: Active,
     group: Group,
@@ -148,7 +149,7 @@ impl Writer {
         has_purged_segment.then_some(self.options.removal_pause)
     }
 
-    /// Adds a record to the group. Flushes first if the group or the segment is full.
+    /// Adds a record to the next write. First writes the collected records if the buffer or the segment is full.
     pub fn add(&mut self, record: &Record) -> Result<()> {
         let full = |writer: &Writer| {
             writer.active.end + writer.group.len_with(record) as u64 > writer.options.segment_bytes
@@ -180,7 +181,7 @@ impl Writer {
         self.waiting.push(done);
     }
 
-    /// Takes back the callbacks that were not called.
+    /// Removes and returns the callbacks that still wait for their records to become durable.
     pub fn take_waiting(&mut self) -> Vec<Done> {
         std::mem::take(&mut self.waiting)
     }
@@ -238,7 +239,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Applies the group's changes to the index, which makes them visible to readers.
+    /// Adds the records that were just synced to the log's in-memory index, which makes them visible to readers.
     fn publish(&mut self) {
         let mut index = self.published.index.write();
         let mut truncations = 0;
@@ -255,8 +256,8 @@ impl Writer {
         self.published.advance(self.state.last, truncations);
     }
 
-    /// Turns fully purged segments into spares, or removes one if there are enough spares. The purge point must be
-    /// durable.
+    /// Keeps fully purged segments as spare files for reuse, or removes one if there are enough spares. The purge point
+    /// must be durable.
     fn retire(&mut self) -> Result<()> {
         let (Some(purged), Some(pause)) = (self.state.purged, self.next_removal()) else {
             return Ok(());
@@ -304,7 +305,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Removes the spares. The writer must be flushed and not be used again.
+    /// Removes the spare segment files. Flush the writer before this call, and do not use it afterwards.
     pub fn close(&mut self) -> Result<()> {
         assert!(self.group.is_empty(), "closed with records to write");
         self.spares.clear()

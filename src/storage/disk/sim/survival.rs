@@ -145,7 +145,7 @@ impl CrashOutcome<'_> {
         self.rng.u8(..16) < self.odds
     }
 
-    /// Chooses the version that survives: the newest, an older one, or none.
+    /// Chooses which of the unsynced `versions` survives a power cut: the newest, an older one, or none.
     fn choose<'t, T>(&mut self, versions: &'t [T]) -> Option<&'t T> {
         versions.iter().rev().find(|_| self.survives())
     }

@@ -52,7 +52,7 @@ pub(super) fn verify(db: &Path, flush: Flush) -> Result<()> {
     Ok(())
 }
 
-/// Number and length of the log that sled appends to.
+/// Returns the number and the length in bytes of sled's newest metadata log.
 pub(super) fn newest_log(db: &Path) -> Result<(u64, u64)> {
     let dir = db.join("metadata");
     let (_, logs) = list(&dir)?;
@@ -66,7 +66,7 @@ pub(super) fn newest_log(db: &Path) -> Result<(u64, u64)> {
     Ok((newest, metadata.len()))
 }
 
-/// The compressed content of the newest snapshot.
+/// Returns the compressed content of sled's newest metadata snapshot, if there is one.
 pub(super) fn newest_snapshot(db: &Path) -> Result<Option<Vec<u8>>> {
     let dir = db.join("metadata");
     let (snapshots, _) = list(&dir)?;
@@ -76,7 +76,7 @@ pub(super) fn newest_snapshot(db: &Path) -> Result<Option<Vec<u8>>> {
         .transpose()
 }
 
-/// Reads a snapshot, which is a single frame, and returns the frame's content.
+/// Reads one of sled's metadata snapshots, which is a single frame, and returns the frame's content.
 fn read_snapshot(dir: &Path, snapshot: u64) -> Result<Vec<u8>> {
     let path = snapshot_path(dir, snapshot);
     let mut bytes = read(&path)?;
@@ -87,7 +87,8 @@ fn read_snapshot(dir: &Path, snapshot: u64) -> Result<Vec<u8>> {
     Ok(bytes.split_off(HEAD))
 }
 
-/// Creates a log after the newest snapshot if there is none, and removes older snapshots.
+/// Prepares sled's metadata directory for opening: creates a log after the newest snapshot if there is none, and
+/// removes older snapshots.
 pub(super) fn prepare(db: &Path) -> Result<()> {
     let dir = db.join("metadata");
     let (mut snapshots, logs) = list(&dir)?;
@@ -134,7 +135,7 @@ fn verify_log(path: &Path, whole: Option<u64>) -> Result<()> {
     Ok(())
 }
 
-/// Whether a valid frame starts anywhere after the first byte.
+/// Returns true if a valid frame of sled's metadata log starts anywhere in `bytes` after the first byte.
 fn frame_follows(bytes: &[u8]) -> bool {
     (1..bytes.len()).any(|offset| frame_length(&bytes[offset..]).is_some())
 }

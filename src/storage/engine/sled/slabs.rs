@@ -28,7 +28,8 @@ pub(super) fn trim(db: &Path) -> Result<()> {
     let dir = db.join(DIR);
     let classes = classes(&dir)?;
     if classes.len() != CLASSES {
-        // With an unknown file in the directory, class numbers would map to the wrong files.
+        // Truncate nothing if the directory has an unknown file: sled's size classes would be mapped to the wrong
+        // files.
         return Ok(());
     }
     let used = slots(&snapshot).ok_or_else(|| {
@@ -49,7 +50,7 @@ pub(super) fn trim(db: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Sizes of the slots of each class.
+/// Returns the slot size in bytes of each of sled's slab files in `dir`, which is also the file's name.
 fn classes(dir: &Path) -> Result<Vec<u64>> {
     let entries = fs::read_dir(dir).map_err(|error| Fault::io("list", dir, error))?;
     let mut sizes = Vec::new();
@@ -63,7 +64,7 @@ fn classes(dir: &Path) -> Result<Vec<u64>> {
     Ok(sizes)
 }
 
-/// For each class, the number of slots up to and including the last used one.
+/// Returns for each slab file how many slots it needs, up to the last slot that sled's metadata `snapshot` uses.
 fn slots(snapshot: &[u8]) -> Option<Vec<u64>> {
     let mut used = vec![0; usize::from(u8::MAX)];
     let decoded = zstd::decode_all(snapshot).ok()?;

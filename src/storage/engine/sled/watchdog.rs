@@ -54,14 +54,15 @@ impl Watchdog {
                 thread::sleep(CHECK_INTERVAL);
             }
         };
-        // The thread exits when the engine is dropped.
+        // The watchdog thread is not joined: it exits when the engine is dropped.
         if let Err(error) = threads::spawn("sled-watch", check) {
             tracing::warn!(%error, "cannot start the thread that detects endless reads in sled");
         }
         watchdog
     }
 
-    /// Runs and tracks a read that uses the `reader`-th handle.
+    /// Runs `read`, and registers it with the watchdog while it runs. `reader` is the index of the sled handle that it
+    /// uses.
     pub fn during<T>(&self, reader: usize, read: impl FnOnce() -> T) -> T {
         let number = self.count.fetch_add(1, Ordering::Relaxed) + 1;
         self.threads[reader].store(THREAD.with(|thread| *thread), Ordering::Relaxed);
@@ -74,11 +75,12 @@ impl Watchdog {
     fn is_running(&self, reader: usize) -> bool {
         let thread = self.threads[reader].load(Ordering::Relaxed);
         let stat = fs::read_to_string(format!("/proc/self/task/{thread}/stat"));
-        // The thread's state follows its name, which is in parentheses.
+        // In the kernel's `stat` file, the thread's state follows its name, which is in parentheses.
         stat.is_ok_and(|stat| stat.contains(") R "))
     }
 
-    /// Checks once. `seen` holds each handle's read at the previous check, and how often it was found running.
+    /// Returns true if a read in sled was found running at too many consecutive checks. For each sled handle, `seen`
+    /// holds the read at the previous check, and how often that read was found running.
     fn is_stuck(&self, seen: &mut [(u64, u32); READERS]) -> bool {
         for (reader, seen) in seen.iter_mut().enumerate() {
             let now = self.in_progress[reader].load(Ordering::Relaxed);
