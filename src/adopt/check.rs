@@ -30,7 +30,8 @@ use crate::etcdutl::saved::Saved;
 use crate::text::format_duration;
 use crate::text::human_size;
 
-/// Attempts to read the files of a running etcd before an error is reported. etcd may change them during a read.
+/// How many times `kv adopt check` tries to read the files of a running etcd before it reports an error. etcd may
+/// change them during a read.
 const ATTEMPTS: usize = 5;
 
 /// The estimated speed of an import plus the first start of kv, on one CPU core. Measured: importing 6.8 GB of values

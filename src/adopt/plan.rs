@@ -32,7 +32,7 @@ const NO_IMAGE: &str = "REGISTRY/kv:TAG";
 const NO_DIR: &str = "DATA_DIR_OF_ETCD";
 const NO_FLAGS: &str = "FLAGS_OF_ETCD";
 
-/// Placeholders in the printed commands for values that the plan cannot know, each with its explanation.
+/// Placeholders for unknown values in the commands that `adopt plan` prints, each with its explanation.
 const PLACEHOLDERS: [(&str, &str); 3] = [
     (NO_IMAGE, "kv's image, or pass --image"),
     (
@@ -80,7 +80,7 @@ struct Member {
     args: Option<Vec<String>>,
 }
 
-/// The shell commands of the plan that depend on how etcd is installed.
+/// The shell commands of the migration that depend on how etcd is installed.
 struct Commands<'a> {
     prepare: PerMember<'a>,
     stop: String,
@@ -312,7 +312,7 @@ impl Member {
         format!("{} ({})", quote(&self.name), quote(&self.peer_url))
     }
 
-    /// Returns why the plan cannot be followed for this member.
+    /// Returns the reason why this member cannot be migrated with the printed steps, if there is one.
     fn problem(&self) -> Option<String> {
         let Some((_, version, _)) = &self.status else {
             return Some(

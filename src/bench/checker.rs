@@ -18,7 +18,7 @@ const MAX_DESCRIBED: usize = 10;
 /// The state of a key after one write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Version {
-    /// The number of the write that produced this version.
+    /// The sequence number that the load generator gave to the write that produced this version.
     pub write: u64,
     pub modified: i64,
     pub created: i64,
@@ -63,7 +63,7 @@ pub struct Checker {
     undelivered: BTreeMap<(i64, u64), u64>,
     /// Reads at revisions that the watch has not reached yet.
     reads: BTreeMap<(i64, u64), (Ticket, Read)>,
-    /// The oldest revision that each pending request may return, by ticket number.
+    /// For each request in flight, by its ticket number, the oldest revision that it may return.
     open: BTreeMap<u64, i64>,
     tickets: u64,
     checked: u64,
@@ -236,7 +236,8 @@ impl Checker {
         }
     }
 
-    /// Advances the watch to `upto`: reports the writes that it skipped, and checks the reads that waited for it.
+    /// Records that the watch has reached revision `upto`. Reports acknowledged writes that it has skipped, and checks
+    /// the reads that were queued until this revision.
     fn deliver(&mut self, upto: i64) {
         while let Some(entry) = self.undelivered.first_entry()
             && entry.key().0 <= upto
@@ -246,7 +247,8 @@ impl Checker {
             self.fault(format!(
                 "the watch skipped write {write} to key {key}, which returned revision {revision}"
             ));
-            // Add the skipped write to the model anyway. Otherwise every read of that write would be another violation.
+            // Add the write that the watch skipped to the checker's model anyway. Otherwise every read of that write
+            // would be reported as another violation.
             let before = self.keys[key as usize].back().copied().unwrap_or_default();
             let version = Version {
                 write,

@@ -145,8 +145,8 @@ impl Global {
         }
     }
 
-    /// Builds the plan for a number of requests and a rate. Negative numbers count as zero. Under the name `benchmark`,
-    /// the loop is always closed, because etcd's tool waits for a free client.
+    /// Builds the schedule for `total` requests at `rate` per second. Negative numbers count as zero. Under the name
+    /// `benchmark`, a request is sent only when a client is free (a closed loop), as in etcd's tool.
     pub fn plan(&self, total: i64, rate: i64) -> Plan {
         let positive = |number| u64::try_from(number).unwrap_or_default();
         Plan {

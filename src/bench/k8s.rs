@@ -62,7 +62,8 @@ const EVENT_TTL: i64 = 3600;
 /// How long the API server attaches new events to the same lease.
 const SAME_LEASE_FOR: Duration = Duration::from_secs(60);
 
-/// For every this many nodes, the load sends one read per second that would bypass the API server's cache.
+/// The load sends one read per second for every this many simulated nodes. These stand for the reads that bypass the
+/// API server's cache.
 const NODES_PER_READ: f64 = 100.0;
 
 /// Number of objects per page when a controller lists a resource.
@@ -72,11 +73,11 @@ const FIRST_PAGE: i64 = 10_000;
 
 /// Interval at which the API server requests the status, to get the database size.
 const SIZE_INTERVAL: Duration = Duration::from_secs(30);
-/// The load compacts once per this many status requests.
+/// The load compacts after every this many of its periodic requests for the database size.
 const SIZES_PER_COMPACTION: u32 = 10;
 
-/// The prefix of every object that Kubernetes stores. In this load, it is followed by the time at which the write was
-/// due.
+/// The first bytes of every value that Kubernetes stores. In this load, the scheduled send time of the write follows
+/// them.
 const MAGIC: &[u8] = b"k8s\0";
 
 /// Send the requests of a Kubernetes control plane
@@ -122,7 +123,7 @@ const NAMES: [&str; 10] = [
     "put-to-watch",
 ];
 
-/// The operations that the load chooses at random. The other operations happen as a result of these.
+/// The operations from which the load chooses at random. It sends the remaining kinds only as follow-ups of these.
 const PICKED: [Kind; 8] = [
     Kind::RenewLease,
     Kind::UpdateNode,
@@ -285,7 +286,7 @@ async fn run_maintenance(client: &Client) -> client::Result<()> {
 }
 
 impl ControlPlane {
-    /// Nanoseconds from the start of the load until `due`.
+    /// Returns the nanoseconds from the start of the load until `due`, the scheduled send time of a request.
     fn age(&self, due: Instant) -> u64 {
         (due - self.start).as_nanos() as u64
     }

@@ -64,8 +64,8 @@ impl KeySpace {
 struct Zipf {
     size: f64,
     exponent: f64,
-    /// `first` and `last` bound the random area under the curve that the sampler draws. They belong to the first and to
-    /// the last rank.
+    /// The sampler draws a random area under the curve `x^-exponent` between `first` and `last`. `first` maps to rank
+    /// 1, and `last` to the highest rank.
     first: f64,
     last: f64,
 }

@@ -30,18 +30,18 @@ use crate::runtime::task::Task;
 /// Maximum number of requests in flight in an open loop. Later ones wait, and the wait counts as latency.
 const MAX_IN_FLIGHT: usize = 1024;
 
-/// A request that is due.
+/// A request whose scheduled send time has come.
 #[derive(Clone, Copy)]
 pub struct Job {
     /// The number of the request.
     pub n: u64,
-    /// The time from which its latency is measured.
+    /// The time from which the request's latency is measured.
     pub due: Instant,
     /// The index of the worker that sends the request.
     pub worker: usize,
 }
 
-/// Calls `work` for each request of the plan when it is due, and returns when all have finished.
+/// Calls `work` for each request of `plan` at its scheduled time, and returns when all have finished.
 ///
 /// In a closed loop, each client has one request in flight. An open loop can have up to [`MAX_IN_FLIGHT`] in total, or
 /// one per client if that is more.
@@ -76,7 +76,7 @@ impl<const KINDS: usize> Shares<KINDS> {
             }
             rest -= share;
         }
-        // After a rounding error, no type was chosen above. Use the last request type whose share is not zero.
+        // Floating-point rounding can leave no request type chosen. Then use the last type whose share is not zero.
         self.0
             .iter()
             .rposition(|share| *share > 0.0)
@@ -118,7 +118,7 @@ pub struct Run {
 /// Estimates when a load ends.
 #[derive(Default)]
 struct Forecast {
-    /// The plan that is running, and when it began.
+    /// The schedule of the running load, and the time at which it began.
     plan: Mutex<Option<(Plan, Instant)>>,
     sent: AtomicU64,
 }

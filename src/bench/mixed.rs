@@ -44,7 +44,7 @@ const PUTS_PER_TXN: usize = 100;
 /// Maximum total size of the values per transaction while the keys are created.
 const BYTES_PER_TXN: usize = 1 << 20;
 
-/// Size of the header of each value, which holds the number of its write and the time at which the write was due.
+/// Bytes at the start of each value that hold the sequence number of its write and the scheduled send time.
 const STAMP_BYTES: usize = 16;
 
 /// Timeout for an expected watch event while the cluster serves other requests. It must exceed the 16 s that a client
@@ -104,7 +104,7 @@ fn shares(text: &str) -> Result<Shares<{ KINDS.len() }>, Failure> {
 struct Workload {
     prefix: String,
     keys: KeySpace,
-    /// The bytes that fill each value, after the write's number and due time.
+    /// The padding that follows the header in each value, to reach the value size.
     filler: Vec<u8>,
     start: Instant,
     /// The number of the next write.
@@ -117,7 +117,7 @@ struct Workload {
 }
 
 impl Mixed {
-    /// Creates the state of a mix that starts after `revision`.
+    /// Creates the shared state of a mixed load. `revision` is the cluster's revision before the load's first write.
     fn workload(&self, keys: KeySpace, prefix: String, revision: i64) -> Workload {
         let checker = Checker::new(keys.size(), revision);
         Workload {
@@ -285,7 +285,7 @@ impl Workload {
     /// Writes every key once.
     async fn create_keys(&self, client: &Client) -> client::Result<()> {
         let keys: Vec<u64> = (0..self.keys.size()).collect();
-        // Stay below the request size limit.
+        // Put only as many keys into one transaction as stay below the server's request size limit.
         let fitting = BYTES_PER_TXN / (self.filler.len() + STAMP_BYTES);
         for keys in keys.chunks(fitting.clamp(1, PUTS_PER_TXN)) {
             let now = Instant::now();
@@ -310,7 +310,7 @@ impl Workload {
         self.end(client).await
     }
 
-    /// Writes the end marker, which stops `listen`.
+    /// Writes the key that marks the end of the load. Its watch event stops `listen`.
     async fn end(&self, client: &Client) -> client::Result<()> {
         let last = PutRequest {
             key: self.last_key(),

@@ -176,7 +176,7 @@ fn run(voice: Voice, root: &clap::Command, line: &Line<'_>) -> Result<(), Failur
             format!("unexpected argument {word:?}"),
         ));
     }
-    // The line has passed kv's own parser. If clap rejects it, that parser is missing one of clap's rules.
+    // `cli::parse` has already accepted this command line. If clap rejects it, `cli::parse` lacks one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let bench = matches.and_then(|matches| Bench::from_arg_matches(&matches));
     let bench = bench.map_err(|error| Failure::error(error.to_string().trim_end()))?;

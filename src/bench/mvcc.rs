@@ -24,7 +24,7 @@ use crate::storage::Engine;
 use crate::storage::engine;
 use crate::storage::engine::Kind;
 
-/// Bytes of values that the store keeps in memory.
+/// Bytes of values that the benchmarked MVCC store caches in memory.
 const CACHE_BYTES: usize = 64 << 20;
 
 /// Benchmark mvcc

@@ -31,7 +31,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Converts a duration into a fixed total, for loads that must know how many events to wait for.
+    /// Converts `--duration` into a number of requests, for loads that must know how many watch events to wait for.
+    /// Fails if there is a duration but no rate.
     pub fn counted(self) -> Result<Plan, Failure> {
         if self.duration.is_zero() {
             return Ok(self);
@@ -53,7 +54,8 @@ impl Plan {
         Duration::from_secs_f64(number as f64 / self.rate as f64)
     }
 
-    /// Returns true if request `number`, which is due `after` the start, is part of the load.
+    /// Returns true if request `number`, which is scheduled `after` the start, is within the load's limits on count and
+    /// duration.
     fn includes(&self, number: u64, after: Duration) -> bool {
         number < self.total && (self.duration.is_zero() || after < self.duration)
     }

@@ -62,7 +62,7 @@ enum Isolation {
     Committed,
     /// The keys that were read must be unchanged.
     Repeatable,
-    /// Like `Repeatable`, and all keys are read at the same revision.
+    /// The keys that were read must be unchanged, and all keys are read at the same revision.
     Serializable,
 }
 
@@ -138,8 +138,8 @@ impl Stm {
             clients.push((client, lock));
         }
         let mut plan = global.plan(self.total, self.rate);
-        // With locks, each client must wait for its response before the next request, because its lock serves one
-        // transaction at a time.
+        // With a lock, force a closed loop: each client's lock serves one transaction at a time, so the client must
+        // wait for each response.
         plan.is_open &= self.stm_locker == "stm";
         let (run, [recorder]) = Run::begin(global, ["stm"]).await?;
         run.drive(plan, clients.len(), |job| {

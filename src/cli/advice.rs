@@ -7,7 +7,8 @@ use crate::cli::diagnostics::Diagnostics;
 use crate::error::ApiError;
 use crate::error::Unlisted;
 
-/// A substring of an error message, and the advice for it: an explanation, then commands.
+/// A substring of an error message, and the advice for that error. The advice is an explanation, followed by commands
+/// to run.
 struct Row(&'static str, &'static str);
 
 /// A cause of a failed TLS handshake, and its fix.

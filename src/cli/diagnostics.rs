@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use crate::text::human_size;
 
-/// Diagnostics about the cause of a failure.
+/// Facts that explain why a command failed, such as the process that holds a port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Diagnostics {
     pub text: String,

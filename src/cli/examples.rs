@@ -16,8 +16,8 @@ pub fn of(command: &str) -> Vec<&'static str> {
     match lines(&|section| section == name) {
         own if own.is_empty() => {
             let mut all = lines(&|section| section.starts_with(&format!("{name} ")));
-            // Drop the `#` comments. In the combined list of examples, a comment would seem to apply to the following
-            // commands too.
+            // Drop the `#` comment lines from the examples of a command group. In the combined list, a comment would
+            // seem to apply to the following commands too.
             all.retain(|line| !line.starts_with('#'));
             all
         }

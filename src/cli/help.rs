@@ -24,7 +24,7 @@ use crate::cli::voice::Voice;
 /// Minimum width of the column of command names.
 const NAME_WIDTH: usize = 11;
 
-/// The heading under which the root help lists a command. Stored as the command's `display_order`.
+/// The heading under which the program's top-level help lists a command. Stored as the command's `display_order`.
 #[derive(Clone, Copy)]
 pub enum Group {
     KeyValue,
@@ -37,8 +37,8 @@ pub enum Group {
 }
 
 impl Group {
-    /// Returns the help heading that marks this group's commands as specific to `kv`, which hides them under etcd's
-    /// program names. Returns `None` if etcd's programs have these commands too.
+    /// Returns the help heading for a group of commands that only `kv` has. Commands with this heading are hidden under
+    /// etcd's program names. Returns `None` for a group that etcd's programs have too.
     pub fn own_heading(self) -> Option<&'static str> {
         matches!(self, Group::Own).then_some(voice::OWN)
     }
@@ -54,7 +54,7 @@ const HEADINGS: [(Group, &str); 6] = [
     (Group::Own, voice::OWN),
 ];
 
-/// Replacements in the help text when the program runs as `kv`.
+/// Pairs of a phrase in etcd's help text and the phrase that replaces it when the program runs as `kv`.
 const KV_REPLACEMENTS: &[(&str, &str)] = &[
     ("etcdctl ", "kv ctl "),
     ("etcdutl ", "kv utl "),
@@ -78,7 +78,8 @@ pub fn help(path: &[&Command]) -> String {
         ),
         (Voice::Own, false) => present(&format!("{about}\n\n{usage}")),
         (Voice::Own, true) => {
-            // No empty line for a command with subcommands: its usage already ends with a similar hint.
+            // If the command has subcommands, its usage already ends with a `Use "…"` hint. Put the hint about `kv
+            // options` directly below that one.
             let gap = if command.has_subcommands() { "" } else { "\n" };
             present(&format!(
                 "{about}\n\n{usage}{gap}Use \"kv options\" for the flags of all commands, such as --endpoints.\n"
@@ -268,7 +269,8 @@ fn root_commands(root: &Command) -> String {
     out
 }
 
-/// Lists commands with their descriptions. If `root` is not empty, points to `--help` for subcommands.
+/// Lists commands with their descriptions. For a command with subcommands, `kv` names them. etcd's style instead adds a
+/// hint to use `--help`, unless `root` is empty.
 fn list(voice: Voice, commands: &[&Command], root: &str) -> String {
     // `kv` separates columns by two spaces, because its line wrapping finds columns that way.
     let gap = if voice == Voice::Own { "  " } else { " " };

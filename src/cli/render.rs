@@ -156,7 +156,8 @@ fn yaml(json: &Json) -> String {
     serde_yaml_ng::to_string(json).unwrap_or_default()
 }
 
-/// On a terminal, binary data up to this size is printed escaped. Longer data is only described.
+/// On a terminal, a binary key or value of up to this many bytes is printed with escapes. A longer one is replaced by a
+/// description.
 const MAX_ESCAPED_BYTES: usize = 64;
 
 /// An output buffer. It may hold bytes that are not UTF-8.

@@ -12,7 +12,8 @@ const GAP: &str = "  ";
 /// The text for an empty cell. It is visible, so that scripts can count the columns of a row.
 const EMPTY: &str = "-";
 
-/// The table columns in which state words are coloured. In other columns, the same words could be names.
+/// The headings of the table columns in which words for a member's state are coloured. In other columns, the same words
+/// could be names.
 const STATE_COLUMNS: &[&str] = &["ROLE", "STATE", "STATUS", "HEALTH", "ERRORS"];
 
 struct Column {

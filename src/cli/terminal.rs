@@ -63,7 +63,8 @@ pub fn height() -> usize {
     rows.filter(|rows| *rows > 0).unwrap_or(DEFAULT_HEIGHT)
 }
 
-/// Text styles by meaning. The values are the ANSI SGR codes for red, green, yellow, cyan, faint and bold.
+/// Text styles, named by their meaning. The numbers are the ANSI SGR codes for red, green, yellow, cyan, faint and
+/// bold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Colour {
     Error = 31,

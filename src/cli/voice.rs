@@ -33,7 +33,7 @@ impl Voice {
         Voice::of(&Vec::from_iter(std::env::args_os().take(1)))
     }
 
-    /// Renames `program` to `own` when running as `kv`.
+    /// Returns the name to show for a program: `own` when running as `kv`, and otherwise etcd's name `program`.
     pub fn name(self, program: Command, own: &'static str) -> Command {
         match self {
             Voice::Etcd => program,

@@ -39,7 +39,7 @@ pub(super) use self::calls::CallOptions;
 pub(super) use self::calls::Method;
 pub(super) use self::calls::RETRY_PAUSE;
 
-/// Interval for checking whether all endpoints refuse connections.
+/// How often a waiting caller checks whether all endpoints refuse connections, so that it can fail before its timeout.
 const REFUSAL_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The connections to a set of endpoints, with the credentials and size limits for calls.
@@ -65,8 +65,8 @@ impl Channel {
         Channel::open_at(config.endpoints.clone(), config)
     }
 
-    /// Starts connecting to `endpoints`. The first endpoint of `config`, not of `endpoints`, decides whether TLS is
-    /// used.
+    /// Starts connecting to `endpoints`. The first endpoint in `config` decides whether TLS is used, even if it is not
+    /// one of `endpoints`.
     fn open_at(mut endpoints: Vec<String>, config: &Config) -> Result<Channel, Error> {
         if endpoints.is_empty() {
             return Err(Error::Setup("etcdclient: no available endpoints".into()));
@@ -220,7 +220,7 @@ impl Channel {
             if let Some(connection) = self.ready(preference) {
                 return connection;
             }
-            // Waiting cannot fail, because the channel's sender lives as long as `self`.
+            // Waiting cannot fail, because `self` owns the sender that announces new connections.
             let _ = changed.changed().await;
         }
     }
@@ -257,8 +257,8 @@ impl Channel {
             .collect()
     }
 
-    /// Resolves when a repeatable call should move from this server to another one. Never resolves for other calls, or
-    /// if ranking is disabled.
+    /// Resolves when a call that is safe to retry should leave this server for a healthier one. Never resolves for
+    /// other calls, or if endpoint ranking is disabled.
     pub(super) fn failover(
         &self,
         ranking: &Arc<Ranking>,
@@ -275,7 +275,7 @@ impl Channel {
         }
     }
 
-    /// Why no server is connected, as gRPC's library for Go reports it.
+    /// Returns the reason why no server is connected, in the wording of gRPC for Go.
     pub(super) fn problem(&self) -> Option<String> {
         let problem = self.last_problem()?;
         Some(format!("connection error: desc = \"{problem}\""))

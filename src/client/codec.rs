@@ -24,7 +24,7 @@ use crate::error::Detailed;
 /// The responses of an open stream.
 pub struct Responses<R> {
     stream: Streaming<R>,
-    /// Resolves when the stream should move to another server.
+    /// Resolves when the stream should be reopened on another server, because its server is unhealthy or was removed.
     failover: Pin<Box<dyn Future<Output = Status> + Send>>,
 }
 

@@ -210,7 +210,8 @@ impl<C: Calls> QueueEntry<C> {
         &self.key
     }
 
-    /// The create revision of the key. If the stored key has the same revision, the waiter is still in the queue.
+    /// Returns the create revision of the waiter's key. The waiter is still in the queue as long as the stored key has
+    /// this create revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -225,7 +226,8 @@ impl<C: Calls> QueueEntry<C> {
             };
             let own = self.calls.range(own).await?;
             match own.kvs.first() {
-                // Another call with the same lease deleted and recreated the key, so it is now later in the queue.
+                // Another call with the same lease deleted and recreated this waiter's key. The key is now later in the
+                // queue, so wait again.
                 Some(kv) if kv.create_revision != self.revision => {
                     self.revision = kv.create_revision;
                 }
@@ -278,7 +280,7 @@ impl<C: Calls> QueueEntry<C> {
         }
     }
 
-    /// Deletes the key, unless it has been recreated in the meantime.
+    /// Leaves the queue: deletes the waiter's key, unless that key has been recreated in the meantime.
     pub async fn leave(self) -> std::result::Result<(), C::Error> {
         let target = TargetUnion::CreateRevision(self.revision);
         let request = delete_if(&self.key, target);
@@ -321,7 +323,7 @@ impl<C: Calls> Observer<C> {
                 self.leader = None;
                 continue;
             }
-            // Report only the newest value.
+            // If the leader has changed its value several times, report only the newest value.
             if let Some(event) = response.events.into_iter().next_back() {
                 return Ok(RangeResponse {
                     header: response.header,

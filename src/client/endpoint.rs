@@ -36,7 +36,8 @@ use crate::net::tls::Summary;
 /// HTTP/2 connection window, in bytes. It is the maximum, so that unread responses do not block other calls.
 const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 
-/// Size of the read buffer. Without it, the HTTP/2 library reads only 8 KiB per system call.
+/// Size in bytes of a connection's read buffer. Without the buffer, the HTTP/2 library reads only 8 KiB per system
+/// call.
 const READ_BYTES: usize = 64 << 10;
 
 /// The address of one server, and the dialer that connects to it.

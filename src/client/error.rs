@@ -51,7 +51,7 @@ impl Error {
         }
     }
 
-    /// The text without the gRPC code.
+    /// Returns the error message without the gRPC code.
     pub fn message(&self) -> &str {
         match self {
             Error::Status { message, .. } | Error::Refused(message) | Error::Setup(message) => {

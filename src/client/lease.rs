@@ -168,7 +168,7 @@ impl Renewer {
         loop {
             let deadline = self.expires;
             match tokio::time::timeout_at(deadline, self.renew_while_open()).await {
-                // The timeout is outdated: a renewal has extended the lease in the meantime.
+                // The lease has not expired: a renewal extended it after the timer was set.
                 Err(_) if self.expires > deadline => {}
                 Err(_) => return,
                 Ok(Ok(())) => return,

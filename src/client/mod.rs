@@ -70,7 +70,7 @@ use channel::Method;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Default HTTP/2 stream window. It is large enough that round trips do not slow down a large range response.
+/// Default HTTP/2 stream window, in bytes. It is large enough that round trips do not slow down a large range response.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
 /// Endpoints, credentials, timeouts and limits of a client.
@@ -183,8 +183,8 @@ impl Client {
         })
     }
 
-    /// Logs in again. Needed after authentication is enabled if the client also has a certificate: the server then takes
-    /// the user from the certificate, and returns no error that would cause a login.
+    /// Logs in again. A client with both a password and a certificate must call this after authentication is enabled.
+    /// Otherwise the server takes the user from the certificate, and returns no error that would trigger a login.
     pub async fn login(&self) -> Result<()> {
         self.channel.login(self.call_options()).await
     }
@@ -258,7 +258,8 @@ impl Client {
         }
     }
 
-    /// Returns a clone whose watches charge their largest response to `account`, and fail if the budget does not allow it.
+    /// Returns a clone whose watch streams reserve memory for their largest response from `account`. A watch fails if
+    /// the memory budget is used up.
     pub fn with_memory(&self, account: Arc<Account>) -> Client {
         Client {
             memory: Some(account),
@@ -312,7 +313,8 @@ impl Client {
         }
     }
 
-    /// Options for a stream. It has no deadline, because it lives as long as its owner.
+    /// Returns the call options for a stream. A stream has no deadline, because it stays open until the caller drops
+    /// it.
     fn stream_options(&self) -> CallOptions {
         CallOptions {
             deadline: None,

@@ -22,14 +22,15 @@ use crate::net::packet::Packet;
 pub struct Outgoing<IO> {
     io: IO,
     packet: Packet,
-    /// True if the connection was polled again after the packet was started. The next poll sends the packet.
+    /// True if the connection has been polled once since the first write was buffered. The next poll sends the buffered
+    /// writes.
     is_due: bool,
     /// Notified when the server's first bytes arrive.
     greeted: Option<oneshot::Sender<()>>,
 }
 
 impl<IO> Outgoing<IO> {
-    /// The returned receiver resolves when the server's first bytes arrive.
+    /// Wraps a socket. Also returns a receiver that resolves when the server's first bytes arrive.
     pub fn new(io: IO) -> (Outgoing<IO>, oneshot::Receiver<()>) {
         let (greeted, greeting) = oneshot::channel();
         let outgoing = Outgoing {

@@ -94,7 +94,7 @@ impl Ranking {
     /// Resolves when pending calls should move to another server.
     pub(super) async fn wait_for_failover(self: Arc<Ranking>) {
         let mut should_fail_over = self.should_fail_over.subscribe();
-        // Waiting cannot fail, because the channel's sender lives as long as `self`.
+        // Waiting cannot fail, because `self` owns the sender of the watch channel.
         let _ = should_fail_over
             .wait_for(|should_fail_over| *should_fail_over)
             .await;
@@ -106,8 +106,8 @@ impl Ranking {
         self.should_fail_over.send_replace(true);
     }
 
-    /// Gives the server the worst rank until the next probe. Used when it rejects a call as a learner or without a
-    /// leader.
+    /// Gives the server the worst rank until the next probe. Called when the server rejects a call because it is a
+    /// learner or has no leader.
     pub(super) fn demote(&self) {
         self.for_reads.store(u8::MAX, Ordering::Relaxed);
         self.for_writes.store(u8::MAX, Ordering::Relaxed);

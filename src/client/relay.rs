@@ -97,7 +97,8 @@ impl Client {
         })
     }
 
-    /// Returns the reason to retry this response on another server, if there is a reason and another server.
+    /// Returns the reason to send the call again to another server. Returns `None` if the response is final, or if
+    /// there is no other server.
     fn retry_reason(&self, answer: &Relayed, is_read: bool) -> Option<RetryReason> {
         // A rejected call has its status in the headers instead of the trailers.
         let status = Status::from_header_map(answer.headers())?;

@@ -106,7 +106,8 @@ impl Watch {
 pub struct Watcher {
     name: i64,
     responses: Inbox,
-    /// A response that was taken from the queue while waiting for the creation. `next` returns it first.
+    /// A response that arrived while waiting for the server to create the watcher. `next` returns it before the queued
+    /// responses.
     held: Option<Result<WatchResponse>>,
     control: mpsc::UnboundedSender<Control>,
 }

@@ -36,7 +36,8 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time limit for listing users and roles, each of which needs one request. The list is cut off after this time.
 const LIST_TIME: Duration = Duration::from_secs(5);
-/// The list of users and roles is cut off at this number of permissions.
+/// The console stops listing users and roles once the list has this many permissions, to bound the size of the
+/// response.
 const MAX_PERMISSIONS: usize = 5000;
 
 /// Fails if the user must log in, or if no server answers.

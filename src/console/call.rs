@@ -1,4 +1,4 @@
-//! One call of the API: its parameters, and the table of all calls.
+//! One call of the console's JSON API: its parameters, and the dispatch by call name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,7 +120,7 @@ pub fn required<T>(value: Option<T>, name: &str) -> Result<T> {
 
 pub struct Call {
     pub params: Params,
-    /// The client for this call. It and `config` carry the user's credentials.
+    /// The gRPC client for this API call. Both `client` and `config` carry the user's credentials.
     pub client: Client,
     pub config: Config,
     pub remote: Arc<Remote>,
@@ -172,8 +172,8 @@ impl Call {
             "members" => members::list(self).await,
             "doctor" => members::doctor(self).await,
             "charts" => members::charts(self).await,
-            // Only names that `is_write` lists reach the writes below. So a write that is missing there cannot bypass
-            // read-only mode.
+            // A call that `is_write` does not list ends here. So a write below that is missing from `is_write` cannot
+            // bypass read-only mode.
             _ if !is_write(name) => Err(unknown(name)),
             "put" => keys::put(self).await,
             "delete" => keys::delete(self).await,
@@ -185,7 +185,8 @@ impl Call {
         }
     }
 
-    /// Returns when no server is connected. The client would wait for one until its timeout, and a watch forever.
+    /// Resolves once no server is connected, so that the API call can fail early. Otherwise a request would wait for a
+    /// server until its timeout, and a watch forever.
     async fn disconnected(&self) -> Error {
         loop {
             tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;

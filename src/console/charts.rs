@@ -44,7 +44,7 @@ struct Point {
 }
 
 impl Charts {
-    /// Adds a point for each of these members. Call it every [`SAMPLE_INTERVAL`].
+    /// Adds one point to the charts of each given member. Call it every [`SAMPLE_INTERVAL`].
     pub async fn sample(&self, members: Vec<(String, Endpoint)>) {
         let mut scraped = BTreeMap::from_iter(join_all(members.into_iter().map(scrape)).await);
         let (all, time) = (&mut *self.0.lock(), Timestamp::now().as_millisecond());
@@ -89,7 +89,7 @@ impl Point {
     ) -> Point {
         let rate = |name| {
             let rate = (now.get(name)? - before.get(name)?) / (*end - *start).as_secs_f64();
-            // A restart resets the counters.
+            // A counter can decrease, because a restart of the member resets it.
             (rate >= 0.0).then_some(rate)
         };
         let ms = |name, share| Some(now.quantile(name, share, before)? * 1000.0);

@@ -151,8 +151,8 @@ pub async fn changes(call: &Call) -> Result<Value> {
         ..Keys::one(&filter.keys.key).at(0)
     };
     let header = client.kv().range(probe).await?.header;
-    // The browser's next poll continues from this revision, even if nothing has changed. Otherwise each poll would read
-    // the same revisions again.
+    // The browser's next poll continues after `reached`, even if no matching key has changed. Otherwise each poll would
+    // read the same revisions again.
     let mut reached = header.unwrap_or_default().revision;
     let start = after.max(reached - LOG_WINDOW_REVISIONS);
     let (mut found, mut has_gap) =
@@ -208,7 +208,7 @@ async fn target(call: &Call) -> Result<Target> {
 
 /// Plans an undo for the data at revision `at`. Also returns the memory reservation for the plan.
 async fn plan(call: &Call, at: i64) -> Result<(Plan, Charge)> {
-    // One plan at a time, because each reserves its maximum size until it is complete.
+    // Compute one undo plan at a time, because each reserves memory for its maximum size until it is complete.
     static PLANNING: Semaphore = Semaphore::const_new(1);
     let (keys, target) = (call.params.keys()?, target(call).await?);
     let _permit = PLANNING.acquire().await;
@@ -259,7 +259,8 @@ pub async fn plan_undo(call: &Call) -> Result<Value> {
     }))
 }
 
-/// Identifies what a plan does. Two plans for the same revision differ if a lease has ended in between.
+/// Returns a hash of an undo plan, to detect that it differs from the preview. Two plans for the same revision differ
+/// if a lease has ended in between.
 fn fingerprint(plan: &Plan) -> String {
     let mut hasher = DefaultHasher::new();
     for step in &plan.steps {
@@ -268,7 +269,8 @@ fn fingerprint(plan: &Plan) -> String {
     format!("{:x}", hasher.finish())
 }
 
-/// Computes the previewed plan again, and applies it. It fails if keys or leases have changed since the preview.
+/// Computes the undo plan that the user saw in the preview again, and applies it. Fails if keys or leases have changed
+/// since the preview.
 pub async fn apply_undo(call: &Call) -> Result<Value> {
     let params = &call.params;
     let at = required(params.revision.filter(|at| *at > 0), "revision")?;

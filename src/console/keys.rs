@@ -85,7 +85,7 @@ fn separator(params: &Params) -> Result<&[u8]> {
     )
 }
 
-/// Returns the pages of the call's prefix, from its cursor on.
+/// Returns a paged reader over the keys with the requested prefix. It starts at the cursor that the browser sent.
 fn pages(call: &Call) -> Pages {
     let mut keys = Keys::prefix(call.params.prefix());
     keys.key = keys
@@ -356,7 +356,7 @@ pub async fn delete(call: &Call) -> Result<Value> {
     Ok(json!({ "revision": response.header.unwrap_or_default().revision, "deleted": deleted }))
 }
 
-/// Runs `write` if the mod revision of each of `keys` meets the condition.
+/// Runs `write` in a transaction, if the mod revision of each of `keys` passes the given comparison.
 async fn write_if(
     call: &Call,
     keys: Keys,
@@ -384,8 +384,8 @@ async fn write_if(
     };
     let kv = call.client.kv();
     let response = match kv.txn(request.clone()).await {
-        // kv rejects a comparison over 100,000 keys. So check the keys with a separate read, just before the
-        // transaction.
+        // kv rejects a transaction that compares a range of 100,000 keys. So check the keys with a separate read, just
+        // before the transaction.
         Err(error) if error.is(ApiError::TooManyOps) && result == CompareResult::Less => {
             request.compare.clear();
             match kv.range(newer).await?.kvs.is_empty() {

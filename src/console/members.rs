@@ -41,11 +41,13 @@ async fn config(call: &Call) -> Result<Config> {
     }
 }
 
-/// Queries all members with `ask`. A new login is needed if one of them has forgotten the token.
+/// Queries all members with `ask`, and also returns the client configuration that was used. If a member has forgotten
+/// the auth token, `kv console` logs in again, and a console inside a member fails.
 async fn query(call: &Call, ask: impl AsyncFn(&Config) -> Cluster) -> Result<(Cluster, Config)> {
     let first = config(call).await?;
     let cluster = ask(&first).await;
-    // A JWT has two dots. If a member rejects it, the members have different keys, and a new login does not help.
+    // Do not log in again if the token is a JWT, recognised by its two dots. A member rejects a JWT if the members have
+    // different signing keys, and a new login does not fix that.
     if !cluster.rejects_token()
         || first
             .token
@@ -212,7 +214,8 @@ pub async fn compact(call: &Call) -> Result<Value> {
         physical: false,
     };
     call.client.kv().compact(request).await?;
-    // Ask for the oldest revision: with `--keep-history`, kv may have compacted fewer revisions than requested.
+    // Read the oldest available revision from the server: with `--keep-history`, kv may have compacted fewer revisions
+    // than requested.
     let history = call.client.revision_at(RevisionAtRequest::default()).await;
     Ok(json!({ "oldest_revision": history.map_or(revision, |it| it.oldest_revision) }))
 }

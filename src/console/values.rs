@@ -16,23 +16,24 @@ use crate::proto::kvpb::Origin;
 use crate::proto::kvpb::origin::Kind;
 use crate::proto::mvccpb::KeyValue;
 
-/// A gzip value that expands to more than this is shown as binary data.
+/// A gzip value that expands to more than this many bytes is not decoded. The console shows it as binary data.
 const MAX_UNPACKED_BYTES: usize = 4 << 20;
 
-/// A larger Kubernetes object is shown as binary data.
+/// A Kubernetes object of more than this many bytes is not decoded, because that needs too much memory. The console
+/// shows it as binary data.
 const MAX_OBJECT_BYTES: usize = 512 << 10;
 
 /// Bytes of memory to reserve for decoding one byte of a Kubernetes object. In the worst case, two bytes start a nested
 /// message, which needs 300 bytes.
 const OBJECT_EXPANSION: usize = 200;
 
-/// Deflate expands its input at most this many times.
+/// Upper bound on the ratio of decompressed to compressed size in gzip. It follows from the Deflate format.
 const GZIP_EXPANSION: usize = 1032;
 
 /// Bytes of memory to reserve for one decompressed byte: four in buffers and copies, and up to six as a JSON escape.
 const TEXT_EXPANSION: usize = 10;
 
-/// Keys are cut to this many bytes in lists that cannot be split into several responses.
+/// If a list of keys cannot be paged, each key is cut to this many bytes, so that the response stays small.
 pub const LISTED_KEY_BYTES: usize = 1024;
 
 /// Number of characters in the preview of a value.

@@ -32,7 +32,7 @@ use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::StatusResponse;
 use crate::storage::free_space;
 
-/// Timeout for one request.
+/// Timeout for each request that queries the state of a member.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Timeout for a hash request, for which the member reads all of its data.
@@ -68,7 +68,7 @@ pub struct Cluster {
 #[derive(Debug, Default)]
 pub struct Node {
     pub endpoint: String,
-    /// True if a member advertises this endpoint. It need not be in `--endpoints`.
+    /// True if a member has this endpoint among its client URLs. The endpoint need not be in `--endpoints`.
     pub advertised: bool,
     /// True if the server may be healthy, but cannot be queried with the user's credentials: see [`Config::distrust`].
     pub is_hidden: bool,
@@ -78,7 +78,7 @@ pub struct Node {
     /// The error of the status request, if it is one of etcd's API errors.
     pub refusal: Option<ApiError>,
     pub metrics: Metrics,
-    /// The metrics from `SAMPLE_INTERVAL` earlier.
+    /// The server's previous sample of metrics, taken `SAMPLE_INTERVAL` before the current one.
     pub before: Metrics,
     /// How far the server's clock is ahead of ours, in seconds.
     pub clock: Option<i64>,

@@ -74,7 +74,7 @@ pub fn check(directory: &Directory, is_running: bool) -> Result<()> {
     })
 }
 
-/// The state after the entries that were checked so far.
+/// The state of users, roles, leases and alarms after the log entries that were checked so far.
 struct Trial<'a> {
     directory: &'a Directory,
     /// A state machine that follows the changes of users, roles and alarms. It has no keys, and its leases stay as they
@@ -85,9 +85,9 @@ struct Trial<'a> {
     /// True if the keys in etcd's database are still to be added to `leased_keys`. They are read on demand, because
     /// they are rarely needed and reading them takes long.
     lacks_stored_keys: bool,
-    /// The IDs of the leases that a put or a revocation in the checked entries refers to.
+    /// The IDs of the leases that a put or a revocation refers to in the log entries checked so far.
     used_leases: BTreeSet<i64>,
-    /// True if any of the checked entries may have changed keys or leases.
+    /// True if any log entry checked so far may have changed keys or leases.
     has_written: bool,
     /// True if etcd's database has a CORRUPT alarm, or if a log entry up to this point has raised or cleared one.
     was_corrupt: bool,
@@ -131,7 +131,8 @@ impl Trial<'_> {
                 !(checked.is_ok() && self.may_use_leases(&who, txn)?)
                     && self.old_releases_accept(&who, txn, is_3_4)
             }
-            // Only newer releases let root revoke a lease with a token from before a change of users or roles.
+            // Releases of etcd differ if root revokes a lease with a token that is older than the last change of users
+            // or roles. Only newer releases accept that.
             Command::LeaseRevoke(request) => {
                 let auth = &self.machine.auth;
                 let is_outdated = auth.is_enabled() && who.revision() < auth.revision();
@@ -145,7 +146,7 @@ impl Trial<'_> {
         Ok(releases_differ.then_some(RELEASES_DIFFER))
     }
 
-    /// Returns the error with which the machine rejects the proposal.
+    /// Applies the proposal to the state machine without keys, and returns the error if that rejects it.
     fn apply(&mut self, proposal: &Proposal) -> Result<Option<Error>> {
         let context = Context {
             index: self.machine.applied().map_or(1, |last| last.index + 1),
@@ -172,10 +173,12 @@ impl Trial<'_> {
         }
     }
 
-    /// Returns true if the database of etcd 3.4 may already contain the effect of `command`, and an earlier entry
-    /// depends on it. etcd 3.4 saves its applied index only with changes of keys and users, so its database may have
-    /// later changes of leases and alarms. A write that failed for lack of a lease, or because of an alarm, would then
-    /// succeed in the replay.
+    /// Returns true if an etcd 3.4 database may already contain the effect of `command`, and that could change the
+    /// result of an earlier log entry.
+    ///
+    /// etcd 3.4 saves its applied index only with changes of keys and users, so its database may have later changes of
+    /// leases and alarms. A write that failed for lack of a lease, or because of an alarm, would then succeed in the
+    /// replay.
     fn may_be_stored_early(&self, command: &Command) -> bool {
         match command {
             Command::LeaseGrant(it) => {

@@ -59,7 +59,7 @@ use crate::storage::engine::memory::Memory;
 /// The newest version of etcd whose files are known.
 const NEWEST: (u64, u64) = (3, 7);
 
-/// The size of the batches that [`Database::read`] passes on.
+/// Bytes of records that [`Database::read`] collects before it passes them to its callback.
 const BATCH_BYTES: u64 = 1 << 20;
 
 /// Exclusive upper limit for the version of a key. kv's index cannot store higher versions.
@@ -345,7 +345,7 @@ impl Database {
         Ok(small)
     }
 
-    /// All stored versions of all keys.
+    /// Iterates over all stored versions of all keys.
     pub fn key_values(&self) -> impl Iterator<Item = Result<KeyValue>> {
         self.changes().map(|change| Ok(change?.kv))
     }
@@ -415,7 +415,8 @@ impl Change {
     }
 }
 
-/// Checks that the changes after the last compaction are complete, and that each follows from the one before.
+/// Checks that no change after the last compaction is missing, and that each change of a key is consistent with its
+/// previous version.
 struct History {
     compacted: i64,
     last: Revision,

@@ -120,8 +120,8 @@ impl Directory {
             }
             match request {
                 Request::Members(change, member) => {
-                    // Do not limit learners if the database knows this member: etcd accepted it, and `--max-learners`
-                    // may have changed since.
+                    // Do not apply the limit on learners if etcd's database already knows the added member: etcd
+                    // accepted it, and `--max-learners` may have changed since.
                     let limit = match self.database.members.has_known(change.member_id) {
                         true => usize::MAX,
                         false => Rules::default().max_learners,
@@ -176,7 +176,8 @@ impl Directory {
         })
     }
 
-    /// Passes the entries that the database lacks to `keep`, as entries of kv's log.
+    /// Converts the log entries that etcd has not applied to its database into entries of kv's log, and passes them to
+    /// `keep`.
     pub fn convert_log(
         &self,
         keep: &mut dyn FnMut(Position, LogEntry) -> Result<()>,
@@ -231,10 +232,10 @@ impl Directory {
     }
 }
 
-/// Finds a known membership from which to replay the membership changes. Returns its log index, which is at most that
-/// of the database, its members, and whether v2 keys existed.
+/// Finds a known membership from which to replay the membership changes in the log. Returns its log index, its members,
+/// and whether v2 keys existed. The index is at most the database's applied index.
 ///
-/// Up to 3.5, the members in the database may be wrong, or ahead of its last entry. So this uses the newest valid
+/// Up to etcd 3.5, the members in the database may be wrong, or ahead of its last entry. So this uses the newest valid
 /// snapshot. Since 3.6, etcd trusts the database, and 3.7 runs without `.snap` files.
 fn earlier_members(snap: &Path, database: &Database, log: &Log) -> Result<(u64, Members, bool)> {
     for snapshot in log.snapshots().filter(|it| log.has_entries_after(it.index)) {

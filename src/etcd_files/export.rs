@@ -45,14 +45,14 @@ use crate::storage::disk;
 use crate::storage::disk::Disk;
 use crate::storage::disk::RealDisk;
 
-/// The cluster version in an export. It is that of the oldest supported etcd, because etcd rejects a version that is
-/// newer than its own.
+/// The cluster version that is written into an export. It is the oldest supported version of etcd, because etcd rejects
+/// a version that is newer than its own.
 const CLUSTER_VERSION: &str = "3.5.0";
 
 /// The directory inside the target in which an export is built.
 const UNFINISHED: &str = "export.part";
 
-/// The size of the buffers for writing and hashing the database.
+/// Size in bytes of the buffers for writing and hashing the exported database.
 const BUFFER_BYTES: usize = 1 << 20;
 
 type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
@@ -62,7 +62,8 @@ pub struct Export<'a> {
     pub machine: &'a Machine,
     /// The stored tables of the state machine.
     pub view: &'a dyn View,
-    /// Called with the size of each stored revision that was read. They add up to about the store's live bytes.
+    /// The progress callback. It gets the size in bytes of each revision record that was read. The sizes add up to
+    /// about the store's live bytes.
     pub progress: &'a dyn Fn(u64),
 }
 
@@ -198,7 +199,7 @@ impl Export<'_> {
         writer.finish().map_err(failed)
     }
 
-    /// Returns all buckets except that of the keys.
+    /// Returns all buckets of the exported bbolt database, except the `key` bucket.
     fn small_buckets(
         &self,
         cluster_version: Option<&str>,
@@ -222,8 +223,8 @@ impl Export<'_> {
             pair(key::AUTH_REVISION, auth.revision().to_be_bytes()),
         ];
         let leases = lessor.leases().records().into_iter();
-        // Clear each lease's checkpointed TTL. With its own checkpoints off, etcd would never clear it, and would limit
-        // every renewal to it.
+        // Clear each lease's checkpointed remaining TTL. An etcd that runs without lease checkpoints would never clear
+        // it, and every renewal would then extend the lease only by that remainder.
         let leases = leases.map(|it| LeaseRecord {
             remaining_ttl: 0,
             generation: 0,
@@ -350,7 +351,8 @@ fn snap_file(cluster: &Cluster, start: &SnapshotMetadata) -> Vec<u8> {
         v2_file("/0/version", CLUSTER_VERSION),
     ];
     let root = v2_directory("/", [v2_directory("/0", internal), v2_directory("/1", [])]);
-    // Omit `WatcherHub` from the v2 tree. With one that has no events, etcd would panic at the next change of a member.
+    // Omit `WatcherHub` from the v2 tree. A `WatcherHub` without events would make etcd panic at the next membership
+    // change.
     let tree = json!({"Root": root, "CurrentIndex": 1, "CurrentVersion": 2});
     let snapshot = messages::Snapshot {
         data: tree.to_string().into_bytes(),

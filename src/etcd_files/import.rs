@@ -40,7 +40,7 @@ use crate::text::human_size;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Disk space for the first log segments and the smallest storage engine.
+/// Bytes of disk space that even an empty member needs, for its first log segments and its storage engine.
 const BASE_BYTES: u64 = 16 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -73,7 +73,8 @@ pub fn run(dirs: &Dirs, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Gives a log in `--wal-dir` its final name. A crash may have interrupted the import just before this step.
+/// Renames kv's imported log in `--wal-dir` from its temporary name to its final name. A crash may have interrupted the
+/// import just before this step.
 fn rename_log(dirs: &Dirs) -> Result<()> {
     if let Some((unfinished, log)) = dirs.unfinished().wal.zip(dirs.own().wal)
         && unfinished.exists()

@@ -83,7 +83,8 @@ impl Members {
         self.current.contains_key(&id) || self.removed.contains(&id)
     }
 
-    /// Applies a change that describes `member`. Returns false if etcd rejects it: the log also has such changes.
+    /// Applies a membership change from etcd's log. `member` is the member that it adds or updates. Returns false for a
+    /// change that etcd rejects; rejected changes are in the log too.
     pub fn change(&mut self, change: &ConfChange, member: Member, max_learners: usize) -> bool {
         let id = change.member_id;
         let others = || self.current.values().filter(|other| other.id != id);

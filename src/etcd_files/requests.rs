@@ -56,7 +56,8 @@ impl Request {
             return Some(Request::Members(change, member));
         }
         let mut fields = fields(data)?;
-        // Field 5 identifies a v2 request: there it is always present and a number. In other requests it is a message.
+        // Field 5 tells the two request formats apart: a v2 request always has it, as a number. In a v3 request, field
+        // 5 is a message.
         if fields.contains(&(5, WireType::Varint)) {
             return Request::from_v2(&V2Request::decode(data).ok()?);
         }

@@ -25,7 +25,8 @@ use crate::proto::etcdserverpb::StatusResponse;
 struct Candidate {
     endpoint: String,
     status: StatusResponse,
-    /// True if a linearizable read succeeded. The member then has all writes that were acknowledged before.
+    /// True if a linearizable read on this member succeeded. The member then has all writes that were acknowledged
+    /// before that read.
     is_current: bool,
 }
 
@@ -97,7 +98,7 @@ async fn probe(endpoint: &str, config: &Config) -> client::Result<Candidate> {
     let is_current = status.leader != 0
         && match client.kv().range(request).await {
             Ok(_) => true,
-            // A permission error does not count against this member. The snapshot request will report it.
+            // A permission error does not mean that the member lags behind. The snapshot request will report the error.
             Err(error) => error.is(ApiError::PermissionDenied),
         };
     Ok(Candidate {

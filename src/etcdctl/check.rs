@@ -146,7 +146,8 @@ impl Perf {
 
 const PASS: &str = "PASS: ";
 const FAIL: &str = "FAIL: ";
-/// The prefix for a failed speed check. It is empty, because etcdctl prints these lines without `FAIL: `.
+/// The text before the message about too low a throughput. It is empty, because etcdctl prints that message without
+/// `FAIL: `.
 const TOO_SLOW: &str = "";
 
 /// Compares the measurements with the thresholds, and prints PASS or FAIL for each.
@@ -272,7 +273,7 @@ async fn compact_and_defrag(
     Ok(())
 }
 
-/// The results of the writes.
+/// The latencies and errors of the writes that a check has sent.
 #[derive(Default)]
 struct Outcome {
     took: Duration,
@@ -312,8 +313,8 @@ struct TestPrefix {
 }
 
 impl TestPrefix {
-    /// Fails if the prefix already has keys, because the check would count them and then delete them. The error
-    /// suggests the command line in the parameter `delete`.
+    /// Fails if the prefix already has keys, because the performance check would count them and then delete them.
+    /// `delete` is the command line that the error suggests for removing them.
     async fn empty(
         prefix: &str,
         delete: &str,
@@ -430,8 +431,8 @@ fn put(prefix: &[u8]) -> PutRequest {
     }
 }
 
-/// Returns a progress bar for `length` steps of `keys` keys each, and how far one step advances it. `kv` counts keys,
-/// and etcdctl counts steps.
+/// Returns a progress bar for `length` steps that write `keys` keys each, and the amount to add to the bar per step.
+/// The bar of `kv` counts keys, and that of etcdctl counts steps.
 fn bar(length: u64, keys: u64) -> (ProgressBar, u64) {
     if Voice::current() == Voice::Own {
         return (progress::keys(Voice::Own, "writing", length * keys), keys);

@@ -155,7 +155,8 @@ impl Operator {
             list = newer.unwrap_or(list);
             let answering = list.header.unwrap_or_default().member_id;
             let members = list.members.iter().filter_map(|member| {
-                // The given endpoint may be a tunnel to a member whose own URL cannot be reached.
+                // For the member behind the only configured endpoint, use that endpoint instead of the member's client
+                // URL. The endpoint may be a tunnel, and the client URL unreachable.
                 let url = match &self.config.endpoints[..] {
                     [given] if member.id == answering => given,
                     _ => member.client_ur_ls.first()?,

@@ -181,7 +181,7 @@ impl Context {
                 )));
             }
             // Store the discovered endpoints, because `config_of` uses them to decide which members may receive the
-            // credentials.
+            // password or token.
             if let (Voice::Own, Some(settings)) = (self.voice, &mut self.settings) {
                 settings.config.endpoints.clone_from(&config.endpoints);
                 settings.globals.discovery_srv.clear();
@@ -199,7 +199,7 @@ impl Context {
         Ok(client.with_timeout(None))
     }
 
-    /// Selects the only endpoint of the clients that are created from now on.
+    /// Makes all clients that are created from now on connect only to the given endpoint.
     pub fn use_endpoint(&mut self, endpoint: &str) -> Result<(), Failure> {
         let mut settings = self.settings()?.clone();
         settings.config = self.config_of(endpoint)?;

@@ -121,7 +121,7 @@ impl Del {
 /// The keys that a request would delete.
 struct Preview {
     count: i64,
-    /// The first `SAMPLE_KEYS` keys.
+    /// The first `SAMPLE_KEYS` of the keys that would be deleted, to show to the user.
     keys: Vec<String>,
 }
 

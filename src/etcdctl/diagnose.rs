@@ -25,10 +25,10 @@ use crate::text::human_size;
 /// Timeout for each diagnostic request. It is short because it delays the error message.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of lease IDs listed.
+/// Maximum number of existing lease IDs that are listed with the error about an unknown lease.
 const MAX_LISTED_LEASES: usize = 5;
 
-/// A kind of diagnostic query.
+/// What to ask the cluster in order to explain a failed command.
 #[derive(Clone, Copy)]
 enum Query {
     Members,
@@ -41,7 +41,7 @@ enum Query {
     Users,
 }
 
-/// The errors that trigger each query.
+/// Maps an error message to the query that can explain it.
 const QUERIES: &[(Query, &[ApiError])] = &[
     (
         Query::Members,

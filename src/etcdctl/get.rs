@@ -266,7 +266,7 @@ impl Render for RangeResponse {
     }
 }
 
-/// The reply to `--print-value-only`.
+/// The output of `get --print-value-only`: the values without their keys.
 struct ValuesOnly(RangeResponse);
 
 impl Render for ValuesOnly {

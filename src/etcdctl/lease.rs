@@ -188,8 +188,8 @@ async fn one_lease(
 /// Returns `None` if the caller must read `word` as an ID. An existing lease takes precedence over a key that looks like
 /// its ID, and 0 always means no lease.
 pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Result<Option<i64>, Failure> {
-    /// All commands print lease IDs with this many hexadecimal digits. Such a word is always read as an ID, without
-    /// looking for a key.
+    /// All commands print lease IDs with this many hexadecimal digits. An argument of that form is always read as a
+    /// lease ID, never as a key.
     const ID_DIGITS: usize = 16;
     let id = go::parse_int(&word.to_string_lossy(), 16).ok();
     let is_id = id.is_some_and(|id| id == 0 || word.len() == ID_DIGITS);
@@ -197,7 +197,7 @@ pub async fn lease_of_key(word: &OsStr, context: &mut Context) -> Result<Option<
         return Ok(None);
     }
     let client = context.client().await?;
-    // Read the whole key: with `keys_only`, etcd 3.7 omits the lease.
+    // Read the key with its value: with `keys_only`, etcd 3.7 omits the lease.
     let request = RangeRequest {
         key: word.as_bytes().to_vec(),
         ..Default::default()

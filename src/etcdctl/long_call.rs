@@ -15,7 +15,7 @@ use crate::proto::etcdserverpb::StatusRequest;
 use crate::proto::etcdserverpb::StatusResponse;
 use crate::text::human_size;
 
-/// Returns the client for a long call, and the status of its member if progress is shown.
+/// Returns the client for a defragment, hash or compact call. If progress is shown, also returns the member's status.
 ///
 /// If the member responds, the call has no default timeout: the user sees it run, and can press Ctrl-C.
 pub async fn prepare(client: &Client, context: &Context) -> (Client, Option<StatusResponse>) {
@@ -34,7 +34,7 @@ pub async fn status(client: &Client) -> Option<StatusResponse> {
     client.maintenance().status(StatusRequest {}).await.ok()
 }
 
-/// Formats a size from a status.
+/// Formats a database size from a Status response.
 pub fn size(bytes: i64) -> String {
     human_size(bytes.max(0) as u64)
 }

@@ -32,7 +32,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
 
-/// Keys per range request.
+/// Number of keys per range request while the existing keys are copied.
 const PAGE: i64 = 1000;
 
 /// How often the number of copied keys is printed.

@@ -77,14 +77,15 @@ macro_rules! commands {
             async fn run_async(self, context: &mut Context) -> Result<(), Failure> {
                 match self {
                     $($(Command::$command(command) => command.run(context).await,)+)*
-                    // Not reached for the `shell` command. `run` starts the shell outside the async runtime, because it
-                    // blocks on input and on child processes.
+                    // Not reached for the `shell` command: `run` starts the shell outside the async runtime, because
+                    // the shell blocks on input and on child processes.
                     Command::Shell(_) => Ok(()),
                 }
             }
         }
 
-        /// Words that users know from other tools, the commands that `kv` runs for them, and their groups.
+        /// Each row is an alias that users know from other tools, the command that `kv` runs for it, and its group in
+        /// the help.
         const ALIASES: &[(&str, &str, Group)] = &[$($($(($alias, $words, Group::$group),)+)?)*];
     };
 }
@@ -191,7 +192,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     if let Some(note) = redis::wildcard_note(&line).filter(|_| progress::is_shown(voice)) {
         cli::remark(note);
     }
-    // The line has passed kv's own parser. If clap rejects it, that parser is missing one of clap's rules.
+    // `cli::parse` has already accepted this command line. If clap rejects it, `cli::parse` lacks one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let ctl = matches.and_then(|matches| Ctl::from_arg_matches(&matches));
     let ctl = ctl.map_err(|error| Failure::error(error.to_string().trim_end()))?;

@@ -178,7 +178,8 @@ impl Range {
         let mut keys = parse::bytes(self.words[position..].to_vec()).into_iter();
         let key = keys.next().unwrap_or_default();
         if key.is_empty() && !(self.prefix && self.from_key) {
-            // An empty key means the smallest key, or all keys with a range flag. An `endkey` is ignored.
+            // The key argument is empty. With `--prefix` or `--from-key`, that selects all keys, and otherwise the
+            // smallest key. The `endkey` argument is ignored.
             let end = if self.prefix || self.from_key {
                 vec![0]
             } else {

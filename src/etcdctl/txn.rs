@@ -135,7 +135,8 @@ fn written_keys(request: &TxnRequest) -> Keys {
         .cloned()
         .unwrap_or_default();
     let end = match ends.and_then(|ends| ends.into_iter().max()) {
-        // Replace a trailing zero byte with `!`, because a command line argument cannot contain a zero byte.
+        // The range end goes into the suggested `undo` command, and a command line argument cannot contain a zero byte.
+        // So replace a trailing zero byte with `!`.
         Some(end) => end
             .strip_suffix(&[0])
             .map_or_else(|| end.clone(), |last| [last, b"!"].concat()),

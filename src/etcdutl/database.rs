@@ -115,7 +115,8 @@ impl Database {
         read.map_err(read_failure)
     }
 
-    /// Like [`Database::status`], but for a file of etcd the revision is that of the last change, which etcdutl prints.
+    /// Like [`Database::status`], but for a file that etcd wrote, it reports the revision of the last stored change, as
+    /// etcdutl does.
     pub fn printed_status(&self, bar: &ProgressBar) -> Result<Status, Failure> {
         let Database::Etcd(file) = self else {
             return self.status(bar);
@@ -220,13 +221,15 @@ impl Member {
         let member = snap.parent().unwrap_or(snap);
         let lock = retry_while_in_use(timeout, || disk::lock_dir(member))?;
         let open = || {
-            // Finish an interrupted replacement of the storage engine before opening it.
+            // If the member stopped while a snapshot was replacing its storage engine's files, finish that replacement
+            // first.
             successor::recover(&RealDisk, snap)?;
             let kind = engine::find(snap)?.unwrap_or_default();
             Tables::open(
                 engine::open(kind, snap)?,
                 buffer::Options::default(),
-                // Report the whole Raft log as durable: offline tools write nothing that must wait for a log entry.
+                // Tell the storage engine that the whole Raft log is durable, so that it never waits for the log.
+                // Offline tools apply no log entries.
                 Box::new(|| u64::MAX),
                 Box::new(|_| {}),
             )

@@ -161,7 +161,7 @@ fn run(voice: Voice, args: &[OsString]) -> Result<(), Failure> {
     hashkv::check(&line)?;
     parse::check_required(&line)?;
     parse::check_extra_words(&line)?;
-    // The line has passed kv's own parser. If clap rejects it, that parser is missing one of clap's rules.
+    // `cli::parse` has already accepted this command line. If clap rejects it, `cli::parse` lacks one of clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let utl = matches.and_then(|matches| Utl::from_arg_matches(&matches));
     let Utl {

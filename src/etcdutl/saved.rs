@@ -197,7 +197,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Returns the next pair if its key is less than `to`.
+    /// Returns the next key and value of the revisions table, if that key is less than `to`.
     fn next(&mut self, to: Option<&[u8]>) -> Result<Option<Pair>, ReadError> {
         let mut piece = Vec::new();
         while self.ahead.is_empty() {

@@ -30,7 +30,8 @@ pub enum Action {
     Kill,
 }
 
-/// An optional action and the name of its member. The reply contains the state of all members.
+/// A request to the running `kv local up`: an action and the name of the member to apply it to, or `None` to only read
+/// the state. The reply contains the state of all members.
 #[derive(Serialize, Deserialize)]
 pub struct Request(pub Option<(Action, String)>);
 
@@ -72,7 +73,8 @@ impl State {
     }
 }
 
-/// Returns the socket path via the directory's descriptor, because socket paths are limited to about 100 bytes.
+/// Returns a short path to the control socket, through the file descriptor of its directory. The real path may exceed
+/// the limit of about 100 bytes for Unix sockets.
 fn socket(dir: &File) -> PathBuf {
     format!("/proc/self/fd/{}/control.sock", dir.as_raw_fd()).into()
 }

@@ -70,7 +70,8 @@ impl Member {
     }
 }
 
-/// The cluster requested on the command line. `None` keeps the value of the existing cluster.
+/// The command line options that describe the local cluster. For an option that is `None`, an existing cluster keeps
+/// its value.
 pub struct Options {
     pub members: Option<u16>,
     pub base_port: Option<u16>,

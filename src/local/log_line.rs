@@ -9,7 +9,7 @@ use crate::telemetry::Level;
 /// One line of a member's log.
 #[derive(Debug, PartialEq, Eq)]
 pub enum LogLine {
-    /// The member became leader in this term.
+    /// The log line says that the member became leader in this Raft term.
     BecameLeader(u64),
     Message(Level, String),
 }

@@ -15,7 +15,7 @@ use crate::runtime::task::Task;
 /// Capacity of the output queue: many screens of text, so that a briefly stalled terminal does not fill it.
 const QUEUED_LINES: usize = 1024;
 
-/// How long to wait for the queue to drain on exit.
+/// How long `kv local up` waits on exit for the queued lines to be printed.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// ANSI colours for member names. Red means an error, and the bright colours are unreadable on a light background.

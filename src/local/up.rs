@@ -111,7 +111,7 @@ struct Cluster {
     members: Vec<Member>,
     processes: Vec<Process>,
     phase: Phase,
-    /// True if the members already had data.
+    /// True if the members had data directories before this run of `kv local up`.
     had_data: bool,
     /// The last member that logged that it became leader.
     leader: Option<usize>,

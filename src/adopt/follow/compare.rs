@@ -11,8 +11,8 @@ use crate::proto::etcdserverpb::RangeRequest;
 
 /// The target size of one page of compared keys. etcd counts all later keys for each page, so small pages are slow.
 const PAGE_BYTES: usize = 8 << 20;
-/// The number of keys in the first page of a comparison. It at most doubles with each page, because later values may be
-/// larger.
+/// Number of keys in the first page when the keys of the two clusters are compared. The page size at most doubles from
+/// page to page, because later values may be larger.
 const FIRST_PAGE_KEYS: usize = 16;
 const MAX_PAGE_KEYS: usize = 4096;
 

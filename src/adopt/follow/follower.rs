@@ -1,7 +1,7 @@
-//! Keeps the copy of the source cluster up to date. Keys are copied from a watch. Leases, users and compactions are
-//! polled.
+//! Keeps the destination cluster (the copy) up to date with the source cluster. Keys are copied from a watch. Leases,
+//! users and compactions are polled.
 //!
-//! Only one request changes the copy at a time.
+//! Only one request changes the destination cluster at a time.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -42,9 +42,10 @@ use crate::proto::kvpb::LeaseRecord;
 use crate::proto::kvpb::follow_request::Step;
 use crate::proto::mvccpb::KeyValue;
 
-/// Target size of one request with changes for the copy. A revision is never split, so a request can be larger.
+/// Target size in bytes of one request that sends changes to the destination cluster. A revision is never split, so a
+/// request can be larger.
 const STEP_BYTES: usize = 1 << 20;
-/// The maximum number of leases in one request to the copy. Such a request stays below [`STEP_BYTES`].
+/// Maximum number of leases in one request to the destination cluster, so that the request stays below [`STEP_BYTES`].
 const STEP_LEASES: usize = 10_000;
 /// Maximum number of concurrent transactions when changes are written to an etcd.
 const MAX_TXNS: usize = 64;
@@ -58,29 +59,31 @@ const COMPARE_PAUSE: Duration = Duration::from_secs(10);
 /// low.
 const PAUSE_FACTOR: u32 = 10;
 
-/// A cut-over begins only if the copy has just caught up in less than this time. Catching up during the cut-over takes
-/// about as long.
+/// A cut-over begins only if the destination cluster has just caught up with the source in less than this time. Writes
+/// are blocked for about as long during the cut-over.
 const MAX_CATCH_UP: Duration = Duration::from_millis(250);
 
-/// The watch on the source counts as broken if it sends nothing for this long while the copy is behind.
+/// The watch on the source cluster counts as broken if it sends nothing for this long while the destination cluster is
+/// behind.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Follower {
     pub source: Side,
     pub target: Side,
-    /// True if the copy is a kv cluster. False if it is written only through etcd's API.
+    /// True if the destination cluster runs kv. False if it is written only through etcd's API.
     pub is_kv: bool,
-    /// The revision of the copy. It is shared with the task that compares the clusters.
+    /// The revision that the destination cluster has reached. It is shared with the task that compares the clusters.
     revision: Rc<Cell<i64>>,
-    /// The copy is compacted at least up to this revision.
+    /// The destination cluster is compacted at least up to this revision.
     compacted: i64,
-    /// IDs of the leases that the copy is known to have with the correct TTL.
+    /// IDs of the leases that the destination cluster is known to have with the correct TTL.
     leases: BTreeSet<i64>,
-    /// Whether authentication was on in the source, and its auth revision, when its users were last checked. Initially
-    /// these are the values of the copy.
+    /// Whether authentication was on in the source cluster, and its auth revision, when its users were last checked.
+    /// Initially these are the values of the destination cluster.
     auth: Option<(bool, u64)>,
     watcher: Option<Watcher>,
-    /// The CORRUPT alarm that this cut-over has raised on the source, to mark it as replaced by the copy.
+    /// The CORRUPT alarm that this cut-over has raised on the source cluster, to mark it as replaced by the destination
+    /// cluster.
     retired: Option<Fence>,
 }
 
@@ -107,8 +110,8 @@ impl Follower {
         Ok(self.revision() < self.source.revision().await?)
     }
 
-    /// Fails unless the copy equals the source at the copy's revision, and the source has not compacted the later
-    /// changes.
+    /// Fails unless both clusters have the same data at the destination's revision, and the source has not compacted
+    /// the changes after it.
     pub async fn check_common_history(&self) -> Result<()> {
         let (source, target, revision) = (&self.source, &self.target, self.revision());
         self.source_revision().await?;
@@ -121,7 +124,7 @@ impl Follower {
         compare::compare(source, target, revision).await
     }
 
-    /// Returns the source's revision. Fails if the copy has a higher one.
+    /// Returns the source cluster's revision. Fails if the destination cluster has a higher one.
     async fn source_revision(&self) -> Result<i64> {
         let (ours, theirs) = (self.source.revision().await?, self.revision());
         if ours < theirs {
@@ -134,9 +137,11 @@ impl Follower {
         Ok(ours)
     }
 
-    /// Copies a snapshot, unless a watch can deliver all that is missing. This also continues an interrupted copy.
+    /// Copies a snapshot of the source cluster if the destination is empty, or if the source has compacted the changes
+    /// that the destination lacks. This also continues an interrupted snapshot copy.
     ///
-    /// If the source has compacted a deletion that the copy has missed, the next comparison fails.
+    /// If the source has compacted a deletion that the destination has missed, the next comparison of the clusters
+    /// fails.
     pub async fn copy_if_needed(&mut self) -> Result<()> {
         let newest = self.source_revision().await?;
         if self.revision() > 1 && !self.source.has_compacted(self.revision()).await? {
@@ -166,8 +171,8 @@ impl Follower {
         self.compact(head.compacted).await
     }
 
-    /// Copies changes and compares the clusters periodically. Returns when a cut-over is requested, a comparison has
-    /// succeeded, and the copy lags little.
+    /// Copies changes, and compares the clusters periodically. Returns when a cut-over is requested, a comparison has
+    /// succeeded, and the destination cluster has nearly caught up.
     pub async fn follow_until(&mut self, cut_over: &Trigger) -> Result<()> {
         let (source, target, revision) = (
             self.source.clone(),
@@ -220,7 +225,8 @@ impl Follower {
         }
     }
 
-    /// Copies the last changes after writes to the source were blocked, and checks that the copy is complete.
+    /// Copies the last changes after writes to the source cluster were blocked, and checks that the destination cluster
+    /// is complete.
     pub async fn drain(&mut self) -> Result<()> {
         self.copy_rest().await?;
         // Compare the numbers of keys, because a watch can miss a deletion that is compacted at the same time.
@@ -235,8 +241,9 @@ impl Follower {
         }
     }
 
-    /// Reads the changes since [`Follower::drain`], because another process may have unblocked the source before it was
-    /// retired. Fails if the source was also retired in favour of another cluster.
+    /// Copies the last changes again, after the source cluster was marked as replaced. Another process may have allowed
+    /// writes to the source since [`Follower::drain`]. Fails if the source is also marked as replaced by another
+    /// cluster.
     pub async fn drain_retired(&mut self) -> Result<()> {
         self.retired = Some(Fence::new(Stage::Retired, self.target.copy_id));
         self.copy_rest().await
@@ -282,7 +289,7 @@ impl Follower {
         self.target.check(response).map(drop)
     }
 
-    /// Applies to the copy all writes that the source has acknowledged so far.
+    /// Applies to the destination cluster all writes that the source cluster has acknowledged so far.
     async fn catch_up(&mut self) -> Result<()> {
         let newest = self.source_revision().await?;
         while self.revision() < newest {
@@ -353,8 +360,8 @@ impl Follower {
         }
     }
 
-    /// Sends complete revisions to a kv copy. Revisions up to `compacted` may be missing, because the source has
-    /// compacted them.
+    /// Sends complete revisions to a destination cluster that runs kv. Revisions up to `compacted` may be missing,
+    /// because the source has compacted them.
     async fn append(&mut self, records: Vec<FollowRecord>, compacted: i64) -> Result<()> {
         let (mut records, mut step, mut bytes) = (records.into_iter().peekable(), Vec::new(), 0);
         while let Some(record) = records.next() {
@@ -377,7 +384,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Writes complete revisions to an etcd copy, one transaction for each.
+    /// Writes complete revisions to a destination cluster that runs etcd, one transaction per revision.
     async fn replay(&mut self, records: &[FollowRecord]) -> Result<()> {
         let changes: Vec<&KeyValue> = records.iter().filter_map(|it| it.kv.as_ref()).collect();
         for id in changes.iter().map(|kv| kv.lease).filter(|id| *id != 0) {
@@ -393,8 +400,8 @@ impl Follower {
         while !rest.is_empty() {
             let written = replay::revisions(&self.target, &rest[..window.min(rest.len())]).await?;
             self.revision.set(self.revision() + written as i64);
-            // Adapt the number of concurrent transactions to how many succeeded. Those that etcd reorders have no
-            // effect, and waste its time.
+            // Adapt the number of concurrent transactions to how many have just succeeded. A transaction that etcd
+            // applies out of order has no effect, and must be sent again.
             (rest, window) = (&rest[written..], (window / 2 + written + 1).min(MAX_TXNS));
         }
         Ok(())
@@ -430,13 +437,13 @@ impl Follower {
         Ok(())
     }
 
-    /// Grants and revokes leases on the copy. Returns false if the TTL of a listed lease could not be read. Fails if
-    /// another process has cut over.
+    /// Grants and revokes leases on the destination cluster, to match the source. Returns false if the TTL of a source
+    /// lease could not be read. Fails if another process has completed a cut-over.
     async fn poll_leases(&mut self) -> Result<bool> {
         let (source, target) = (&self.source, &self.target);
         let (ours, theirs) = tokio::try_join!(source.leases(), target.leases())?;
-        // Check for another cut-over after listing the leases. A copy that has taken over has leases of its own, which
-        // must not be revoked.
+        // After listing the leases, check that no other process has completed a cut-over. The destination cluster would
+        // then have leases of its own, which must not be revoked.
         self.check_retirement().await?;
         self.leases
             .retain(|id| ours.contains(id) && theirs.contains(id));
@@ -480,7 +487,8 @@ impl Follower {
         Ok(self.leases.len() == ours.len())
     }
 
-    /// Copies the users if they have changed. Returns false if the source does not report such changes.
+    /// Copies users and roles from the source cluster if its auth revision has changed. Returns false if the source
+    /// does not report an auth revision.
     async fn poll_users(&mut self) -> Result<bool> {
         let auth = self.source.auth_status(self.auth).await?;
         if auth.is_none() || auth == self.auth {
@@ -499,8 +507,8 @@ impl Follower {
         Ok(true)
     }
 
-    /// Copies the users of a source that does not report their changes, if either cluster has any. Writes stay blocked
-    /// while the snapshot is downloaded.
+    /// Copies users and roles from a source cluster that reports no auth revision, if either cluster has any. This
+    /// downloads a snapshot, and writes to the source stay blocked meanwhile.
     async fn copy_unversioned_users(&self) -> Result<()> {
         for side in [&self.source, &self.target] {
             let auth = side.client.auth();
@@ -525,8 +533,8 @@ impl Follower {
     }
 }
 
-/// Compares the clusters at the copy's current `revision`, repeatedly. The first success sets `is_verified` and wakes a
-/// waiting cut-over. Returns only with an error.
+/// Repeatedly compares the clusters at the destination's current `revision`. The first match sets `is_verified` and
+/// wakes a waiting cut-over. Returns only with an error.
 async fn compare_periodically(
     source: &Side,
     target: &Side,

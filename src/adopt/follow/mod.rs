@@ -1,4 +1,5 @@
-//! `kv adopt follow`: keeps a copy of a running cluster, and cuts over to it.
+//! `kv adopt follow`: copies a running source cluster to a destination cluster (the copy), and cuts over to the
+//! destination.
 //!
 //! The command stores nothing. Each attempt reads the state of the migration from the two clusters, so a retry after an
 //! error is the same as a start after a crash. `docs/architecture.md` has the design.
@@ -121,7 +122,8 @@ impl Follow {
         outcome
     }
 
-    /// Returns the client configurations of the source and the copy. Both have the same user, because users are copied.
+    /// Returns the client configurations of the source and the destination cluster. Both have the same user, because
+    /// users are copied.
     fn configs(&self, context: &mut Context) -> std::result::Result<(Config, Config), Failure> {
         if self.from.is_empty() {
             return Err(Failure::args(
@@ -168,8 +170,8 @@ struct Migration {
     has_started: bool,
     lock: Option<UnixListener>,
     renewer: Option<Renewer>,
-    /// The CORRUPT alarm that was cleared on an etcd copy so that changes can be written to it. If the command fails,
-    /// it raises this alarm again to block writes.
+    /// The CORRUPT alarm that was cleared on a destination etcd cluster, so that changes can be written to it. If the
+    /// command fails, it raises this alarm again to block writes.
     unfenced: Option<Fence>,
     /// The fence (CORRUPT alarm) that blocks writes to the source, while the cut-over can still be cancelled.
     blocked: Option<Fence>,
@@ -178,7 +180,8 @@ struct Migration {
 }
 
 impl Migration {
-    /// Runs the migration, and retries after temporary errors. Returns when the copy has taken over.
+    /// Runs the migration, and retries after temporary errors. Returns when the destination cluster has replaced the
+    /// source.
     async fn run(&mut self, cut_over: &Trigger) -> Result<()> {
         let mut reported = String::new();
         loop {
@@ -262,7 +265,7 @@ impl Migration {
         self.cut_over(&mut follower).await
     }
 
-    /// Prepares the copy for the changes of the source.
+    /// Prepares the destination cluster to receive the changes of the source cluster.
     async fn begin(&mut self, follower: &Follower, fences: &[Fence]) -> Result<()> {
         if follower.is_kv {
             return follower.step(Step::Begin(true)).await;
@@ -308,7 +311,8 @@ impl Migration {
         Ok(())
     }
 
-    /// Lets the copy take over from the replaced source. The copy's leases get their full TTL from now on.
+    /// Lets the destination cluster accept writes, after the source was marked as replaced. The destination's leases
+    /// restart with their full TTL.
     async fn finish(&mut self, follower: &mut Follower) -> Result<()> {
         follower.drain_retired().await?;
         match self.renewer.as_mut().filter(|_| !follower.is_kv) {
@@ -318,8 +322,8 @@ impl Migration {
         Ok(())
     }
 
-    /// After a failure, unblocks the source and blocks the copy, as far as that is safe. Opens new connections, because
-    /// a member may have failed.
+    /// After a failure, allows writes to the source cluster and blocks writes to the destination, as far as that is
+    /// safe. Opens new connections, because a member may have failed.
     async fn clean_up(&self) {
         if let Some(fence) = self.blocked {
             let cleared = async {

@@ -76,7 +76,8 @@ pub async fn revisions(target: &Side, revisions: &[Vec<&KeyValue>]) -> Result<us
     if !applied.is_empty() && applied.iter().zip(first..).all(|(is, due)| *is == due) {
         return Ok(applied.len());
     }
-    // Another client may have written to the copy. Retry, because each attempt begins by comparing the clusters.
+    // Another client may have written to the destination cluster. Retrying is safe, because each attempt begins by
+    // comparing the clusters.
     Err(Stop::Retry(format!(
         "{target} has changed unexpectedly after revision {}",
         first - 1
@@ -173,8 +174,8 @@ pub async fn grant(target: &Side, id: i64, ttl: i64) -> Result<()> {
     }
 }
 
-/// Revokes a lease on the copy, unless keys are still attached to it. The deletion of those keys arrives later, as a
-/// revision of the source.
+/// Revokes a lease on the destination cluster, unless keys are still attached to it. The deletion of those keys arrives
+/// later, as a revision of the source.
 pub async fn revoke(target: &Side, id: i64) -> Result<()> {
     let leases = target.client.lease();
     let lease = leases.time_to_live(LeaseTimeToLiveRequest { id, keys: true });
@@ -201,9 +202,11 @@ pub async fn compact(target: &Side, revision: i64) -> Result<()> {
 /// Renews all leases of a cluster until it is dropped, also while the source is down. It uses all endpoints at
 /// the same time, because waiting for a member that hangs takes longer than a short TTL.
 pub struct Renewer {
-    /// The number of calls of [`Renewer::wait`]. An increase starts the next round of renewals at once.
+    /// Counts the requests for an immediate renewal of all leases. [`Renewer::wait`] increments it, which starts the
+    /// next round of renewals.
     requested: watch::Sender<u64>,
-    /// The number of calls of [`Renewer::wait`] that were made before the start of the last complete round of renewals.
+    /// The value that `requested` had when the last complete round of renewals began. [`Renewer::wait`] waits until it
+    /// covers the caller's request.
     renewed: watch::Receiver<u64>,
     _tasks: task::Set,
 }

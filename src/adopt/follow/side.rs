@@ -48,7 +48,8 @@ pub struct Side {
     endpoint: String,
     /// The cluster ID.
     pub id: u64,
-    /// The ID by which the source's fences (CORRUPT alarms) name this cluster as the copy. See [`Side::identify_copy`].
+    /// The ID that the source's CORRUPT alarms use to name this cluster as the destination of the migration. See
+    /// [`Side::identify_copy`].
     pub copy_id: u64,
     pub client: Client,
     http: Endpoint,
@@ -146,7 +147,8 @@ impl Side {
             return Ok(None);
         };
         let revision = revision as u64;
-        // etcd logs each failed login, so avoid it: turning authentication off changes the revision.
+        // If the auth revision is unchanged, authentication is still on, because turning it off changes the revision.
+        // So skip the test login below, whose failure etcd would log.
         if last == Some((true, revision)) {
             return Ok(last);
         }

@@ -53,7 +53,7 @@ impl Part {
 }
 
 impl Outcome {
-    /// Sets the heading of each part, for etcd's format.
+    /// Sets the heading that etcd's report format prints before the results of each request type.
     pub fn with_headings<const PARTS: usize>(mut self, headings: [String; PARTS]) -> Outcome {
         for (part, heading) in self.parts.iter_mut().zip(headings) {
             part.before = heading;
@@ -61,13 +61,14 @@ impl Outcome {
         self
     }
 
-    /// Adds an empty line after each part, for etcd's format.
+    /// Makes etcd's report format print an empty line after the results of each request type.
     pub fn with_blank_lines(mut self) -> Outcome {
         self.parts.iter_mut().for_each(|part| part.after = "\n");
         self
     }
 
-    /// Marks the load as one that etcd's tool does not have, and drops the parts without requests.
+    /// Marks the load as one that etcd's tool does not have, and drops the results of request types that were never
+    /// sent.
     pub fn own_load(mut self) -> Outcome {
         self.parts
             .retain(|part| part.report.requests() + part.report.failures() > 0);

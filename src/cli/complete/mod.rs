@@ -46,7 +46,7 @@ const FILES: &[&str] = &["file", "filename", "cert", "--key", "-key"];
 /// A flag or argument whose name ends with one of these suffixes is completed with directory names.
 const DIRECTORIES: &[&str] = &["dir"];
 
-/// Maximum number of candidates from one directory.
+/// Maximum number of file names from one directory that completion offers.
 const MAX_FILES: usize = 1000;
 
 /// A completion candidate and its description.
@@ -76,7 +76,7 @@ pub struct Cursor<'a> {
     pub path: Vec<&'a Command>,
     /// The flags that were given, by long name.
     pub flags: BTreeMap<String, Vec<OsString>>,
-    /// The prefix of the candidate that is already typed.
+    /// The text that is already typed. Every completion candidate must start with it.
     pub typed: String,
     /// The part of the current word that precedes the candidate, such as `--order=`.
     before: String,
@@ -87,7 +87,7 @@ enum Next<'a> {
     Command,
     Flag,
     Value(&'a Arg),
-    /// A positional argument, by index.
+    /// The cursor is on the positional argument with this index.
     Word(usize),
 }
 
@@ -234,7 +234,7 @@ impl<'a> Cursor<'a> {
         named.collect()
     }
 
-    /// Returns true if the last argument may be given more than once.
+    /// Returns true if the command's last positional argument may be given more than once.
     fn repeats(&self) -> bool {
         usage(self.command()).trim_end().ends_with("...")
     }

@@ -151,7 +151,8 @@ fn message(name: &str, mut encoded: &[u8], depth: usize) -> Option<Json> {
                 Json::List(items) => items.push(value),
                 _ => return None,
             },
-            // If a field is repeated, its last value counts. So the list stays short, and searching it stays cheap.
+            // Merge the fields of the inlined message into its parent. A field that occurs again replaces the earlier
+            // value, so malformed input cannot make the field list long and slow to search.
             Shape::Inline => {
                 for (name, value) in value.into_fields() {
                     *at(&mut fields, &name, Json::Null) = value;

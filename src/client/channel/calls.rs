@@ -323,7 +323,7 @@ impl Channel {
             return self.size() > 1;
         }
         match error.code() {
-            // The caller's deadline has not passed, so the server's own timeout expired. Retry only repeatable calls.
+            // The caller's deadline has not passed, so the server's own timeout expired. Retry only idempotent calls.
             // etcd's client retries every call here, even a write that was already applied.
             Code::DeadlineExceeded | Code::Cancelled => repeatable,
             Code::Unavailable => repeatable || error.is_unsent(),

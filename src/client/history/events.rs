@@ -1,8 +1,8 @@
-//! Reads the events of a range up to a revision.
+//! Reads the past events of a key range, up to a given revision.
 //!
 //! A watch does not report that it has sent all past events. If the range has no event at the last revision, only a
-//! progress notification shows that. Old versions of etcd send this notification too early. There, all keys are watched,
-//! because each revision then has an event.
+//! progress notification shows that. Old versions of etcd send this notification too early. With those versions, the
+//! watch covers all keys, because each revision then has an event.
 
 use std::time::Duration;
 
@@ -34,8 +34,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 pub enum Wanted {
     Changes,
     ChangesWithPrevious,
-    /// Only deletions are needed. The watch asks kv to filter out puts. It does not ask etcd, which would send nothing
-    /// while it skips them, so that the watch could time out.
+    /// The caller needs only deletions. A kv server is asked to filter out puts. etcd is not: it would send nothing
+    /// while it skips them, and the watch could time out.
     Deletions,
 }
 
@@ -59,7 +59,7 @@ impl Events {
     ) -> Result<Events> {
         let trusts_progress = match client.maintenance().status(StatusRequest {}).await {
             Ok(status) => has_ordered_progress(&status.version),
-            // Only recent versions restrict the status to root.
+            // Only recent servers restrict the Status call to root, and their progress notifications are reliable.
             Err(error) if error.is(ApiError::PermissionDenied) => true,
             Err(error) => return Err(error.into()),
         };

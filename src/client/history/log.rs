@@ -24,7 +24,7 @@ const FIRST_WINDOW_REVISIONS: i64 = 1000;
 /// changed key needs few watches.
 const WINDOW_GROWTH: i64 = 8;
 
-/// Size limit for one page of results, which is a list of key versions or of revisions.
+/// Maximum bytes in one page of results, which bounds the client's memory. A page lists key versions or revisions.
 const MAX_PAGE_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// Returns the action that led to a version. `None` stands for a deletion.
+    /// Returns the kind of change that produced a version of a key. The argument `None` stands for a deletion.
     pub fn of(kv: Option<&KeyValue>) -> Action {
         match kv {
             None => Action::Delete,
@@ -265,7 +265,8 @@ pub async fn versions(client: &Client, key: &[u8], until: i64, limit: usize) -> 
         let kv = read(client, key, at).await?;
         let revision = match &kv {
             Some(kv) => kv.mod_revision,
-            // A read does not return the revision of a deletion, so search the events for it.
+            // The key does not exist at this revision. A read does not tell when it was deleted, so search the watch
+            // events for the deletion.
             None => match log(client, &filter, bounds.oldest, at, 1).await {
                 Ok((deletions, _)) => deletions.first().map_or(0, |it| it.revision),
                 Err(error) if versions.is_empty() => return Err(error),

@@ -58,7 +58,8 @@ pub enum Error {
         "no revision is known for that time: its changes are compacted, or were imported from etcd"
     )]
     TooEarly,
-    /// A transaction of [`Plan::apply`] found that keys have changed since the undo was planned, and wrote nothing.
+    /// Keys have changed since the undo was planned. The transaction of [`Plan::apply`] that detected this wrote
+    /// nothing.
     #[error("another client has changed the keys since the preview")]
     Changed,
     #[error("the changes are too large to undo at once: undo them for longer prefixes, one by one")]

@@ -60,8 +60,8 @@ impl Keys {
     }
 }
 
-/// The oldest and the newest revision that can be read. The events of all these revisions are available, except those
-/// of the oldest.
+/// The oldest and the newest revision that can be read. A watch can deliver the events of every revision after the
+/// oldest one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
     pub oldest: i64,

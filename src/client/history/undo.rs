@@ -41,14 +41,16 @@ const BATCH_BYTES: usize = 1_500_000;
 /// comparison, etcd loads all values while it blocks other writes, and kv rejects a range of 100,000 keys.
 const MAX_GUARDED_KEYS: usize = 10_000;
 
-/// If a revision changed at most this many keys, each one is read separately, because they may be far apart.
+/// To undo a revision that changed at most this many keys, each key is read separately. One range read could return
+/// many unrelated keys between them.
 const MAX_SINGLE_READS: usize = 128;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// Undo all changes after this revision.
     To(i64),
-    /// Undo the changes after the first revision up to the second, and skip the keys that have changed again.
+    /// Undo the changes after the first given revision, up to and including the second. Keys that have changed again
+    /// since are skipped.
     Between(i64, i64),
     /// Like `Between`, for the changes of one revision.
     Revert(i64),
@@ -61,7 +63,7 @@ pub struct Undo {
     /// If true, keys whose lease has ended are restored without a lease. By default they are skipped, because a lock
     /// without a lease would never be released.
     pub without_lease: bool,
-    /// The memory limit for the plan.
+    /// Maximum bytes of memory for the undo's plan, which holds the keys and their old values.
     pub max_bytes: usize,
 }
 
@@ -113,7 +115,7 @@ pub struct Step {
     /// The key's lease when the plan was created.
     current_lease: i64,
     has_same_value: bool,
-    /// The number of existing keys in the undo's range that sort before this key.
+    /// The position of this step's key in the undo's key range: the number of existing keys that sort before it.
     position: usize,
 }
 
@@ -187,7 +189,7 @@ pub struct Plan {
     /// The writes, in the order of their keys.
     pub steps: Vec<Step>,
     pub skipped: Vec<Step>,
-    /// True if the revisions to undo changed none of the keys. Always false for [`Target::To`].
+    /// True if the revisions to undo changed no key in the requested range. Always false for [`Target::To`].
     pub is_unrelated: bool,
     keys: Keys,
     /// True if the undo must fail when any key in the range has changed after revision `at`, even a key that it does
@@ -197,7 +199,8 @@ pub struct Plan {
     existing: usize,
 }
 
-/// Finds the writes that undo changes, if the store is still at revision `at`. 0 stands for the newest revision.
+/// Plans an undo: finds the writes that restore the old values. The plan is based on the data at revision `at`, where 0
+/// stands for the newest revision.
 pub async fn plan(client: &Client, undo: &Undo, at: i64) -> Result<Plan> {
     let mut bounds = bounds(client, &undo.keys).await?;
     if at != 0 {
@@ -320,7 +323,8 @@ impl Planner<'_> {
     ) -> Result<()> {
         let has_changed = match self.reverted.as_ref().map(|keys| keys.get(key)) {
             Some(None) => return Ok(()),
-            // Also check the key's mod revision, because old versions of etcd can lose a watch event.
+            // Do not rely only on the watch events to detect a later change, because old versions of etcd can lose an
+            // event. Also check the key's mod revision.
             found => {
                 found == Some(Some(&true))
                     || now.as_ref().is_some_and(|kv| kv.mod_revision > self.until)
@@ -400,7 +404,8 @@ impl Plan {
         mut progress: impl FnMut(usize, i64),
     ) -> Result<i64> {
         match self.check_deletions(client).await {
-            // Continue even if a compaction prevents this check: the plan may hold the last copy of the old values.
+            // Continue even if a compaction prevents the check for deleted keys: the undo plan may hold the last copy
+            // of the old values.
             Err(Error::Compacted { .. }) => {}
             // Continue without the check for deletions: on old versions of etcd, it needs permission to read all keys.
             Err(Error::Watch(_, Some(ApiError::PermissionDenied))) => {}
@@ -415,7 +420,8 @@ impl Plan {
                     progress(done, revision);
                 }
                 Ok(_) => return Err(Error::Changed),
-                // The server has lower limits, and has rejected the whole transaction.
+                // The server's limits for a transaction are below etcd's defaults, so it has rejected the whole
+                // transaction.
                 Err(error) if end - done > 1 && exceeds_limit(&error) => most = (end - done) / 2,
                 Err(error) => return Err(error.into()),
             }

@@ -10,7 +10,8 @@ use crate::client::Result;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::mvccpb::Event;
 
-/// Responses smaller than this count towards the queue's limit on the number of responses, but not its byte limit.
+/// A response smaller than this many bytes counts only towards the queue's limit on the number of responses, not
+/// towards its byte limit.
 const LARGE_BYTES: usize = 4 << 10;
 
 /// The sending side of the queue. The `watch_id` of a response identifies its watcher; -1 means all watchers.

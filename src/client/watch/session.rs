@@ -50,8 +50,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(1);
 /// The longest pause before a lost stream is opened again.
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Upper bound on progress responses that were requested before a watcher's creation but arrive after it. A member
-/// queues fewer unsent responses per stream than this.
+/// A progress response that was requested before a watcher was created can still arrive afterwards. This is the maximum
+/// number of such late responses: a member queues fewer responses per stream.
 const MAX_LATE_PROGRESS_RESPONSES: usize = 256;
 
 /// A command from a `Watch` or `Watcher` to the task.
@@ -76,14 +76,15 @@ struct WatcherState {
     announced: bool,
     /// The fragments received so far of a fragmented response.
     fragments: Option<WatchResponse>,
-    /// True if the stream's task has advanced the start revision past delivered events, so that no earlier event is
-    /// needed.
+    /// True once the watcher's start revision has been advanced past delivered events. The watcher then needs no event
+    /// before its start revision.
     resumes: bool,
-    /// If the watch restarted one revision early, that revision, otherwise 0. Its events were already delivered, and
-    /// are filtered out.
+    /// After a reconnect, a watcher may restart one revision early. This is that revision, or 0. Its events were
+    /// already delivered, so they are filtered out.
     repeated: i64,
-    /// The number of progress requests that were unanswered when the watcher was created. Their responses may predate
-    /// the watcher, so they apply to it only above the revision `created_at` of its `created` response.
+    /// The number of progress requests that were unanswered when the watcher was created. The server may have answered
+    /// them before it knew the watcher. So such a response applies to the watcher only if its revision is above
+    /// `created_at`, the revision of the `created` response.
     early_progress: usize,
     created_at: i64,
 }
@@ -107,8 +108,8 @@ pub struct Session {
     owner_waits: bool,
     /// Unanswered progress requests on the current stream. Servers never answer some of them.
     unanswered: usize,
-    /// Number of progress notifications that the application still waits for, because a response was lost or predated
-    /// the newest watchers.
+    /// Number of progress notifications that the application has requested and not received yet. A request stays open
+    /// if its response was lost, or did not cover the newest watchers.
     progress_due: usize,
     /// The memory account to which received responses are charged: see [`Client::with_memory`].
     memory: Option<Charge>,
@@ -311,7 +312,8 @@ impl Session {
         }
     }
 
-    /// Handles a progress response. It confirms all events up to its revision, for the watchers that the server knew.
+    /// Handles a progress response. It confirms that all events up to its revision were sent, but only for the watchers
+    /// that the server had created by then.
     async fn progress(&mut self, response: WatchResponse) {
         debug_assert!(self.internal_progress <= self.unanswered);
         let was_asked = std::mem::take(&mut self.owner_waits) || self.internal_progress == 0;
@@ -331,8 +333,8 @@ impl Session {
         }
         self.progress_due += usize::from(was_asked);
         if is_early && self.progress_due > 0 {
-            // Request progress again at once, because the server is synced now. Waiting for the retry timer would be
-            // slow: each request that the server ignored can cost one more round trip.
+            // Request progress again at once: the server has just answered, so its watchers are synced. Waiting for the
+            // retry timer would be slow, because several more round trips may be needed.
             self.request_internal_progress();
         }
         if !is_early && self.creating.is_empty() {
@@ -380,8 +382,8 @@ impl Session {
         if watcher.request.start_revision == 0
             || watcher.request.start_revision > watcher.created_at
         {
-            // The watcher starts after its `created` response, so earlier progress responses cannot skip any of its
-            // events.
+            // The watcher's start revision is after the revision of its `created` response. So an older progress
+            // response cannot make it skip events.
             watcher.early_progress = 0;
         }
         self.ids.insert(response.watch_id, name);
@@ -481,7 +483,7 @@ impl WatcherState {
         events > 0 && response.events.is_empty()
     }
 
-    /// Moves the next revision to be delivered past this response.
+    /// Advances the watcher's start revision past this response, so that a reconnect does not repeat its events.
     fn advance(&mut self, response: &WatchResponse) {
         let last = response.events.last().and_then(|event| event.kv.as_ref());
         let next = match (last, &response.header) {

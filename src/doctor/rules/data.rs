@@ -27,7 +27,8 @@ fn alarm(cluster: &Cluster, kind: AlarmType) -> Vec<String> {
 
 pub fn no_space(cluster: &Cluster) -> Vec<Finding> {
     let mut names = alarm(cluster, AlarmType::Nospace);
-    // Skip members whose disk is full: the quota did not cause their alarm, and the rule `disk_full` reports them.
+    // Skip members whose disk is full: the quota did not cause their NOSPACE alarm, and the rule `disk_full` reports
+    // them.
     for (node, _) in cluster.alive().filter(|(_, status)| has_full_disk(status)) {
         names.retain(|name| *name != cluster.name_of(node));
     }
@@ -59,7 +60,7 @@ pub fn corrupt(cluster: &Cluster) -> Vec<Finding> {
     )]
 }
 
-/// Explains the alarms of `kv adopt follow`.
+/// Explains the CORRUPT alarms that `kv adopt follow` raises on purpose, to block writes during a migration.
 pub fn migration(cluster: &Cluster) -> Vec<Finding> {
     let stages = cluster
         .alarms

@@ -38,7 +38,7 @@ impl Level {
     }
 }
 
-/// One problem. Evidence and fix may have several lines.
+/// One problem that `doctor` has found. Its evidence and its fix may each have several lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     pub level: Level,
@@ -63,7 +63,8 @@ fn finding(
 
 type Rule = fn(&Cluster) -> Vec<Finding>;
 
-/// Every condition with its name in JSON. Among findings of one level, causes come before their consequences.
+/// Every rule, with its name in the JSON output. Findings of equal urgency appear in this order, so causes are listed
+/// before their consequences.
 pub const RULES: &[(&str, Rule)] = &[
     ("clusters-differ", consensus::clusters_differ),
     ("tls", addresses::tls),

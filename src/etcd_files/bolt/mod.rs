@@ -20,10 +20,10 @@ pub const MAGIC: u32 = crate::storage::engine::BBOLT_MAGIC;
 pub const VERSION: u32 = 2;
 
 pub const PAGE_HEADER_BYTES: usize = 16;
-/// The size of a leaf element and of a branch element.
+/// Bytes of one element header, which has the same size in leaf pages and in branch pages.
 pub const ELEMENT_BYTES: usize = 16;
 pub const BUCKET_HEADER_BYTES: usize = 16;
-/// The size of the meta fields before their checksum.
+/// Bytes of a meta page's fields that precede its checksum.
 pub const META_BYTES: usize = 56;
 
 pub const BRANCH_PAGE: u16 = 1;

@@ -167,7 +167,7 @@ impl Bolt {
         Ok(page)
     }
 
-    /// Reads more of page `id`, until there are at least `length` bytes.
+    /// Continues to read page `id` from the file, until at least `length` bytes of it are in memory.
     fn extend(&self, bytes: &mut Vec<u8>, id: u64, length: u64) -> Result<()> {
         let known = bytes.len();
         bytes.resize(known.max(length as usize), 0);

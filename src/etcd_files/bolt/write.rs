@@ -29,8 +29,8 @@ const PAGE_BYTES: usize = 4096;
 /// The longest key that bbolt can update.
 const MAX_KEY_BYTES: usize = 32_768;
 
-/// A node may span several pages. It takes more elements until at most `1 / PADDING_DIVISOR` of its size is padding.
-/// With one page per node, values of just over half a page would count twice against etcd's quota.
+/// A B+ tree node may span several pages. Elements are added to it until at most `1 / PADDING_DIVISOR` of its pages is
+/// unused. With one page per node, values of just over half a page would count twice against etcd's quota.
 const PADDING_DIVISOR: usize = 8;
 
 /// The writer of one file. Call [`Writer::put`] for the pairs of a bucket, and then [`Writer::end_bucket`].
@@ -136,7 +136,8 @@ impl<W: Write + Seek> Writer<W> {
         self.out.flush()
     }
 
-    /// Writes the node of `level`, which is not empty, and adds it to its parent.
+    /// Writes the pending node at tree level `level` to the file, and adds it to its parent. The node must not be
+    /// empty.
     fn close(&mut self, level: usize) -> io::Result<()> {
         let mut node = mem::take(&mut self.levels[level]);
         let page = self.write_node(&node, (level == 0).then_some(0))?;

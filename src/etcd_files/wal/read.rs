@@ -31,7 +31,8 @@ const SECTOR_BYTES: usize = 512;
 /// Size limit for a log file. etcd starts a new file after the write that passes 64 MB, so a valid file is far smaller.
 const MAX_FILE_BYTES: u64 = 4 << 30;
 
-/// Limit for terms and indexes. No cluster reaches it, and adding to a lower number cannot overflow.
+/// Terms and indexes in etcd's log must be below this limit, so that arithmetic on them cannot overflow. No real
+/// cluster reaches it.
 const MAX_NUMBER: u64 = 1 << 62;
 
 /// A summary of etcd's log: its files, hard state, snapshots, and the terms of its entries.
@@ -54,8 +55,8 @@ pub struct Log {
 struct Run {
     index: u64,
     term: u64,
-    /// The number of the log record that holds the first of these entries. Entries with the same indexes in earlier
-    /// records were overwritten.
+    /// The position in the log, counted in records, of this range's first entry. Entries with the same indexes in
+    /// earlier records were overwritten.
     record: u64,
 }
 
@@ -157,7 +158,8 @@ impl Log {
         Ok(())
     }
 
-    /// Replaces all entries with a snapshot from the leader. A snapshot of this member's own entries changes nothing.
+    /// Handles a snapshot record. A snapshot from the leader replaces all entries read so far. A snapshot whose index
+    /// and term match this member's own log changes nothing.
     fn install(&mut self, record: u64, index: u64, term: u64) {
         let differs = self.run_at(index).is_some_and(|run| run.term != term);
         if index > self.last_index || differs {
@@ -224,7 +226,8 @@ impl Log {
     }
 }
 
-/// Returns a text that changes when etcd adds an entry or a snapshot to the log in `dir`. `None` if there is no log.
+/// Returns a fingerprint of the log in `dir`, which changes when etcd adds an entry or a snapshot. Returns `None` if
+/// there is no log.
 pub fn fingerprint(dir: &Path) -> Result<Option<String>> {
     let Some(path) = files(dir)?.pop() else {
         return Ok(None);
@@ -354,7 +357,8 @@ fn is_torn(bytes: &[u8], offset: usize, crc: u32) -> bool {
         return bytes.len() < offset + 8;
     };
     let start = offset + 8;
-    // If the length field is zero, the sector that was not written is the one with that field.
+    // Find the bytes that a torn write would have left as zeros. If the frame's length field is zero, they are the rest
+    // of the sector that holds this field.
     let (from, to) = match length {
         0 => (offset, start.next_multiple_of(SECTOR_BYTES)),
         _ => (start, start + length.next_multiple_of(8)),

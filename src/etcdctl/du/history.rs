@@ -23,7 +23,8 @@ use crate::proto::mvccpb::event::EventType;
 pub struct Retention {
     /// The member's `--keep-history`.
     pub period: Duration,
-    /// A compaction keeps the versions that were replaced after this revision.
+    /// Because of `--keep-history`, a compaction keeps the old versions that were overwritten or deleted after this
+    /// revision.
     pub kept_after: i64,
     /// The age of the oldest change that has not been compacted.
     pub age: Duration,

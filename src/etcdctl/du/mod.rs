@@ -35,7 +35,7 @@ use crate::proto::mvccpb::KeyValue;
 use crate::text::human_size;
 use crate::text::table::Grid;
 
-/// Keys per range request.
+/// Number of keys that `du` reads per range request.
 const PAGE: i64 = 500;
 
 /// Maximum number of prefixes counted separately. Further prefixes are added to `OTHERS`.
@@ -44,12 +44,14 @@ const MAX_PREFIXES: usize = 10_000;
 /// Name of the row that sums up the remaining prefixes.
 const OTHERS: &str = "(others)";
 
-/// Without `--history`, `du` reads old versions only if the history is within this limit and the byte limit below. A
-/// long history is expensive: for every 1000 revisions that etcd sends, it loads all later ones into memory.
+/// Without `--history`, `du` reads old versions only if the history has at most this many revisions, and at most
+/// `SHORT_HISTORY_BYTES`. A long history is expensive: for every 1000 revisions that etcd sends, it loads all later
+/// ones into memory.
 const SHORT_HISTORY_REVISIONS: i64 = 20_000;
 const SHORT_HISTORY_BYTES: i64 = 200_000_000;
 
-/// Minimum age of the history for estimating the writes per day from it. Kubernetes keeps at least this much history.
+/// `du` estimates the writes per day only from a history that is at least this old. Kubernetes keeps at least this much
+/// history.
 const MIN_AGE_FOR_RATE: Duration = Duration::from_secs(5 * 60);
 
 /// Show which prefixes use the space, and what a compaction would free
@@ -157,7 +159,8 @@ impl Usage {
         let bar = progress::keys(Voice::Own, "reading", 0);
         let mut usage = Usage::default();
         loop {
-            // The read is linearizable, because another member may serve this page and must have the revision.
+            // Read each page linearizably. Another member may serve it, and must have reached the revision of the first
+            // page.
             let page = client.kv().range(request.clone()).await?;
             if request.revision == 0 {
                 bar.set_length(page.count.max(0) as u64);
@@ -177,7 +180,8 @@ impl Usage {
         sum.writes += kv.version.max(0) as u64;
     }
 
-    /// Adds the old versions below `prefix`, and returns the size of all old versions. Adds nothing on an error.
+    /// Adds the sizes of the old key versions below `prefix` to the per-prefix totals. Returns the size of the old
+    /// versions of all keys. Adds nothing on an error.
     async fn add_history(
         &mut self,
         client: &Client,

@@ -25,11 +25,13 @@ const MAX_ESCAPED_BYTES: usize = 64;
 /// value to any size.
 const MAX_DECODED_BYTES: usize = 2 << 20;
 
-/// Limit for the product of the numbers of changed lines, which is the cost of aligning them. Above it, all old lines are
-/// shown as removed, and all new lines as added.
+/// Maximum number of cells in the table that the line diff fills: one cell for each pair of an old and a new line in
+/// the changed part. The limit bounds time and memory. Above it, all old lines of that part are shown as removed, and
+/// all new lines as added.
 const MAX_ALIGNMENT_CELLS: usize = 1 << 20;
 
-/// Returns indented lines that begin with `-`, `+` or a space. `None` stands for a key that does not exist.
+/// Returns the diff of two values, as indented lines that begin with `-`, `+` or a space. A value is `None` if the key
+/// does not exist.
 pub fn difference(old: Option<&[u8]>, new: Option<&[u8]>, terminal: Option<Terminal>) -> String {
     if old == new {
         return "    (the same value)\n".into();
@@ -103,7 +105,7 @@ fn format_line((sign, line): (char, &str), skipped: usize, terminal: Option<Term
     Terminal::paint(terminal, colour, &format!("  {sign} {text}")) + "\n"
 }
 
-/// Returns a structured value with one field per line, unless that exceeds `MAX_DECODED_BYTES`.
+/// Decodes a value such as JSON into one field per line, unless the result exceeds `MAX_DECODED_BYTES`.
 fn decoded(value: &[u8]) -> Option<String> {
     if decode::is_gzip(value) {
         decode::unpack(value, MAX_DECODED_BYTES)?;
@@ -130,7 +132,7 @@ fn plain(value: &[u8]) -> String {
     }
 }
 
-/// Returns all lines with their signs. The unchanged lines are a longest common subsequence.
+/// Returns the lines of a diff, each with `-`, `+` or a space. The unchanged lines are a longest common subsequence.
 fn align<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
     let start = old.iter().zip(new).take_while(|(a, b)| a == b).count();
     let backwards = old[start..].iter().rev().zip(new[start..].iter().rev());
@@ -140,7 +142,7 @@ fn align<'a>(old: &[&'a str], new: &[&'a str]) -> Vec<(char, &'a str)> {
     let mut lines = Vec::from_iter(old[..start].iter().map(signed(' ')));
     let (mut i, mut j) = (0, 0);
     if (a.len() + 1).saturating_mul(b.len() + 1) <= MAX_ALIGNMENT_CELLS {
-        // `common[i][j]` is the number of lines that `a[i..]` and `b[j..]` can keep.
+        // `common[i][j]` is the length of the longest common subsequence of the lines `a[i..]` and `b[j..]`.
         let mut common = vec![vec![0_u32; b.len() + 1]; a.len() + 1];
         for i in (0..a.len()).rev() {
             for j in (0..b.len()).rev() {

@@ -33,7 +33,7 @@ use crate::proto::json::Json;
 use crate::proto::kvpb::origin::Kind;
 use crate::text::go;
 
-/// At a terminal, longer keys and names are cut off.
+/// At a terminal, keys and author names are cut off after this many bytes.
 const MAX_SHOWN_BYTES: usize = 200;
 
 /// Parses the value of a flag that takes a revision or a time. Returns `None` if the flag is not set.
@@ -102,7 +102,7 @@ impl Output {
         )
     }
 
-    /// Returns the revision with its time and its author, as far as they are known.
+    /// Formats a revision number with the time and the author of its change, as far as they are known.
     fn title(&self, revision: i64, origin: Option<&Origin>) -> String {
         let mut parts = vec![format!("revision {revision}")];
         if let Some(origin) = origin {

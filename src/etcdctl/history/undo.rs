@@ -126,7 +126,7 @@ impl Undo {
             .await
     }
 
-    /// Shows the plan, asks for confirmation, and applies it.
+    /// Shows the writes that the undo would make, asks for confirmation, and applies them.
     async fn execute(
         &self,
         client: &Client,
@@ -212,7 +212,7 @@ async fn last_change(client: &Client, key: &[u8]) -> Result<i64, Failure> {
     }
 }
 
-/// Returns the heading of the preview, and up to `most` keys for each effect.
+/// Returns the heading of an undo's preview, and up to `most` keys for each kind of change.
 async fn list(
     client: &Client,
     plan: &Plan,
@@ -260,7 +260,7 @@ async fn list(
     Ok(text)
 }
 
-/// Returns the end of the preview. `again` is the command that repeats this undo.
+/// Returns the last lines of an undo's preview. `again` is the command that repeats this undo.
 fn summary(plan: &Plan, most: usize, again: &str) -> String {
     let all = || plan.steps.iter().chain(&plan.skipped);
     if all().next().is_none() {

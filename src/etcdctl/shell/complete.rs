@@ -78,7 +78,7 @@ fn replacements(candidates: Vec<Candidate>) -> Vec<Pair> {
         if is_only && !candidate.is_partial() {
             replacement.push(' ');
         } else if needs_quotes {
-            // The word is incomplete, so omit the closing quote.
+            // The completed word can continue, so omit the closing quote.
             replacement.pop();
         }
         Pair {

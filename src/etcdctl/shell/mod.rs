@@ -84,7 +84,7 @@ impl Shell {
             }
         }
         if let Some(file) = file {
-            // Ignore errors: only the history is lost.
+            // Ignore errors from saving the history file: the shell works without it.
             let _ = fs::create_dir_all(file.parent().unwrap_or(&file));
             let _ = editor.append_history(&file);
         }

@@ -10,10 +10,12 @@ use crate::client::Watcher;
 use crate::text::human_size;
 use crate::text::table::Grid;
 
-/// Maximum number of prefixes. Changes below further prefixes are not counted.
+/// Maximum number of prefixes that `top` counts changes for, to bound its memory. Changes below further prefixes are
+/// not counted.
 const MAX_PREFIXES: usize = 10_000;
 
-/// The selected prefix, and the changes and bytes per prefix below it since the last `take`.
+/// The counters of `top`: the prefix that the user has selected, and for each prefix below it the changes and bytes
+/// since the last `take`.
 #[derive(Clone, Default)]
 pub struct Changes(Arc<Mutex<(String, HashMap<String, Traffic>)>>);
 

@@ -42,7 +42,7 @@ const BUSIEST_ROWS: usize = 10;
 /// Delay between polls while no member answers. Also the timeout for starting the watch.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long one login is used. Tokens expire after five minutes by default.
+/// How long `top` uses an auth token before it logs in again. Tokens expire after five minutes by default.
 const LOGIN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Key presses that wait for the next redraw: more than a user types in that time. Further input stays in the terminal.
@@ -133,7 +133,8 @@ impl Top {
 
 /// Polls the cluster. This takes at least a second, so the caller needs no timer.
 ///
-/// Also returns the login for the next poll, unless a member did not answer: its restart invalidates the token.
+/// Also returns the login to reuse in the next poll. Returns no login if a member did not answer, because a member that
+/// restarts forgets the token.
 async fn poll(config: &Config, login: Option<Login>) -> (Cluster, Option<Login>) {
     let login = match login.filter(|(_, at)| at.elapsed() < LOGIN_INTERVAL) {
         Some(login) => login,

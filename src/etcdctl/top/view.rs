@@ -182,7 +182,7 @@ impl View {
         }
     }
 
-    /// Lists the keys that have an effect in the current state, as far as they fit.
+    /// Lists the key bindings that have an effect in the current view, as far as they fit on the line.
     fn key_bar(&self, terminal: Terminal) -> String {
         let (quit, back) = (("q", "quit"), ("Esc", "back"));
         let mut keys = vec![quit, ("1-3", "view"), ("↑↓", "select")];

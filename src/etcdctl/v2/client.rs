@@ -297,7 +297,7 @@ impl Client {
 }
 
 impl Error {
-    /// Converts the error for a key command, which exits with `code`.
+    /// Converts the error of a command about keys, such as `get` or `set`, into a failure with the exit code `code`.
     pub fn end(self, code: u8) -> Failure {
         let exit = Exit::Child(code);
         match self {
@@ -315,7 +315,7 @@ impl Error {
         }
     }
 
-    /// Prints the error for any other command, which exits with 1.
+    /// Prints the error of a command that is not about keys, and returns a failure with exit code 1.
     pub fn report(self) -> Failure {
         match self {
             Error::Refused(text) => fail(text),

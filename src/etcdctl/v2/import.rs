@@ -17,7 +17,8 @@ use super::line::Line;
 use crate::cli::failure::Failure;
 use crate::cli::say;
 
-/// Minimum TTL of an imported key, in seconds, because its owner could not refresh it during the migration.
+/// Minimum TTL of an imported key that has a TTL, in seconds. The client that owns the key cannot refresh it during the
+/// migration.
 const MIN_TTL_SECONDS: i64 = 300;
 
 /// A key of the snapshot that is not a directory.
