@@ -42,7 +42,8 @@ use crate::runtime::task;
 /// HTTP/2 stream window towards the cluster: the bytes of one response that can arrive before the client reads them.
 pub const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
-/// A chunk of a response stream, in two buffers. The second buffer can be shared with other streams.
+/// A chunk of a response stream, as two consecutive buffers. The second one can be shared with the streams of other
+/// clients.
 pub type Piece = Chain<Bytes, Bytes>;
 
 pub fn piece(bytes: Bytes) -> Piece {
@@ -52,7 +53,7 @@ pub fn piece(bytes: Bytes) -> Piece {
 pub enum Body {
     /// An HTTP page, or a single gRPC message.
     Bytes(Option<Bytes>),
-    /// The buffered frames and trailers of one call.
+    /// A gRPC response that was received completely from the cluster: its data frames, then its trailers.
     Messages(std::vec::IntoIter<Bytes>, Option<HeaderMap>),
     /// A large or streaming response from the cluster. It is dropped if the client stops reading. The second field is
     /// the size limit to check on the first frame, or `None` if it was already checked.
@@ -69,8 +70,8 @@ pub enum Body {
     Done,
 }
 
-/// Larger responses are streamed. Smaller ones fit into the stream window, so the member sends them in full anyway and
-/// the proxy buffers them.
+/// gRPC responses of more than this many bytes are streamed to the client. Smaller ones fit into the HTTP/2 stream
+/// window, so the member sends them in full anyway, and the proxy buffers them.
 const MAX_BUFFERED_BYTES: usize = STREAM_WINDOW_BYTES as usize;
 
 /// A streamed response is dropped if the client reads none of it for this long. The response would delay other clients,
@@ -81,25 +82,28 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 struct Remainder {
     received: std::vec::IntoIter<Bytes>,
     body: ResponseBody,
-    /// The memory charge for the received bytes, and for the bytes that the member may send ahead.
+    /// The memory charge for this response: the bytes received from the member, plus the bytes that HTTP/2 flow control
+    /// still lets the member send.
     charge: Option<Charge>,
-    /// Keeps an HTTP/2 stream to the cluster reserved for a long-lived call, until this field is dropped.
+    /// Reserves one of the limited HTTP/2 streams to the cluster for this long-lived call, until this field is dropped.
     _ticket: Option<Arc<()>>,
 }
 
 /// A response that is streamed from the cluster to the client.
 pub struct Streamed {
     method: Method,
-    /// The rest of the response. `None` once it was dropped.
+    /// The part of the cluster's response that the client has not read yet. `None` once the proxy has discarded it.
     rest: Mutex<Option<Remainder>>,
-    /// How often the response was polled for the client. If this count stops growing, the client may have stalled.
+    /// The number of times that the client's connection has polled this response. If this count stops growing, the
+    /// client may have stalled.
     polls: AtomicUsize,
     /// True while the client waits for data from the cluster.
     is_waiting: AtomicBool,
 }
 
 impl Streamed {
-    /// Takes over the rest of a response, and starts a task that drops it if the client stalls.
+    /// Wraps the unread part of a response from the cluster, and starts a task that drops it if the client stops
+    /// reading.
     fn watched(method: Method, rest: Remainder) -> Arc<Streamed> {
         let streamed = Arc::new(Streamed {
             method,
@@ -125,7 +129,8 @@ impl Streamed {
         streamed
     }
 
-    /// Polls the next frame. Fails if the response was dropped.
+    /// Polls the next frame of the cluster's response. Fails if the proxy has discarded the response because the client
+    /// stalled.
     fn poll(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let mut rest = self.rest.lock();
         let Some(rest) = &mut *rest else {
@@ -166,7 +171,7 @@ pub async fn relay(
     let mut charge = urgent(remote);
     while let Some(frame) = body.frame().await {
         let frame = frame?;
-        // The first frame contains the length of the message.
+        // The first frame of the response starts with the gRPC prefix, which has the length of the message.
         let announced = match frames.is_empty() {
             true => PREFIX + check_length(&frame, max_bytes)?,
             false => 0,
@@ -206,7 +211,8 @@ pub async fn relay(
             return Ok(Response::from_parts(head, Body::Streamed(streamed, None)));
         }
     }
-    // Attach the memory charge to the last frame, because that frame is sent last.
+    // Attach the memory charge of the whole response to its last frame, so that the memory stays charged until all
+    // frames are sent.
     if let Some(last) = frames.last_mut().filter(|_| charge.bytes() > 0) {
         *last = charge.unsent(size).attach(std::mem::take(last));
     }
@@ -214,8 +220,8 @@ pub async fn relay(
     Ok(Response::from_parts(head, body))
 }
 
-/// Returns a memory charge that does not wait for the client to read other responses. Waiting would block a connection
-/// to the cluster that all clients share.
+/// Returns a memory charge for a response from the cluster. Unlike other charges, it does not wait for the client to
+/// read earlier responses: waiting would block a connection to the cluster that all clients share.
 fn urgent(remote: &Remote) -> Charge {
     let mut charge = remote.memory.charge(Kind::Responses);
     charge.set_urgent();
@@ -228,7 +234,8 @@ fn reserve(method: Method, charge: &mut Charge, size: usize) -> Result<(), Statu
     reserved.map_err(|_| dropped(method, reason))
 }
 
-/// The error for a response that the proxy has dropped. A write was already applied, so the client must not retry it.
+/// The error for a response that the proxy has discarded. If the call was a write, the cluster has already applied it,
+/// so the error must not make the client retry.
 fn dropped(method: Method, reason: &str) -> Status {
     match method.writes_keys() {
         true => Unlisted::ResponseTooLarge.into(),
@@ -342,7 +349,8 @@ impl http_body::Body for Body {
                     Some(Err(status)) => self.end(status),
                     _ => Poll::Ready(Some(Ok(frame.map_data(piece)))),
                 },
-                // The response failed midway. End it with a gRPC status instead of resetting the stream.
+                // The response from the cluster failed midway. End the client's stream with a gRPC status instead of
+                // resetting it.
                 Some(Err(status)) => self.end(status),
                 None => Poll::Ready(None),
             },

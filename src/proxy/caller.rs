@@ -54,7 +54,7 @@ impl Caller {
     }
 }
 
-/// Maximum size of a message from a client, as in etcd's proxy.
+/// Maximum size in bytes of a gRPC message from a client, as in etcd's proxy.
 pub const MAX_REQUEST_BYTES: usize = 4 << 20;
 
 /// The requests that a client sends on a stream.

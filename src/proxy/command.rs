@@ -305,7 +305,8 @@ pub fn read_etcd(args: &[OsString]) -> Result<Program, Failure> {
     read(&Etcd::command(), args, true, choose)
 }
 
-/// Parses a command line by cobra's rules. Prints help if the line asks for it, or omits a subcommand that is `needed`.
+/// Parses a command line by the rules of cobra, etcd's command line library. Prints help if the line asks for it, or if
+/// `needed` is true and the line has no subcommand.
 fn read<T: FromArgMatches>(
     root: &Command,
     args: &[OsString],
@@ -317,13 +318,14 @@ fn read<T: FromArgMatches>(
         write(help::help(&line.path).as_bytes())?;
         return Ok(Program::Nothing);
     }
-    // The line has passed kv's own parser. If clap rejects it, that parser is missing one of clap's rules.
+    // kv's own parser has already accepted the command line. If clap rejects it here, kv's parser is missing one of
+    // clap's rules.
     let matches = root.clone().try_get_matches_from(line.normal());
     let read = matches.and_then(|matches| T::from_arg_matches(&matches));
     let read = read.map_err(|error| Failure::error(error.to_string().trim_end()))?;
     let mut program = choose(read);
     if line.flags.get("endpoints").is_some_and(Vec::is_empty) {
-        // An explicitly empty list must not fall back to the default.
+        // An explicitly empty `--endpoints` must not fall back to the default endpoint.
         match &mut program {
             Program::Proxy(start) => start.endpoints.clear(),
             Program::Gateway(gateway) => gateway.endpoints.clear(),

@@ -39,7 +39,7 @@ use crate::rpc::message;
 
 /// The service that handles all client connections of the proxy.
 pub struct Front {
-    /// The client for the cluster, without the `--namespace` prefix.
+    /// The proxy's client for the cluster. It does not add the `--namespace` prefix to keys.
     pub client: Client,
     /// A client with separate connections for responses that may be large. A large unread response then does not block
     /// small calls.
@@ -125,7 +125,8 @@ impl Front {
         let (head, mut body) = request.into_parts();
         remote.memory.caught_up().await;
         let frame = message::receive_frame(&mut body, MAX_REQUEST_BYTES, remote).await?;
-        // Drop the request body now. While it exists, the connection counts it as having unread data.
+        // Drop the request body now. While the body exists, the client's connection counts this call as having unread
+        // data.
         drop(body);
         let _request = remote.memory.open_call(frame.len())?;
         let (length, limit) = (frame.len() - message::PREFIX, self.max_send);
@@ -209,8 +210,8 @@ impl Front {
             Encoding::Identity => message::unpack(frame, encoding, MAX_REQUEST_BYTES)?,
             Encoding::Gzip => message::unpack_compressed(frame, MAX_REQUEST_BYTES, remote).await?,
         };
-        // Charge extra memory for the decompressed and decoded request, which can be many times larger than the frame
-        // that is already charged.
+        // Charge extra memory for decompressing and decoding the request. The result can be many times larger than the
+        // received bytes, which are already charged.
         let decoded = match method {
             Method::Txn => txn::decoded_bytes(usize::MAX, &message).unwrap_or_default(),
             _ => 0,
@@ -240,7 +241,7 @@ fn linearizable(frame: Bytes, headers: &HeaderMap) -> Result<Bytes, Status> {
 fn is_single_key_range(frame: &[u8]) -> bool {
     const KEY: u8 = 1 << 3 | 2;
     const RANGE_END: u8 = 2 << 3 | 2;
-    // Keys of 128 bytes and more have a longer length field, which is not parsed here.
+    // In protobuf, the length of a key of 128 bytes or more takes several bytes. Only a one-byte length is parsed here.
     let Some(&[0, _, _, _, _, KEY, length @ ..0x80, ref rest @ ..]) = Some(frame) else {
         return false;
     };

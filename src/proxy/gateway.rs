@@ -28,7 +28,7 @@ use crate::runtime::systemd::notify_init;
 use crate::runtime::task;
 use crate::telemetry::raw;
 
-/// The retry delay if `--retry-delay` is zero.
+/// How long the gateway waits before it tries a failed endpoint again, if `--retry-delay` is zero.
 const DEFAULT_RETRY: Duration = Duration::from_secs(300);
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -136,7 +136,8 @@ impl Endpoints {
             return warn!("no endpoint can be reached; closing the client's connection");
         };
         let _ = (client.set_nodelay(true), server.set_nodelay(true));
-        // Errors need no handling: both connections are closed, and both peers notice that.
+        // Ignore I/O errors: the connections to the client and to the endpoint are both closed, so each side notices
+        // the failure.
         let _ = copy_bidirectional(&mut client, &mut server).await;
     }
 

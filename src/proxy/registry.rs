@@ -100,7 +100,7 @@ impl Registry {
             key: format!("{}/{}", self.prefix, self.address).into(),
             ..Default::default()
         };
-        // If this fails, the key is deleted when its lease expires.
+        // If the proxy's registration cannot be deleted now, it is deleted when its lease expires.
         let _ = self.client.kv().delete(request).await;
     }
 

@@ -145,7 +145,8 @@ impl Renewals {
 
     async fn renew(&self, caller: &Caller, id: i64) -> Answer {
         let (mut renewal, answer) = Renewal::new(id);
-        // If the stream to the cluster is closing, it rejects the renewal. The next iteration then opens a new stream.
+        // If the shared stream to the cluster is closing, the renewal cannot be queued on it. The next iteration then
+        // opens a new stream.
         while let Err(refused) = self.upstream(caller).send(renewal).await {
             renewal = refused.0;
         }
@@ -166,7 +167,7 @@ impl Renewals {
         upstream
     }
 
-    /// Starts the task for a new stream to the cluster, and returns its queue.
+    /// Starts a task that sends lease renewals over a new stream to the cluster. Returns the queue for these renewals.
     fn open(&self, caller: &Caller) -> mpsc::Sender<Renewal> {
         let (sender, incoming) = mpsc::channel(MAX_IN_FLIGHT_PER_CLIENT);
         let (client, ticket) = self.hub.lane();
@@ -182,7 +183,7 @@ impl Renewals {
     }
 }
 
-/// The task behind the stream of one caller.
+/// The task that sends the lease renewals of all clients with the same token over one stream to the cluster.
 struct Upstream {
     client: Client,
     incoming: mpsc::Receiver<Renewal>,
@@ -196,7 +197,7 @@ impl Upstream {
         loop {
             match self.serve().await {
                 Ok(()) => {
-                    // Serve the renewals that were queued just before the queue closed.
+                    // Answer the lease renewals that clients queued just before this stream's queue was closed.
                     self.incoming.close();
                     match self.incoming.try_recv() {
                         Ok(renewal) => self.waiting.push_back(renewal),
@@ -210,7 +211,8 @@ impl Upstream {
 
     async fn failed(&mut self, error: client::Error) {
         let is_transient = error.refusal().is_none() && is_transient(&error);
-        // An error from the cluster belongs to the oldest renewal, even if that renewal's client has left.
+        // The cluster answers in order, so its error is for the oldest pending renewal, even if that renewal's client
+        // has disconnected.
         if !is_transient && let Some(renewal) = self.waiting.pop_front() {
             let _ = renewal.answer.send(Err(error.into()));
         }
@@ -225,7 +227,7 @@ impl Upstream {
         if self.waiting.is_empty() && !self.wait().await {
             return Ok(());
         }
-        // The queue can hold all pending renewals, so `try_send` never finds it full.
+        // The channel has capacity for all pending lease renewals, so `try_send` never finds it full.
         let (requests, queue) = mpsc::channel(MAX_IN_FLIGHT);
         let renew = |renewal: &Renewal| requests.try_send(LeaseKeepAliveRequest { id: renewal.id });
         self.waiting
@@ -243,7 +245,8 @@ impl Upstream {
                             self.waiting.push_back(renewal);
                             sent.map_err(|_| lost())?;
                         }
-                        // All senders are dropped. Close as soon as the pending renewals are answered.
+                        // No client can send further renewals. Close the stream to the cluster as soon as the pending
+                        // ones are answered.
                         None => idle_timeout = Duration::ZERO,
                     }
                 }

@@ -325,7 +325,8 @@ fn upstream(start: &Start) -> Result<Config, String> {
 
 /// Builds the TLS acceptor for client connections, or `None` if TLS is off.
 fn acceptor(start: &Start) -> Result<Option<Arc<tls::Acceptor>>, String> {
-    // Validate these flags even without TLS, so that an error shows before a certificate is configured.
+    // Validate the flags for TLS versions and cipher suites even without TLS, so that an invalid value is reported
+    // before a certificate is configured.
     let settings = tls::Settings::new(
         &start.tls_min_version,
         &start.tls_max_version,

@@ -45,7 +45,7 @@ use crate::runtime::task::spawn;
 /// Size of a message's prefix: one byte for the compression flag, four for the length.
 pub const PREFIX: usize = 5;
 
-/// Maximum size of a gRPC message that is sent, in bytes.
+/// Maximum size in bytes of an outgoing gRPC message.
 pub const LONGEST_BYTES: usize = i32::MAX as usize;
 
 /// Messages of this size or larger are compressed on a blocking thread: it takes a millisecond or more.
@@ -55,13 +55,14 @@ const LARGE_BYTES: usize = 64 << 10;
 /// slow even if the output is small.
 const LARGE_COMPRESSED_BYTES: usize = 1 << 10;
 
-/// Messages up to this decompressed size are decompressed on the thread of their connection.
+/// A message that decompresses to at most this many bytes is decompressed on its connection's thread, because that is
+/// fast. A larger one moves to a blocking thread.
 const SHORT_BYTES: usize = 4 << 10;
 
 /// Permits to decompress large messages. More threads would take CPU time from the main thread.
 static UNPACKING: Semaphore = Semaphore::const_new(2);
 
-/// An encoded message that begins at `start`. The unused bytes before it leave space for the gRPC prefix.
+/// An encoded protobuf message at `bytes[start..]`. The unused bytes before `start` leave space for the gRPC prefix.
 pub struct Encoded {
     pub bytes: Vec<u8>,
     pub start: usize,
@@ -72,7 +73,7 @@ impl Encoded {
         &self.bytes[self.start..]
     }
 
-    /// Extends the message by `length` bytes at the front, and returns them.
+    /// Extends the message by `length` bytes at the front, and returns the new bytes for the caller to fill.
     pub fn before(&mut self, length: usize) -> &mut [u8] {
         let end = self.start;
         self.start -= length;
@@ -137,7 +138,8 @@ where
     if let Some(end) = frame_end(&first, limit)? {
         return Ok(first.slice(..end));
     }
-    // Box this future, so that the future of a request that arrives in one frame stays small.
+    // Box the future that waits for more frames, so that it does not enlarge the future of a request that arrives in
+    // one frame.
     let rest = Box::pin(tokio::time::timeout(
         RECEIVE_TIMEOUT,
         gather(body, &first, limit, remote.memory.charge(Kind::Requests)),
@@ -146,7 +148,8 @@ where
         .unwrap_or_else(|_| Err(Unlisted::RequestUnfinished.into()))
 }
 
-/// Waits for the first bytes of a message, with a timeout. Charges the open call to the connection meanwhile.
+/// Waits for the first bytes of a request message, with a timeout. Meanwhile, the memory of the open call is charged to
+/// its connection's budget.
 async fn begin<B>(body: &mut B, remote: &Remote) -> Result<Option<Bytes>, Status>
 where
     B: Body<Data = Bytes> + Unpin,
@@ -202,7 +205,7 @@ pub struct Inbound<B> {
     charge: Charge,
     /// The deadline for the rest of an incomplete message.
     until: Option<Pin<Box<Sleep>>>,
-    /// The running decompression of a message.
+    /// The decompression of a received message, while it is in progress.
     unpacking: Option<Boxed<Result<Bytes, Status>>>,
 }
 
@@ -271,15 +274,16 @@ where
     fn take(&mut self, end: usize) -> Bytes {
         let frame = self.gathered.split_to(end).freeze();
         if self.gathered.len() < end {
-            // Copy a short remainder, which would otherwise keep the whole buffer allocated.
+            // If only a few bytes follow the decoded message, copy them to a new buffer. Otherwise they would keep the
+            // whole receive buffer allocated.
             self.gathered = BytesMut::from(&self.gathered[..]);
             self.charge.set(self.buffered());
         }
         frame
     }
 
-    /// Returns the buffered bytes that must be charged to the memory budget in addition to the fixed charge of an open
-    /// call.
+    /// Returns how many bytes to charge to the memory budget for the receive buffer. Excludes the fixed amount that is
+    /// already charged for every open call.
     fn buffered(&self) -> usize {
         call_bytes(self.gathered.len()) - call_bytes(0)
     }
@@ -339,12 +343,14 @@ pub fn unpack_compressed(
         }
     }
     let mut charge = remote.memory.charge(Kind::Requests);
-    // Spawn a task: a stream may stop polling this future, which would then hold a permit without using it.
+    // Decompress in a separate task. A stream may stop polling this future, which would then hold a decompression
+    // permit without using it.
     let unpacked = spawn("decompress", async move {
         charge.resize(frame.len())?;
         let turn = UNPACKING.acquire().await;
         let message = blocking(move || {
-            // Move the permit to the blocking thread, which keeps running if the call is cancelled.
+            // Move the decompression permit to the blocking thread, because that thread keeps working if the call is
+            // cancelled.
             let _turn = turn;
             unpack(frame, Encoding::Gzip, limit)
         });
@@ -378,7 +384,8 @@ fn inflate(data: &[u8], limit: usize) -> Result<Bytes, Status> {
 /// The maximum number of changes in an `OriginsRequest`. Finding them holds the store's lock for about a millisecond.
 pub const MAX_ORIGINS: usize = 1000;
 
-/// Rejects an `OriginsRequest` with too many changes. Call it before decoding, which expands each change 16 times.
+/// Rejects an `OriginsRequest` that lists more than `MAX_ORIGINS` changes. Call it before decoding, because a decoded
+/// change takes 16 times the memory of an encoded one.
 pub fn check_origins(message: &[u8]) -> Result<(), Status> {
     match has_more_fields_than(MAX_ORIGINS, message) {
         true => Err(Unlisted::TooManyChanges.into()),

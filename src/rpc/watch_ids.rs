@@ -10,7 +10,8 @@ use crate::proto::etcdserverpb::watch_create_request::FilterType;
 
 /// The estimated bytes of memory for a watcher, without its key range.
 const WATCH_BYTES: usize = 1024;
-/// The number of copies of a watcher's key range that its memory estimate includes.
+/// A watcher's key range is charged to the memory budget this many times, because the server keeps several copies of
+/// it.
 const KEY_COPIES: usize = 5;
 
 /// Charges a new watch to a connection, if the budget allows it.

@@ -63,7 +63,7 @@ impl SimScheduler {
     /// Schedules `work` to run after `after` plus the simulated delay.
     pub fn take(&self, after: Duration, work: impl FnOnce() + Send + 'static) {
         let Ok(runtime) = Handle::try_current() else {
-            // Drop the work, because the member's runtime has shut down.
+            // Discard the scheduled work, because the simulated member's runtime has shut down.
             return;
         };
         let number = {
@@ -80,13 +80,14 @@ impl SimScheduler {
         });
     }
 
-    /// Returns true if the simulated delay is so short that the caller should do the work itself.
+    /// Draws a simulated delay, and returns true if it is below `SHORT_DELAY`. The caller should then do its background
+    /// work inline instead of scheduling it.
     pub fn is_fast(&self) -> bool {
         (self.0.delay)() < SHORT_DELAY
     }
 
-    /// Runs the oldest piece of work now, for a caller that would otherwise wait for a thread. Returns false if there
-    /// is none.
+    /// Runs the oldest scheduled piece of background work now, for a caller that outside a simulation would wait for a
+    /// thread. Returns false if nothing is scheduled.
     pub fn give(&self) -> bool {
         self.run(|_| true)
     }

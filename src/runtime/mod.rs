@@ -1,4 +1,5 @@
-//! What the process runs on: threads, tasks, the clock, signals and systemd. Simulations replace the threads and the clock.
+//! The execution environment of the process: threads, tasks, the clock, signals and systemd. Simulations replace the
+//! threads and the clock.
 
 pub mod blocking;
 pub mod clock;

@@ -38,7 +38,7 @@ impl ShutdownCause {
     /// process cannot be killed that way, and exits with status 0.
     pub fn end_process(self) -> ExitCode {
         if let Some(number) = self.number().filter(|_| std::process::id() != 1) {
-            // This call returns only if the signal cannot end the process.
+            // Raising the signal returns only if the signal cannot end the process, as for PID 1 in a container.
             let _ = signal_hook::low_level::emulate_default_handler(number);
         }
         ExitCode::SUCCESS

@@ -44,7 +44,7 @@ pub enum Group {
 
 const GROUP_COUNT: usize = Group::Stalls as usize + 1;
 
-/// Clones share the same tasks.
+/// Starts and stops the long-lived tasks of a member. All clones of a supervisor share the same tasks.
 #[derive(Clone)]
 pub struct Supervisor(Arc<Inner>);
 
@@ -59,7 +59,8 @@ struct Inner {
 struct GroupState {
     stop: CancellationToken,
     tracker: Tracker,
-    /// The tasks that `stop` does not cancel. Locked only to add a task, or to abort all.
+    /// The tasks that end by themselves at shutdown, so that they can clean up. Locked only to add a task, or to abort
+    /// all.
     graceful: Mutex<Vec<AbortHandle>>,
 }
 
@@ -103,7 +104,7 @@ impl Supervisor {
     }
 }
 
-/// What a task returns: nothing if it cannot fail, or a result.
+/// The return type of a supervised task: `()` if the task cannot fail, or else a `Result`.
 pub trait Outcome: Send + 'static {
     fn into_result(self) -> Result<(), Fault>;
 }
@@ -125,7 +126,7 @@ impl Outcome for Result<(), Fault> {
 pub struct Tasks {
     pub supervisor: Supervisor,
     pub threads: Threads,
-    /// Cancelled when the group has to stop.
+    /// The token that is cancelled when this group of tasks has to stop.
     pub stop: CancellationToken,
     group: Group,
 }
@@ -177,8 +178,9 @@ impl Tasks {
         self.state().graceful.lock().push(handle);
     }
 
-    /// Runs a part of one call on the current thread, even if the call is cancelled. The group waits for the task, but
-    /// the result goes to the caller. The task has to end by itself when `stop` is cancelled.
+    /// Spawns a task for a client's call on the current thread. The task keeps running if the call is cancelled, and
+    /// shutdown waits for it. Its result goes to the caller, not to the supervisor. The task must end by itself when
+    /// `stop` is cancelled.
     pub fn spawn_for_call<T: Send + 'static>(
         &self,
         name: &'static str,
@@ -187,7 +189,7 @@ impl Tasks {
         self.state().tracker.spawn(name, task)
     }
 
-    /// Waits until all tasks have ended. Cancel `stop` first.
+    /// Waits until all tasks of this group have ended. The caller must first cancel the `stop` token.
     pub async fn finish(&self) {
         debug_assert!(self.stop.is_cancelled(), "the tasks would never end");
         self.state().tracker.finish().await;
@@ -207,7 +209,7 @@ impl Tasks {
         }
     }
 
-    /// Cancels the graceful tasks before they have cleaned up.
+    /// Aborts the tasks from [`Tasks::spawn_graceful`] without waiting for their clean-up.
     pub fn abort(&self) {
         let handles = std::mem::take(&mut *self.state().graceful.lock());
         for handle in handles {

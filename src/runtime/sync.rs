@@ -54,7 +54,8 @@ mod preempted {
         shuttle::check_random(test, schedules);
     }
 
-    /// Shuttle's first run installs a panic hook, which would add a schedule to the failures of all other tests.
+    /// Restricts shuttle's panic hook to tests that run under shuttle. The hook is global, and would otherwise print a
+    /// thread schedule for the failures of all other tests.
     fn limit_panic_hook() {
         let standard = Arc::new(panic::take_hook());
         let wrapped = standard.clone();
@@ -79,7 +80,7 @@ mod preempted {
         IS_EXPLORING.get() && !std::thread::panicking()
     }
 
-    /// Lets shuttle switch threads before each use of the value.
+    /// A wrapper that lets shuttle switch threads before each use of the wrapped value.
     #[derive(Debug, Default)]
     pub struct Preempted<T>(T);
 

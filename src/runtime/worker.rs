@@ -51,7 +51,8 @@ impl Worker {
         self.turns.as_ref().is_none_or(SimScheduler::is_fast)
     }
 
-    /// Wakes the worker's thread. In a simulation, calls the callback `take` instead, which schedules the work.
+    /// Wakes the worker's thread. A simulation has no such thread, so there the callback `take` is called, and must
+    /// schedule the work.
     pub fn call(&self, wake: &Condvar, take: impl FnOnce(&SimScheduler)) {
         match &self.turns {
             None => {
@@ -61,7 +62,8 @@ impl Worker {
         }
     }
 
-    /// Waits until the thread signals `progress`. In a simulation, calls `work` instead.
+    /// Blocks until the worker's thread signals the condition variable `progress`. A simulation has no such thread, so
+    /// there the callback `work` does the work instead.
     pub fn wait<T>(
         &self,
         guard: &mut MutexGuard<'_, T>,

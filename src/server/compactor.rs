@@ -39,9 +39,11 @@ const REVISION_INTERVAL: Duration = Duration::from_secs(300);
 const HELD_RETRY: Duration = Duration::from_millis(50);
 /// Longest time that a batch of deletions waits for the storage engine to catch up with its writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(100);
-/// Disk space needed to delete one record: the storage engine copies the record's page before it frees the old one.
+/// Bytes of disk space needed to delete one record: the storage engine copies the record's page before it frees the old
+/// page.
 const PAGE_BYTES: u64 = 8 << 10;
-/// Minimum size of a record's deletion in the write buffer. Used to estimate the number of buffered deletions.
+/// Minimum bytes that the deletion of one record takes in the write buffer. Used to estimate the number of buffered
+/// deletions.
 const DROPPED_BYTES: u64 = 100;
 /// Interval between attempts to flush the write buffer while the disk is full.
 const SPACE_RETRY: Duration = Duration::from_secs(1);
@@ -87,7 +89,8 @@ impl Periodic {
         }
     }
 
-    /// Returns the revision to compact at, if a compaction is due. Call it one interval after the last sample.
+    /// Returns the revision to compact at, if a compaction is due. Call it one sampling interval after the store's
+    /// revision was last sampled.
     pub fn due(&mut self, now: Uptime) -> Option<i64> {
         let revision = *self.window.front()?;
         if revision == self.last_revision || now.saturating_sub(self.last_success) < self.wait {
@@ -292,7 +295,7 @@ async fn reclaim_all(
             reclaimed.send_replace(finished);
             match progress {
                 _ if finished > before => break finished,
-                // A snapshot from another member replaced the tables.
+                // A snapshot from another member has replaced the store's data during the deletion.
                 Progress::Done => break finished,
                 Progress::Held => tokio::time::sleep(HELD_RETRY).await,
                 Progress::More if limits.pause.is_zero() => tokio::task::yield_now().await,
@@ -327,7 +330,8 @@ async fn wait_for_engine(node: &Node) {
     while needed() > node.free_space().free() && flush().await.is_err_and(|it| it.is_full()) {
         tokio::time::sleep(SPACE_RETRY).await;
     }
-    // Check the buffer's capacity last, so that the caller's write does not block on a full buffer.
+    // Check for free space in the write buffer after every sleep, so that the caller's next write does not block on a
+    // full buffer.
     let start = Instant::now();
     while !node.tables().has_capacity()
         || node.tables().is_behind() && start.elapsed() < CATCH_UP_TIMEOUT
@@ -350,8 +354,8 @@ fn reclaim_slice(node: &Node, records: usize) -> (Progress, i64) {
     (progress, machine.store.compaction_finished())
 }
 
-/// Computes and stores the hash of the next compaction, before its revisions are deleted. This reads the records that
-/// were written before the last compaction or before this process started.
+/// Computes and stores the hash that members compare for the next compaction, before that compaction deletes any
+/// revisions. It reads the records that were written before the last compaction or before this process started.
 async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
     let scan = node.machine().store.compaction_hash();
     let Some(mut scan) = scan else {
@@ -359,7 +363,7 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
     };
     loop {
         let (next, fed) = match hash_page(node, scan).await {
-            // A damaged record prevents the hash, but not the compaction.
+            // The hash cannot be computed if a record is damaged. Continue the compaction without a hash.
             Err(fault) if fault.is_damage() => return Ok(None),
             page => page?,
         };
@@ -370,7 +374,8 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
                 return Ok(Some(hash.hash));
             }
             Ok(None) => tokio::task::yield_now().await,
-            // A snapshot replaced the data. No hash is needed: in the snapshot, this compaction has already started.
+            // A snapshot has replaced the data. Skip the hash: the member that sent the snapshot had already started
+            // this compaction.
             Err(_) => return Ok(None),
         }
         scan = next;

@@ -20,13 +20,13 @@ const SHARED_BYTES: usize = 512;
 #[derive(Default)]
 pub struct Data {
     own: Bytes,
-    /// Number of unread bytes of the copy buffer `own` that come before the shared piece `next`.
+    /// The number of copied bytes that must still be read before the next shared piece.
     gap: usize,
     next: Bytes,
     later: vec::IntoIter<Piece>,
     /// The number of bytes of the response that have not been read yet.
     left: usize,
-    /// The memory charge for these bytes. Released when the last byte is written to the socket.
+    /// The memory charge for the response's bytes. Released when the last byte is written to the socket.
     charge: Option<Charge>,
 }
 
@@ -117,14 +117,14 @@ impl Buf for Data {
 pub struct Joined {
     own: Vec<u8>,
     pieces: Vec<Piece>,
-    /// The number of copied bytes that come before the last shared piece.
+    /// The offset in the buffer of copied bytes at which the last shared piece was inserted.
     before: usize,
     /// The total size of the shared pieces, in bytes.
     shared: usize,
 }
 
 impl Joined {
-    /// Returns the buffer for bytes that are not shared.
+    /// Returns the buffer to which the caller appends the bytes that belong only to this response.
     pub fn small(&mut self) -> &mut Vec<u8> {
         &mut self.own
     }

@@ -337,7 +337,7 @@ fn text(name: &str, kind: Kind, given: &str) -> Result<Value, String> {
         ("initial-cluster-state", "") => return Ok(Value::Text("new".into())),
         // As in etcd, the file's `v2-deprecation` is ignored and the default applies. The default in 3.5 was `not-yet`.
         ("v2-deprecation", _) => return Ok(Value::Text("write-only".into())),
-        // An empty list of origins or hosts allows all, like a missing key.
+        // An empty list of allowed origins or hosts allows all of them, as if the setting were missing from the file.
         ("cors" | "host-whitelist", "") => return Ok(Value::List(vec!["*".into()])),
         _ => {}
     }

@@ -18,8 +18,8 @@ pub fn redirect(config: &mut Config) {
     if given.is_imported() || given.has_own_log() || given.has_etcd_files() {
         let own = given.own();
         (config.data_dir, config.wal_dir) = (own.data, own.wal);
-        // A member that has lost its imported data may join a running cluster, but must not found an empty one. An I/O
-        // error is ignored here, because `run` reports it.
+        // A member that has lost the data that it imported from etcd may join a running cluster, but must not start a
+        // new, empty cluster. An I/O error is ignored here, because the import reports it later.
         config.existing |= given.has_lost_data().unwrap_or(false);
         config.etcd_dirs = Some(given);
     }

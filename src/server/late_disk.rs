@@ -68,7 +68,7 @@ impl Directories {
         loop {
             let _ = tokio::time::timeout(INTERVAL, is_changed()).await;
             let before = self.clone();
-            // Check on a blocking thread, because the disk may hang.
+            // Check the data directories for a new mount on a blocking thread, because the disk may hang.
             if blocking(move || before.are_covered()).await {
                 warn!(
                     "a disk with data was mounted over the data directory; starting again with that data"
@@ -79,7 +79,8 @@ impl Directories {
         }
     }
 
-    /// Returns true if the paths now lead to other directories, and those contain data.
+    /// Returns true if a disk was mounted over the data or log directory since the process started, and that disk
+    /// contains data.
     pub fn are_covered(&self) -> bool {
         let is_blank = || {
             let (data, wal) = dirs::own_dirs(&self.data_dir, self.wal_dir.as_deref());

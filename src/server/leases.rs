@@ -24,7 +24,8 @@ use crate::runtime::clock::Uptime;
 /// Maximum number of leases revoked by one log entry, which then locks the store for a few milliseconds. An entry
 /// revokes fewer leases if they have many keys.
 const LEASES_PER_ENTRY: usize = 250;
-/// The pause between two entries while many leases expire. It leaves about half of the time to other requests.
+/// The pause between two log entries that revoke expired leases, while more leases have expired. It leaves about half
+/// of the time to other requests.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum number of lease checkpoints in one log entry, as in etcd.
 const CHECKPOINTS_PER_ENTRY: usize = 1000;
@@ -81,7 +82,8 @@ fn expired(node: &Node, now: Uptime) -> LeaseExpireRequest {
     }
 }
 
-/// Proposes a command that is valid only in `term`, because the next leader extends all leases.
+/// Proposes a lease command that is applied only in the Raft term `term`. In a later term it would be outdated, because
+/// a new leader extends all leases.
 async fn propose(node: &Node, term: u64, command: Command) -> Result<(), Error> {
     node.propose_in(term, command).await
 }

@@ -59,7 +59,8 @@ pub struct Member {
     /// Peak database size in bytes since the last defragmentation. In etcd, compaction alone does not shrink the
     /// database, and operators expect the same here.
     pub allocated: AtomicU64,
-    /// The ID of the tables whose peak size is in `allocated`, see [`Tables::id`](crate::storage::buffer::Tables::id).
+    /// Identifies the data set whose peak size is in `allocated`. Installing a snapshot changes this ID: see
+    /// [`Tables::id`](crate::storage::buffer::Tables::id).
     pub allocated_by: AtomicU64,
     /// The highest revision whose compaction `--keep-history` has postponed.
     pub postponed: AtomicI64,
@@ -165,7 +166,7 @@ impl Member {
     pub fn allocated(&self, size: u64) -> u64 {
         let tables = self.node.tables().id();
         if self.allocated_by.swap(tables, Ordering::Relaxed) != tables {
-            // A snapshot replaced the data, so the old peak no longer applies.
+            // A snapshot has replaced the data, so the peak database size from before no longer applies.
             self.allocated.store(size, Ordering::Relaxed);
         }
         self.allocated.fetch_max(size, Ordering::Relaxed).max(size)

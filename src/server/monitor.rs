@@ -95,7 +95,8 @@ pub fn describe(member: &Member) {
     metrics::GO_VERSION.with_label_values(&["none"]).set(1);
     metrics::SERVER_ID.with_label_values(&[&id]).set(1);
     metrics::QUOTA.set(member.config.quota.reported());
-    // Create these two metric series now. They always exist in etcd, which uses its v2 store at startup.
+    // Export the two metric series of the v2 store from the start. etcd always has them, because it uses its v2 store
+    // at startup.
     metrics::STORE_READS.with_label_values(&["getRecursive"]);
     metrics::STORE_WRITES.with_label_values(&["set"]);
     for (name, stage, is_on) in &member.config.gates.reported {

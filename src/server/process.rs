@@ -23,7 +23,7 @@ pub fn files() -> (u64, u64) {
     (open, limit_of(Resource::Nofile))
 }
 
-/// Returns `u64::MAX` if there is no limit.
+/// Returns this process's soft limit for `resource`, or `u64::MAX` if there is no limit.
 fn limit_of(resource: Resource) -> u64 {
     getrlimit(resource).current.unwrap_or(u64::MAX)
 }

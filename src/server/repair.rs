@@ -38,8 +38,8 @@ const WAIT_FOR_SPACE: &str = "_KV_WAIT_FOR_SPACE";
 /// How often the free disk space is measured while startup waits for it.
 const SPACE_POLL: Duration = Duration::from_secs(5);
 
-/// The data needed to repair this member. It is not set with `--force-new-cluster`: a repair restarts the process with
-/// that flag, which would remove all members that have joined since.
+/// The paths and settings that an automatic repair of this member needs. Not set with `--force-new-cluster`: a repair
+/// would restart the process with that flag, and so remove all members that have joined since.
 static MEMBER: OnceLock<Member> = OnceLock::new();
 
 struct Member {
@@ -149,7 +149,7 @@ pub async fn wait_for_space(config: &Config) {
     let mut waits = false;
     while let Some(path) = space.measure(0) {
         if !waits {
-            // Unfinished files of the last process may fill the disk.
+            // Delete the unfinished files of the previous process, because they may be what fills the disk.
             if raft::remove_unfinished(&RealDisk, &config.data_dir).is_ok()
                 && space.measure(0).is_none()
             {

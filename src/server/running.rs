@@ -52,7 +52,7 @@ const PEER_DRAIN: Duration = Duration::from_secs(1);
 const TASK_DRAIN: Duration = Duration::from_secs(2);
 /// Timeout for the leadership transfer at shutdown.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a starting member waits for the right to vote before it serves clients anyway.
+/// How long a starting member waits until it may vote in Raft elections. After this time, it serves clients anyway.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The TLS configuration and the login settings, which authenticate clients and peers.
@@ -342,8 +342,8 @@ impl Running {
             );
             return;
         }
-        // Require a connection: a member that has just stopped may still count as active, and a transfer to it would
-        // time out.
+        // Choose only a connected member as the next leader. A member that has just stopped may still count as active,
+        // and a transfer to it would time out.
         let Some(to) = node.successor().filter(|to| node.peers().is_connected(*to)) else {
             return;
         };
@@ -362,7 +362,7 @@ impl Drop for Running {
     }
 }
 
-/// Waits up to `limit` for the tasks in `streams`.
+/// Waits up to `limit` for the tasks that serve client streams to end.
 async fn finish(streams: &Tracker, limit: Duration) {
     if tokio::time::timeout(limit, streams.finish()).await.is_err() {
         let left = streams.count();

@@ -43,7 +43,7 @@ pub struct Session {
     pub member: Arc<Member>,
     pub remote: Arc<Remote>,
     pub credentials: Credentials,
-    /// The user. Anonymous until [`Session::authorize`] has run.
+    /// The client's user. It is anonymous until [`Session::authorize`] has run.
     pub who: Who,
     pub deadline: Option<Instant>,
     /// Memory that is reserved for the response.
@@ -67,7 +67,7 @@ impl Session {
         }
     }
 
-    /// A session for a nested call of the same user.
+    /// Returns a session with the same user, for a call that the member makes on the client's behalf.
     pub fn fork(&self) -> Session {
         Session {
             member: self.member.clone(),
@@ -109,8 +109,8 @@ impl Session {
     pub async fn submit(&mut self, command: Command) -> Result<Reply, Error> {
         let node = &self.member.node;
         if node.misses_entries() {
-            // This member lacks log entries because its disk is full. `NotSent` makes the client retry on another
-            // member.
+            // This member cannot catch up with the log, because its disk is full. The error `NotSent` makes the client
+            // retry on another member.
             return Err(Unlisted::NotSent.into());
         }
         let allowed = |machine: &Machine| machine.check_access(&self.who, &command);
@@ -128,7 +128,7 @@ impl Session {
         if cost == 0 || member.config.quota.limit().is_none_or(fits) {
             return Ok(());
         }
-        // The alarm stops all writes, so only a user who may write can raise it.
+        // Check the permission first: the NOSPACE alarm stops all writes, so only a user who may write can raise it.
         let allowed = member.allow(|machine| machine.check_access(&self.who, &command()));
         match allowed.await.is_err() || member.node.raise_space_alarm(cost).await {
             true => Err(ApiError::NoSpace.into()),
@@ -175,7 +175,7 @@ impl Member {
     /// Identifies the user of a call, and checks the permission that its method requires.
     pub async fn authorize(&self, method: Method, credentials: &Credentials) -> Result<Who, Error> {
         use Method::*;
-        // The rarely needed futures are boxed, so that the future of an anonymous call stays small.
+        // Box the futures that few calls need, so that they do not enlarge the future of every anonymous call.
         if method.access() == Access::RootUpToDate {
             Box::pin(self.update_permissions(method)).await?;
         }
@@ -255,7 +255,7 @@ impl Member {
                 }
             }
         };
-        // Without authentication, tokens are ignored.
+        // While authentication is disabled, an unknown token is not an error: the client is anonymous.
         let is_enabled = || self.node.query_local(|machine| machine.auth.is_enabled());
         let anonymous = || (!is_enabled()).then_some(Who::Anonymous);
         Ok(known.or_else(anonymous).ok_or(ApiError::InvalidAuthToken)?)
@@ -282,7 +282,8 @@ impl Member {
         if local.is_ok() {
             return Ok(());
         }
-        // If catching up fails, for example without a leader, return the local result.
+        // If this member cannot catch up with the leader, for example because there is none, return the result of the
+        // check on its own data.
         Ok(self.node.query(&check).await.unwrap_or(local)?)
     }
 

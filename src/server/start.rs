@@ -63,7 +63,8 @@ use crate::telemetry::raw;
 const LOCK_RETRY: Duration = Duration::from_millis(100);
 /// The interval between warnings while another process has locked the data directory.
 const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
-/// A file descriptor limit at or below this leaves none for connections, so the server does not start.
+/// The server does not start unless the process may open more than this many files. A lower limit would leave no file
+/// descriptors for connections.
 const RESERVED_FILES: u64 = 150;
 
 /// After a signal, the time that a stalled member gets to shut down cleanly before the process exits.
@@ -128,7 +129,7 @@ fn exit_on_signal_if_stalled(threads: &Threads) -> Result<Arc<OnceLock<Node>>, F
     let mut signals = Signals::new().map_err(Fault::no_resource)?;
     let watched = Arc::new(OnceLock::<Node>::new());
     let node = watched.clone();
-    // This task has no owner, because it must outlive everything whose shutdown can hang.
+    // Detach the task that enforces the shutdown deadline: it must outlive every component whose shutdown can hang.
     task::detach("shutdown deadline", async move {
         let ending = signals.next().await;
         tokio::time::sleep(SHUTDOWN_GRACE).await;
@@ -173,11 +174,13 @@ async fn begin(config: &Config, threads: Threads) -> Result<Started, StartError>
     let has_data = announce_data_dir(config);
     let tls = Tls::new(config).map_err(Fault::Misconfigured)?;
     if config.reuse_port {
-        // The previous process may still serve on the same ports. Do not take its connections before it stops.
+        // The previous server process may still hold the data directory and serve the same ports. Wait for it before
+        // binding the ports, so that this process does not take its connections.
         wait_for_directory(config).await;
     }
     let sockets = Sockets::bind(config).map_err(Fault::NoResource)?;
-    // Serve probes from here on, so that a supervisor does not kill the process during a long startup.
+    // Answer health probes from here on, so that a process manager such as Kubernetes does not kill the process during
+    // a long startup.
     let settings = Settings {
         tls: tls.metrics.clone(),
         ..settings(config, true, true)
@@ -370,7 +373,7 @@ fn raft_options(config: &Config, initial: raft::Initial) -> raft::Options {
     }
 }
 
-/// Starts the member whose data is in the data directory, or that `initial` describes.
+/// Starts the member from its data directory or, if it has no data yet, as the new member that `initial` describes.
 async fn start_member(
     config: &Config,
     dialer: &Dialer,

@@ -54,7 +54,8 @@ impl StartupListener {
         sockets: &[Bound],
         settings: &Settings,
     ) -> io::Result<StartupListener> {
-        // The member's supervisor is created with the Raft node, which does not exist yet.
+        // Use a temporary task supervisor. The member's own one is created with the Raft node, which does not exist
+        // yet.
         let tasks = Supervisor::new(Threads::current()).group(Group::Startup);
         let listener = StartupListener { tasks };
         let tasks = &listener.tasks;

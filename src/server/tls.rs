@@ -223,7 +223,7 @@ impl Side {
             let dir = dir.join("fixtures").join(name);
             let generated = make_certificate(&dir, &hosts, config.self_signed_years)?;
             (options.cert, options.key) = generated;
-            // Skip verification, because the other members' certificates are self-signed too.
+            // With auto TLS, do not verify certificates, because those of the other members are self-signed too.
             options.skip_verify = true;
         }
         if !options.is_empty() {

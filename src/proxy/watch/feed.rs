@@ -34,7 +34,7 @@ const MAX_UNROUTED_BYTES: u32 = 4 << 20;
 /// Maximum number of pending progress requests. The cluster never answers some, so the oldest are dropped.
 const MAX_PROGRESS_REQUESTS: usize = 256;
 
-/// A stream to the cluster for the feeds of one caller.
+/// One watch stream to the cluster. It carries all shared watches (feeds) of the clients with the same token.
 pub struct Upstream {
     watch: client::Watch,
     output: client::Output,
@@ -69,8 +69,8 @@ impl Upstream {
     /// Starts a feed for a range. Returns `None` if the stream has failed.
     pub fn watch(self: &Arc<Upstream>, mut request: WatchCreateRequest) -> Option<Arc<Feed>> {
         let from = request.start_revision;
-        // A member reports no progress for a watch that starts at a future revision, so start one revision earlier.
-        // The history drops the events before `from`.
+        // A member reports no progress for a watch that starts at a future revision, so start the watch one revision
+        // before `from`. The events of that extra revision are discarded.
         request.start_revision = (from - 1).max(1);
         let state = State {
             history: History::new(from),
@@ -78,7 +78,8 @@ impl Upstream {
             has_ended: false,
             readers: Slab::new(),
         };
-        // Hold the lock until the feed is registered, because its first response may arrive immediately.
+        // Hold the lock until the new shared watch is registered, because the cluster's first response for it may
+        // arrive immediately.
         let mut feeds = self.feeds.lock();
         let number = self.watch.feed(request, self.output.clone()).ok()?;
         let feed = Arc::new(Feed {
@@ -90,7 +91,8 @@ impl Upstream {
         Some(feed)
     }
 
-    /// Requests progress for all feeds. The response goes to `notifier`. No response arrives while a feed is unsynced.
+    /// Requests a progress response for all shared watches on this stream, to be delivered to `notifier`. The cluster
+    /// does not respond while one of these watches is unsynced.
     pub fn ask_progress(&self, notifier: &Arc<Notifier>) {
         let mut progress_waiters = self.progress_waiters.lock();
         if progress_waiters.len() >= MAX_PROGRESS_REQUESTS {
@@ -122,7 +124,7 @@ impl Upstream {
         }
     }
 
-    /// Ends all feeds after the stream has failed.
+    /// Ends all shared watches on this stream to the cluster, after the stream has failed.
     fn end(&self) {
         let feeds: Vec<_> = self.feeds.lock().drain().collect();
         for feed in feeds.iter().filter_map(|(_, feed)| feed.upgrade()) {
@@ -159,7 +161,8 @@ struct State {
     readers: Slab<ReaderState>,
 }
 
-/// The state of one reader. `is_waiting` is true if its last read found nothing, so that it needs a notification.
+/// The state of one watcher that reads a shared watch. `is_waiting` is true if its last read found no events, so that
+/// it must be notified of the next ones.
 struct ReaderState {
     notifier: Arc<Notifier>,
     watcher: i64,
@@ -177,8 +180,8 @@ impl Feed {
         &self.upstream
     }
 
-    /// Adds a reader that starts at revision `next`. Returns `None` if the feed has ended or does not reach back that
-    /// far.
+    /// Adds a watcher that reads this shared watch from revision `next` on. Returns `None` if the shared watch has
+    /// ended, or does not have the events from that revision on.
     pub fn join(
         self: &Arc<Feed>,
         next: i64,
@@ -208,7 +211,8 @@ impl Feed {
     pub(super) fn take(&self, response: WatchResponse) {
         if response.canceled {
             if response.compact_revision == 0 {
-                // Clear the history: the caller may have lost its permission, so lagging readers must ask the cluster.
+                // Discard the buffered events, because the clients may have lost their read permission. A watcher that
+                // has not read them yet must then request them from the cluster.
                 self.state.lock().history.clear();
             }
             return self.end();
@@ -251,18 +255,18 @@ impl Drop for Feed {
     }
 }
 
-/// The result of reading a feed.
+/// The result of a watcher's attempt to read from a shared watch (feed).
 pub enum ReadResult {
     Batch(Arc<Batch>),
     /// A periodic progress notification from the cluster.
     Notice(ResponseHeader),
-    /// The feed has no new events yet. The reader will be notified.
+    /// The shared watch has no new events yet. The watcher is notified when some arrive.
     Nothing,
-    /// The feed has ended, or no longer has the next events.
+    /// The shared watch has ended, or has already discarded the next events that the watcher needs.
     Gone,
 }
 
-/// One watcher's registration with a feed.
+/// One watcher's registration with a shared watch (feed).
 pub struct Reader {
     feed: Arc<Feed>,
     slot: usize,
@@ -273,7 +277,8 @@ impl Reader {
         &self.feed
     }
 
-    /// Returns the next item for a watcher whose next revision is `next`.
+    /// Returns the next events or progress notification of the shared watch, for a watcher whose next revision is
+    /// `next`.
     pub fn read(&self, next: i64) -> ReadResult {
         let mut state = self.feed.state.lock();
         if !state.history.covers(next) {

@@ -69,7 +69,7 @@ impl History {
         }
     }
 
-    /// Returns true if a reader at revision `next` misses no event.
+    /// Returns true if this history has every event that a watcher needs from revision `next` on.
     pub fn covers(&self, next: i64) -> bool {
         next >= self.from
     }
@@ -90,7 +90,7 @@ impl History {
         self.evict();
     }
 
-    /// Drops all events. Readers that have not read them can no longer use this history.
+    /// Discards all buffered events. Watchers that have not read them yet can no longer use this history.
     pub fn clear(&mut self) {
         self.from = self.next;
         self.batches.clear();

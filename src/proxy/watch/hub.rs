@@ -72,7 +72,8 @@ impl Hub {
         ] {
             headers.insert(name, HeaderValue::from_static(value));
         }
-        // Call AuthStatus only because it is cheap. Its empty request message is encoded as five zero bytes.
+        // Any call would show whether there is a leader, and AuthStatus is cheap. The five zero bytes are the gRPC
+        // prefix of its empty request.
         let nothing = Bytes::from_static(&[0; PREFIX]);
         let answer = self
             .client
@@ -82,13 +83,15 @@ impl Hub {
         Some(refusal).filter(|it| ApiError::from_status(it) == Some(ApiError::NoLeader))
     }
 
-    /// Opens a watch stream for a single client. The stream's slot is reserved until the returned ticket is dropped.
+    /// Opens a watch stream to the cluster for a single client. Also returns a ticket that reserves one of the
+    /// connection's HTTP/2 streams until it is dropped.
     pub fn dedicated_stream(&self, caller: &Caller) -> (client::Watch, Arc<()>) {
         let (client, ticket) = self.lane();
         (caller.client(&client).watch(), ticket)
     }
 
-    /// Returns a client for a long-lived call. A stream slot is reserved until the returned ticket is dropped.
+    /// Returns a cluster client for a long-lived call, and a ticket that reserves one of its HTTP/2 streams until the
+    /// ticket is dropped.
     pub fn lane(&self) -> (Client, Arc<()>) {
         self.lanes.take()
     }
@@ -98,7 +101,8 @@ impl Hub {
         self.lanes.others()
     }
 
-    /// Returns the group for a watcher, and creates it if necessary.
+    /// Returns the group of watchers with which a watcher could share a watch on the cluster. Creates the group if
+    /// necessary.
     pub fn group(self: &Arc<Hub>, caller: &Caller, request: &WatchCreateRequest) -> Arc<Group> {
         let key = GroupKey {
             caller: caller.clone(),
@@ -119,7 +123,7 @@ impl Hub {
         group
     }
 
-    /// Returns the stream for a caller's feeds, and opens it if necessary.
+    /// Returns the stream to the cluster that carries a caller's shared watches, and opens it if necessary.
     fn upstream(&self, caller: &Caller) -> Arc<Upstream> {
         let mut upstreams = self.upstreams.lock();
         if let Some(upstream) = upstreams.get(caller).and_then(Weak::upgrade) {
@@ -138,7 +142,7 @@ impl Hub {
         if started.is_some() {
             return started;
         }
-        // The caller's stream has failed. Try once more on a new stream.
+        // The stream to the cluster for this caller's shared watches has failed. Try once more on a new stream.
         self.upstreams.lock().remove(caller);
         self.upstream(caller).watch(request)
     }
@@ -191,7 +195,8 @@ impl Group {
 impl Drop for Group {
     fn drop(&mut self) {
         let mut groups = self.hub.groups.lock();
-        // A new group with the same key may have replaced this one in the meantime.
+        // A new group of watchers for the same caller and range may have replaced this group in the map in the
+        // meantime.
         if groups
             .get(&self.key)
             .is_some_and(|group| group.strong_count() == 0)

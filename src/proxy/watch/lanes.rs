@@ -17,8 +17,8 @@ const STREAMS_PER_LANE: usize = 128;
 /// The pool of lanes (sets of connections). A new stream uses the first lane with a free slot.
 pub struct Lanes(Mutex<Vec<Lane>>);
 
-/// A client with its own connections to the cluster. Each stream holds a clone of `ticket`, so the reference count is
-/// the number of streams.
+/// A client with its own connections to the cluster. Each open stream holds a clone of `ticket`, so the reference count
+/// of `ticket` shows how many streams use these connections.
 struct Lane {
     client: Client,
     ticket: Arc<()>,

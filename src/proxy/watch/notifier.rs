@@ -11,7 +11,7 @@ use crate::proto::etcdserverpb::ResponseHeader;
 
 #[derive(Default)]
 pub struct Notifier {
-    /// The pending notifications. Feeds add them, and the client's stream takes them.
+    /// The notifications that the client's stream has not handled yet. Shared watches (feeds) add them.
     pending: Mutex<Pending>,
     notify: Notify,
 }
@@ -24,14 +24,15 @@ struct Pending {
     progress: VecDeque<ResponseHeader>,
 }
 
-/// The reason for a notification.
+/// Why a client's watch stream is woken.
 pub enum Reason {
     Watcher(i64),
     Progress(ResponseHeader),
 }
 
 impl Notifier {
-    /// Queues a watcher that has something to read. A feed calls this once after each read that found nothing.
+    /// Notifies the client's stream that a watcher has something to read. A shared watch calls this at most once after
+    /// each read that found nothing.
     pub fn wake(&self, watcher: i64) {
         self.pending.lock().watchers.push_back(watcher);
         self.notify.notify_one();

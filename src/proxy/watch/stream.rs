@@ -129,8 +129,8 @@ impl Stream {
         }
     }
 
-    /// Requests progress for watchers that could share a feed. Without events in their range, only a progress response
-    /// shows that they are synced.
+    /// Requests a progress response from the cluster if some watchers could move to a shared watch. Only synced
+    /// watchers may move, and in a range without events only a progress response shows that they are synced.
     fn try_share_idle_watchers(&mut self) {
         if self.watchers.may_share() {
             self.watchers.request_dedicated_progress();

@@ -47,8 +47,8 @@ const MAX_CREATING: usize = 1024;
 /// enough.
 const MAX_PROGRESS_REQUESTS: usize = 16;
 
-/// With `MAX_PROGRESS_REQUESTS` pending, a new progress request is ignored unless the previous request is this old.
-/// Otherwise a client that asks continuously would evict the requests whose responses are still in flight.
+/// Minimum interval between a client's progress requests while `MAX_PROGRESS_REQUESTS` are pending. Faster requests are
+/// ignored. Otherwise a client that asks continuously would evict the requests whose responses are still in flight.
 const PROGRESS_REQUEST_PAUSE: Duration = Duration::from_millis(1);
 
 pub struct Watchers {
@@ -79,7 +79,7 @@ pub struct Watchers {
 enum Held {
     /// A cancel or progress request from the client.
     Request(RequestUnion),
-    /// The rejection of a create request for which there was no memory. The request itself is not kept.
+    /// The error response to a create request that exceeded the memory budget. The request itself is not kept.
     Rejection,
 }
 
@@ -261,7 +261,7 @@ impl Watchers {
         if !self.creating.is_empty() {
             return Ok(());
         }
-        // Free the map's memory, because most streams create no more watchers.
+        // Free the map of pending create requests, because most streams create no more watchers.
         self.creating = HashMap::new();
         match self.held.take() {
             Some(Held::Request(request)) => self.handle_request(WatchRequest {
@@ -307,7 +307,8 @@ impl Watchers {
         };
         self.all.insert(id, watcher);
         self.numbers.insert(number, id);
-        // Drop the pending progress requests, because their responses would not cover the new watcher.
+        // Discard the client's pending progress requests, because the cluster's responses to them would not cover the
+        // new watcher.
         self.progress_requests.clear();
         self.enqueue(&WatchResponse {
             watch_id: id,
@@ -325,7 +326,8 @@ impl Watchers {
         if response.created && response.canceled {
             let refused = ApiError::from_reason(&response.cancel_reason);
             if refused != Some(ApiError::PermissionDenied) {
-                // Recreating the watch failed. End the stream, so that the client retries, possibly with a newer token.
+                // The cluster has rejected the watch that the proxy created again for an existing watcher. End the
+                // client's stream, so that the client retries, possibly with a newer token.
                 let reason = response.cancel_reason;
                 return Err(Detailed::WatchNotRecreated { reason }.into());
             }
@@ -378,7 +380,8 @@ impl Watchers {
         let next = watcher.request.start_revision;
         if let Some(reader) = watcher.group.join(next, is_current, &self.notifier, id) {
             watcher.source = Source::Shared(reader);
-            // Drop the pending progress requests, because their responses would not cover the watcher on its new feed.
+            // Discard the client's pending progress requests, because the cluster's responses to them would not cover
+            // the watcher after its move to a shared watch.
             self.progress_requests.clear();
             self.cancel_dedicated(number);
         }
@@ -462,8 +465,8 @@ impl Watchers {
                     self.header = batch.header;
                     self.sent = self.sent.max(batch.last);
                 }
-                // Forward the progress notification only if the watcher is not past its revision and does not start
-                // later.
+                // Forward the progress notification only if its revision is at least the last one that the watcher has
+                // received or skipped.
                 ReadResult::Notice(header) if next <= header.revision + 1 => {
                     watcher.request.start_revision = header.revision + 1;
                     if watcher.request.progress_notify {
@@ -581,8 +584,8 @@ impl Watchers {
         Ok(())
     }
 
-    /// Drops the oldest progress request that waits for the feeds. Like a member, the proxy reports no progress to a
-    /// client that is behind.
+    /// Discards the client's oldest progress request that waits for the shared watches. Like a member, the proxy
+    /// reports no progress to a client that has unread events.
     fn leave_unanswered(&mut self) {
         let mut pending = self.progress_requests.iter();
         if let Some(first) = pending.position(|pending| pending.shared == Some(None)) {
@@ -591,8 +594,8 @@ impl Watchers {
         self.send_ready_progress();
     }
 
-    /// Stores a progress response in the oldest request that waits for this `part`: the client's unshared watches, or
-    /// the shared feeds.
+    /// Stores a progress response from the cluster in the oldest progress request that waits for it. `part` selects the
+    /// request's field: the one for unshared watches, or the one for shared watches.
     fn store_progress(
         &mut self,
         part: impl Fn(&mut PendingProgress) -> &mut Option<Option<ResponseHeader>>,
@@ -631,7 +634,8 @@ impl Watchers {
 }
 
 impl PendingProgress {
-    /// Returns the headers of the cluster's responses, or `None` if a response is still pending.
+    /// Returns the headers of the cluster's responses to this progress request, or `None` if one of the responses is
+    /// still pending.
     fn headers(&self) -> Option<Vec<ResponseHeader>> {
         let parts = [self.own, self.shared];
         parts.into_iter().flatten().collect()

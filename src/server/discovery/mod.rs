@@ -25,13 +25,15 @@ use crate::error::Fault;
 use crate::net::Url;
 use crate::raft::InitialCluster;
 
-/// The longest pause between two attempts.
+/// The longest pause between two attempts to reach the discovery service. The pause grows exponentially up to this
+/// limit.
 const MAX_BACKOFF: Duration = Duration::from_secs(256);
 
 /// Why discovery failed permanently.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The cluster is complete without this member. Holds its members in the format of `--initial-cluster`.
+    /// Discovery found that the cluster already has all its members, without this one. Holds those members in the
+    /// format of `--initial-cluster`.
     Full(String),
     Other(String),
 }
@@ -60,9 +62,9 @@ impl Refusal {
 /// Why one discovery attempt failed.
 #[derive(Debug)]
 enum Failure {
-    /// A retry would not help.
+    /// Discovery has failed permanently, so the attempt is not retried.
     Final(Refusal),
-    /// The registry is unavailable, so the attempt is retried.
+    /// The discovery service is unavailable, so the attempt is retried.
     Transient(String),
 }
 

@@ -128,7 +128,8 @@ impl Registry {
                 return Ok(cluster);
             }
             let rest = format!("?wait=true&recursive=true&waitIndex={}", index + 1);
-            // Ignore the result, including a timeout: the next iteration reads the list again.
+            // Ignore the result of the watch, including a timeout: the next iteration lists the registered members
+            // again.
             let _ = self
                 .send(Method::GET, &rest, String::new(), 12 * REQUEST_TIMEOUT)
                 .await;

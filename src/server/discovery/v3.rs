@@ -107,7 +107,7 @@ impl Registry {
             };
             let watcher = self.client.watch().create(request).await;
             let mut watcher = watcher.map_err(transient)?;
-            // Ignore the event's content: the next iteration reads the list again.
+            // Ignore the content of the watch event: the next iteration lists the registered members again.
             watcher.next().await.transpose().map_err(transient)?;
         }
     }

@@ -32,7 +32,8 @@ impl Former {
     pub fn flag(&self) -> Option<&'static str> {
         match self.now {
             Now::Flag(flag) | Now::With(flag, _) | Now::Means(flag, _) => Some(flag),
-            // A former flag that sets a feature gate conflicts with no flag, because gates are merged.
+            // A flag of an earlier release that now sets a feature gate never conflicts with `--feature-gates`, because
+            // the gates are merged.
             Now::Gate(_) | Now::Nothing(_) => None,
         }
     }

@@ -82,7 +82,7 @@ impl FlagValues {
     pub fn put(&mut self, flag: &'static Flag, value: Value) {
         self.explicit.insert(flag.name);
         match (flag.kind, value) {
-            // An empty URL list keeps the default.
+            // If a flag is set to an empty list of URLs, it keeps its previous value.
             (Kind::Urls, Value::Urls(urls)) if urls.is_empty() => {}
             (Kind::Gates, Value::List(more)) => {
                 if let Some(Value::List(gates)) = self.values.get_mut(flag.name) {
@@ -119,8 +119,8 @@ impl FlagValues {
                 ("feature-gates", Value::List(vec![format!("{gate}={on}")]))
             }
             (Now::With(name, switch), value) => {
-                // As in earlier etcd releases, the old flag enables the related boolean flag only if its value is not
-                // empty.
+                // As in earlier etcd releases, a non-empty value for this renamed flag also turns on the boolean flag
+                // of its feature.
                 if value != Value::Text(String::new()) {
                     let switch = find(switch).expect("a flag of the table");
                     self.put(switch, Value::Bool(true));

@@ -20,7 +20,7 @@ use crate::server::logins::Tokens;
 use crate::server::logins::random_letters;
 use crate::server::session::Session;
 
-/// Maximum length of the name of a user or a role.
+/// Maximum length in bytes of a user name or a role name.
 const MAX_NAME_BYTES: usize = 4096;
 
 /// Proposes a change of users, roles or authentication, and returns the header for the response.
@@ -29,8 +29,8 @@ async fn change(session: &mut Session, command: Command) -> Result<Option<Respon
     Ok(Some(session.member.header()))
 }
 
-/// Defines the Auth methods that only propose their request. A method marked `if fits` first checks the size limits of
-/// its user and role.
+/// Defines the Auth methods that only propose their request to the Raft log. A method marked `if fits` first checks the
+/// request against the size limits for auth changes.
 macro_rules! changes {
     ($($name:ident($request:ident) -> $response:ident = $command:ident $(if fits($it:ident: $user:expr, $role:expr))?;)*) => {
         $(pub async fn $name(session: &mut Session, request: $request) -> Result<$response> {
@@ -162,7 +162,8 @@ pub async fn authenticate(
 ) -> Result<AuthenticateResponse> {
     let (member, AuthenticateRequest { name, password }) = (&session.member, request);
     if name.len() > MAX_NAME_BYTES {
-        // No user has such a long name. Fail early, so that the name does not use memory while the request waits.
+        // No user can have such a long name. Fail early, so that the name does not use memory while the login waits for
+        // its password check.
         return Err(ApiError::AuthFailed.into());
     }
     let token = loop {

@@ -127,7 +127,7 @@ struct Prefixes {
 }
 
 impl Prefixes {
-    /// Calls `begins` with the length of each message that begins in `data`.
+    /// Calls the callback `begins` with the length of each gRPC message that starts in the bytes `data`.
     fn scan(&mut self, mut data: &[u8], mut begins: impl FnMut(usize)) {
         while !data.is_empty() {
             if self.rest > 0 {
@@ -150,13 +150,13 @@ impl Prefixes {
     }
 }
 
-/// Counts a message that came in.
+/// Updates the metrics for one received gRPC message of `bytes` bytes.
 pub fn note_received(method: Method, bytes: usize) {
     Counters::of(method).received.inc();
     metrics::GRPC_RECEIVED_BYTES.inc_by(bytes as u64);
 }
 
-/// Counts a message that goes out.
+/// Updates the metrics for one sent gRPC message of `bytes` bytes.
 pub fn note_sent(method: Method, bytes: usize) {
     Counters::of(method).sent.inc();
     metrics::GRPC_SENT_BYTES.inc_by(bytes as u64);
@@ -326,10 +326,11 @@ impl Drop for Call {
     }
 }
 
-/// Completes when a stream must end early, and returns its status.
+/// A future that completes when the server must end a response stream early. Its output is the gRPC status for the
+/// client.
 pub type EarlyEnd = Pin<Box<dyn Future<Output = Status> + Send>>;
 
-/// The messages of a response, and its trailers.
+/// The body of a streaming gRPC response: its messages, then its trailers.
 pub type Messages = UnsyncBoxBody<Data, Status>;
 
 /// A request body that counts the received messages.

@@ -27,7 +27,7 @@ pub async fn downgrade(
         DowngradeAction::Enable => {
             target.map(|ver| Some(DowngradeInfoSetRequest { enabled: true, ver }))?
         }
-        // As in etcd, this also succeeds if no downgrade is in progress.
+        // As in etcd, cancelling a downgrade also succeeds if none is in progress.
         DowngradeAction::Cancel => active.then(DowngradeInfoSetRequest::default),
     };
     if let Some(job) = job {

@@ -43,7 +43,8 @@ pub async fn list(session: &Session, _: HealthListRequest) -> Result<HealthListR
 
 /// Sends the serving status, and then each change of it, until the member stops.
 pub fn watch(session: Session, request: HealthCheckRequest) -> impl Stream<Item = Result<Encoded>> {
-    // Every non-empty service name is unknown. Store a placeholder, because the name may be long.
+    // The health service treats all non-empty service names as unknown. Keep "?" instead of the requested name, which
+    // may be long.
     let service = if request.service.is_empty() { "" } else { "?" };
     stream::unfold((session, None), move |(session, sent)| async move {
         while sent == Some(state(&session, service)) {

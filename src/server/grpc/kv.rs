@@ -91,7 +91,8 @@ pub async fn range_stream(
     request: RangeRequest,
 ) -> Result<impl Stream<Item = Result<(Encoded, Charge)>>> {
     mvcc::check_stream(&request)?;
-    // Chunks are in key order. With another sort target or a negative limit, etcd sends a single message.
+    // RangeStream sends its chunks in key order. So with another sort target, or with a negative limit, etcd sends the
+    // whole result in a single message.
     if request.sort_target() != SortTarget::Key || request.limit < 0 {
         let found = read(&mut session, &request).await?;
         let header = session.member.header_at(found.revision());
@@ -198,7 +199,8 @@ pub async fn compact(
     let node = &session.member.node;
     let revision = match &reply {
         Ok(_) => Some(request.revision),
-        // A request for an already compacted revision fails, but also waits for the deletion.
+        // If the revision is already compacted, the request fails. With `physical`, it first waits until the compacted
+        // records are deleted.
         Err(Error::Api(ApiError::Compacted)) => Some(node.query_local(|it| it.store.compacted())),
         Err(_) => None,
     };
@@ -207,8 +209,8 @@ pub async fn compact(
             let tables = node.tables().clone();
             blocking(move || tables.flush().map_err(Error::from))
         };
-        // Flush before waiting for the deletion. On a full disk the flush returns an error, but the wait would never
-        // end.
+        // Flush the write buffer before waiting until the compacted records are deleted. On a full disk the flush
+        // returns an error, but the wait would never end.
         flush().await?;
         let mut reclaimed = session.member.reclaimed.clone();
         let done = reclaimed.wait_for(|finished| *finished >= revision);

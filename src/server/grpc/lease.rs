@@ -55,8 +55,8 @@ pub async fn grant(
             .check_space(command::cost(&command), || command.clone())
             .await?;
         match session.submit(command).await {
-            // Retry with another generated lease ID. Two members can generate the same one if their member IDs end in
-            // the same bits.
+            // The generated lease ID is already in use: retry with another one. Two members can generate the same lease
+            // ID if their member IDs end in the same bits.
             Err(Error::Api(ApiError::LeaseExist)) if request.id == 0 => {}
             reply => return Ok(expect_reply!(reply?, LeaseGrant)),
         }
@@ -80,13 +80,15 @@ pub async fn time_to_live(
         // Check the user first, because an anonymous client must not reserve memory.
         let is_user = session.member.allow(|it| it.auth.check_user(&session.who));
         is_user.await?;
-        // The leader supplies the lease's keys. Estimate their size from this member's copy of the lease.
+        // The leader's response will list the lease's keys. Reserve memory for them now, estimated from this member's
+        // copy of the lease.
         let size = node.lease_keys_memory(LeaseId(request.id)).await;
         session.memory.wait(size).await?;
     }
     let response = node.time_to_live(request).await?;
     if !response.keys.is_empty() {
-        // The keys come from the leader, so the permission check needs data that is at least as new.
+        // The lease's keys come from the leader. Catch up with the leader before checking the user's permission to read
+        // them.
         node.read_index().await?;
     }
     Ok(node.query_local(|machine| machine.check_lease_keys(&session.who, response))?)
@@ -156,7 +158,8 @@ struct Renewals {
     session: Session,
     /// The user of the keep-alive stream. It is set by the first renewal after authentication is enabled.
     who: OnceLock<Who>,
-    /// One permit: one renewal at a time checks the credentials, and the renewals behind it use the result.
+    /// Lets only one lease renewal of the stream at a time check the client's credentials. The renewals that wait
+    /// behind it reuse the result.
     identifying: Semaphore,
 }
 
@@ -167,7 +170,8 @@ impl Renewals {
         let header = Some(member.header());
         let ttl = loop {
             let who = self.identify().await?;
-            // Read the auth epoch before the permission check, so that the check uses this epoch or a newer one.
+            // Read the auth epoch (the version of the users and roles) before the permission check, so that the check
+            // uses this epoch or a newer one.
             let epoch = member.node.query_local(|machine| machine.auth.epoch());
             let allowed = member.allow(|machine| {
                 machine.auth.check_user(&who)?;

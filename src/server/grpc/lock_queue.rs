@@ -69,7 +69,7 @@ const RENEWAL: Duration = Duration::from_secs(TTL as u64 / 3);
 /// With this many keys or more, the member forgets the granted locks. Acquiring such a lock again costs a write.
 const MAX_GRANTED: usize = 10_000;
 
-/// Maximum bytes of watch responses that are taken from the hub at once.
+/// Maximum bytes of watch responses that a lock or election call reads from its watch at once.
 const BATCH_BYTES: usize = 32 << 10;
 
 /// The state of the lock and election keys that calls on this member use, indexed by the hash of the key.
@@ -87,13 +87,14 @@ struct KeyState {
     calls: usize,
     /// The create revision of the lock key, if this member has granted the lock to the key's client.
     granted: Option<i64>,
-    /// Revision of the last write of the key by a waiting call. If all calls are cancelled, the last one deletes the
-    /// key, unless it has changed since this revision.
+    /// The revision at which a waiting call last wrote the lock key. If all calls are cancelled, the last one deletes
+    /// the key, unless the key has changed since this revision.
     written: Option<i64>,
 }
 
 impl KeyState {
-    /// Returns true if no clean-up on another member can delete the key, so the key needs no rewrite.
+    /// Returns true if this member has granted the lock with `key`, or has made the last write to `key`. A cancelled
+    /// call on another member then cannot delete the key, so it need not be written again.
     fn is_safe(&self, key: &KeyValue) -> bool {
         self.granted == Some(key.create_revision) || self.written == Some(key.mod_revision)
     }
@@ -109,14 +110,15 @@ impl Keys {
         self.states.entry(hash).or_default()
     }
 
-    /// Records the revision at which a waiting call wrote the key. Keeps the highest: responses may be out of order.
+    /// Records the revision at which a waiting Lock or Campaign call wrote `key`. Keeps the highest revision, because
+    /// responses may arrive out of order.
     fn note(&mut self, key: &[u8], written: Option<i64>) {
         let state = self.at(key);
         state.written = state.written.max(written);
     }
 
-    /// Ends a call, which may have acquired the lock. If the call must delete the key, returns the mod revision that
-    /// the key must still have.
+    /// Records the end of a Lock or Campaign call that used `key`. Returns `Some(revision)` if the caller must delete
+    /// the key, provided that its mod revision is still `revision`.
     fn leave(&mut self, key: &[u8], acquired: Option<&Acquired>) -> Option<i64> {
         let state = self.at(key);
         debug_assert!(state.calls > 0, "more calls ended than started");
@@ -140,7 +142,7 @@ impl Keys {
 /// A lock that a client has acquired.
 pub struct Acquired {
     pub key: Vec<u8>,
-    /// The create revision of the key.
+    /// The create revision of the client's key in the lock queue.
     pub revision: i64,
     pub lease: i64,
     /// The header of the response that created the lock's key.
@@ -190,7 +192,7 @@ pub async fn acquire(
         .unwrap_or_else(|_| Err(ApiError::Stopped.into()))
 }
 
-/// The position of a key in the queue.
+/// The position of a client's key in the queue for a lock or an election.
 enum Position {
     First(Acquired),
     /// Another client's key is first in the lock queue. Holds the header of the response that created this call's key.
@@ -219,7 +221,8 @@ impl Attempt<'_> {
             Ok(Position::Behind(turn, header)) => self.wait(turn, header).await,
             Err(status) => Err(status),
         };
-        // A cancelled call fails, and its key is deleted unless another call still uses it.
+        // If the client has cancelled the call, the call fails. Its key in the lock queue is deleted, unless another
+        // call with the same lease still uses that key.
         if self.cancelled.is_cancelled() {
             outcome = Err(ApiError::Canceled.into());
         }
@@ -231,12 +234,14 @@ impl Attempt<'_> {
         outcome
     }
 
-    /// Creates the key, or takes over the key of another call with the same lease.
+    /// Creates this call's key in the lock queue. If another call with the same lease has already created the key, uses
+    /// that key.
     async fn enqueue(&self, name: &[u8], value: &[u8]) -> Result<Position, Status> {
         loop {
             let queued = QueueEntry::take(self.client.clone(), self.lease, name, value);
             let (turn, line) = queued.await.inspect_err(|status| {
-                // The call can fail after the key was created. Record the write, so that the clean-up deletes the key.
+                // The transaction may have created the lock key although it reports an error. Record the key's
+                // revision, so that the key is deleted when the call ends.
                 let created = Succeeded::of(status).map(|it| it.0);
                 self.keys().note(&self.key, created);
             })?;
@@ -248,8 +253,8 @@ impl Attempt<'_> {
                 None => Some(since),
                 Some(own) if granted && own.value == value => None,
                 Some(own) => match self.rewrite(&own, value, first).await? {
-                    // If the key is first in the queue, another member may have granted the lock already. So do not
-                    // record the key for deletion.
+                    // If this call's key is first in the queue, another member may already have granted the lock to the
+                    // same client. So do not mark the key to be deleted on cancellation.
                     Some(header) => (!is_first).then_some(header.revision),
                     None => continue,
                 },
@@ -263,8 +268,9 @@ impl Attempt<'_> {
         }
     }
 
-    /// Writes the key again, so that the clean-up of a cancelled call does not delete it. Returns `None` if the key has
-    /// changed, or if the lock holder's key `first` was deleted.
+    /// Writes this call's key in the lock queue again, to change its mod revision. An earlier, cancelled call deletes
+    /// the key only at the old mod revision. Returns `None` if the key has changed, or if the lock holder's key `first`
+    /// was deleted.
     async fn rewrite(
         &self,
         own: &KeyValue,
@@ -294,7 +300,8 @@ impl Attempt<'_> {
     ) -> Result<Acquired, Status> {
         loop {
             let own = tokio::select! {
-                // A cancelled call must not rewrite its key: no call would delete it afterwards.
+                // Check for cancellation first. Otherwise a cancelled call could write its lock key again, and no call
+                // would delete that key afterwards.
                 biased;
                 () = self.cancelled.cancelled() => return Err(ApiError::Canceled.into()),
                 () = self.client.0.member.stop.cancelled() => return Err(ApiError::Stopped.into()),
@@ -314,7 +321,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Renews a lease that was granted for this call. Returns when the lease has expired.
+    /// Keeps renewing the call's lease if the member granted it because the client gave none. Returns only when that
+    /// lease has expired.
     async fn keep_alive(&self) {
         let node = &self.client.0.member.node;
         loop {
@@ -353,7 +361,7 @@ impl LocalClient {
         LocalClient(Arc::new(session.fork()))
     }
 
-    /// Returns `id`, or grants a lease if it is 0.
+    /// Returns the lease ID `id`. If `id` is 0, grants a new lease and returns its ID.
     pub async fn lease(&self, id: i64) -> Result<i64, Status> {
         if id != 0 {
             return Ok(id);
@@ -402,7 +410,8 @@ impl Calls for LocalClient {
             .await
             .map_err(without_code)?;
         session.memory.set(encoded.message().len());
-        // The decoded values share this buffer, so its memory stays charged until they are dropped.
+        // The decoded keys and values point into the encoded response, so its memory stays charged until they are
+        // dropped.
         let bytes = session
             .memory
             .attach(encoded.bytes.into())
@@ -428,7 +437,7 @@ impl Calls for LocalClient {
     }
 }
 
-/// A watch that the member reads for a client.
+/// A watch that the member itself reads, on behalf of a client's lock or election call.
 pub struct LocalWatch {
     _requests: Requests,
     responses: Responses,

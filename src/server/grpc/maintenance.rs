@@ -29,7 +29,7 @@ use crate::storage::View;
 use crate::storage::free_space;
 use crate::text;
 
-/// The maximum number of records, and of bytes, that are hashed in one step.
+/// The maximum number of records, and of bytes, that the Hash method reads and hashes in one step.
 const HASH_PAGE: Budget = Budget {
     pairs: 1024,
     bytes: 1 << 20,
@@ -182,8 +182,8 @@ pub async fn move_leader(
 }
 
 pub async fn follow(session: &mut Session, request: FollowRequest) -> Result<FollowResponse> {
-    // A request without a migration step only checks that the server is kv. Propose nothing for it: members of an older
-    // version could not apply the entry.
+    // An Adopt request without a migration step only tests whether the server is kv. Propose no log entry for it:
+    // members of an older version could not apply that entry.
     if let Some(step) = &request.step {
         // Keep a step that would be rejected out of the log, because every member would have to decode it.
         let node = &session.member.node;

@@ -65,10 +65,11 @@ use crate::server::ids::Ids;
 
 type Result<T, E = Status> = std::result::Result<T, E>;
 
-/// An error of a request body.
+/// An error that occurred while reading a request body.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Unwraps the reply to a command. The state machine never returns another variant.
+/// Extracts the response from the state machine's reply to a command. Panics if the reply is not `$variant`, which
+/// would be a bug.
 macro_rules! expect_reply {
     ($reply:expr, $variant:ident) => {
         match $reply {
@@ -233,8 +234,8 @@ fn check_size(session: &Session, method: Method, message: &[u8]) -> Result<usize
 /// Authorises a unary call, and runs its service.
 async fn run(session: &mut Session, method: Method, message: Bytes) -> Result<Encoded> {
     authorize(session, method, &message).await?;
-    // Futures are boxed unless they are `inline` or `large`, so that the future of a put stays small. A `large` response may
-    // have millions of keys, and is then encoded on a blocking thread.
+    // The futures of services are boxed, so that the future of a put stays small. Methods marked `inline` or `large`
+    // are exceptions. A `large` response may have millions of keys, and is then encoded on a blocking thread.
     macro_rules! serve {
         (inline $service:path) => {{
             let response = $service(session, decode(message)?).await?;
@@ -323,7 +324,7 @@ async fn authorize(session: &mut Session, method: Method, message: &[u8]) -> Res
     })
 }
 
-/// Takes the message by value, so that its buffer is freed before the service runs.
+/// Decodes a request. Takes `message` by value, so that its buffer is freed before the service runs.
 fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M> {
     message::decode(&message)
 }

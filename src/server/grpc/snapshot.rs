@@ -30,9 +30,9 @@ use crate::text;
 
 /// Bytes of snapshot data in one response message.
 const CHUNK_BYTES: usize = 32 << 10;
-/// Memory reserved for the buffers of a snapshot that is sent to a client.
+/// Bytes of the memory budget that are reserved for buffers while a snapshot is sent to a client.
 const BUFFER_BYTES: usize = 4 << 20;
-/// Additional memory reserved for each lease in a snapshot.
+/// Bytes of the memory budget that are reserved for each lease in a snapshot, in addition to `BUFFER_BYTES`.
 const LEASE_BYTES: usize = 32;
 /// A snapshot is cancelled if its client reads nothing for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -101,7 +101,7 @@ async fn give_up_idle(export: Arc<Mutex<Export>>) {
     let (mut left, mut checks) = (None, 0);
     while checks < IDLE_CHECKS {
         tokio::time::sleep(IDLE_TIMEOUT / IDLE_CHECKS).await;
-        // If the export is locked, another thread is reading it, which counts as progress.
+        // If the snapshot export is locked, another thread is reading it for the client, so the client has not stalled.
         let now = export.try_lock().and_then(|export| export.remaining());
         checks = if now.is_some() && now == left {
             checks + 1
@@ -119,7 +119,7 @@ struct Sender {
     export: Arc<Mutex<Export>>,
     _idle_timer: Task,
     gathered: BytesMut,
-    /// True if the export has returned all of its bytes.
+    /// True once all data of the snapshot has been read from the export.
     drained: bool,
     remaining: u64,
     digest: digest::Context,

@@ -48,7 +48,8 @@ use crate::server::body::trailers;
 use crate::server::data::Data;
 use crate::server::session::Session;
 
-/// A stream keeps up to this many copies of its request: a single key is both the start and the end of its range.
+/// The request of a streaming call is charged to the memory budget this many times. The call may keep a requested key
+/// twice, as the start and as the end of a range.
 const REQUEST_COPIES: usize = 2;
 
 impl Grpc {

@@ -46,7 +46,7 @@ use crate::rpc::request_bytes;
 /// Watch responses that are ready at the same time are sent in one batch of up to this many bytes.
 const TOGETHER_BYTES: usize = 32 << 10;
 
-/// Approximate size of a response without its events.
+/// Approximate size in bytes of an encoded watch response without its events.
 const RESPONSE_OVERHEAD: usize = 64;
 
 /// Limits on the requests that are read ahead while earlier requests wait: their number, and the bytes of their keys.
@@ -57,7 +57,7 @@ const AHEAD_BYTES: usize = 64 << 10;
 /// needs less memory than is already charged for its stream.
 const SMALL_REQUEST_BYTES: usize = 4 << 10;
 
-/// The result of reading a watch request, this member's state when the request arrived, and the request's memory.
+/// A watch request (or the stream's end, or an error), this member's state when it arrived, and its memory charge.
 type Arrived = (Result<Option<WatchRequest>, Status>, Arrival, Charge);
 
 pub async fn watch(session: Session, inbound: Inbound<Received>) -> Result<Messages, Status> {
@@ -90,8 +90,8 @@ impl http_body::Body for Sent {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Data>, Status>>> {
         let ready = self.0.poll(cx, TOGETHER_BYTES);
-        // Charge the frame to the memory budget separately from the stream's response queue. HTTP/2 polls again while
-        // it still buffers the frame, and that poll releases the queue's charge.
+        // Give the outgoing frame its own memory charge. The charge of the stream's response queue is released at the
+        // next poll, and HTTP/2 polls again while it still buffers the frame.
         let charged = |responses| timed(responses).charged_to(&self.1, Kind::Events);
         ready.map_ok(|responses| http_body::Frame::data(charged(responses)))
     }
@@ -128,7 +128,7 @@ fn messages(responses: Vec<Frame>) -> Data {
     out.finish()
 }
 
-/// The request side of a stream.
+/// The half of a watch stream that reads the client's requests and forwards them to the hub.
 struct Watching {
     session: Session,
     requests: Requests,
@@ -190,7 +190,8 @@ impl Watching {
     async fn identify(&self, request: &WatchCreateRequest) -> Result<Who, Error> {
         let member = &self.session.member;
         let who = member.identify(&self.session.credentials).await?;
-        // Copy the range only during the check. The copy is not charged, and catching up can take long.
+        // Create the copy of the key range inside the permission check. The copy is not charged to the memory budget,
+        // so it must not exist while this member catches up with the leader.
         let allowed = member.allow(|machine| machine.watch(&who, &hub::range(request)).map(drop));
         allowed.await?;
         Ok(who.without_expiry())
@@ -203,7 +204,7 @@ struct Arrivals {
     inbound: Inbound<Received>,
     node: Node,
     ahead: VecDeque<Arrived>,
-    /// Bytes of all requests that were read since the read-ahead queue was last empty.
+    /// The total size in bytes of the watch requests that were read since the read-ahead queue was last empty.
     ahead_bytes: usize,
     has_ended: bool,
 }
@@ -256,7 +257,7 @@ impl Arrivals {
         self.ahead.push_back((message, arrival, charge));
     }
 
-    /// Returns the next request, or the end of the stream. After the end, it never returns.
+    /// Returns the next watch request, or the end of the client's requests. Further calls after the end never complete.
     async fn next(&mut self) -> Arrived {
         loop {
             if let Some(next) = self.ahead.pop_front() {
@@ -272,7 +273,7 @@ impl Arrivals {
         }
     }
 
-    /// Awaits `work`, and reads requests ahead meanwhile.
+    /// Awaits `work`. Meanwhile, reads the client's next watch requests into the read-ahead queue.
     async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {

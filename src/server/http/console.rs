@@ -43,10 +43,11 @@ use crate::server::router::settings;
 /// Timeout for each request of the console. It is the default of `--command-timeout`.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The buffer of a connection inside the process, in each direction.
+/// Buffer size in bytes, per direction, of the in-memory pipe that connects the console to this member's API.
 const PIPE_BYTES: usize = 64 << 10;
 
-/// The console has up to this many copies of a response: received, decoded, converted, and a second page for an undo.
+/// A response to the console is charged to the memory budget this many times. The console may hold it as received
+/// bytes, decoded, and converted for the browser, plus a second page of keys for an undo.
 const RESPONSE_COPIES: usize = 4;
 
 #[derive(Clone)]
@@ -71,7 +72,8 @@ pub fn start(member: &Arc<Member>, grpc: &Arc<Grpc>) -> Option<Console> {
     let console = Console::new(host.clone(), config.console_write);
     let record = host.record(console.charts.clone());
     let charts = console.spawn("charts", record);
-    // The samples are taken on the console's thread. The supervised task owns that work, and passes on its panic.
+    // The charts are sampled by a task on the console's thread. The supervised task below awaits that task, so that
+    // shutdown cancels the sampling and a panic in it is reported.
     let clients = member.node.supervisor().group(Group::Clients);
     clients.spawn("charts", async {
         if let Err(error) = charts.await
@@ -108,7 +110,7 @@ impl Host {
             let (near, far) = tokio::io::duplex(PIPE_BYTES);
             let member = &service.host.member;
             let settings = settings(&member.config, !http2, http2);
-            // The task ends when the client closes the connection.
+            // The task that serves this in-memory connection ends when the console's client closes the connection.
             let serve = net::serve_stream(far, service.clone(), settings, member.stop.clone());
             task::detach_on("console connection", &thread, serve);
             near
@@ -194,7 +196,8 @@ impl Backend for Host {
     }
 }
 
-/// Serves the connections of one call of the console: gRPC, and `/metrics`.
+/// Serves the in-memory connections that the console opens to this member for one browser request. They carry gRPC
+/// calls and requests for `/metrics`.
 struct Loopback {
     host: Host,
     remote: Arc<Remote>,
@@ -215,7 +218,7 @@ impl net::Service for Loopback {
             && let bytes = RESPONSE_COPIES * message.remaining()
             && let Err(reason) = self.memory.lock().reserve(bytes, bytes)
         {
-            // When the console receives this error while scanning keys, it continues with smaller pages.
+            // If the console receives this out-of-memory error while it scans keys, it continues with smaller pages.
             let status = Detailed::ConsoleOverBudget { reason }.into();
             return head::refuse(&status).map(|()| Body::empty());
         }

@@ -52,7 +52,8 @@ use crate::server::dial::TO;
 use crate::server::member::Member;
 use crate::server::session::Credentials;
 
-/// Maximum size of a request body. Requests on the peer port contain only one number, so they are far smaller.
+/// Maximum size in bytes of a request body on the peer port. These requests contain only one number, so they are far
+/// smaller.
 const MAX_BODY: usize = 64 << 10;
 
 /// Runs on the consensus thread, which handles only connection upgrades. Other requests are passed to the main thread.

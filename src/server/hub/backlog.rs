@@ -40,7 +40,8 @@ impl Backlog {
         self.change(stream, |queue| queue.watchers.remove(&(next, id)));
     }
 
-    /// Skips a stream until it is resumed. The caller must ensure that the stream's outbox reports when it has drained.
+    /// Stops sending history to a stream until it is resumed. The caller must ensure that the stream's response queue
+    /// notifies the hub when it has drained.
     pub fn park(&mut self, stream: u64) {
         self.change(stream, |queue| queue.is_parked = true);
     }
@@ -55,7 +56,7 @@ impl Backlog {
         self.ready.first().copied()
     }
 
-    /// Removes and returns up to `most` watchers that need a revision before `to`, lowest revision first.
+    /// Removes and returns up to `most` unsynced watchers whose next revision is before `to`, lowest revision first.
     pub fn take(&mut self, to: i64, most: usize) -> Vec<(i64, usize)> {
         let mut taken = Vec::new();
         while taken.len() < most
@@ -67,8 +68,8 @@ impl Backlog {
         taken
     }
 
-    /// Changes the watcher queue of a stream, and updates the stream's position among the streams that can receive
-    /// history.
+    /// Changes one stream's queue of unsynced watchers. Then updates that stream's position in the order in which
+    /// streams receive history.
     fn change<T>(&mut self, stream: u64, change: impl FnOnce(&mut Queue) -> T) -> T {
         let queue = self.queues.entry(stream).or_default();
         if let Some(position) = queue.position(stream) {

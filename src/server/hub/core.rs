@@ -65,18 +65,19 @@ const LARGE_REVISIONS: usize = 1;
 /// The index of the queue for unsynced watchers that have missed only a few small revisions.
 const SHORT_HISTORY: usize = 2;
 
-/// Returns the cost of matching one watcher against this event, in watcher-event pairs. Long keys cost more, because
-/// they take longer to compare.
+/// Returns the cost of matching one watcher against this event, where a match with a short key costs 1. Long keys cost
+/// more, because they take longer to compare.
 fn weight(event: &Event) -> usize {
     1 + event.kv.key.len() / 256
 }
 
-/// Returns the cost of adding or removing a watcher of this range, in watcher-event pairs.
+/// Returns the cost of adding or removing a watcher of this range. The unit is one match of a watcher against an event.
 fn listing_weight(range: &KeyRange) -> usize {
     10 * (1 + (range.start.len() + range.end.as_ref().map_or(0, Vec::len)) / 256)
 }
 
-/// The number of watchers that are served from one slice with these events.
+/// Returns how many unsynced watchers can be sent these `events` in one step without exceeding `MAX_PAIRS` matches. It
+/// is at least 1.
 fn watchers_per_slice(events: &[Arc<Event>]) -> usize {
     let pairs: usize = events.iter().map(|event| weight(event)).sum();
     (MAX_PAIRS / pairs.max(1)).clamp(1, WATCHERS_PER_SLICE)
@@ -137,7 +138,8 @@ pub struct Core {
 }
 
 impl Core {
-    /// Creates the core at the store's revision `tip`. `identity` is the response header without its revision.
+    /// Creates a core without watchers at the store's revision `tip`. `identity` is the template for response headers:
+    /// all fields except the revision.
     pub fn new(identity: ResponseHeader, fragment_bytes: usize, tip: i64) -> Core {
         Core {
             identity,
@@ -335,7 +337,7 @@ impl Core {
         }
     }
 
-    /// Lists a watcher as synced or unsynced, depending on the next revision that it needs.
+    /// Adds a watcher to the synced or to the unsynced watchers, depending on the next revision that it needs.
     fn place(&mut self, id: usize) {
         let Some(watcher) = self.watchers.get_mut(id) else {
             return;
@@ -444,7 +446,8 @@ impl Core {
         wanted
     }
 
-    /// Returns the events whose previous value the next unsynced watchers need. `events` is the history before `to`.
+    /// Returns the events whose previous values must be loaded for the unsynced watchers that are served next. These
+    /// watchers will be sent the `events` before revision `to`.
     pub fn with_previous_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Arc<Event>> {
         if self.prev_kvs == 0 {
             return Vec::new();
@@ -454,7 +457,8 @@ impl Core {
         let behind = &mut self.behind[self.current_queue];
         for (next, id) in behind.take(to, most) {
             let watcher = &self.watchers[id];
-            // Include a watcher whose outbox is full, because the outbox may drain while the values are loaded.
+            // Include a watcher even if its response queue is full, because the queue may drain while the previous
+            // values are loaded.
             if watcher.prev_kv && watcher.accepts(EventType::Put) {
                 puts.add(watcher.range.clone());
             }
@@ -555,7 +559,8 @@ impl Core {
         }
     }
 
-    /// Marks the synced watchers of these events as unsynced. They then catch up in groups.
+    /// Marks all synced watchers that match one of `events` as unsynced. They then receive these events from the
+    /// history, a limited number of watchers at a time.
     fn unsync_watchers_of(&mut self, events: &[Arc<Event>]) {
         let mut ids = Vec::new();
         for event in events {
@@ -570,10 +575,12 @@ impl Core {
         }
     }
 
-    /// Queues a watcher that was removed from `matching`, and has received everything before `revision`.
+    /// Makes a watcher continue at `revision`, as a synced or an unsynced watcher. It must have received all earlier
+    /// events, and must already be removed from the index of synced watchers.
     fn continue_at(&mut self, id: usize, revision: i64) {
         if let Some(watcher) = self.watchers.get_mut(id) {
-            // The watcher's `next` may be below `revision`, because only changes that match the watcher advance it.
+            // The watcher's next revision may still be below `revision`, because it advances only with changes in the
+            // watcher's key range.
             watcher.next = watcher.next.max(revision);
             self.place(id);
         }
@@ -604,8 +611,9 @@ impl Core {
     }
 
     /// Sends a slice of history to the next unsynced watchers. The slice has whole revisions, from the last result of
-    /// [`Core::wanted`] up to but not including `to`. Events from `to` on are not sent, but still limit how many
-    /// watchers are served. So only watchers whose previous values [`Core::with_previous_behind`] selected are served.
+    /// [`Core::wanted`] up to but not including `to`. Events from `to` on are not sent, but still count for the limit
+    /// on the number of watchers. This keeps the limit the same as in [`Core::with_previous_behind`], which selects the
+    /// previous values to load.
     pub fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
         let most = watchers_per_slice(events);
         let events = before(events, to);
@@ -616,7 +624,8 @@ impl Core {
                 continue;
             };
             debug_assert!(watcher.is_behind_at(next), "watcher {id} is not at {next}");
-            // An earlier watcher of the same stream may have filled their shared outbox.
+            // Check for space again: events for an earlier watcher of the same stream may have filled the stream's
+            // response queue.
             if !watcher.outbox.has_capacity() {
                 self.place(id);
                 continue;
@@ -633,8 +642,9 @@ impl Core {
             self.place(id);
         }
         if self.current_queue == SHORT_HISTORY && most < WATCHERS_PER_SLICE {
-            // Move the remaining watchers of this large slice to the `LARGE_REVISIONS` queue. In `SHORT_HISTORY`, they
-            // would delay all watchers of later revisions.
+            // This slice of history has too many events to send to all its watchers at once. Move the remaining
+            // watchers to the `LARGE_REVISIONS` queue. In `SHORT_HISTORY`, they would delay all watchers of later
+            // revisions.
             self.large = self.large.max(to - 1);
             for (_, id) in self.behind[SHORT_HISTORY].take(to, usize::MAX) {
                 self.place(id);

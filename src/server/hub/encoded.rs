@@ -13,8 +13,8 @@ pub type Previous<'a> = dyn FnMut(&Event) -> Bytes + 'a;
 /// Events and their encodings, which are built on first use.
 pub struct Encoded<'a, 'b> {
     events: &'a [Arc<Event>],
-    /// The events encoded with their previous values, in the order of `events`. Empty until a watcher needs a previous
-    /// value.
+    /// The events, each encoded with the previous value of its key, in the order of `events`. Empty until a watcher
+    /// with `prev_kv` needs them.
     with_previous: Vec<Option<Bytes>>,
     previous: &'a mut Previous<'b>,
 }

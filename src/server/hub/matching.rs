@@ -99,8 +99,8 @@ fn single(range: &KeyRange) -> Option<&[u8]> {
 #[derive(Default)]
 struct Intervals {
     root: Option<Box<Node>>,
-    /// A counter whose hash is the priority of the next node. It starts at a random value. Otherwise a client could
-    /// choose ranges that turn the tree into a list.
+    /// A counter whose hash is the treap priority of the next node. It starts at a random value. Otherwise a client
+    /// could choose key ranges that degrade the tree to a list.
     inserted: u64,
 }
 

@@ -76,11 +76,11 @@ struct CreateRequest {
     who: Result<Who, ApiError>,
     /// A watch without a start revision reports the writes after this revision. See [`Node::watch_start`].
     now: i64,
-    /// The memory of the request while it waits for the hub.
+    /// The memory charge for the create request while it waits in the hub's queue.
     charge: Charge,
 }
 
-/// The handle with which streams are opened.
+/// A handle to the watch hub, used to open watch streams.
 #[derive(Clone)]
 pub struct Hub {
     commands: mpsc::Sender<Command>,
@@ -240,7 +240,7 @@ pub struct Responses {
 }
 
 impl Responses {
-    /// The next response, and further queued ones up to `bytes` in total.
+    /// Takes the next queued watch response, and further ones while their total size is at most `bytes`.
     pub fn poll(
         &self,
         cx: &mut Context<'_>,
@@ -321,7 +321,8 @@ impl HubTask {
 
     fn handle(&mut self, command: Command) {
         match command {
-            // Close commands use another channel, so a stream may be closed before this command arrives.
+            // The request to close a stream uses another channel, and may have arrived before this request to open it.
+            // Do not open such a stream.
             Command::Open(_, _, ended) if ended.is_cancelled() => {}
             Command::Open(outbox, stream, _) => self.core.open(stream, outbox),
             Command::Create(stream, asked) => self.create(stream, *asked),
@@ -369,8 +370,8 @@ impl HubTask {
     }
 
     fn recheck_permissions(&mut self) {
-        // The store is locked for one watcher at a time, because there may be a million of them. If permissions change
-        // meanwhile, all watchers are checked again before the next event.
+        // Lock the store separately for each watcher's permission check, because there may be a million watchers. If
+        // permissions change meanwhile, all watchers are checked again before the next event.
         let may = |who: &Who, range: &KeyRange| self.node.machine().watch(who, range).map(drop);
         self.core.recheck_permissions(may);
     }
@@ -385,7 +386,7 @@ impl HubTask {
             self.jump();
             return Ok(true);
         };
-        // Each iteration dispatches the revisions whose previous values fit into one slice.
+        // Each iteration dispatches as many revisions as the size limit for their previous values (`prev_kv`) allows.
         loop {
             let tip = self.core.tip();
             let events = changes.iter().flat_map(|change| &change.events);

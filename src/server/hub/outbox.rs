@@ -24,7 +24,8 @@ use crate::net::memory::SMALL_BYTES;
 use crate::runtime::sync::Mutex;
 use crate::runtime::sync::Notify;
 
-/// Limits on the queued responses and their bytes. A single response is accepted whatever its size.
+/// The response queue of a watch stream is full at this many responses, or at `MAX_BYTES` bytes. A single response is
+/// accepted whatever its size.
 const MAX_FRAMES: usize = 1024;
 const MAX_BYTES: usize = 1 << 20;
 /// With fewer queued responses and bytes than these limits, a stream's queue counts as almost empty. The hub may then
@@ -40,10 +41,11 @@ const CHARGE_STEP_BYTES: usize = 4 << 10;
 /// How often streams that wait for the memory budget are checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Streams whose queues have drained.
+/// The watch streams whose response queues were full and have drained, so that the hub can send them events again.
 #[derive(Default)]
 pub struct Drained {
-    /// Each outbox adds its stream's ID when it has drained. The hub takes all IDs at once.
+    /// The IDs of the watch streams whose response queues have drained. Each queue adds its stream's ID, and the hub
+    /// takes all IDs at once.
     streams: Mutex<Streams>,
     notify: Notify,
 }
@@ -218,8 +220,8 @@ impl Outbox {
     ) -> Poll<Option<Result<Vec<Frame>, Status>>> {
         let mut queue = self.queue.lock();
         if queue.charge.bytes() > 0 {
-            // Record at most `SMALL_BYTES` of the last batch as sent. A larger batch has its own memory charge, which
-            // records the bytes as the client reads them.
+            // Count at most `SMALL_BYTES` of the last batch of responses as read by the client. A larger batch has its
+            // own memory charge, which counts the bytes as the client reads them.
             self.events.note_sent(queue.sending.min(SMALL_BYTES));
         }
         queue.sending = 0;

@@ -18,7 +18,7 @@ use crate::proto::KeyRange;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 
-/// The state of a watcher, which determines the collection of `Core` that lists it.
+/// Whether a watcher is synced, unsynced, or cancelled by a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// The watcher is synced: it is in `Core::matching`, and receives each new change.
@@ -42,7 +42,7 @@ pub struct Watcher {
     pub start: i64,
     pub next: i64,
     pub state: State,
-    /// The index of the watcher's queue in `Core::behind`.
+    /// For an unsynced watcher, the index of the queue in `Core::behind` in which it waits for history.
     pub queue: usize,
     puts: bool,
     deletes: bool,

@@ -121,8 +121,8 @@ impl Jwt {
         })
     }
 
-    /// Runs `work`, which creates or verifies a signature, on a blocking thread. It keeps its permit even if the call
-    /// is cancelled.
+    /// Runs `work`, which creates or verifies a signature, on a blocking thread. The work counts against the limit on
+    /// concurrent signatures until it ends, even if the call is cancelled.
     pub async fn run<T: Send + 'static>(
         self: &Arc<Jwt>,
         work: impl FnOnce(&Jwt) -> T + Send + 'static,

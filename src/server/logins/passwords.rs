@@ -30,8 +30,8 @@ use crate::net::client_key;
 use crate::runtime;
 use crate::runtime::blocking::SimScheduler;
 
-/// Maximum number of jobs that wait for a thread. Most logins wait before this queue, for a permit of their address
-/// group.
+/// Maximum number of passwords that wait for a bcrypt thread. Most logins wait earlier, at the limit on concurrent
+/// checks per group of client addresses.
 const QUEUED_PASSWORDS: usize = 1024;
 
 /// bcrypt ignores the bytes of a password beyond this length.
@@ -57,7 +57,7 @@ type Job = Box<dyn FnOnce() + Send>;
 
 pub struct Passwords {
     cost: u32,
-    /// The queue of the password threads, which start with the first job.
+    /// The job queue of the bcrypt threads. The threads start when the first password is hashed or checked.
     queue: OnceLock<SyncSender<Job>>,
     known: Arc<ValidPasswords>,
     /// Two semaphores per address group: permits to check a password, and queue slots to wait for such a permit.
@@ -70,7 +70,7 @@ pub struct Passwords {
 #[derive(Default)]
 struct ValidPasswords {
     key: OnceLock<[u8; 32]>,
-    /// Written by the threads that check passwords, and read by each login.
+    /// The digests of the valid passwords. The bcrypt threads add them, and each login looks its password up here.
     digests: Mutex<HashSet<[u8; 32]>>,
 }
 
@@ -153,7 +153,8 @@ impl Passwords {
         }
         let known = self.known.clone();
         self.run(move || {
-            // Move the permit into the job, which keeps running if the call is cancelled.
+            // Move the permit for a password check into the job, because the job keeps running if the login is
+            // cancelled.
             let _permit = permit;
             known.check(&password, &secret)
         })
@@ -169,7 +170,7 @@ impl Passwords {
         }
         let (done, answer) = oneshot::channel();
         let job = move || {
-            // Skips the work for a canceled request.
+            // Skip the bcrypt computation if the request was cancelled while it waited in the queue.
             if !done.is_closed() {
                 done.send(work()).ok();
             }

@@ -223,7 +223,7 @@ impl Public {
     }
 }
 
-/// The first key in a PEM file.
+/// Returns the DER encoding of the public key in the first block of a PEM file.
 fn public_der(text: &[u8]) -> Result<Vec<u8>, String> {
     let (_, pem) = parse_x509_pem(text).map_err(|error| error.to_string())?;
     match pem.label.as_str() {

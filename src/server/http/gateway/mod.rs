@@ -63,7 +63,7 @@ pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// Messages of this size or larger are converted to or from JSON on a blocking thread.
 pub const LARGE_BYTES: usize = 128 << 10;
 
-/// Limit on open WebSockets.
+/// Maximum number of WebSockets that are open at the same time.
 const MAX_SOCKETS: usize = 4096;
 
 pub struct Gateway {
@@ -263,7 +263,7 @@ fn shown(status: &Status, escape: Escape) -> String {
     let mut text = format!("{{\"code\":{}", status.code() as i32);
     if !status.message().is_empty() {
         text.push_str(",\"message\":");
-        // Writing to a string does not fail.
+        // Ignore the result: writing to a `String` cannot fail.
         let _ = json::write_text(status.message(), escape, &mut text);
     }
     text.push('}');

@@ -81,8 +81,8 @@ pub async fn call(
     };
     Ok(match answers(response) {
         Ok(answers) => {
-            // Watch events need no charge during their conversion to JSON, because the watch's outbox still charges
-            // them.
+            // Do not charge watch events to the memory budget while they are converted to JSON: the watch stream's
+            // response queue still has a charge for them.
             let (kind, unwritten) = match method {
                 Method::Watch => (Kind::Events, None),
                 _ => (Kind::Responses, Some(remote.clone())),
@@ -144,7 +144,7 @@ struct Messages {
     values: Values,
     of: &'static Type,
     begun: bool,
-    /// The conversion of a large value, while it runs on a blocking thread.
+    /// The conversion of a large JSON value to protobuf, while it runs on a blocking thread.
     reading: Option<Boxed<Result<Bytes, Status>>>,
 }
 
@@ -206,7 +206,7 @@ impl http_body::Body for Messages {
 pub struct Answers {
     /// The gRPC response body. `None` after its last message.
     watched: Option<Box<CountedResponse>>,
-    /// Bytes that were received but not taken yet.
+    /// Bytes of the gRPC response body that were received, but not yet returned as a message.
     rest: BytesMut,
 }
 
@@ -261,7 +261,7 @@ pub struct Written<T> {
     /// The connection whose memory budget is charged for messages while they are converted. Many messages may wait for
     /// a blocking thread.
     remote: Option<Arc<Remote>>,
-    /// The conversion of received messages, while it runs on a blocking thread.
+    /// The conversion of gRPC response messages to the client's format, while it runs on a blocking thread.
     writing: Option<Boxed<Result<T, Status>>>,
 }
 
@@ -274,7 +274,7 @@ impl<T: Send + 'static> Written<T> {
         }
     }
 
-    /// Waits for more messages, and returns the result of `write` for them.
+    /// Waits for more gRPC response messages, and returns them as formatted by the callback `write`.
     pub fn poll_next(
         &mut self,
         cx: &mut Context<'_>,

@@ -19,7 +19,8 @@ use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::proto::json::Extent;
 
-/// Bytes of JSON allowed per byte of the message size limit. Base64 adds a third, and short fields grow several times.
+/// A JSON request may be this many times larger than the size limit for protobuf messages. Base64 adds a third, and
+/// short fields grow several times in JSON.
 const TEXT_PER_BYTE: usize = 4;
 
 /// An oversized JSON value is read and discarded, so that the client can receive the error. Reading stops at this
@@ -29,7 +30,7 @@ const MAX_TIMES_LONGEST: usize = 16;
 pub struct Values {
     body: Input,
     ended: bool,
-    /// Received bytes, starting with the next value.
+    /// The bytes of the request body that were received but not returned yet. They start with the next JSON value.
     text: BytesMut,
     /// The number of buffered bytes that were already scanned for the end of the next JSON value.
     seen: usize,
@@ -41,7 +42,7 @@ pub struct Values {
 }
 
 impl Values {
-    /// `longest` is the size limit for a protobuf message, in bytes.
+    /// Creates a reader for the JSON values in `body`. `longest` is the size limit for a protobuf message, in bytes.
     pub fn new(body: Input, longest: usize, charge: Charge) -> Values {
         Values {
             body,
@@ -65,7 +66,8 @@ impl Values {
         within(async { first.await.transpose() }).await
     }
 
-    /// Returns the next value. The last one may be truncated.
+    /// Returns the next JSON value of the body. If the body ends in the middle of a value, returns that incomplete
+    /// value.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             if let Some(end) = self.extent.scan(&self.text[self.seen..]) {
@@ -105,7 +107,8 @@ impl Values {
         self.seen = 0;
     }
 
-    /// Takes the value that ends `end` bytes after the scanned part. It stays charged until it is dropped.
+    /// Removes the next JSON value from the buffer and returns it. The value ends `end` bytes after the part that was
+    /// already scanned. Its memory stays charged until it is dropped.
     fn take(&mut self, end: usize) -> Result<Bytes, Status> {
         let value = self.text.split_to(self.seen + end).freeze();
         // If few bytes follow the value, copy them to a new buffer. Otherwise they would keep the large buffer
@@ -118,7 +121,8 @@ impl Values {
         self.extent = Extent::default();
         match std::mem::take(&mut self.dropped) {
             0 => Ok(self.account().received(value)),
-            // Report the approximate size of the decoded message.
+            // The error reports the approximate size as protobuf: three quarters of the JSON text, as if all of it were
+            // base64.
             dropped => {
                 let (length, limit) = ((dropped + value.len()) * 3 / 4, self.longest);
                 Err(Detailed::ReceivedTooLarge { length, limit }.into())

@@ -46,20 +46,22 @@ use crate::net::memory::CONNECTIONS;
 use crate::net::memory::Kind;
 use crate::server::body::Body;
 
-/// RFC 6455 has the server append this to the client's key.
+/// The fixed string that RFC 6455 appends to `Sec-WebSocket-Key` to compute the `Sec-WebSocket-Accept` header.
 const MAGIC: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// Maximum number of client messages that the call has not read yet. It is small, because each can be as large as a
 /// request. When the queue is full, the socket is not read.
 const QUEUED_MESSAGES: usize = 4;
 
-/// Size limit for a message from a client.
+/// Maximum size in bytes of a WebSocket message from a client.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-/// Read buffer of each socket. The library's default of 128 KiB would cost 512 MiB for all sockets.
+/// Size in bytes of each WebSocket's read buffer. The library's default of 128 KiB would cost 512 MiB with
+/// `MAX_SOCKETS` open sockets.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 
-/// Longer messages are sent in fragments, so that the stall check sees progress and the write buffer stays small.
+/// WebSocket messages of more than this many bytes are sent in fragments. A slow client then does not look stalled, and
+/// the write buffer stays small.
 const FRAGMENT_BYTES: usize = 128 << 10;
 
 /// Limit of the write buffer: one fragment, and some pongs. The library drops further pongs, except for the last one.
@@ -232,7 +234,7 @@ fn config() -> WebSocketConfig {
         .max_message_size(Some(MAX_MESSAGE_BYTES))
 }
 
-/// The frames of a text message.
+/// Splits a text message into WebSocket frames of at most `FRAGMENT_BYTES`.
 fn fragments(text: &str) -> impl Iterator<Item = Fragment> {
     let last = text.len().saturating_sub(1) / FRAGMENT_BYTES;
     (0..=last).map(move |number| {

@@ -146,8 +146,8 @@ fn write(response: &WatchResponse, is_from_now: bool, text: &mut String) -> Resu
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let _ = writeln!(text, ": watching at revision {revision}");
         if is_from_now {
-            // Send an ID now, so that a client can resume if it disconnects before the first event. Browsers also store
-            // an ID that comes without data.
+            // Send an event ID before the first event, so that a client that disconnects earlier can still resume.
+            // Browsers also store an ID that comes without data.
             let _ = writeln!(text, "id: {revision}");
         }
         text.push('\n');
@@ -161,7 +161,8 @@ fn write(response: &WatchResponse, is_from_now: bool, text: &mut String) -> Resu
         let revision =
             |event: &crate::proto::mvccpb::Event| event.kv.as_ref().map(|kv| kv.mod_revision);
         let at = revision(event);
-        // Only the last event of a revision gets an ID.
+        // Only the last event of a revision gets an event ID, so that a client that reconnects never skips part of a
+        // revision.
         if let Some(at) = at
             && events.peek().copied().and_then(revision) != Some(at)
         {

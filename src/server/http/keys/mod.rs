@@ -179,8 +179,8 @@ async fn put(
 /// Reads the value from a request body. An oversized value is read and discarded, so that the client can receive the
 /// error.
 async fn receive(mut body: RequestBody, client: &Client<'_>) -> Result<Bytes, Status> {
-    /// Reading an oversized value stops at this multiple of the size limit. Most oversized requests are complete by
-    /// then.
+    /// An oversized value is read and discarded, so that the client can receive the error. Reading stops at this
+    /// multiple of the size limit, which most oversized requests stay below.
     const MAX_TIMES_LONGEST: usize = 16;
     let longest = client.gateway.longest_request();
     let mut charge = client.remote.memory.charge(Kind::Requests);
@@ -229,8 +229,8 @@ async fn delete(client: &Client<'_>, asked: &KeyRequest) -> Result<Response<Body
     }
 }
 
-/// Runs `operation` if the conditions hold, and returns its revision and the number of deleted keys. Otherwise returns
-/// the 412 response.
+/// Runs a put or a delete if the request's `If-Match` and `If-None-Match` conditions hold. Returns its revision and the
+/// number of deleted keys, or else the 412 response.
 async fn change(
     client: &Client<'_>,
     asked: &KeyRequest,

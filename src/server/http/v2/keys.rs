@@ -90,7 +90,7 @@ fn set(headers: &mut HeaderMap, name: HeaderName, number: u64) {
     headers.insert(name, HeaderValue::from(number));
 }
 
-/// A validated request.
+/// The operation that a validated `/v2/keys` request asks for.
 enum Operation {
     Get { recursive: bool, quorum: bool },
     Watch(WatchOptions),
@@ -111,7 +111,7 @@ async fn run(
     }
     let form = Form::read(&request).await?;
     let (operation, recursive) = parse(method, &path, &form)?;
-    // Free the form now: it may be large, and the request may wait for a long time.
+    // Free the parsed parameters now: they may be large, and the request may wait for a long time.
     drop(form);
     let writes = matches!(operation, Operation::Change { .. });
     if !auth::may_use(member, &login, v2::shown(&path), writes, recursive).await {
@@ -249,10 +249,10 @@ async fn get(
     Ok(listed(member, index, listing))
 }
 
-/// Responds with a listing, which is serialized while it is sent.
+/// Responds with the listing of a v2 directory, which is serialized while it is sent.
 fn listed(member: &Member, index: u64, mut listing: Listing) -> Response<Body> {
     let first = Bytes::from(listing.next().unwrap_or_default());
-    // Stream the body only if the listing has more than one chunk. Most listings have one.
+    // Stream the body only if the JSON of the directory listing has more than one chunk. Most listings have one.
     let body = match listing.next() {
         None => Body::text(first),
         Some(second) => {
@@ -264,7 +264,7 @@ fn listed(member: &Member, index: u64, mut listing: Listing) -> Response<Body> {
     respond(member, index, body)
 }
 
-/// Builds a streamed body.
+/// Builds a response body that sends each of `pieces` as soon as it is ready.
 fn streamed_body(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Body {
     let frames = pieces.map(|piece| Ok(Frame::data(piece.into())));
     Body::Stream(StreamBody::new(frames).boxed_unsync())
@@ -359,7 +359,7 @@ fn enqueue(queue: &mpsc::Sender<Queued>, account: &Arc<Account>, event: &Arc<V2E
 
 /// Serializes an event. Caches the last result, because thousands of watchers may receive the same event.
 fn page_of(event: &Arc<V2Event>) -> Bytes {
-    /// The last event and its serialized form.
+    /// The most recently serialized watch event, and its JSON.
     static LAST: Mutex<Option<(Arc<V2Event>, Bytes)>> = Mutex::new(None);
     let mut last = LAST.lock();
     if let Some((known, page)) = &*last

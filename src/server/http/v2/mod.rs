@@ -102,8 +102,8 @@ pub async fn route(
         "auth" => auth::serve(member, request, rest).await,
         _ => return not_found(),
     };
-    // Reserve memory only after the response is built. This is safe because it holds either one value or a listing that
-    // is streamed.
+    // Reserve memory for the response only after it is built. It cannot be large: it holds a single value, or a
+    // directory listing that is streamed.
     let size = http_body::Body::size_hint(response.body()).lower() as usize;
     if is_read && let Err(error) = memory.reserve(size, size) {
         return error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());

@@ -103,8 +103,9 @@ pub async fn serve(
     super::route(member, request, remote, &path).await
 }
 
-/// Returns true if the path names a member's entry, and the entry exists or the directory is not full. The directory
-/// itself is not writable, or a client could remove its TTL.
+/// Returns true if a client may write `path`: it must name a member's entry in a discovery directory, and that entry
+/// must exist or the directory must not be full. The directory itself is not writable, or a client could remove its
+/// TTL.
 fn may_write_entry(member: &Member, path: &str) -> bool {
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     let [token, name] = parts[..] else {

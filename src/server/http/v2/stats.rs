@@ -33,7 +33,7 @@ pub fn serve(member: &Member, method: &Method, page: &str) -> Response<Body> {
     answer(StatusCode::OK, JSON, text)
 }
 
-/// Formats the wall-clock time of `lasted` ago.
+/// Returns the current wall-clock time minus `lasted`, formatted as a timestamp.
 fn since(member: &Member, lasted: Duration) -> String {
     let now = member.node.clock().wall_ms();
     let start = Timestamp::from_millisecond(now - lasted.as_millis() as i64);

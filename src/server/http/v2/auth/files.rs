@@ -36,7 +36,7 @@ pub fn file(directory: &str, name: &str) -> String {
     format!("{directory}/{name}")
 }
 
-/// Creates the directories and the `enabled` file before the first write.
+/// Creates the v2 store's directories for users and roles, and its `enabled` file, unless that file exists.
 async fn prepare(member: &Member) -> Result<(), HttpError> {
     if read(member, ENABLED_FILE).is_some() {
         return Ok(());

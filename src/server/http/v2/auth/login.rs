@@ -27,7 +27,7 @@ pub enum Login {
     Basic {
         user: String,
         password: String,
-        /// The client's address.
+        /// The network address of the client that sent the request.
         from: String,
     },
     /// The user name from a verified client certificate.

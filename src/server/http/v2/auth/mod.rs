@@ -78,7 +78,7 @@ trait Entry: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static {
     fn name(&self) -> &str;
     fn find(member: &Member, name: &str) -> Option<Self>;
     fn show(self, member: &Member) -> Response<Body>;
-    /// Fails if the entry must not be removed.
+    /// Returns an error if the user or role `name` must not be removed.
     fn check_removal(member: &Member, name: &str) -> Result<(), HttpError>;
     async fn put(self, member: &Member) -> Result<(StatusCode, Self), HttpError>;
 }
@@ -351,7 +351,7 @@ async fn create<E: Entry>(member: &Member, entry: E) -> Result<E, HttpError> {
     }
 }
 
-/// Updates an entry, and retries if a concurrent request has changed it.
+/// Updates a user or a role, and retries if a concurrent request has changed it.
 async fn update<E: Entry>(
     member: &Member,
     name: &str,
