@@ -4,22 +4,22 @@
 //!
 //! | row | modules | |
 //! |---|---|---|
-//! | 11 | `main` | picks a program by its name or first argument |
-//! | 10 | [`adopt`] | migration from etcd and back, with parts of the other programs |
-//! | 9 | [`server`] [`etcdctl`] [`proxy`] [`bench`] [`local`] | the programs |
-//! | 8 | [`etcdutl`] | the program for files; `etcdctl` converts snapshots with it |
+//! | 12 | `main` | picks a program by its name or first argument |
+//! | 11 | [`adopt`] | migration from etcd and back, with parts of the other programs |
+//! | 10 | [`server`] [`etcdctl`] [`proxy`] [`bench`] [`local`] | the programs |
+//! | 9 | [`etcdutl`] | the program for files; `etcdctl` converts snapshots with it |
 //! | | [`console`] | the web console, for `etcdctl` and `server` |
-//! | 7 | [`etcd_files`] | reads and writes etcd's data directories and snapshot files |
+//! | 8 | [`etcd_files`] | reads and writes etcd's data directories and snapshot files |
 //! | | [`doctor`] | the state of a cluster as a client sees it, and rules that find its problems |
-//! | 6 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
-//! | 5 | [`machine`] | one `Command`, one `apply`, queries, one snapshot |
-//! | 4 | [`mvcc`] [`lease`] [`auth`] [`cluster`] [`v2`] | deterministic state, without I/O or clocks |
+//! | 7 | [`raft`] | consensus: log, state machine, peers, the `Node` handle |
+//! | 6 | [`machine`] | one `Command`, one `apply`, queries, one snapshot |
+//! | 5 | [`mvcc`] [`lease`] [`auth`] [`cluster`] [`v2`] | deterministic state, without I/O or clocks |
 //! | | [`cli`] | code shared by the command-line programs |
-//! | 3 | [`storage`] [`client`] | the log and storage engines; the gRPC client |
-//! | 2 | [`rpc`] | the method table and message framing |
-//! | 1 | [`proto`] [`net`] | protobuf types; streams, listening and dialling |
+//! | 4 | [`storage`] [`client`] | the log and storage engines; the gRPC client |
+//! | 3 | [`rpc`] | the method table and message framing |
+//! | 2 | [`proto`] [`net`] | protobuf types; streams, listening and dialling |
+//! | 1 | [`runtime`] [`telemetry`] [`metrics`] | threads, tasks and the clock; the server's log; its metrics |
 //! | 0 | [`error`] [`text`] [`release`] | error types; Go's text formats and tables; the etcd version |
-//! | | [`runtime`] [`telemetry`] [`metrics`] | threads, tasks and the clock; the server's log; its metrics |
 //!
 //! A put enters at `server/grpc/kv.rs`, is ordered by `raft::Node::propose`, becomes durable in `storage::wal`, and is
 //! applied by `machine::Machine::apply`. Then the client gets its response, and the watch hub is notified. A write is
