@@ -309,7 +309,7 @@ impl Writers {
                 Err(error) if error.is(ApiError::Corrupt) => failures += 1,
                 Err(error) => panic!("{key}: {error}"),
             }
-            // Pause longer after a slow write, so that the copy keeps up on a busy machine.
+            // Limit the rate of this background load: 100 writes per second, and fewer on a busy machine.
             let pause = Duration::from_millis(10) + start.elapsed() * 5;
             inject_delay_async(pause.min(Duration::from_secs(1))).await;
         }

@@ -613,22 +613,16 @@ async fn join(scratch: &Scratch, net: &Net, leader: &Node) -> Node {
 #[tokio::test]
 async fn removal_is_rejected_if_the_quorum_would_need_a_joining_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    let mut nodes = net.found_with(&scratch, 3, long_election_timeout).await;
+    // The founders do not publish their names here, so etcd's check would count them as not started.
+    let lenient = |options: &mut Options| {
+        long_election_timeout(options);
+        options.rules.strict = false;
+    };
+    let mut nodes = net.found_with(&scratch, 3, lenient).await;
     let leader = nodes.remove(leader(&nodes).await);
     let (removed, failed) = (nodes.remove(0), nodes.remove(0));
     let id = |node: &Node| node.identity().member_id;
-    // The founders have not published their names, so etcd's check would count them as not started.
-    let add = MemberAddRequest {
-        peer_ur_ls: vec!["http://new:1".into()],
-        is_learner: false,
-    };
-    let added = leader.change_members(MemberChange {
-        change: Some(Change::Add(add)),
-        new_id: 77,
-        skip_strict_check: true,
-        ..MemberChange::default()
-    });
-    added.await.expect("a quorum");
+    add(&leader, 77).await;
     until("all answer", || leader.peers().active().len() == 2).await;
     // While this lock is held, no member is promoted to voter.
     let changing = leader.changing().acquire().await.expect("never closed");

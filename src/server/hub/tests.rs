@@ -380,10 +380,12 @@ async fn catching_up_advances_through_one_expiry_of_many_leases() {
         let created = watch.create(in_full(now + 1), Ok(Who::Anonymous), now);
         created.await.expect("a hub");
         let mut events = 0;
-        for _ in 0..2 * LEASES {
-            while task.step().await.expect("the store is readable") {}
+        while task.step().await.expect("the store is readable") {}
+        while events < LEASES as usize {
+            assert!(task.read_back().await.expect("the store is readable"));
+            // This panics if the slice has sent nothing.
             events += responses(&stream).map(|it| it.events.len()).sum::<usize>();
-            task.read_back().await.expect("the store is readable");
+            task.step().await.expect("the store is readable");
         }
         assert_eq!(events, LEASES as usize);
     })
