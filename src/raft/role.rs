@@ -39,14 +39,20 @@ pub struct Role {
     leader: AtomicU64,
     leads: AtomicBool,
     established: AtomicBool,
-    /// When this member learned of the current leader.
-    elected: Mutex<Option<Uptime>>,
-    /// When this member last went from having a leader to having none.
-    vacant: Mutex<Option<Uptime>>,
-    /// The sender and the time of the last message from a leader.
-    last_contact: Mutex<Option<(u64, Uptime)>>,
+    /// When the leader last changed, and when it last contacted this member.
+    times: Mutex<Times>,
     leadership: watch::Sender<Leadership>,
     route: watch::Sender<Route>,
+}
+
+#[derive(Default)]
+struct Times {
+    /// When this member learned of the current leader.
+    elected: Option<Uptime>,
+    /// When this member last went from having a leader to having none.
+    vacant: Option<Uptime>,
+    /// The sender and the time of the last message from a leader.
+    last_contact: Option<(u64, Uptime)>,
 }
 
 /// The input from which the role is derived, mostly from openraft.
@@ -98,9 +104,7 @@ impl Role {
             leader: AtomicU64::new(0),
             leads: AtomicBool::new(false),
             established: AtomicBool::new(false),
-            elected: Mutex::new(None),
-            vacant: Mutex::new(None),
-            last_contact: Mutex::new(None),
+            times: Mutex::default(),
             leadership: watch::Sender::new(leadership),
             route: watch::Sender::new(Route::Nowhere),
         }
@@ -125,17 +129,17 @@ impl Role {
     }
 
     pub fn elected(&self) -> Option<Uptime> {
-        *self.elected.lock()
+        self.times.lock().elected
     }
 
     /// Records a message from another member that acts as the leader.
     pub fn record_leader_contact(&self, leader: u64, now: Uptime) {
-        *self.last_contact.lock() = Some((leader, now));
+        self.times.lock().last_contact = Some((leader, now));
     }
 
     /// Returns when the current leader last contacted this member. `None` if this member leads.
     pub fn last_contact(&self) -> Option<Uptime> {
-        let last_contact = *self.last_contact.lock();
+        let last_contact = self.times.lock().last_contact;
         last_contact
             .filter(|(id, _)| *id == self.leader())
             .map(|(_, at)| at)
@@ -143,12 +147,12 @@ impl Role {
 
     /// Returns when any leader, current or former, last contacted this member.
     pub fn last_contact_of_any_leader(&self) -> Option<Uptime> {
-        self.last_contact.lock().map(|(_, at)| at)
+        self.times.lock().last_contact.map(|(_, at)| at)
     }
 
     /// Returns since when there is no leader. `None` if there is one, or there never was one.
     pub fn vacant(&self) -> Option<Uptime> {
-        let vacant = *self.vacant.lock();
+        let vacant = self.times.lock().vacant;
         vacant.filter(|_| self.leader() == 0)
     }
 
@@ -165,10 +169,10 @@ impl Role {
         let known = self.leader.swap(report.leader, Ordering::AcqRel);
         let term = self.term.swap(report.term, Ordering::AcqRel);
         if report.leader != known || (report.leader != 0 && term != report.term) {
-            *self.elected.lock() = (report.leader != 0).then_some(now);
+            self.times.lock().elected = (report.leader != 0).then_some(now);
         }
         if report.leader == 0 && known != 0 {
-            *self.vacant.lock() = Some(now);
+            self.times.lock().vacant = Some(now);
         }
         self.leads.store(report.leads, Ordering::Release);
         let established = report.leads && report.applied_term == report.term && !report.no_quorum;

@@ -32,11 +32,17 @@ pub struct Retention {
     max_bytes: u64,
     /// Entries up to this index are purged even if a follower still needs them.
     given_up: AtomicU64,
+    /// The state of the snapshot transfers. The tasks that send snapshots write it, and purging reads it.
+    followers: Mutex<Followers>,
+}
+
+#[derive(Default)]
+struct Followers {
     /// The members that were sent a snapshot and have not yet caught up.
-    receivers: Mutex<BTreeMap<u64, Receiver>>,
+    receivers: BTreeMap<u64, Receiver>,
     /// The members whose last snapshot transfer was canceled for a compaction. Their next transfer is never canceled,
     /// so that they eventually catch up.
-    pub canceled: Mutex<BTreeSet<u64>>,
+    canceled: BTreeSet<u64>,
 }
 
 #[derive(Default)]
@@ -69,8 +75,8 @@ impl Retention {
 
     /// Records a snapshot transfer to a member, until the guard is dropped.
     pub fn sending(&self, to: u64) -> Sending<'_> {
-        let mut receivers = self.receivers.lock();
-        let receiver = receivers.entry(to).or_default();
+        let mut followers = self.followers.lock();
+        let receiver = followers.receivers.entry(to).or_default();
         receiver.transfers += 1;
         receiver.timeout = PROGRESS_TIMEOUT;
         Sending {
@@ -79,12 +85,22 @@ impl Retention {
         }
     }
 
+    /// Records that the snapshot transfer to a member was canceled for a compaction.
+    pub fn record_canceled(&self, to: u64) {
+        self.followers.lock().canceled.insert(to);
+    }
+
+    /// Returns true if the last snapshot transfer to a member was canceled, and clears that record.
+    pub fn take_canceled(&self, to: u64) -> bool {
+        self.followers.lock().canceled.remove(&to)
+    }
+
     /// Returns true if purging up to `upto` must wait for a follower. `matched` returns the match index of a member.
     pub fn holds(&self, upto: u64, matched: impl Fn(u64) -> u64, now: Uptime) -> bool {
         let mut held = false;
         // Keep tracking a follower that makes no progress. Otherwise its next snapshot transfer would count as its
         // first, and delay purging again.
-        self.receivers.lock().retain(|id, receiver| {
+        self.followers.lock().receivers.retain(|id, receiver| {
             let matched = matched(*id);
             let waits = receiver.transfers > 0 || matched < upto;
             held |= receiver.makes_progress(matched, now) && waits;
@@ -137,12 +153,9 @@ impl Sending<'_> {
     }
 
     fn change(&self, change: impl FnOnce(&mut Receiver)) {
-        let mut receivers = self.retention.receivers.lock();
-        change(
-            receivers
-                .get_mut(&self.to)
-                .expect("a receiver is kept during its transfer"),
-        );
+        let mut followers = self.retention.followers.lock();
+        let receiver = followers.receivers.get_mut(&self.to);
+        change(receiver.expect("a receiver is kept during its transfer"));
     }
 }
 

@@ -155,7 +155,7 @@ impl Sender {
         let failed = |reason: String| LinkError::after(to, reason);
         let state = self.state.clone();
         let begin = move || (state.tables.live(), Export::begin(&state.machine.read()));
-        let may_cancel = !self.retention.canceled.lock().remove(&to);
+        let may_cancel = !self.retention.take_canceled(to);
         let (size, mut export) = blocking(begin).await;
         let applied = export.header().applied.map_or(0, |applied| applied.index);
         assert!(applied >= self.from, "the applied index never decreases");
@@ -173,7 +173,7 @@ impl Sender {
                 })
                 .await;
                 if self.compaction.is_some() {
-                    self.retention.canceled.lock().insert(to);
+                    self.retention.record_canceled(to);
                     return Err(failed(
                         "the snapshot delays a compaction, and the database is near its quota. It is sent again after the \
                          compaction, and then in full; consider a larger --quota-backend-bytes"
