@@ -1,7 +1,10 @@
 //! Lease renewals and TTL queries. Only the leader tracks the expiry of leases, so followers forward these requests.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::Node;
 use crate::auth::Caller;
@@ -31,6 +34,23 @@ const REVOKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of late renewals that are recorded, which limits their memory to a few megabytes.
 const MAX_LATE_RENEWALS: usize = 100_000;
+
+/// Leases whose forwarded renewals timed out on this member. See [`Node::scan_leases`].
+#[derive(Default)]
+pub(super) struct LateRenewals(Mutex<BTreeSet<LeaseId>>);
+
+impl LateRenewals {
+    fn insert(&self, id: LeaseId) {
+        let mut late = self.0.lock();
+        if late.len() < MAX_LATE_RENEWALS {
+            late.insert(id);
+        }
+    }
+
+    fn take(&self) -> BTreeSet<LeaseId> {
+        std::mem::take(&mut *self.0.lock())
+    }
+}
 
 impl Node {
     /// Renews a lease and returns its TTL, which is 0 if it does not exist. `epoch` is the version of the users and
@@ -168,17 +188,14 @@ impl Node {
     /// Records a forwarded lease renewal that this member was too busy to handle in time, so that `scan_leases` applies
     /// it later. Does not take the store's lock.
     pub(super) fn record_late_renewal(&self, id: LeaseId) {
-        let mut late = self.0.late_renewals.lock();
-        if late.len() < MAX_LATE_RENEWALS {
-            late.insert(id);
-        }
+        self.0.late_renewals.insert(id);
     }
 
     /// Applies the lease renewals that this member was too busy to handle in time, so that those leases do not expire.
     /// Call it before checking for expired leases. Returns the time to use for that check.
     pub fn scan_leases(&self) -> Uptime {
         let mut machine = self.machine_mut();
-        let late = std::mem::take(&mut *self.0.late_renewals.lock());
+        let late = self.0.late_renewals.take();
         let now = self.clock().uptime();
         for id in late {
             machine.lessor.renew(id, now);

@@ -22,7 +22,6 @@ mod stalls;
 mod view;
 mod watches;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -31,7 +30,6 @@ use openraft::Raft;
 use openraft::errors::InitializeError;
 use openraft::errors::RaftError;
 use parking_lot::Mutex;
-use parking_lot::RwLock;
 use tokio::sync::Notify;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
@@ -46,12 +44,15 @@ use self::components::cannot_start;
 use self::consensus::Consensus;
 use self::given_up::GivenUp;
 use self::leaders::Leaders;
+use self::leases::LateRenewals;
 use self::ranges::Limits;
 pub use self::ranges::response_memory;
 use self::reads::QUORUM_TIMEOUT;
 use self::reads::Reads;
+use self::space::DiskAlarms;
 pub use self::stalls::Stall;
 pub use self::watches::Arrival;
+use self::watches::WatchStarts;
 use super::config;
 use super::config::Timing;
 use super::fatal::Fatal;
@@ -82,7 +83,6 @@ use super::state::history::History;
 use super::state::install::Installer;
 use super::state::purger::Purger;
 use crate::error::Fault;
-use crate::lease::LeaseId;
 use crate::runtime::blocking::blocking;
 use crate::runtime::clock::Clock;
 use crate::runtime::supervisor::Tasks;
@@ -127,21 +127,15 @@ struct Inner {
     handed_over_in: AtomicU64,
     progress: watch::Sender<stalls::Progress>,
     free_space: Arc<FreeSpace>,
-    /// The members that have an alarm for a full disk.
-    without_space: RwLock<Vec<u64>>,
+    disk_alarms: DiskAlarms,
     /// The highest log index for which a request timed out while it waited for the entry to be applied. Until that
     /// entry is applied, other requests skip this wait.
     missed: AtomicU64,
     /// The highest log index for which a lease renewal timed out while it waited for the entry to be applied. Until
     /// that entry is applied, other renewals skip this wait.
     missed_soon: AtomicU64,
-    /// Leases whose forwarded renewals timed out on this member. See [`Node::scan_leases`].
-    late_renewals: Mutex<BTreeSet<LeaseId>>,
-    /// One permit: one request to the leader about the start revision of watches is in flight at a time. The watch
-    /// requests that wait meanwhile can often use its response.
-    watch_request: Semaphore,
-    /// The leader's last response about the start revision of new watches.
-    watch_answer: Mutex<Option<watches::LeaderAnswer>>,
+    late_renewals: LateRenewals,
+    watch_starts: WatchStarts,
 
     requests: Requests,
     max_request_bytes: usize,
@@ -282,12 +276,11 @@ impl Node {
             handed_over_in: AtomicU64::new(0),
             progress: watch::Sender::default(),
             free_space: opened.free_space,
-            without_space: RwLock::default(),
+            disk_alarms: DiskAlarms::default(),
             missed: AtomicU64::new(0),
             missed_soon: AtomicU64::new(0),
-            late_renewals: Mutex::default(),
-            watch_request: Semaphore::new(1),
-            watch_answer: Mutex::default(),
+            late_renewals: LateRenewals::default(),
+            watch_starts: WatchStarts::new(),
             max_request_bytes: options.max_request_bytes,
             queues,
             limits: Limits::default(),

@@ -15,6 +15,9 @@
 
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
 use super::Node;
 use crate::error::ApiError;
 use crate::error::Error;
@@ -42,11 +45,29 @@ impl Arrival {
 /// The leader's last report of how far it has applied the log. It is valid for watch requests that arrived between
 /// `from` and `until`.
 #[derive(Clone, Copy)]
-pub(super) struct LeaderAnswer {
+struct LeaderAnswer {
     from: Uptime,
     until: Uptime,
     /// How far the leader had applied the log. `None` if the leader did not respond in time.
     applied: Option<kvpb::Applied>,
+}
+
+/// Lets watch requests that arrive together share one request to the leader about their start revision.
+pub(super) struct WatchStarts {
+    /// One permit: one request to the leader is in flight at a time. The watch requests that wait meanwhile can often
+    /// use its response.
+    request: Semaphore,
+    /// The leader's last response. Only the holder of the permit reads or writes it.
+    answer: Mutex<Option<LeaderAnswer>>,
+}
+
+impl WatchStarts {
+    pub(super) fn new() -> WatchStarts {
+        WatchStarts {
+            request: Semaphore::new(1),
+            answer: Mutex::default(),
+        }
+    }
 }
 
 impl Node {
@@ -84,8 +105,9 @@ impl Node {
     /// Returns what the leader had applied shortly before `at`, or zeros if no leader responds. Watch requests that
     /// arrive together share one request to the leader.
     async fn leader_before(&self, at: Uptime) -> kvpb::Applied {
-        let _one_at_a_time = self.0.watch_request.acquire().await.expect("never closed");
-        let last = *self.0.watch_answer.lock();
+        let starts = &self.0.watch_starts;
+        let _one_at_a_time = starts.request.acquire().await.expect("never closed");
+        let last = *starts.answer.lock();
         if let Some(last) = last {
             let last_contact = self.0.role.last_contact_of_any_leader().unwrap_or_default();
             let is_still_alone =
@@ -108,7 +130,7 @@ impl Node {
             },
             applied,
         };
-        *self.0.watch_answer.lock() = Some(answer);
+        *starts.answer.lock() = Some(answer);
         applied.unwrap_or_default()
     }
 
