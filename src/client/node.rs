@@ -66,14 +66,14 @@ impl Node {
 
     /// Returns the connection if it is open.
     pub(super) fn usable(&self) -> Option<Connection> {
-        let connection = self.slot.connection.lock();
-        connection.as_ref().filter(|c| c.is_usable()).cloned()
+        let state = self.slot.state.lock();
+        state.connection.as_ref().filter(|c| c.is_usable()).cloned()
     }
 
     /// Returns true if waiting is unlikely to help: the endpoint has rejected the TLS handshake, or has refused
     /// connections for `limit`.
     pub(super) fn is_refusing(&self, limit: Duration) -> bool {
-        match *self.slot.refusal.lock() {
+        match self.slot.state.lock().refusal {
             Some(Refusal::Silent(since)) => since.elapsed() >= limit,
             Some(Refusal::Rejected) => true,
             None => false,
@@ -82,12 +82,12 @@ impl Node {
 
     /// Returns true if TLS failed: see [`Endpoint::dial`].
     pub(super) fn is_rejecting(&self) -> bool {
-        matches!(*self.slot.refusal.lock(), Some(Refusal::Rejected))
+        matches!(self.slot.state.lock().refusal, Some(Refusal::Rejected))
     }
 
     /// Returns why the last connection broke or could not be opened. The text is empty before the first failure.
     pub(super) fn problem(&self) -> String {
-        self.slot.problem.lock().clone()
+        self.slot.state.lock().problem.clone()
     }
 }
 
@@ -102,21 +102,32 @@ enum Refusal {
 /// The connection state that the task shares with its [`Node`].
 #[derive(Default)]
 struct Slot {
-    /// The open connection. `None` while disconnected.
-    connection: Mutex<Option<Connection>>,
+    /// The connection, or why there is none. Only the task writes it.
+    state: Mutex<State>,
     ranking: Arc<Ranking>,
-    /// Why the last connection broke or could not be opened.
-    problem: Mutex<String>,
-    /// Set if the last connection attempt was refused.
-    refusal: Mutex<Option<Refusal>>,
 }
 
-impl Slot {
-    /// Records why a connection could not be opened, based on the error kind.
-    fn note_refusal(&self, kind: Option<io::ErrorKind>) {
+#[derive(Default)]
+struct State {
+    /// The open connection. `None` while disconnected.
+    connection: Option<Connection>,
+    /// Why the last connection broke or could not be opened.
+    problem: String,
+    /// Set if the last connection attempt was refused.
+    refusal: Option<Refusal>,
+}
+
+impl State {
+    fn record_connection(&mut self, connection: Connection) {
+        self.connection = Some(connection);
+        self.refusal = None;
+    }
+
+    /// Records why there is no connection. The error kind decides whether this counts as a refusal.
+    fn record_failure(&mut self, problem: String, kind: Option<io::ErrorKind>) {
         use io::ErrorKind::*;
-        let mut refusal = self.refusal.lock();
-        *refusal = match (kind, *refusal) {
+        self.problem = problem;
+        self.refusal = match (kind, self.refusal) {
             (Some(InvalidData), _) => Some(Refusal::Rejected),
             (Some(ConnectionRefused | NotFound), Some(Refusal::Silent(since))) => {
                 Some(Refusal::Silent(since))
@@ -142,13 +153,12 @@ async fn keep_connected(
         let (problem, kind) = match dialled {
             Ok(Ok((mut connection, ended))) => {
                 connection.ranking = slot.ranking.clone();
-                *slot.connection.lock() = Some(connection);
-                *slot.refusal.lock() = None;
+                slot.state.lock().record_connection(connection);
                 was_connected = true;
                 changed.send_replace(());
                 let since = Instant::now();
                 let reason = ended.await;
-                *slot.connection.lock() = None;
+                slot.state.lock().connection = None;
                 failures = if since.elapsed() > STABLE_AFTER {
                     0
                 } else {
@@ -169,9 +179,9 @@ async fn keep_connected(
             }
         };
         debug!(endpoint = endpoint.text, problem, "no connection");
-        *slot.problem.lock() = problem;
         // A server that was connected before is expected to return, so its errors do not count as a refusal.
-        slot.note_refusal(kind.filter(|_| !was_connected));
+        let kind = kind.filter(|_| !was_connected);
+        slot.state.lock().record_failure(problem, kind);
         if failures > 0 {
             tokio::time::sleep(backoff(failures)).await;
         }
