@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::collections::BinaryHeap;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -39,17 +38,32 @@ pub struct Connections {
     admissions: Semaphore,
     /// The number of accepted connections, including those that no thread serves yet.
     admitted: AtomicUsize,
+    /// Locked when a connection opens, closes or has to wait, and after each measurement of the process's size.
+    state: Mutex<State>,
+}
+
+struct State {
     /// The size of the process in bytes above which connections are closed. It is raised if closing connections has not
     /// made the process small enough.
-    tolerated: AtomicUsize,
+    tolerated: usize,
     /// The penalty points of each client whose connections recently had to wait for memory: see [`MAX_PENALTY`].
-    penalties: Mutex<BTreeMap<String, usize>>,
+    penalties: BTreeMap<String, usize>,
     /// The connections that were rejected since the last measurement.
-    rejected: AtomicUsize,
-    next_number: AtomicU64,
+    rejected: usize,
+    next_number: u64,
     /// The open connections of each client, numbered from oldest to newest. Dropping the channel sender of a connection
     /// closes that connection.
-    open: Mutex<BTreeMap<String, BTreeMap<u64, oneshot::Sender<()>>>>,
+    open: BTreeMap<String, BTreeMap<u64, oneshot::Sender<()>>>,
+}
+
+impl State {
+    /// Adds an open connection of `client`, and returns its number.
+    fn insert(&mut self, client: String, sender: oneshot::Sender<()>) -> u64 {
+        let number = self.next_number;
+        self.next_number += 1;
+        self.open.entry(client).or_default().insert(number, sender);
+        number
+    }
 }
 
 impl Connections {
@@ -57,11 +71,13 @@ impl Connections {
         Connections {
             admissions: Semaphore::const_new(Semaphore::MAX_PERMITS),
             admitted: AtomicUsize::new(0),
-            tolerated: AtomicUsize::new(0),
-            penalties: Mutex::new(BTreeMap::new()),
-            rejected: AtomicUsize::new(0),
-            next_number: AtomicU64::new(0),
-            open: Mutex::new(BTreeMap::new()),
+            state: Mutex::new(State {
+                tolerated: 0,
+                penalties: BTreeMap::new(),
+                rejected: 0,
+                next_number: 0,
+                open: BTreeMap::new(),
+            }),
         }
     }
 
@@ -69,12 +85,12 @@ impl Connections {
     /// `None` instead of waiting for a client that has waited too often, because other clients would wait behind it.
     pub async fn admit(&self, client: &str) -> Option<Admission<'_>> {
         if self.admissions.available_permits() == 0 {
-            let mut penalties = self.penalties.lock();
-            let points = penalties.entry(client.into()).or_default();
+            let mut state = self.state.lock();
+            let points = state.penalties.entry(client.into()).or_default();
             let is_rejected = *points >= MAX_PENALTY;
             *points = (*points + 2).min(2 * MAX_PENALTY);
             if is_rejected {
-                self.rejected.fetch_add(1, Ordering::Relaxed);
+                state.rejected += 1;
                 return None;
             }
         }
@@ -89,16 +105,15 @@ impl Connections {
     /// Counts a connection of `client` as open while this future runs. The future completes when the connection must be
     /// closed to free memory.
     pub async fn evicted(&self, client: String) {
-        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         let (sender, dropped) = oneshot::channel();
-        (self.open.lock().entry(client.clone()).or_default()).insert(number, sender);
+        let number = self.state.lock().insert(client.clone(), sender);
         let _entry = Entry(self, client, number);
         let _ = dropped.await;
     }
 
     /// Returns the number of connections that were rejected since the last call.
     pub(super) fn take_rejected(&self) -> usize {
-        self.rejected.swap(0, Ordering::Relaxed)
+        std::mem::take(&mut self.state.lock().rejected)
     }
 
     /// Limits the connections for a process that now has `size` bytes: sets how many new ones may be accepted, and
@@ -106,8 +121,8 @@ impl Connections {
     pub(super) fn enforce(&self, size: usize, limit: usize) -> usize {
         // Limit connections at 90 % of the memory limit, before writes are rejected at 95 %.
         let max_size = limit / 10 * 9;
-        let mut open = self.open.lock();
-        let count: usize = open.values().map(BTreeMap::len).sum();
+        let mut state = self.state.lock();
+        let count: usize = state.open.values().map(BTreeMap::len).sum();
         // Count the accepted connections that no thread serves yet: their buffers are not part of the measured size.
         let waiting = (self.admitted.load(Ordering::Relaxed)).saturating_sub(count);
         let fitting = (max_size.saturating_sub(size) / BUSY_BYTES).max(MIN_ADMISSIONS);
@@ -115,7 +130,7 @@ impl Connections {
         self.admissions
             .add_permits(fitting.saturating_sub(waiting).max(1));
 
-        self.penalties.lock().retain(|_, points| {
+        state.penalties.retain(|_, points| {
             *points -= 1;
             *points > 0
         });
@@ -125,15 +140,15 @@ impl Connections {
         let kept = limit / 5 / BUSY_BYTES;
         let excess = count.saturating_sub(kept);
         if size <= max_size {
-            self.tolerated.store(max_size, Ordering::Relaxed);
+            state.tolerated = max_size;
         }
-        if size <= self.tolerated.load(Ordering::Relaxed) {
+        if size <= state.tolerated {
             return 0;
         }
         if excess <= MIN_ADMISSIONS {
             // The memory is used by stored data, not by connections. So leave new connections open: an operator needs
             // one to delete keys.
-            self.tolerated.store(size + limit / 32, Ordering::Relaxed);
+            state.tolerated = size + limit / 32;
             return 0;
         }
         let closed = (excess / 8).max(2 * MIN_ADMISSIONS).min(excess);
@@ -142,7 +157,7 @@ impl Connections {
         let rank = |(index, own): (usize, &BTreeMap<u64, _>)| {
             (own.len(), own.last_key_value().map(|it| *it.0), index)
         };
-        let mut clients: Vec<_> = open.values_mut().collect();
+        let mut clients: Vec<_> = state.open.values_mut().collect();
         let mut ranks: BinaryHeap<_> = clients
             .iter()
             .map(|it| &**it)
@@ -168,17 +183,17 @@ impl Drop for Admission<'_> {
     }
 }
 
-/// Removes a connection from [`Connections::open`] when it is dropped.
+/// Removes a connection from [`State::open`] when it is dropped.
 struct Entry<'a>(&'a Connections, String, u64);
 
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
         let Entry(connections, client, number) = self;
-        let mut open = connections.open.lock();
-        if let Some(own) = open.get_mut(client) {
+        let mut state = connections.state.lock();
+        if let Some(own) = state.open.get_mut(client) {
             own.remove(number);
             if own.is_empty() {
-                open.remove(client);
+                state.open.remove(client);
             }
         }
     }
@@ -215,7 +230,7 @@ mod tests {
         assert_eq!(connections.enforce(LIMIT, LIMIT), 0, "closing did not help");
         assert_eq!(connections.enforce(LIMIT / 10 * 11, LIMIT), 30);
         drop((open, later));
-        assert!(connections.open.lock().is_empty());
+        assert!(connections.state.lock().open.is_empty());
     }
 
     #[test]
@@ -254,7 +269,7 @@ mod tests {
         for _ in 0..2 * MAX_PENALTY {
             connections.enforce(LIMIT, LIMIT);
         }
-        assert!(connections.penalties.lock().is_empty());
+        assert!(connections.state.lock().penalties.is_empty());
     }
 
     #[tokio::test]
