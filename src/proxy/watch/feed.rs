@@ -38,14 +38,19 @@ const MAX_PROGRESS_REQUESTS: usize = 256;
 pub struct Upstream {
     watch: client::Watch,
     output: client::Output,
-    /// The shared watches (feeds) on this stream, indexed by watcher ID. The task that routes responses looks them up
-    /// here.
-    feeds: Mutex<HashMap<i64, Weak<Feed>>>,
-    /// The client streams that wait for a progress response, in the order of their requests.
-    progress_waiters: Mutex<VecDeque<Weak<Notifier>>>,
+    /// The recipients of the cluster's responses. Never drop a [`Feed`] while holding this lock: its `drop` takes it.
+    routes: Mutex<Routes>,
     /// The task that passes each response from the cluster to its shared watch (feed).
     router: OnceLock<Task>,
     _ticket: Arc<()>,
+}
+
+#[derive(Default)]
+struct Routes {
+    /// The shared watches (feeds) on the stream, indexed by watcher ID.
+    feeds: HashMap<i64, Weak<Feed>>,
+    /// The client streams that wait for a progress response, in the order of their requests.
+    progress_waiters: VecDeque<Weak<Notifier>>,
 }
 
 impl Upstream {
@@ -54,8 +59,7 @@ impl Upstream {
         let upstream = Arc::new(Upstream {
             watch: client.watch(),
             output,
-            feeds: Mutex::default(),
-            progress_waiters: Mutex::default(),
+            routes: Mutex::default(),
             router: OnceLock::new(),
             _ticket: ticket,
         });
@@ -80,45 +84,38 @@ impl Upstream {
         };
         // Hold the lock until the new shared watch is registered, because the cluster's first response for it may
         // arrive immediately.
-        let mut feeds = self.feeds.lock();
+        let mut routes = self.routes.lock();
         let number = self.watch.feed(request, self.output.clone()).ok()?;
         let feed = Arc::new(Feed {
             upstream: self.clone(),
             number,
             state: Mutex::new(state),
         });
-        feeds.insert(number, Arc::downgrade(&feed));
+        routes.feeds.insert(number, Arc::downgrade(&feed));
         Some(feed)
     }
 
     /// Requests a progress response for all shared watches on this stream, to be delivered to `notifier`. The cluster
     /// does not respond while one of these watches is unsynced.
     pub fn ask_progress(&self, notifier: &Arc<Notifier>) {
-        let mut progress_waiters = self.progress_waiters.lock();
-        if progress_waiters.len() >= MAX_PROGRESS_REQUESTS {
-            progress_waiters.pop_front();
+        let mut routes = self.routes.lock();
+        if routes.progress_waiters.len() >= MAX_PROGRESS_REQUESTS {
+            routes.progress_waiters.pop_front();
         }
-        progress_waiters.push_back(Arc::downgrade(notifier));
+        routes.progress_waiters.push_back(Arc::downgrade(notifier));
         self.watch.request_progress();
     }
 
     fn route(&self, response: WatchResponse) {
         if response.watch_id != -1 {
-            let feed = self
-                .feeds
-                .lock()
-                .get(&response.watch_id)
-                .and_then(Weak::upgrade);
-            if let Some(feed) = feed {
+            let feed = self.routes.lock().feeds.get(&response.watch_id).cloned();
+            if let Some(feed) = feed.as_ref().and_then(Weak::upgrade) {
                 feed.take(response);
             }
             return;
         }
-        let waiter = self
-            .progress_waiters
-            .lock()
-            .pop_front()
-            .and_then(|notifier| notifier.upgrade());
+        let waiter = self.routes.lock().progress_waiters.pop_front();
+        let waiter = waiter.and_then(|notifier| notifier.upgrade());
         if let (Some(notifier), Some(header)) = (waiter, response.header) {
             notifier.push_progress(header);
         }
@@ -126,7 +123,7 @@ impl Upstream {
 
     /// Ends all shared watches on this stream to the cluster, after the stream has failed.
     fn end(&self) {
-        let feeds: Vec<_> = self.feeds.lock().drain().collect();
+        let feeds: Vec<_> = self.routes.lock().feeds.drain().collect();
         for feed in feeds.iter().filter_map(|(_, feed)| feed.upgrade()) {
             feed.end();
         }
@@ -250,7 +247,7 @@ impl State {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        self.upstream.feeds.lock().remove(&self.number);
+        self.upstream.routes.lock().feeds.remove(&self.number);
         self.upstream.watch.remove(self.number);
     }
 }
