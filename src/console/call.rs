@@ -12,6 +12,7 @@ use super::Error;
 use super::Result;
 use super::access;
 use super::history;
+use super::history::UndoProgress;
 use super::keys;
 use super::members;
 use super::values::Key;
@@ -127,6 +128,7 @@ pub struct Call {
     pub is_member: bool,
     pub is_writable: bool,
     pub charts: Arc<Charts>,
+    pub undo_progress: Arc<UndoProgress>,
 }
 
 /// Returns true for the calls that a read-only console rejects.

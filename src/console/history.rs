@@ -61,7 +61,23 @@ const MAX_PLAN_BYTES: usize = 512 << 20;
 
 /// The progress of the latest undos: each one's ID and the number of keys written so far. The browser chooses the ID at
 /// random, so other users cannot read the progress.
-static PROGRESS: Mutex<VecDeque<(u64, usize)>> = Mutex::new(VecDeque::new());
+#[derive(Default)]
+pub struct UndoProgress(Mutex<VecDeque<(u64, usize)>>);
+
+impl UndoProgress {
+    fn record(&self, id: u64, written: usize) {
+        let mut undos = self.0.lock();
+        undos.retain(|it| it.0 != id);
+        undos.push_front((id, written));
+        undos.truncate(super::MAX_CALLS);
+    }
+
+    /// Returns the number of keys that an undo has written so far, or 0 for an unknown ID.
+    fn written(&self, id: u64) -> usize {
+        let undos = self.0.lock();
+        undos.iter().find(|it| it.0 == id).map_or(0, |it| it.1)
+    }
+}
 
 pub async fn versions(call: &Call) -> Result<Value> {
     let until = call.params.cursor_number()?.unwrap_or(0);
@@ -287,10 +303,7 @@ pub async fn apply_undo(call: &Call) -> Result<Value> {
     let report = |done, _| {
         applied = done;
         if let Ok(id) = params.id() {
-            let mut progress = PROGRESS.lock();
-            progress.retain(|it| it.0 != id);
-            progress.push_front((id, done));
-            progress.truncate(super::MAX_CALLS);
+            call.undo_progress.record(id, done);
         }
     };
     let revision = plan.apply(&call.client, report).await;
@@ -306,6 +319,5 @@ pub async fn apply_undo(call: &Call) -> Result<Value> {
 
 pub fn undo_progress(call: &Call) -> Result<Value> {
     let id = call.params.id()?;
-    let found = PROGRESS.lock().iter().find(|it| it.0 == id).copied();
-    Ok(json!({ "applied": found.map_or(0, |it| it.1) }))
+    Ok(json!({ "applied": call.undo_progress.written(id) }))
 }

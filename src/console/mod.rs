@@ -38,6 +38,7 @@ pub use self::charts::Charts;
 pub use self::charts::SAMPLE_INTERVAL;
 pub use self::error::Code;
 pub use self::error::Error;
+use self::history::UndoProgress;
 use crate::client::Client;
 use crate::client::Config;
 use crate::net::Remote;
@@ -95,6 +96,7 @@ pub struct Console {
     backend: Box<dyn Backend>,
     is_writable: bool,
     pub charts: Arc<Charts>,
+    undo_progress: Arc<UndoProgress>,
     calls: Semaphore,
     waiting_calls: Semaphore,
     logins: Semaphore,
@@ -108,6 +110,7 @@ impl Console {
             backend: Box::new(backend),
             is_writable,
             charts: Arc::default(),
+            undo_progress: Arc::default(),
             calls: Semaphore::new(MAX_CALLS),
             waiting_calls: Semaphore::new(MAX_CALLS),
             logins: Semaphore::new(MAX_CALLS),
@@ -235,7 +238,7 @@ impl Console {
         let _permit = permits.try_acquire().map_err(busy)?;
         let mut memory = remote.memory.try_charge(Kind::Responses, CALL_BYTES)?;
         let (is_member, is_writable) = (self.backend.is_member(), self.is_writable);
-        let charts = self.charts.clone();
+        let (charts, undo_progress) = (self.charts.clone(), self.undo_progress.clone());
         let run = move || async move {
             let params = Params::parse(&body)?;
             let client = match access.client {
@@ -250,6 +253,7 @@ impl Console {
                 is_member,
                 is_writable,
                 charts,
+                undo_progress,
             };
             call.run(&name).await.map(|json| json.to_string())
         };
