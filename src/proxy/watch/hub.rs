@@ -38,7 +38,8 @@ pub struct Hub {
     lanes: Lanes,
     /// The groups of watchers that can share a watch on the cluster. A group is removed with its last watcher.
     groups: Mutex<HashMap<GroupKey, Weak<Group>>>,
-    /// For each caller identity, the stream to the cluster that carries all its shared watches (feeds).
+    /// For each caller identity, the stream to the cluster that carries all its shared watches (feeds). This lock is
+    /// separate from `groups`, because it is held while a stream is opened.
     upstreams: Mutex<HashMap<Caller, Weak<Upstream>>>,
 }
 

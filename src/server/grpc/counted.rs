@@ -166,7 +166,7 @@ pub fn note_sent(method: Method, bytes: usize) {
 /// invent versions, and a series is never removed.
 const MAX_VERSIONS: usize = 100;
 
-/// The client versions that have their own metric series.
+/// The client versions that have their own metric series. The list is global, because the series are global too.
 static VERSIONS: RwLock<Vec<String>> = RwLock::new(Vec::new());
 
 /// Validates and counts the `client-api-version` header.

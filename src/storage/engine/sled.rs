@@ -119,7 +119,8 @@ pub struct Sled {
     /// True if any value was ever split into chunks. If false, a write need not read the old value to remove its
     /// chunks.
     chunks: AtomicBool,
-    /// When sled was last opened, and how long that took.
+    /// When sled was last opened, and how long that took. It is not part of `writer`, because [`Upkeep::condition`]
+    /// reads it and must not wait for a flush.
     opened: Mutex<Opened>,
     /// The bytes that scans have loaded since sled was last opened.
     read_bytes: AtomicUsize,
