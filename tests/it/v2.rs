@@ -243,3 +243,28 @@ fn key_may_start_with_the_api_prefix() {
     let found = ask(&server, "GET /v2/keys/x", "");
     assert!(found.contains(r#""value":"one""#), "{found}");
 }
+
+/// The key is so long that each charge exceeds the 64 KiB per connection that the metric does not show.
+#[test]
+fn open_calls_and_watches_are_charged() {
+    let dir = TempDir::new("v2-charged");
+    let server = Server::start(dir.path(), &[]);
+    let wait_for_charge = |kind: &str| {
+        let name = format!("\"{kind}\"}} ");
+        wait_within(Duration::from_secs(30), kind, || {
+            let page = ask(&server, "GET /metrics", "");
+            let mut lines = page.lines();
+            match lines.find(|it| it.starts_with("kv_budget_used_bytes") && it.contains(&name)) {
+                Some(line) if !line.ends_with(" 0") => Ok(()),
+                line => Err(format!("{line:?}")),
+            }
+        });
+    };
+    let key = "k".repeat(63_000);
+    let mut unfinished = TcpStream::connect(("127.0.0.1", server.client_port())).expect("a server");
+    let head = format!("POST /v2/keys/{key} HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n");
+    unfinished.write_all(head.as_bytes()).expect("sent");
+    wait_for_charge("requests");
+    let _watch = send(&server, &format!("GET /v2/keys/{key}?wait=true"), "").expect("a server");
+    wait_for_charge("watches");
+}

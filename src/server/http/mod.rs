@@ -13,6 +13,7 @@ mod v2;
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use bytes::Buf;
 use http::HeaderName;
 use http::HeaderValue;
 use http::Method;
@@ -37,6 +38,7 @@ use crate::console::Console;
 use crate::net::Remote;
 use crate::net::RequestBody;
 use crate::net::Service;
+use crate::net::memory::SMALL_BYTES;
 use crate::release::VERSION;
 
 /// The kind of a listener, which determines the paths that it serves.
@@ -122,7 +124,7 @@ impl Http {
         let mut response = match refusal {
             Some(refusal) => return refusal,
             None if request.method() == Method::OPTIONS => Response::new(Body::empty()),
-            None => self.route(request, remote).await,
+            None => self.route_charged(request, remote).await,
         };
         allow_origin(
             &self.member.config.cors,
@@ -173,6 +175,32 @@ impl Http {
              This requirement has been added to help prevent \"DNS Rebinding\" attacks (CVE-2018-5702).\n"
         );
         Some(error(StatusCode::MISDIRECTED_REQUEST, &text))
+    }
+
+    /// Routes a client's request, and charges the call to the memory budget. Metrics and health checks are exempt.
+    async fn route_charged(
+        &self,
+        request: Request<RequestBody>,
+        remote: Arc<Remote>,
+    ) -> Response<Body> {
+        let path = request.uri().path();
+        let is_v2 = path.starts_with("/v2/");
+        let mut call = None;
+        if !is_probe(path) {
+            match remote.memory.open_call(head_bytes(&request)) {
+                Ok(charge) => call = Some(charge),
+                Err(error) if is_v2 => return v2::unavailable(error),
+                Err(error) => return gateway::refuse(&error.into()),
+            }
+        }
+        let response = self.route(request, remote).await;
+        // A small response has no charge for its size, so it keeps the call's charge until the client has read it.
+        response.map(|body| match (body, call) {
+            (Body::Text(Some(text)), Some(call)) if text.remaining() < SMALL_BYTES => {
+                Body::Text(Some(text.charged(call)))
+            }
+            (body, _) => body,
+        })
     }
 
     async fn route(&self, request: Request<RequestBody>, remote: Arc<Remote>) -> Response<Body> {
@@ -227,6 +255,14 @@ impl Http {
             _ => pages(Some(&self.member), request, path).await,
         }
     }
+}
+
+/// Returns the size in bytes of a request's URL and headers.
+fn head_bytes<B>(request: &Request<B>) -> usize {
+    let url = request.uri().path_and_query();
+    let headers = request.headers().iter();
+    let headers = headers.map(|(name, value)| name.as_str().len() + value.len());
+    url.map_or(0, |url| url.as_str().len()) + headers.sum::<usize>()
 }
 
 /// Returns true for metrics and health checks ([`pages`]). Their handlers never block on the store's lock or a disk.

@@ -27,16 +27,19 @@ use super::form;
 use super::form::Form;
 use super::propose;
 use super::registry;
+use super::unavailable;
 use crate::net::Remote;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
+use crate::net::memory::call_bytes;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
 use crate::server::body::Body;
 use crate::server::http::JSON;
 use crate::server::http::answer;
+use crate::server::http::head_bytes;
 use crate::server::http::method_not_allowed;
 use crate::server::member::Member;
 use crate::server::session::Credentials;
@@ -72,7 +75,9 @@ pub async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<B
     if !known {
         return method_not_allowed("HEAD,GET,PUT,POST,DELETE");
     }
-    match run(member, request, &method).await {
+    let remote = request.extensions().get::<Arc<Remote>>();
+    let account = remote.expect("`route` has added it").memory.clone();
+    match run(member, request, &method, &account).await {
         Ok(response) => response,
         Err(refusal) => refuse(&refusal),
     }
@@ -101,6 +106,7 @@ async fn run(
     member: &Arc<Member>,
     request: BufferedRequest,
     method: &Method,
+    account: &Arc<Account>,
 ) -> Result<Response<Body>, Refusal> {
     let login = Login::of(&request);
     let credentials = Credentials::new(request.headers(), request.extensions().get());
@@ -120,16 +126,21 @@ async fn run(
     match operation {
         Operation::Get { recursive, quorum } => get(member, &path, recursive, quorum).await,
         Operation::Watch(watch_options) => {
+            // A watch keeps its stream, its credentials and two copies of its path.
+            let bytes = call_bytes(head_bytes(&request) + path.len());
+            let memory = match account.try_charge(Kind::Watches, bytes) {
+                Ok(memory) => memory,
+                Err(error) => return Ok(unavailable(error)),
+            };
             let listener = Listener {
                 member: member.clone(),
                 login,
                 credentials,
                 path,
                 recursive,
+                _memory: memory,
             };
-            let remote = request.extensions().get::<Arc<Remote>>();
-            let account = remote.expect("`route` has added it").memory.clone();
-            watch(listener, watch_options, account)
+            watch(listener, watch_options, account.clone())
         }
         Operation::Change { request, quiet } => {
             let event = propose(member, request).await?;
@@ -306,6 +317,8 @@ struct Listener {
     credentials: Credentials,
     path: String,
     recursive: bool,
+    /// The charge for the watch, which is released when its response ends.
+    _memory: Charge,
 }
 
 impl Listener {

@@ -106,7 +106,7 @@ pub async fn route(
     // directory listing that is streamed.
     let size = http_body::Body::size_hint(response.body()).lower() as usize;
     if is_read && let Err(error) = memory.reserve(size, size) {
-        return error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string());
+        return unavailable(error);
     }
     let id = format!("{:x}", member.identity().cluster_id);
     let id = HeaderValue::try_from(id).expect("hex digits make a header value");
@@ -144,6 +144,11 @@ async fn v3_auth_permits(
 fn error_response(status: StatusCode, message: &str) -> Response<Body> {
     let text = json!({ "message": message }).to_string();
     answer(status, JSON, text)
+}
+
+/// Builds the response to a request for which the memory budget has no memory.
+pub fn unavailable(error: ApiError) -> Response<Body> {
+    error_response(StatusCode::SERVICE_UNAVAILABLE, &error.to_string())
 }
 
 fn no_credentials() -> Response<Body> {
