@@ -61,6 +61,14 @@ pub fn cost(request: &V2Request) -> u64 {
     }
 }
 
+/// An upper bound on the bytes of the paths that a request stores. Each missing parent directory stores its full path.
+pub fn path_bytes(request: &V2Request) -> usize {
+    match request.action() {
+        V2Action::Set | V2Action::Create => request.path.matches('/').count() * request.path.len(),
+        _ => 0,
+    }
+}
+
 /// The tree of nodes, with its history and watchers.
 pub struct Store {
     nodes: Nodes,
@@ -159,6 +167,12 @@ impl Store {
     /// Returns the value of a file, for server code that keeps its own data in the store.
     pub fn read(&self, path: &str) -> Option<&str> {
         self.nodes.get(&NodePath::new(path))?.value.as_deref()
+    }
+
+    /// Estimates the bytes that applying a request allocates beyond its own size: its paths, and the stored value that
+    /// its event or its error repeats.
+    pub fn copied_bytes(&self, request: &V2Request) -> usize {
+        path_bytes(request) + self.read(&request.path).map_or(0, str::len)
     }
 
     /// The names in a directory, sorted.

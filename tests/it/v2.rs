@@ -268,3 +268,14 @@ fn open_calls_and_watches_are_charged() {
     let _watch = send(&server, &format!("GET /v2/keys/{key}?wait=true"), "").expect("a server");
     wait_for_charge("watches");
 }
+
+#[test]
+fn path_that_is_both_long_and_deep_is_rejected() {
+    let dir = TempDir::new("v2-deep");
+    let server = Server::start(dir.path(), &[]);
+    let long = format!("PUT /v2/keys/{}", "k".repeat(20_000));
+    let refused = ask(&server, &format!("{long}{}", "/a".repeat(90)), "value=1");
+    assert!(refused.contains("use a shorter path"), "{refused}");
+    let put = ask(&server, &format!("{long}/a"), "value=1");
+    assert!(put.starts_with("HTTP/1.1 201"), "{put}");
+}

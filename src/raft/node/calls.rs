@@ -119,6 +119,10 @@ impl Node {
         let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
         loaded.await.map_err(|_| ApiError::Timeout)??;
         let kept = (command::kept(&command) as usize).saturating_mul(inner.max_request_bytes);
+        let copied = match &command {
+            Command::V2(request) => self.machine().v2.copied_bytes(request),
+            _ => 0,
+        };
         let extra = match command {
             Command::Follow(_) => follow::EXTRA_REQUEST_BYTES,
             _ => 0,
@@ -128,7 +132,7 @@ impl Node {
         if length.saturating_sub(extra) > inner.max_request_bytes {
             return Err(ApiError::RequestTooLarge.into());
         }
-        let written = length + kept.min(mvcc::values::MAX_BYTES);
+        let written = length + copied + kept.min(mvcc::values::MAX_BYTES);
         let _in_flight = inner.log.sole_voter.in_flight();
         let (waiter, answer) = oneshot::channel();
         let start = inner.clock.uptime();

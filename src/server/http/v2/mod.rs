@@ -48,6 +48,7 @@ use crate::server::member::Member;
 use crate::server::session::Credentials;
 use crate::v2::Code;
 use crate::v2::Refusal;
+use crate::v2::store::path_bytes;
 
 use std::sync::Arc;
 
@@ -176,6 +177,13 @@ pub async fn read_body(mut body: RequestBody, remote: &Remote) -> Option<Bytes> 
 
 /// Proposes a write to the v2 store and waits until it is applied.
 async fn propose(member: &Member, request: V2Request) -> Result<Arc<V2Event>, Refusal> {
+    let most = member.config.max_request_bytes;
+    if path_bytes(&request) > most {
+        let cause = format!(
+            "the length of the path times its levels exceeds {most} bytes; use a shorter path"
+        );
+        return Err(Refusal::of_request(Code::InvalidField, cause));
+    }
     match member.propose(Command::V2(request)).await {
         Ok(Reply::V2(done)) => done,
         Ok(other) => unreachable!("unexpected reply to a v2 write: {other:?}"),
