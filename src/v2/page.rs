@@ -98,6 +98,7 @@ fn seconds_left(expires_ms: i64, now_ms: i64) -> i64 {
 }
 
 /// The response to a get. It is serialized in chunks, because a directory can be large and the client slow.
+#[derive(Clone)]
 pub struct Listing {
     nodes: Walk,
     /// The nodes whose JSON object is still open, and whether each has started its list of children.
@@ -115,6 +116,11 @@ impl Listing {
             now_ms,
             started: false,
         }
+    }
+
+    /// Returns true if the last chunk has been returned.
+    pub fn is_done(&self) -> bool {
+        self.started && self.open.is_empty()
     }
 
     fn add(&mut self, out: &mut String, node_path: NodePath, node: Arc<V2Node>) {

@@ -18,6 +18,7 @@ use http_body_util::StreamBody;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::mpsc;
+use tonic::Status;
 
 use super::BufferedRequest;
 use super::ETCD_INDEX;
@@ -28,6 +29,8 @@ use super::form::Form;
 use super::propose;
 use super::registry;
 use super::unavailable;
+use crate::error::ApiError;
+use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
@@ -37,6 +40,7 @@ use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
 use crate::server::body::Body;
+use crate::server::data::Data;
 use crate::server::http::JSON;
 use crate::server::http::answer;
 use crate::server::http::head_bytes;
@@ -79,7 +83,15 @@ pub async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<B
     let account = remote.expect("`route` has added it").memory.clone();
     match run(member, request, &method, &account).await {
         Ok(response) => response,
-        Err(refusal) => refuse(&refusal),
+        Err(mut refusal) => {
+            let response = refuse(&refusal);
+            if fits(&response, &account) {
+                return response;
+            }
+            // The cause of a failed comparison contains the stored value.
+            refusal.cause.clear();
+            refuse(&refusal)
+        }
     }
 }
 
@@ -124,7 +136,9 @@ async fn run(
         return Err(Refusal::of_request(Code::Unauthorized, INSUFFICIENT));
     }
     match operation {
-        Operation::Get { recursive, quorum } => get(member, &path, recursive, quorum).await,
+        Operation::Get { recursive, quorum } => {
+            get(member, &path, recursive, quorum, account).await
+        }
         Operation::Watch(watch_options) => {
             // A watch keeps its stream, its credentials and two copies of its path.
             let bytes = call_bytes(head_bytes(&request) + path.len());
@@ -144,7 +158,12 @@ async fn run(
         }
         Operation::Change { request, quiet } => {
             let event = propose(member, request).await?;
-            Ok(changed(member, &event, quiet))
+            let response = changed(member, &event, quiet);
+            if !fits(&response, account) {
+                let status: Status = Unlisted::ResponseTooLarge.into();
+                return Err(Refusal::of_request(Code::RaftInternal, status.message()));
+            }
+            Ok(response)
         }
     }
 }
@@ -247,6 +266,7 @@ async fn get(
     path: &str,
     recursive: bool,
     quorum: bool,
+    account: &Arc<Account>,
 ) -> Result<Response<Body>, Refusal> {
     if quorum && let Err(error) = member.node.read_index().await {
         return Err(Refusal::of_request(Code::RaftInternal, error.to_string()));
@@ -257,22 +277,52 @@ async fn get(
         let listing = machine.v2.get(path, recursive, now_ms)?;
         (listing, machine.v2.index())
     };
-    Ok(listed(member, index, listing))
+    Ok(match listing_body(listing, account).await {
+        Ok(body) => respond(member, index, body),
+        Err(error) => unavailable(error),
+    })
 }
 
-/// Responds with the listing of a v2 directory, which is serialized while it is sent.
-fn listed(member: &Member, index: u64, mut listing: Listing) -> Response<Body> {
-    let first = Bytes::from(listing.next().unwrap_or_default());
+/// Returns the body for the listing of a v2 directory, which is serialized while it is sent.
+async fn listing_body(mut listing: Listing, account: &Arc<Account>) -> Result<Body, ApiError> {
+    let first = next_chunk(&mut listing, account.charge(Kind::Responses)).await?;
     // Stream the body only if the JSON of the directory listing has more than one chunk. Most listings have one.
-    let body = match listing.next() {
-        None => Body::text(first),
-        Some(second) => {
-            let rest = stream::iter(listing.map(Bytes::from));
-            let pieces = stream::iter([first, second.into()]).chain(rest);
-            streamed_body(pieces)
+    if listing.is_done() {
+        return Ok(Body::Text(Some(first)));
+    }
+    let state = (listing, account.clone());
+    let rest = stream::try_unfold(state, |(mut listing, account)| async move {
+        if listing.is_done() {
+            return Ok(None);
         }
-    };
-    respond(member, index, body)
+        let mut charge = account.charge(Kind::Responses);
+        charge.set_urgent();
+        let chunk = next_chunk(&mut listing, charge).await?;
+        Ok::<_, Status>(Some((Frame::data(chunk), (listing, account))))
+    });
+    let frames = stream::iter([Ok::<_, Status>(Frame::data(first))]).chain(rest);
+    Ok(Body::Stream(StreamBody::new(frames).boxed_unsync()))
+}
+
+/// Serializes the next chunk and charges it. If the budget is short, frees the chunk, waits, and serializes it again.
+async fn next_chunk(listing: &mut Listing, mut charge: Charge) -> Result<Data, ApiError> {
+    let mut before = listing.clone();
+    let mut chunk = listing.next().unwrap_or_default();
+    if charge.reserve(chunk.len(), chunk.len()).is_err() {
+        drop(chunk);
+        charge.retry().await?;
+        chunk = before.next().unwrap_or_default();
+    }
+    Ok(Data::from(Bytes::from(chunk)).charged(charge))
+}
+
+/// Returns true if the budget has memory for a response that is already built. It may be the response to an applied
+/// write, so it does not wait.
+fn fits(response: &Response<Body>, account: &Arc<Account>) -> bool {
+    let size = http_body::Body::size_hint(response.body()).lower() as usize;
+    let mut charge = account.charge(Kind::Responses);
+    charge.set_urgent();
+    charge.reserve(size, size).is_ok()
 }
 
 /// Builds a response body that sends each of `pieces` as soon as it is ready.
@@ -424,6 +474,30 @@ mod tests {
         let (queue, _events) = mpsc::channel(QUEUED_EVENTS);
         let queued = [(); 3].map(|()| enqueue(&queue, &account, &event));
         assert_eq!(queued, [true, true, false]);
+    }
+
+    #[tokio::test]
+    async fn unread_listings_are_limited_by_the_budget() {
+        // The share for responses is 5 MB, and each listing has 3 MB.
+        static SMALL: Budget = Budget::new(10_000_000);
+        let account = Arc::new(Account::new(&SMALL));
+        let request = V2Request {
+            action: V2Action::Set as i32,
+            path: "/1/a".into(),
+            value: "\x01".repeat(500_000),
+            ..Default::default()
+        };
+        let mut store = v2::Store::default();
+        let mut batch = crate::storage::Batch::default();
+        store.apply(&mut batch, &request, 0).expect("a new key");
+        let listing = store.get("/1/a", false, 0).expect("the key");
+        let unread = listing_body(listing.clone(), &account).await;
+        let mut waiting = Box::pin(listing_body(listing.clone(), &account));
+        assert!(futures_util::FutureExt::now_or_never(waiting.as_mut()).is_none());
+        drop(unread);
+        let body = waiting.await.expect("free memory");
+        let sent = body.collect().await.expect("all chunks").to_bytes();
+        assert!(sent == listing.collect::<String>());
     }
 
     #[test]

@@ -103,10 +103,13 @@ pub async fn route(
         "auth" => auth::serve(member, request, rest).await,
         _ => return not_found(),
     };
-    // Reserve memory for the response only after it is built. It cannot be large: it holds a single value, or a
-    // directory listing that is streamed.
+    // Reserve memory for the response only after it is built. Responses about keys can be large, so `keys` reserves
+    // their memory itself.
     let size = http_body::Body::size_hint(response.body()).lower() as usize;
-    if is_read && let Err(error) = memory.reserve(size, size) {
+    if is_read
+        && page != "keys"
+        && let Err(error) = memory.reserve(size, size)
+    {
         return unavailable(error);
     }
     let id = format!("{:x}", member.identity().cluster_id);
