@@ -28,6 +28,7 @@ use crate::cli::progress;
 use crate::cli::voice::Voice;
 use crate::client;
 use crate::client::Watcher;
+use crate::error::ApiError;
 use crate::machine::follow::Fence;
 use crate::machine::follow::PROVISIONAL_TTL;
 use crate::machine::follow::Stage;
@@ -286,7 +287,14 @@ impl Follower {
             step: Some(step),
         };
         let response = self.target.slow().maintenance().follow(request).await;
-        self.target.check(response).map(drop)
+        match response {
+            Err(error) if error.is(ApiError::TooManyRequests) => Err(Stop::Retry(format!(
+                "{}: {} (if this continues, raise --memory-limit on the destination's members)",
+                self.target,
+                ApiError::TooManyRequests
+            ))),
+            response => self.target.check(response).map(drop),
+        }
     }
 
     /// Applies to the destination cluster all writes that the source cluster has acknowledged so far.
