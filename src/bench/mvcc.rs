@@ -23,6 +23,7 @@ use crate::storage::Batch;
 use crate::storage::Engine;
 use crate::storage::engine;
 use crate::storage::engine::Kind;
+use crate::storage::prefetch;
 
 /// Bytes of values that the benchmarked MVCC store caches in memory.
 const CACHE_BYTES: usize = 64 << 20;
@@ -96,7 +97,9 @@ impl Mvcc {
         engine: &dyn Engine,
         global: &Global,
     ) -> Result<Outcome, Failure> {
-        let mut store = Store::restore(engine, CACHE_BYTES).map_err(Failure::error)?;
+        let mut store =
+            Store::restore_from(None, prefetch::loader(engine), CACHE_BYTES, &mut |_| {})
+                .map_err(Failure::error)?;
         if global.voice == Voice::Etcd {
             cli::say(r#"{"level":"info","msg":"kvstore restored","current-rev":1}"#);
         }

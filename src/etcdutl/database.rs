@@ -36,6 +36,7 @@ use crate::storage::disk;
 use crate::storage::disk::DirLock;
 use crate::storage::disk::RealDisk;
 use crate::storage::engine;
+use crate::storage::prefetch;
 use crate::storage::successor;
 use crate::storage::wal;
 use crate::storage::wal::Position;
@@ -156,7 +157,8 @@ impl Database {
         match self {
             Database::Saved(saved) => {
                 let (view, _) = saved.view().map_err(read_failure)?;
-                let store = Store::restore(&view, 0).map_err(Failure::error)?;
+                let store = Store::restore_from(None, prefetch::loader(&view), 0, &mut |_| {})
+                    .map_err(Failure::error)?;
                 hash(&store, &view, revision)
             }
             Database::Member(member) => {
@@ -167,7 +169,8 @@ impl Database {
                 self.check_etcd_digest()?;
                 file.contents()?;
                 let view = file.database.view().map_err(Failure::error)?;
-                let store = Store::restore(&view, 0).map_err(Failure::error)?;
+                let store = Store::restore_from(None, prefetch::loader(&view), 0, &mut |_| {})
+                    .map_err(Failure::error)?;
                 hash(&store, &view, revision)
             }
         }
@@ -260,7 +263,8 @@ impl Member {
     /// restore from them would lose data silently.
     fn machine(&self) -> Result<Machine, Fault> {
         self.tables.check()?;
-        let machine = Machine::restore(&self.tables, &Default::default())?;
+        let machine =
+            Machine::restore_from(None, prefetch::loader(&self.tables), &Default::default())?;
         let applied = machine.applied().map(|last| last.index);
         match applied == Some(self.tables.flushed()) {
             true => Ok(machine),

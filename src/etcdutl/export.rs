@@ -25,6 +25,7 @@ use crate::machine::snapshot::ReadError;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::raft::Stopped;
 use crate::storage::View;
+use crate::storage::prefetch;
 use crate::text::human_size;
 use crate::text::quote_for_shell;
 use crate::v2;
@@ -187,7 +188,7 @@ pub fn convert_snapshot(
     let saved = Saved::open(from)?;
     let bar = progress::time(voice, "verifying".into());
     let loaded = saved.view().and_then(|(view, status)| {
-        let machine = Machine::restore(&view, &Default::default())?;
+        let machine = Machine::restore_from(None, prefetch::loader(&view), &Default::default())?;
         status.check_keys(&machine.store)?;
         Ok((machine, view))
     });

@@ -6,6 +6,7 @@
 
 use crate::cluster::Cluster;
 use crate::error::Fault;
+use crate::mvcc::Loader;
 use crate::mvcc::Store;
 use crate::mvcc::compact;
 use crate::mvcc::index::REVISION_LIMIT;
@@ -13,7 +14,6 @@ use crate::proto::kvpb::Membership;
 use crate::storage;
 use crate::storage::Batch;
 use crate::storage::Table;
-use crate::storage::View;
 
 use super::APPLIED;
 use super::Context;
@@ -41,13 +41,14 @@ pub fn forget_cluster(records: &mut Batch) {
 ///
 /// Fails if keys are missing: a cluster that starts without them would lose them permanently.
 pub fn found(
-    view: &(dyn View + Sync),
+    loader: Loader<'_>,
     snapshot: &Status,
     context: Context,
     membership: &Membership,
     skipped: u64,
 ) -> storage::Result<Batch> {
-    snapshot.check_keys(&Store::restore(view, 0)?)?;
+    let view = loader.view;
+    snapshot.check_keys(&Store::restore_from(None, loader, 0, &mut |_| {})?)?;
     let mut batch = Batch::default();
     if skipped > 0 {
         let revision = snapshot.revision;

@@ -39,6 +39,7 @@ use crate::mvcc::Checkpoint;
 use crate::mvcc::Event;
 use crate::mvcc::EventType;
 use crate::mvcc::Loaded;
+use crate::mvcc::Loader;
 use crate::mvcc::RangeScan;
 use crate::mvcc::Store;
 use crate::mvcc::Values;
@@ -153,24 +154,25 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Reads the state from the tables. No lease expires until the lessor is promoted.
+    /// Reads the state from the tables, on the calling thread. No lease expires until the lessor is promoted.
     pub fn restore(view: &(dyn View + Sync), options: &Options) -> storage::Result<Machine> {
-        Machine::restore_from(None, view, options)
+        Machine::restore_from(None, Loader::inline(view), options)
     }
 
     /// Restores the state from a checkpoint of the index, if there is one, and from the records after it.
     pub fn restore_from(
         loaded: Option<Loaded>,
-        view: &(dyn View + Sync),
+        loader: Loader<'_>,
         options: &Options,
     ) -> storage::Result<Machine> {
+        let view = loader.view;
         let mut lessor = Lessor::restore(view)?;
         // The newest version of a key decides its lease. A tombstone has lease 0.
         for (key, lease) in loaded.iter().flat_map(Loaded::leases) {
             lessor.attach(key, LeaseId(lease));
         }
         let mut attach = |kv: &KeyValue| lessor.attach(&kv.key, LeaseId(kv.lease));
-        let store = Store::restore_from(loaded, view, options.cache_bytes, &mut attach)?;
+        let store = Store::restore_from(loaded, loader, options.cache_bytes, &mut attach)?;
         let (applied, hash) = match view.get(Table::Meta, APPLIED)? {
             Some(mark) => read_mark(&mark)?,
             None => (None, StateHash::default()),

@@ -48,6 +48,7 @@ pub use range::Found;
 pub use range::RangeScan;
 pub use range::check as check_range;
 pub use range::check_stream;
+pub use record::Loader;
 pub use store::Lookup;
 pub use store::Store;
 pub use store::check_delete;

@@ -24,7 +24,6 @@ use crate::storage;
 use crate::storage::Budget;
 use crate::storage::Table;
 use crate::storage::View;
-use crate::storage::prefetch;
 
 const KEY_BYTES: usize = 12;
 
@@ -304,6 +303,9 @@ pub(super) fn put_int(out: &mut Vec<u8>, field: u32, value: i64) {
     }
 }
 
+/// The tables, and the function that reads their pages of records during a restore.
+pub type Loader<'a> = storage::loader::Loader<'a, Vec<Record>>;
+
 /// Reads the stored revisions of `[from, to)` in order, a page at a time.
 pub struct Pages {
     next: Option<Vec<u8>>,
@@ -343,13 +345,14 @@ impl Pages {
         records.collect::<storage::Result<Vec<_>>>().map(Some)
     }
 
-    /// Passes each page to `take`, and prefetches the next pages meanwhile.
+    /// Passes each page to `take`, in order. `loader` decides which thread reads the pages.
     pub fn each(
         mut self,
-        view: &(dyn View + Sync),
-        take: impl FnMut(Vec<Record>),
+        loader: Loader<'_>,
+        mut take: impl FnMut(Vec<Record>),
     ) -> storage::Result<()> {
-        prefetch::each(move || self.read(view), take)
+        let view = loader.view;
+        (loader.for_each)(&mut || self.read(view), &mut take)
     }
 }
 
@@ -359,6 +362,7 @@ mod tests {
     use crate::storage::Batch;
     use crate::storage::Engine;
     use crate::storage::engine::memory::Memory;
+    use crate::storage::prefetch;
 
     #[test]
     fn a_record_holds_the_bytes_prost_would_write() {
@@ -397,7 +401,9 @@ mod tests {
     fn each_of(tables: &Memory) -> storage::Result<Vec<i64>> {
         let mut seen = Vec::new();
         let take = |page: Vec<Record>| seen.extend(page.iter().map(|record| record.at.main));
-        Pages::new(0, i64::MAX).each(tables, take).map(|()| seen)
+        Pages::new(0, i64::MAX)
+            .each(prefetch::loader(tables), take)
+            .map(|()| seen)
     }
 
     #[test]

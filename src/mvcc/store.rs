@@ -23,6 +23,7 @@ use super::range::STEP_BYTES;
 use super::range::header;
 use super::record;
 use super::record::Encoder;
+use super::record::Loader;
 use super::record::Pages;
 use super::values::Values;
 use crate::error::ApiError;
@@ -103,20 +104,20 @@ impl Change {
 }
 
 impl Store {
-    /// Reads the state from the tables. Empty tables give a new store at revision 1.
+    /// Reads the state from the tables, on the calling thread. Empty tables give a new store at revision 1.
     pub fn restore(view: &(dyn View + Sync), cache_bytes: usize) -> storage::Result<Store> {
-        Store::restore_from(None, view, cache_bytes, &mut |_| {})
+        Store::restore_from(None, Loader::inline(view), cache_bytes, &mut |_| {})
     }
 
     /// Restores the store from a checkpoint, if there is one, and from the records after it. Passes each of these
     /// records to `visit`, in revision order.
     pub fn restore_from(
         loaded: Option<Loaded>,
-        view: &(dyn View + Sync),
+        loader: Loader<'_>,
         cache_bytes: usize,
         visit: &mut dyn FnMut(&KeyValue),
     ) -> storage::Result<Store> {
-        let mut compactor = Compactor::restore(view)?;
+        let mut compactor = Compactor::restore(loader.view)?;
         let (mut index, mut sizes, mut upto) = (Index::new(), Sizes::default(), 0);
         if let Some(mut loaded) = loaded {
             loaded.mark_leased();
@@ -140,7 +141,7 @@ impl Store {
             ranges: Vec::new(),
             copied: 0,
         };
-        Pages::new(if upto > 0 { upto + 1 } else { 0 }, i64::MAX).each(view, |page| {
+        Pages::new(if upto > 0 { upto + 1 } else { 0 }, i64::MAX).each(loader, |page| {
             for record in page {
                 visit(&record.kv);
                 store.index.restore(&record.kv.key, record.version());

@@ -10,6 +10,7 @@ pub mod checkpoint;
 pub mod disk;
 pub mod engine;
 pub mod free_space;
+pub mod loader;
 pub mod prefetch;
 pub mod successor;
 pub mod wal;

@@ -28,6 +28,7 @@ use kv::storage::Pair;
 use kv::storage::Table;
 use kv::storage::View;
 use kv::storage::engine::memory::Memory;
+use kv::storage::prefetch;
 
 const LEASES: i64 = 6;
 
@@ -51,7 +52,8 @@ fn restore(tables: &Memory, blocks: Option<&Blocks>) -> Machine {
     let loaded = blocks
         .as_mut()
         .map(|blocks| Loaded::read(&mut || Ok(blocks.next()), tables).expect("sound"));
-    Machine::restore_from(loaded, tables, &Options::default()).expect("sound tables")
+    Machine::restore_from(loaded, prefetch::loader(tables), &Options::default())
+        .expect("sound tables")
 }
 
 fn pairs(tables: &Memory, table: Table) -> Vec<Pair> {

@@ -71,6 +71,7 @@ use kv::storage::Pair;
 use kv::storage::Table;
 use kv::storage::View;
 use kv::storage::engine::memory::Memory;
+use kv::storage::prefetch;
 use kv::v2;
 
 use super::mvcc::read_ranges;
@@ -199,7 +200,13 @@ impl Member {
             ..Context::default()
         };
         let status = status.expect("a sound snapshot");
-        let last = founding::found(&engine, &status, context, members, skipped);
+        let last = founding::found(
+            prefetch::loader(&engine),
+            &status,
+            context,
+            members,
+            skipped,
+        );
         let last = last.expect("sound tables");
         engine.commit(&last).expect("memory takes everything");
         Member::on(engine, self.options)
@@ -1204,7 +1211,13 @@ fn restore_rejects_a_snapshot_with_missing_keys() {
     let engine = import(&bytes);
     let status = snapshot::status(&mut &bytes[..]).expect("its checksums are right");
     let members = Membership::default();
-    let founded = founding::found(&engine, &status, Context::default(), &members, 0);
+    let founded = founding::found(
+        prefetch::loader(&engine),
+        &status,
+        Context::default(),
+        &members,
+        0,
+    );
     let reason = founded.expect_err("a key is missing").to_string();
     assert_eq!(reason, "damaged data in snapshot: found 2 keys, expected 3");
 }

@@ -45,6 +45,7 @@ use kv::storage::Engine;
 use kv::storage::Table;
 use kv::storage::View;
 use kv::storage::engine::memory::Memory;
+use kv::storage::prefetch;
 use prost::Message;
 
 use crate::mvcc::load_values;
@@ -526,7 +527,12 @@ impl Member {
         let loaded = blocks.as_mut().map(|blocks| {
             Loaded::read(&mut || Ok(blocks.next()), &self.tables).expect("a sound checkpoint")
         });
-        let restored = Store::restore_from(loaded, &self.tables, 16 << 10, &mut |_| {});
+        let restored = Store::restore_from(
+            loaded,
+            prefetch::loader(&self.tables),
+            16 << 10,
+            &mut |_| {},
+        );
         self.store = restored.expect("readable");
         audit(&self.store, &self.tables);
     }

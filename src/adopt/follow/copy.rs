@@ -30,6 +30,7 @@ use crate::storage::Engine;
 use crate::storage::Table;
 use crate::storage::Write;
 use crate::storage::engine::memory::Memory;
+use crate::storage::prefetch;
 
 /// How many batches the reading thread may be ahead. Two keep it busy while a batch is sent; more only use memory.
 const QUEUED_BATCHES: usize = 2;
@@ -142,7 +143,7 @@ impl Snapshot {
             users: Auth::restore(&tables, Duration::ZERO)
                 .map_err(unreadable)?
                 .export(),
-            compacted: Store::restore(&tables, 0)
+            compacted: Store::restore_from(None, prefetch::loader(&tables), 0, &mut |_| {})
                 .map_err(unreadable)?
                 .compacted()
                 .max(0),

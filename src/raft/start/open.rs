@@ -30,6 +30,7 @@ use crate::storage::buffer::Tables;
 use crate::storage::disk::Disk;
 use crate::storage::engine;
 use crate::storage::free_space::FreeSpace;
+use crate::storage::prefetch;
 use crate::storage::successor;
 use crate::storage::wal;
 use crate::storage::wal::Recovered;
@@ -191,7 +192,7 @@ fn restore_machine(
     }
     let machine = match &checkpoint {
         Some(place) => place.restore(tables, &options.machine)?,
-        None => Machine::restore(&**tables, &options.machine)?,
+        None => Machine::restore_from(None, prefetch::loader(&**tables), &options.machine)?,
     };
     let applied = machine.applied().as_ref().map(entry::log_id_from);
     check_complete_flush(&dir.snap, applied, tables.flushed())?;

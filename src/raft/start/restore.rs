@@ -40,6 +40,7 @@ use crate::storage::buffer;
 use crate::storage::buffer::Tables;
 use crate::storage::disk::RealDisk;
 use crate::storage::engine;
+use crate::storage::prefetch;
 use crate::storage::wal;
 use crate::storage::wal::Position;
 use crate::storage::wal::Wal;
@@ -221,7 +222,7 @@ impl Planned {
         let membership = self.membership()?;
         let record = entry::membership_record(&membership);
         let skipped = self.restore.skipped;
-        let last = founding::found(&tables, status, context, &record, skipped)?;
+        let last = founding::found(prefetch::loader(&tables), status, context, &record, skipped)?;
         self.log_result(identity, status.revision);
         tables.write(last, start.index);
         tables.flush()?;

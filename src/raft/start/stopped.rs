@@ -29,6 +29,7 @@ use crate::storage::buffer::Tables;
 use crate::storage::disk::RealDisk;
 use crate::storage::engine;
 use crate::storage::engine::memory::Memory;
+use crate::storage::prefetch;
 use crate::storage::successor;
 use crate::storage::wal;
 use crate::storage::wal::Position;
@@ -86,7 +87,8 @@ impl Stopped {
         let options = buffer::Options::default();
         let tables = Tables::open(engine, options, Box::new(|| u64::MAX), Box::new(|_| {}))?;
         tables.check()?;
-        let mut machine = Machine::restore(&tables, &Default::default())?;
+        let mut machine =
+            Machine::restore_from(None, prefetch::loader(&tables), &Default::default())?;
         let applied = machine.applied().as_ref().map(entry::log_id_from);
         check_complete_flush(snap, applied, tables.flushed())?;
         let log_id = |at: Position| entry::log_id(at.term, at.index);

@@ -35,6 +35,7 @@ use crate::storage::checkpoint::Owner;
 use crate::storage::checkpoint::Reader;
 use crate::storage::checkpoint::Writer;
 use crate::storage::disk::Disk;
+use crate::storage::prefetch;
 use crate::text;
 
 // A checkpoint speeds up the next start, but costs a scan of the whole index. It is due when a third of all records are
@@ -115,7 +116,7 @@ impl CheckpointConfig {
         if let Some((_, others)) = counted {
             check_others(tables, others)?;
         }
-        let machine = Machine::restore_from(loaded, tables, options)?;
+        let machine = Machine::restore_from(loaded, prefetch::loader(tables), options)?;
         let records = machine.store.records();
         if let (None, Some((revisions, _))) = (upto, counted)
             && records != revisions

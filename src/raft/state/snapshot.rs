@@ -22,6 +22,7 @@ use crate::raft::log::entry;
 use crate::raft::log::entry::SnapshotMeta;
 use crate::raft::log::entry::Vote;
 use crate::storage::disk::DirLock;
+use crate::storage::prefetch;
 use crate::storage::successor::Ready;
 use crate::storage::successor::Successor;
 use crate::text;
@@ -177,7 +178,11 @@ impl Receiver {
     /// Verifies the snapshot, and prepares it for installation. Blocks.
     pub fn finish(self) -> Result<(SnapshotMeta, Received), Fault> {
         let status = self.import.finish()?;
-        let machine = Machine::restore(self.successor.tables(), &self.options)?;
+        let machine = Machine::restore_from(
+            None,
+            prefetch::loader(self.successor.tables()),
+            &self.options,
+        )?;
         status.check_keys(&machine.store)?;
         let meta = meta(&machine)
             .map_err(|error| Fault::damaged("received snapshot", error.to_string()))?;
