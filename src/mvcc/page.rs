@@ -16,10 +16,10 @@ use super::Revision;
 use super::cache::Reader;
 use super::index::Version;
 use super::record;
+use crate::proto::encoded::Encoded;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::mvccpb::KeyValue;
-use crate::rpc::Encoded;
 use crate::storage;
 use crate::storage::View;
 

@@ -24,13 +24,14 @@ use crate::error::Error;
 use crate::error::Unlisted;
 use crate::metrics;
 use crate::proto::KeyRange;
+use crate::proto::encoded::Encoded;
+use crate::proto::encoded::LONGEST_BYTES;
+use crate::proto::encoded::too_long;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::range_request::SortOrder;
 use crate::proto::etcdserverpb::range_request::SortTarget;
-use crate::rpc::Encoded;
-use crate::rpc::message;
 use crate::storage::View;
 
 /// One step of a Range holds the store's lock for at most this many keys or bytes, whichever limit comes first.
@@ -217,7 +218,7 @@ impl RangeScan {
             rows: Rows::default(),
             pin: None,
             reader: store.cache.reader_for(request),
-            longest: message::LONGEST_BYTES,
+            longest: LONGEST_BYTES,
         };
         if request.range_end.is_empty() {
             scan.find_single(store);
@@ -403,7 +404,7 @@ impl RangeScan {
         let page = page.map_err(|fault| Pin::explain(self.pin.as_ref(), fault))?;
         reserved?;
         if page.missing() > 0 {
-            let status = message::too_long(self.longest + 1);
+            let status = too_long(self.longest + 1);
             return Err(Error::Status(Box::new(status)));
         }
         debug_assert!(

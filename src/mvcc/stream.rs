@@ -18,10 +18,11 @@ use super::range::STEP_KEYS;
 use crate::error::ApiError;
 use crate::error::Error;
 use crate::proto::KeyRange;
+use crate::proto::encoded::Encoded;
+use crate::proto::encoded::LONGEST_BYTES;
+use crate::proto::encoded::too_long;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::rpc::Encoded;
-use crate::rpc::message;
 use crate::storage;
 use crate::storage::View;
 
@@ -94,7 +95,7 @@ impl Chunks {
                 .saturating_mul(FIRST_CHUNK)
                 .min(AHEAD_BYTES),
             ahead_bytes: match request.limit {
-                ..0 => message::LONGEST_BYTES,
+                ..0 => LONGEST_BYTES,
                 _ => AHEAD_BYTES,
             },
             max_request_bytes,
@@ -235,7 +236,7 @@ impl Chunks {
         let loaded = self.load(begin..aim, view);
         let end = loaded.map_err(|fault| Pin::explain(self.pin.as_ref(), fault))?;
         if end < aim && self.is_whole() {
-            let status = message::too_long(self.ahead_bytes + 1);
+            let status = too_long(self.ahead_bytes + 1);
             return Err(Error::Status(Box::new(status)));
         }
         // Release the pin: a client may read this chunk arbitrarily slowly, and compaction must not wait for it.

@@ -1,5 +1,6 @@
 //! The messages and services generated from `proto/`, and helpers for them. It contains no server logic.
 
+pub mod encoded;
 pub mod follow;
 pub mod json;
 pub mod ranges;

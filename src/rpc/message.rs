@@ -34,6 +34,9 @@ use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::call_bytes;
+use crate::proto::encoded::Encoded;
+use crate::proto::encoded::LONGEST_BYTES;
+use crate::proto::encoded::too_long;
 use crate::proto::txn;
 use crate::proto::txn::has_more_fields_than;
 use crate::runtime::blocking::blocking;
@@ -44,9 +47,6 @@ use crate::runtime::task::spawn;
 
 /// Size of a message's prefix: one byte for the compression flag, four for the length.
 pub const PREFIX: usize = 5;
-
-/// Maximum size in bytes of an outgoing gRPC message.
-pub const LONGEST_BYTES: usize = i32::MAX as usize;
 
 /// Messages of this size or larger are compressed on a blocking thread: it takes a millisecond or more.
 const LARGE_BYTES: usize = 64 << 10;
@@ -61,25 +61,6 @@ const SHORT_BYTES: usize = 4 << 10;
 
 /// Permits to decompress large messages. More threads would take CPU time from the main thread.
 static UNPACKING: Semaphore = Semaphore::const_new(2);
-
-/// An encoded protobuf message at `bytes[start..]`. The unused bytes before `start` leave space for the gRPC prefix.
-pub struct Encoded {
-    pub bytes: Vec<u8>,
-    pub start: usize,
-}
-
-impl Encoded {
-    pub fn message(&self) -> &[u8] {
-        &self.bytes[self.start..]
-    }
-
-    /// Extends the message by `length` bytes at the front, and returns the new bytes for the caller to fill.
-    pub fn before(&mut self, length: usize) -> &mut [u8] {
-        let end = self.start;
-        self.start -= length;
-        &mut self.bytes[self.start..end]
-    }
-}
 
 /// How the messages of a call are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -455,12 +436,6 @@ pub fn check_length(length: usize) -> Result<[u8; 4], Status> {
         ..=LONGEST_BYTES => Ok((length as u32).to_be_bytes()),
         _ => Err(too_long(length)),
     }
-}
-
-/// Returns the error for an oversized message of at least `length` bytes.
-pub fn too_long(length: usize) -> Status {
-    let limit = LONGEST_BYTES;
-    Detailed::TooLargeToReturn { length, limit }.into()
 }
 
 fn deflate(message: &[u8]) -> Result<Bytes, Status> {

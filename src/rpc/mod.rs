@@ -8,7 +8,6 @@ mod method;
 pub mod paths;
 mod watch_ids;
 
-pub use message::Encoded;
 pub use message::Encoding;
 pub use message::Inbound;
 pub use method::Access;

@@ -95,6 +95,7 @@ fn core_modules_use_no_io_tasks_clocks_or_randomness() {
         "runtime::blocking",
         "runtime::worker",
         "prefetch",
+        "crate::rpc",
     ];
     let mut found = Vec::new();
     for path in rust_files(Path::new("src")) {

@@ -31,13 +31,14 @@ use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
+use crate::proto::encoded::Encoded;
+use crate::proto::encoded::LONGEST_BYTES;
+use crate::proto::encoded::too_long;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::TxnResponse;
-use crate::rpc::Encoded;
-use crate::rpc::message;
 use crate::runtime::blocking::Permit;
 use crate::runtime::blocking::blocking;
 use crate::runtime::blocking::blocking_if;
@@ -225,10 +226,7 @@ impl Node {
             let Some((mut response, scans)) = begun? else {
                 continue;
             };
-            match self
-                .read_ranges(scans, message::LONGEST_BYTES, memory)
-                .await
-            {
+            match self.read_ranges(scans, LONGEST_BYTES, memory).await {
                 Ok(found) => {
                     response.fill(&mut found.into_iter());
                     return Ok(response);
@@ -350,7 +348,7 @@ impl Node {
         let mut used: usize = scans.iter().map(RangeScan::bytes).sum();
         for scan in scans {
             if bytes > most {
-                return Err(Error::Status(Box::new(message::too_long(bytes))));
+                return Err(Error::Status(Box::new(too_long(bytes))));
             }
             if keys >= SLOW_READ_RECORDS {
                 tokio::task::yield_now().await;

@@ -12,11 +12,11 @@ use crate::client::concurrency::Calls;
 use crate::client::concurrency::delete_if;
 use crate::client::concurrency::put_if;
 use crate::error::Unlisted;
+use crate::proto::encoded::Encoded;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::RangeResponse;
 use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::v3electionpb::*;
-use crate::rpc::Encoded;
 use crate::server::session::Session;
 
 /// Waits until the client is the leader.

@@ -9,9 +9,9 @@ use futures_util::stream;
 use super::Result;
 use crate::error::Unlisted;
 use crate::metrics;
+use crate::proto::encoded::Encoded;
 use crate::proto::healthpb::health_check_response::ServingStatus;
 use crate::proto::healthpb::*;
-use crate::rpc::Encoded;
 use crate::rpc::message;
 use crate::server::session::Session;
 

@@ -36,7 +36,7 @@ use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::call_bytes;
-use crate::rpc::Encoded;
+use crate::proto::encoded::Encoded;
 use crate::rpc::Encoding;
 use crate::rpc::Inbound;
 use crate::rpc::Method;
