@@ -1,4 +1,5 @@
-//! Builds the validated configuration from flags and the environment, or from a file. Also sets up logging.
+//! Builds the validated configuration from flags and the environment, or from a file. Also sets up logging and the
+//! memory limit. No code changes the configuration after [`configure`] has returned it.
 
 use std::net::UdpSocket;
 use std::path::Path;
@@ -15,8 +16,12 @@ use super::flags;
 use super::flags::Conflict;
 use super::flags::FlagValues;
 use super::flags::Note;
+use super::import;
+use super::old_proxy;
 use crate::cli::voice::Voice;
+use crate::error::Fault;
 use crate::error::os_text;
+use crate::net::memory;
 use crate::telemetry;
 use crate::telemetry::raw;
 
@@ -27,6 +32,22 @@ pub enum ConfigError {
     /// The named environment variable sets a flag that is also on the command line.
     Shadowed(String),
     Flags(String),
+    /// The data directory does not fit the role of this process.
+    DataDir(Fault),
+}
+
+/// The final configuration, and the role in which the process starts.
+pub struct Configured {
+    pub config: Config,
+    /// True if the process runs as a v2 proxy instead of a member.
+    pub is_proxy: bool,
+}
+
+/// Returns the environment variables of this process, except those that are not valid UTF-8.
+pub fn environment() -> Vec<(String, String)> {
+    std::env::vars_os()
+        .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
 }
 
 /// Logs the command line and returns the error. Use it for errors that occur before the command line is logged.
@@ -41,10 +62,11 @@ pub fn log_command_line() {
 }
 
 /// Adds the environment variables to the flags, or replaces the flags with a configuration file, and validates them.
-pub fn configure(typed: FlagValues, is_at_terminal: bool) -> Result<Config, ConfigError> {
-    let environment: Vec<(String, String)> = std::env::vars_os()
-        .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
-        .collect();
+pub fn configure(
+    typed: FlagValues,
+    environment: Vec<(String, String)>,
+    is_at_terminal: bool,
+) -> Result<Configured, ConfigError> {
     let typed = match config_file(&typed, &environment) {
         Some(path) => from_file(&path)?,
         None => from_environment(typed, environment, is_at_terminal)?,
@@ -69,9 +91,24 @@ pub fn configure(typed: FlagValues, is_at_terminal: bool) -> Result<Config, Conf
     }
     log_command_line();
     match checked {
-        Ok(Checked { config, .. }) => Ok(config),
+        Ok(Checked { config, .. }) => complete(config).map_err(ConfigError::DataDir),
         Err(reason) => Err(ConfigError::Flags(reason)),
     }
+}
+
+/// Builds the final configuration from the checked flags, this machine's memory and the contents of the data directory.
+fn complete(checked: Config) -> Result<Configured, Fault> {
+    let limit = memory::set_limit(checked.memory_limit);
+    let config = Config {
+        cache_bytes: checked.cache_bytes.min(limit / 4),
+        ..checked
+    };
+    let is_proxy = old_proxy::is_wanted(&config)?;
+    let config = match is_proxy {
+        true => config,
+        false => import::with_own_dirs(config),
+    };
+    Ok(Configured { config, is_proxy })
 }
 
 fn config_file(typed: &FlagValues, environment: &[(String, String)]) -> Option<String> {

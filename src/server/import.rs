@@ -9,19 +9,25 @@ use crate::etcd_files::import;
 use crate::machine::command;
 use crate::runtime::blocking::blocking;
 
-/// If the flags name etcd's directories, replaces them with the subdirectories for kv's files.
-pub fn redirect(config: &mut Config) {
+/// Returns `config` with the subdirectories for kv's files if the flags name etcd's directories, and unchanged otherwise.
+pub fn with_own_dirs(config: Config) -> Config {
     let given = Dirs {
         data: config.data_dir.clone(),
         wal: config.wal_dir.clone(),
     };
-    if given.is_imported() || given.has_own_log() || given.has_etcd_files() {
-        let own = given.own();
-        (config.data_dir, config.wal_dir) = (own.data, own.wal);
-        // A member that has lost the data that it imported from etcd may join a running cluster, but must not start a
-        // new, empty cluster. An I/O error is ignored here, because the import reports it later.
-        config.existing |= given.has_lost_data().unwrap_or(false);
-        config.etcd_dirs = Some(given);
+    if !(given.is_imported() || given.has_own_log() || given.has_etcd_files()) {
+        return config;
+    }
+    // A member that has lost the data that it imported from etcd may join a running cluster, but must not start a new,
+    // empty cluster. An I/O error is ignored here, because the import reports it later.
+    let has_lost_data = given.has_lost_data().unwrap_or(false);
+    let own = given.own();
+    Config {
+        data_dir: own.data,
+        wal_dir: own.wal,
+        existing: config.existing || has_lost_data,
+        etcd_dirs: Some(given),
+        ..config
     }
 }
 

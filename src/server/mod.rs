@@ -58,8 +58,8 @@ use std::time::Duration;
 use tracing::error;
 use tracing::warn;
 
-use self::config::Config;
 use self::configure::ConfigError;
+use self::configure::Configured;
 use self::configure::configure;
 use self::configure::log_command_line;
 use self::flags::Refusal;
@@ -93,9 +93,10 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
     report_panics();
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let words: Vec<String> = words.map(|word| word.into_owned()).collect();
+    let environment = configure::environment();
     let request = match voice {
         Voice::Etcd => flags::parse(&words),
-        Voice::Own => flags::parse_with_port(&words),
+        Voice::Own => flags::parse_with_port(&words, &environment),
     };
     let typed = match request {
         Ok(flags::Request::Run(typed)) => typed,
@@ -127,8 +128,9 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             return refuse(&message);
         }
     };
-    match configure(typed, is_interactive) {
-        Ok(config) => run(config),
+    match configure(typed, environment, is_interactive) {
+        Ok(configured) => run(configured),
+        Err(ConfigError::DataDir(fault)) => fail(&fault.to_string()),
         Err(ConfigError::Flags(reason)) => refuse(&reason),
         Err(ConfigError::Level(reason)) => {
             eprintln!("panic: {reason}");
@@ -185,18 +187,17 @@ fn print_error(reason: &str) -> ExitCode {
 }
 
 /// Runs a configured server. This thread becomes its main thread: see `runtime/threads.rs`.
-fn run(mut config: Config) -> ExitCode {
-    let limit = net::memory::set_limit(config.memory_limit);
-    config.cache_bytes = config.cache_bytes.min(limit / 4);
+fn run(configured: Configured) -> ExitCode {
+    let connection_threads = configured.config.connection_threads();
     let started = threads::runtime().and_then(|runtime| {
-        let threads = Threads::start(runtime.handle().clone(), config.connection_threads())?;
+        let threads = Threads::start(runtime.handle().clone(), connection_threads)?;
         Ok((runtime, threads))
     });
     let (runtime, threads) = match started {
         Ok(started) => started,
         Err(error) => return fail(&format!("cannot start the threads: {error}")),
     };
-    let ended = task::run(&runtime, start::run(config, threads));
+    let ended = task::run(&runtime, start::run(configured, threads));
     // Wait at most one second for storage calls that are still running: no request needs their results.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match ended {

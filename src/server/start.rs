@@ -15,6 +15,7 @@ use tracing::info;
 use tracing::warn;
 
 use super::config::Config;
+use super::configure::Configured;
 use super::dial::PeerDialer;
 use super::discovery;
 use super::discovery::Refusal;
@@ -75,13 +76,13 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// Runs the member until a signal arrives, the cluster removes it, or a task fails.
-pub async fn run(mut config: Config, threads: Threads) -> Result<ShutdownCause, Fault> {
+pub async fn run(configured: Configured, threads: Threads) -> Result<ShutdownCause, Fault> {
+    let Configured { config, is_proxy } = configured;
     let mut signals = Signals::new().map_err(Fault::no_resource)?;
-    if old_proxy::is_wanted(&config)? {
+    if is_proxy {
         return old_proxy::run(&config, None, &mut signals).await;
     }
     let watched = exit_on_signal_if_stalled(&threads)?;
-    import::redirect(&mut config);
     let directories = Directories::of(&config);
     repair::prepare(&config, &directories);
     // A signal interrupts every wait during startup.

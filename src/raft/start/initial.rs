@@ -20,7 +20,7 @@ pub enum InitialState {
     Existing(Option<Identity>),
 }
 
-/// `--initial-cluster`, parsed. It can hold an error, because etcd rejects an invalid value only if it needs the members.
+/// `--initial-cluster`, parsed. `server/config/mod.rs` explains why it can hold an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialCluster {
     text: String,

@@ -3,8 +3,12 @@
 //! [`Config::check`] is the only conversion, and it is pure. Anything that depends on the network (resolving names,
 //! this machine's address) is passed as an argument or handled by a separate method.
 //!
-//! etcd reports some invalid values only when it uses them. The field then holds the error, which is reported at the
-//! same step of the startup as in etcd.
+//! `server/configure.rs` then adds what depends on this machine's memory and on the data directory. The configuration
+//! does not change after that.
+//!
+//! Three values hold a `Result`, because etcd rejects them only when it uses them, and users can see the difference.
+//! A member with data ignores `--initial-cluster`, so an invalid value must not prevent its restart. An invalid
+//! `--auth-token` or JWT `ttl` is a failure of the startup, with another log line than an invalid flag.
 //!
 //! | | |
 //! |---|---|
@@ -152,6 +156,7 @@ pub struct Config {
     pub storage_engine: engine::Kind,
     /// `--memory-limit` in bytes. `None` means three quarters of the available memory.
     pub memory_limit: Option<u64>,
+    /// `--value-cache-bytes`. In the final configuration, it is at most a quarter of the memory limit.
     pub cache_bytes: usize,
     pub checkpoint_records: u64,
     /// The number of threads that serve client connections. `None` means that it depends on the CPUs.

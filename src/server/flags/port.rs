@@ -9,7 +9,10 @@ use super::Value;
 use super::parse;
 
 /// Like [`parse`], but also accepts `--port`. Explicit flags override the addresses that it sets.
-pub fn parse_with_port(args: &[String]) -> Result<Request, Refusal> {
+pub fn parse_with_port(
+    args: &[String],
+    environment: &[(String, String)],
+) -> Result<Request, Refusal> {
     let (mut port, mut others) = (None, Vec::new());
     let mut args = args.iter();
     while let Some(word) = args.next() {
@@ -40,8 +43,11 @@ pub fn parse_with_port(args: &[String]) -> Result<Request, Refusal> {
     if let Request::Run(typed) = &mut request
         && !typed.is_explicit("initial-cluster")
     {
-        let name = std::env::var("ETCD_NAME").ok().filter(|it| !it.is_empty());
-        let name = name.as_deref().unwrap_or(typed.text("name"));
+        let name = environment.iter().find(|(key, _)| key == "ETCD_NAME");
+        let name = name
+            .map(|(_, value)| value.as_str())
+            .filter(|it| !it.is_empty());
+        let name = name.unwrap_or(typed.text("name"));
         let urls = typed.urls("initial-advertise-peer-urls").iter();
         let members = Vec::from_iter(urls.map(|url| format!("{name}={url}")));
         typed.replace("initial-cluster", Value::Text(members.join(",")));
@@ -54,7 +60,7 @@ mod tests {
     use super::*;
 
     fn read(line: &str) -> Result<Request, Refusal> {
-        parse_with_port(&Vec::from_iter(line.split(' ').map(String::from)))
+        parse_with_port(&Vec::from_iter(line.split(' ').map(String::from)), &[])
     }
 
     #[test]
@@ -67,6 +73,16 @@ mod tests {
         assert_eq!(url("listen-client-urls"), "http://0.0.0.0:4000");
         assert_eq!(url("advertise-client-urls"), "http://localhost:4000");
         assert_eq!(typed.text("initial-cluster"), "a=http://localhost:4001");
+    }
+
+    #[test]
+    fn the_initial_cluster_uses_the_name_from_the_environment() {
+        let environment = [("ETCD_NAME".to_string(), "b".to_string())];
+        let request = parse_with_port(&["--port=4000".to_string()], &environment);
+        let Ok(Request::Run(typed)) = request else {
+            panic!("rejected: {request:?}");
+        };
+        assert_eq!(typed.text("initial-cluster"), "b=http://localhost:4001");
     }
 
     #[test]
