@@ -30,7 +30,8 @@ struct Candidate {
     is_current: bool,
 }
 
-/// Returns the best of the configured endpoints.
+/// Probes all configured endpoints, and returns the one to take the snapshot from. It prefers a voting member that is
+/// not corrupt and has all acknowledged writes. Fails if no voting member responds, or if the cluster IDs differ.
 pub async fn choose(context: &mut Context) -> Result<String, Failure> {
     let config = context.endpoints_config().await?;
     let probes = config.endpoints.iter().map(|it| probe(it, &config));

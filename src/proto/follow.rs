@@ -31,7 +31,8 @@ pub fn decoded_bytes(mut request: &[u8]) -> Option<usize> {
 /// The number of a field that holds a message with lists, and such fields within that message.
 struct Nested(u32, &'static [Nested]);
 
-/// The paths in `FollowUsers` to the roles of a user, and to the permissions of a role.
+/// The messages in `FollowUsers` that contain lists, by protobuf field number. `users` (2) contains `user` (1), which
+/// lists role names. Each of `roles` (3) lists permissions.
 const USER_LISTS: &[Nested] = &[Nested(2, &[Nested(1, &[])]), Nested(3, &[])];
 
 /// Subtracts the length-delimited fields of `message` and of its `nested` messages from `left`. Returns `None` if there

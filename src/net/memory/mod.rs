@@ -173,7 +173,8 @@ impl Budget {
         self.limit.load(SeqCst)
     }
 
-    /// True if a charge of `bytes` would be granted in a process without data and without other charges.
+    /// True if `bytes` fit into the share of `kind` when no other memory is in use. If they do not, waiting for free
+    /// memory cannot help.
     fn can_ever_fit(&self, kind: Kind, bytes: usize) -> bool {
         let capacity = limit::capacity(self.limit.load(SeqCst), 0);
         bytes <= usable(capacity / 100 * TABLE[kind as usize].1, bytes)

@@ -99,7 +99,7 @@ impl Space {
         fault
     }
 
-    /// Resets the delay after a complete transfer.
+    /// Records that a snapshot transfer succeeded. The next aborted transfer then delays snapshots by only `FIRST_PAUSE`.
     pub fn reset_delay(&self) {
         self.failures.lock().pause = Duration::ZERO;
     }

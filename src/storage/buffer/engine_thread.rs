@@ -339,7 +339,7 @@ impl Shared {
     }
 }
 
-/// Simulation: the thread's work runs as scheduled steps.
+/// A simulation has no engine thread. These methods run that thread's work on the simulation's scheduler instead.
 impl Shared {
     /// In a simulation, schedules the engine thread's work for the time when it is due, unless it is already scheduled
     /// earlier.
