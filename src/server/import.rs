@@ -9,7 +9,7 @@ use crate::etcd_files::import;
 use crate::machine::command;
 use crate::runtime::blocking::blocking;
 
-/// Returns `config` with the subdirectories for kv's files if the flags name etcd's directories, and unchanged otherwise.
+/// If the flags name etcd's directories, returns `config` with the subdirectories for kv's files in their place.
 pub fn with_own_dirs(config: Config) -> Config {
     let given = Dirs {
         data: config.data_dir.clone(),

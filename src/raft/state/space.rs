@@ -99,7 +99,7 @@ impl Space {
         fault
     }
 
-    /// Records that a snapshot transfer succeeded. The next aborted transfer then delays snapshots by only `FIRST_PAUSE`.
+    /// Records that a snapshot transfer succeeded, so that the delay after the next aborted one is `FIRST_PAUSE` again.
     pub fn reset_delay(&self) {
         self.failures.lock().pause = Duration::ZERO;
     }
