@@ -87,6 +87,10 @@ async fn mutated_tokens_are_rejected() {
         let answer = crate::auth::call(&root.channel, Method::Status, Some(&changed), Vec::new());
         assert_eq!(letter(&answer.await), 'T', "{changed:?}");
         tried += 1;
+        // The real token expires after five minutes without use.
+        if tried % 1000 == 0 {
+            assert_eq!(letter(&root.call(Method::Status, Vec::new()).await), '.');
+        }
     }
     println!("{tried} tokens");
     let answer = root.call(Method::Status, Vec::new()).await;
