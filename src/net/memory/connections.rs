@@ -26,9 +26,9 @@ const MIN_ADMISSIONS: usize = 16;
 /// the process's size may be blocked.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// New connections of a client with this many penalty points are rejected instead of delayed. A client gets two points
-/// each time that a connection has to wait for memory, and loses one with each measurement of the process's size. So a
-/// client that is delayed all the time is rejected after a second.
+/// A client with this many penalty points gets at most half of the admissions; its further connections are rejected. A
+/// client that has taken half of them gets two points for each connection that then has to wait or is rejected. It loses
+/// one point with each measurement of the process's size. So a constant flood is limited after a second.
 const MAX_PENALTY: usize = 10;
 
 pub static CONNECTIONS: Connections = Connections::new();
@@ -48,6 +48,10 @@ struct State {
     tolerated: usize,
     /// The penalty points of each client whose connections recently had to wait for memory: see [`MAX_PENALTY`].
     penalties: BTreeMap<String, usize>,
+    /// The number of admissions that the last measurement has allowed. `None` before the first measurement.
+    allowed: Option<usize>,
+    /// The number of admissions that each client has asked for since the last measurement.
+    taken: BTreeMap<String, usize>,
     /// The connections that were rejected since the last measurement.
     rejected: usize,
     next_number: u64,
@@ -57,6 +61,24 @@ struct State {
 }
 
 impl State {
+    /// Counts a new connection of `client`, and returns true if it must be rejected: see [`MAX_PENALTY`].
+    fn rejects(&mut self, client: &str, must_wait: bool) -> bool {
+        let Some(allowed) = self.allowed else {
+            return false;
+        };
+        let taken = self.taken.entry(client.into()).or_default();
+        let has_half = *taken >= allowed.max(MIN_ADMISSIONS) / 2;
+        *taken += 1;
+        let points = self.penalties.get(client).copied().unwrap_or(0);
+        let is_rejected = has_half && points >= MAX_PENALTY;
+        if is_rejected || has_half && must_wait {
+            self.penalties
+                .insert(client.into(), (points + 2).min(2 * MAX_PENALTY));
+        }
+        self.rejected += usize::from(is_rejected);
+        is_rejected
+    }
+
     /// Adds an open connection of `client`, and returns its number.
     fn insert(&mut self, client: String, sender: oneshot::Sender<()>) -> u64 {
         let number = self.next_number;
@@ -74,6 +96,8 @@ impl Connections {
             state: Mutex::new(State {
                 tolerated: 0,
                 penalties: BTreeMap::new(),
+                allowed: None,
+                taken: BTreeMap::new(),
                 rejected: 0,
                 next_number: 0,
                 open: BTreeMap::new(),
@@ -84,15 +108,9 @@ impl Connections {
     /// Waits until there is memory for another connection. Keep the result until the connection has ended. Returns
     /// `None` instead of waiting for a client that has waited too often, because other clients would wait behind it.
     pub async fn admit(&self, client: &str) -> Option<Admission<'_>> {
-        if self.admissions.available_permits() == 0 {
-            let mut state = self.state.lock();
-            let points = state.penalties.entry(client.into()).or_default();
-            let is_rejected = *points >= MAX_PENALTY;
-            *points = (*points + 2).min(2 * MAX_PENALTY);
-            if is_rejected {
-                state.rejected += 1;
-                return None;
-            }
+        let must_wait = self.admissions.available_permits() == 0;
+        if self.state.lock().rejects(client, must_wait) {
+            return None;
         }
         let permit = tokio::time::timeout(ADMISSION_TIMEOUT, self.admissions.acquire());
         if let Ok(Ok(permit)) = permit.await {
@@ -127,8 +145,10 @@ impl Connections {
         let waiting = (self.admitted.load(Ordering::Relaxed)).saturating_sub(count);
         let fitting = (max_size.saturating_sub(size) / BUSY_BYTES).max(MIN_ADMISSIONS);
         self.admissions.forget_permits(usize::MAX);
-        self.admissions
-            .add_permits(fitting.saturating_sub(waiting).max(1));
+        let allowed = fitting.saturating_sub(waiting).max(1);
+        self.admissions.add_permits(allowed);
+        state.allowed = Some(allowed);
+        state.taken.clear();
 
         state.penalties.retain(|_, points| {
             *points -= 1;
@@ -256,15 +276,17 @@ mod tests {
     async fn client_that_keeps_using_up_the_admissions_is_rejected_instead_of_delaying_others() {
         let connections = Connections::new();
         let admit = |client| unconstrained(connections.admit(client)).now_or_never();
-        let is_rejected_after_a_burst = || {
+        let admitted = |client| std::iter::from_fn(move || admit(client).flatten()).count();
+        for _ in 0..MAX_PENALTY {
             connections.enforce(LIMIT, LIMIT);
-            (0..MIN_ADMISSIONS).for_each(|_| assert!(admit("flood").flatten().is_some()));
-            admit("flood").is_some_and(|admission| admission.is_none())
-        };
-        (0..MAX_PENALTY).for_each(|_| assert!(!is_rejected_after_a_burst()));
+            assert_eq!(admitted("flood"), MIN_ADMISSIONS);
+        }
         for _ in 0..5 * MAX_PENALTY {
-            assert!(is_rejected_after_a_burst() && is_rejected_after_a_burst());
-            assert!(admit("operator").is_none(), "the operator only waits");
+            connections.enforce(LIMIT, LIMIT);
+            assert_eq!(admitted("flood"), MIN_ADMISSIONS / 2);
+            for _ in 0..MIN_ADMISSIONS / 2 {
+                assert!(admit("operator").flatten().is_some(), "without a wait");
+            }
         }
         for _ in 0..2 * MAX_PENALTY {
             connections.enforce(LIMIT, LIMIT);
