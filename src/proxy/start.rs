@@ -189,6 +189,10 @@ async fn run(mut start: Start) -> Result<ShutdownCause, String> {
         let bound = bind(&start.metrics_addr)?;
         info!(address = bound.address, "gRPC proxy listening for metrics");
         let service = Arc::new(MetricsService(front.clone()));
+        let settings = Settings {
+            is_essential: true,
+            ..settings
+        };
         listeners.spawn(
             "metrics listener",
             net::serve(bound, service, settings, stop.clone()),
