@@ -107,15 +107,17 @@ pub fn first_within<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::seed::test_seed;
 
     #[test]
     fn set_contains_exactly_the_added_ranges() {
         let ends: [&[u8]; 9] = [b"", b"\0", b"b", b"b\0", b"c", b"d", b"e", b"f", b"g"];
+        let mut random = fastrand::Rng::with_seed(test_seed());
         for _ in 0..2000 {
             let (mut ranges, mut added) = (KeyRanges::default(), Vec::new());
-            for _ in 0..fastrand::usize(..8) {
-                let start = ends[fastrand::usize(2..ends.len())];
-                let range = KeyRange::new(start, ends[fastrand::usize(..ends.len())]);
+            for _ in 0..random.usize(..8) {
+                let start = ends[random.usize(2..ends.len())];
+                let range = KeyRange::new(start, ends[random.usize(..ends.len())]);
                 added.push(range.clone());
                 ranges.add(range);
             }

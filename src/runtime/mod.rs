@@ -3,6 +3,8 @@
 
 pub mod blocking;
 pub mod clock;
+#[cfg(test)]
+pub mod seed;
 pub mod signals;
 pub mod supervisor;
 pub mod sync;

@@ -39,7 +39,8 @@ mod preempted {
     }
 
     /// Runs `test` under many schedules. It must use shuttle's threads and `block_on`. A lost wake-up is reported as a
-    /// deadlock, because the clock never advances. A failure prints its schedule.
+    /// deadlock, because the clock never advances. A failure prints a `failing seed`. To repeat its schedule, set
+    /// `SHUTTLE_RANDOM_SEED` to that number.
     pub fn explore(test: impl Fn() + Send + Sync + 'static) {
         let schedules = std::env::var("SCHEDULES").map_or(SCHEDULES, |it| it.parse().unwrap());
         let timers = tokio::runtime::Builder::new_current_thread()

@@ -321,6 +321,8 @@ mod tests {
     #[test]
     fn the_tree_matches_like_a_list_of_ranges() {
         for seed in 1..=4 {
+            // `Intervals::insert` uses the generator of the thread.
+            fastrand::seed(seed);
             let mut random = fastrand::Rng::with_seed(seed);
             let mut watchers = Matching::new();
             let mut list: Vec<(usize, KeyRange)> = Vec::new();

@@ -202,6 +202,7 @@ impl Jwt {
 mod tests {
     use super::super::signing;
     use super::*;
+    use crate::runtime::seed::test_seed;
     use futures_util::FutureExt;
     use serde_json::Value;
 
@@ -399,8 +400,7 @@ mod tests {
     /// Every modified token is rejected, and none causes a panic.
     #[test]
     fn modified_tokens_are_rejected() {
-        let mut random = fastrand::Rng::new();
-        println!("seed {}", random.get_seed());
+        let mut random = fastrand::Rng::with_seed(test_seed());
         for (method, private, public) in signing::tests::pairs() {
             let jwt = jwt(method, &private, &public).expect("good keys");
             let token = jwt.sign("u", 7, NOW_MS).expect("a token");

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
 
 use super::*;
+use crate::runtime::seed::test_seed;
 use crate::runtime::wait::block_until;
 use crate::storage::engine::faulty::Faulty;
 use crate::storage::engine::memory::Memory;
@@ -58,9 +59,7 @@ fn put(key: &str, value: &str) -> Batch {
 #[test]
 fn reads_merge_both_generations_and_the_engine() {
     for options in [eager(), lazy()] {
-        let seed = fastrand::u64(..);
-        println!("seed {seed}");
-        let mut random = fastrand::Rng::with_seed(seed);
+        let mut random = fastrand::Rng::with_seed(test_seed());
         let log = Log(Arc::new(AtomicU64::new(u64::MAX)));
         let tables = open(&Disk::default(), &log, options);
         let mut model: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
@@ -379,13 +378,11 @@ fn a_crash_loses_whole_writes_from_the_end() {
 fn a_writer_waits_for_an_engine_that_is_behind() {
     let log = Log::default();
     let tables = open(&Disk::default(), &log, eager());
+    let next_key = AtomicU64::new(0);
     let batch = || {
+        let key = next_key.fetch_add(1, Ordering::SeqCst);
         let mut batch = Batch::default();
-        batch.put(
-            Table::Meta,
-            fastrand::u64(..).to_be_bytes().to_vec(),
-            vec![7; 1 << 20],
-        );
+        batch.put(Table::Meta, key.to_be_bytes().to_vec(), vec![7; 1 << 20]);
         batch
     };
     const WRITES: usize = (2 * BACKLOG_BYTES) >> 20;

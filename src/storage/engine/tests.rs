@@ -24,6 +24,7 @@ use super::faulty::Faulty;
 use super::memory::Memory;
 use super::packed::Packed;
 use super::plain::Plain;
+use crate::runtime::seed::test_seed;
 use crate::storage::Batch;
 use crate::storage::Budget;
 use crate::storage::Engine;
@@ -272,9 +273,8 @@ fn empty_and_long_keys_and_values_are_kept() {
 #[test]
 fn random_batches_match_a_plain_map() {
     each(|engine| {
-        let seed = fastrand::u64(..);
-        println!("seed {seed} for {}", engine.path().display());
-        let mut random = fastrand::Rng::with_seed(seed);
+        println!("engine at {}", engine.path().display());
+        let mut random = fastrand::Rng::with_seed(test_seed());
         let mut model: BTreeMap<Bytes, Bytes> = BTreeMap::new();
         for round in 0..400u32 {
             let mut batch = Batch::default();

@@ -126,9 +126,8 @@ fn flip(bytes: &mut [u8], bit: usize) {
 #[test]
 fn damage_is_never_served() {
     for kind in Kind::ON_DISK {
-        let seed = fastrand::u64(..);
-        println!("{kind}: seed {seed}");
-        let mut random = fastrand::Rng::with_seed(seed);
+        println!("engine {kind}");
+        let mut random = fastrand::Rng::with_seed(test_seed());
         let sound = TempDir::new();
         let expected = build(kind, sound.path());
         let mut outcomes: BTreeMap<Outcome, usize> = BTreeMap::new();

@@ -49,8 +49,10 @@ fn writer() {
     let Some((kind, dir)) = helper_arguments() else {
         return;
     };
-    let seed: u64 = std::env::var("KV_TEST_SEED").unwrap().parse().unwrap();
-    let mut random = fastrand::Rng::new();
+    let number = |name: &str| std::env::var(name).unwrap().parse::<u64>().unwrap();
+    let seed = number("KV_TEST_SEED");
+    // All rounds write the same sequence of batches, but each has its own options, flushes and compactions.
+    let mut random = fastrand::Rng::with_seed(number("KV_TEST_ROUND_SEED"));
     let options = buffer::Options {
         interval: Duration::from_millis(random.u64(1..20)),
         bytes: 1 << random.u8(10..20),
@@ -78,6 +80,7 @@ fn writer() {
 fn run_and_kill(kind: Kind, dir: &Path, seed: u64, random: &mut fastrand::Rng) -> u64 {
     let mut child = helper("kill::writer", kind, dir)
         .env("KV_TEST_SEED", seed.to_string())
+        .env("KV_TEST_ROUND_SEED", random.u64(..).to_string())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
@@ -103,9 +106,9 @@ fn run_and_kill(kind: Kind, dir: &Path, seed: u64, random: &mut fastrand::Rng) -
 
 #[test]
 fn a_killed_writer_loses_nothing_that_was_flushed() {
+    let seed = test_seed();
     for kind in Kind::ON_DISK {
-        let seed = fastrand::u64(..);
-        println!("{kind}: seed {seed}");
+        println!("engine {kind}");
         let mut random = fastrand::Rng::with_seed(seed);
         let dir = TempDir::new();
         let model = Memory::new();
