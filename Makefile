@@ -82,7 +82,7 @@ soak: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_SOAK_SECONDS=$${DURATION:-3600} $(CARGO) test --test it -- soak:: --nocapture
 
 # Fuzzes gRPC requests for DURATION=3600 seconds: half of the time against one member, half against three. Then fuzzes
-# tokens, certificates and revocation lists, for a fifth of that time each. Each run prints the KV_MUTANTS_SEED that
+# tokens, certificates and revocation lists, for a fifth of that time each. Each run prints the SEED that
 # repeats it.
 hostile: build
 	KV_BIN=$(CURDIR)/$(RELEASE) KV_MUTANTS_SECONDS=$$(($${DURATION:-3600} / 2)) \

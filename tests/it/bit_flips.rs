@@ -3,7 +3,7 @@
 //! A member is filled with data, then stopped or killed. Each flip is made on a copy of its data directory. The member
 //! may refuse to start, fail the reads that reach the damage, or not notice it if the bit was unused.
 //!
-//! `KV_FLIPS` sets the number of flips per engine, and `KV_FLIPS_SEED` repeats a run. With `KV_FLIPS_REPORT`, wrong
+//! `KV_FLIPS` sets the number of flips per engine, and `SEED` repeats a run. With `KV_FLIPS_REPORT`, wrong
 //! responses are counted and do not fail the test, so that another program can be measured in the same way.
 
 use std::collections::BTreeMap;
@@ -28,6 +28,7 @@ use tonic::transport::Channel;
 use crate::disk_faults::files_below;
 use crate::support::Server;
 use crate::support::TempDir;
+use crate::support::test_seed;
 
 const KEYS: usize = 150;
 const WRITES: usize = 1500;
@@ -176,9 +177,8 @@ fn flip_bits(engine: &str) {
         Some(text.parse::<u64>().expect("a number"))
     };
     let flips = number("KV_FLIPS").unwrap_or(16);
-    let seed = number("KV_FLIPS_SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("engine {engine}, seed {seed}, {flips} flips");
-    fastrand::seed(seed);
+    println!("engine {engine}, {flips} flips");
+    fastrand::seed(test_seed());
     let dir = TempDir::new("flips");
     for part in ["whole", "flipped"] {
         fs::create_dir_all(dir.path().join(part)).expect("a directory");

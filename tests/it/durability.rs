@@ -4,7 +4,7 @@
 //! each kill. Its events must form a history without gaps that contains every acknowledged change at the acknowledged
 //! revision. Replaying that history must give exactly the data that the restarted server serves.
 //!
-//! `KV_CRASH_CYCLES` sets the number of crashes, and `KV_CRASH_SEED` repeats a run.
+//! `KV_CRASH_CYCLES` sets the number of crashes, and `SEED` repeats a run.
 
 mod steps;
 
@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use std::time::Instant;
 
+use fastrand::Rng;
 use kv::proto::etcdserverpb::CompactionRequest;
 use kv::proto::etcdserverpb::DeleteRangeRequest;
 use kv::proto::etcdserverpb::HashKvRequest;
@@ -43,6 +44,7 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::eventually_within;
 use crate::support::inject_delay_async;
+use crate::support::test_seed;
 
 const WRITERS: usize = 8;
 const KEYS_PER_WRITER: usize = 24;
@@ -85,11 +87,16 @@ fn put(key: Vec<u8>, value: Vec<u8>, lease: i64) -> PutRequest {
 }
 
 /// Makes one random write as writer `id`. A failed call is not recorded, because its outcome is unknown.
-async fn write_once(channel: Channel, id: usize, record: &Shared) -> Result<(), Status> {
+async fn write_once(
+    channel: Channel,
+    id: usize,
+    record: &Shared,
+    random: &mut Rng,
+) -> Result<(), Status> {
     let mut kv = KvClient::new(channel.clone());
     let key = |n: usize| format!("w{id}/{n:03}").into_bytes();
-    let chosen = fastrand::usize(..KEYS_PER_WRITER);
-    let (revision, changes) = match fastrand::u32(..100) {
+    let chosen = random.usize(..KEYS_PER_WRITER);
+    let (revision, changes) = match random.u32(..100) {
         0..60 => {
             let value = record.borrow_mut().fresh_value();
             let reply = kv
@@ -132,7 +139,7 @@ async fn write_once(channel: Channel, id: usize, record: &Shared) -> Result<(), 
             (reply.header.expect("a header").revision, changes)
         }
         _ => {
-            let long = fastrand::bool();
+            let long = random.bool();
             let ttl = if long { LONG_TTL } else { 2 };
             let mut lease = LeaseClient::new(channel);
             let granted = lease
@@ -160,12 +167,12 @@ async fn write_once(channel: Channel, id: usize, record: &Shared) -> Result<(), 
 }
 
 /// Compacts 100 revisions behind the watcher, so that the watcher can always resume.
-async fn compact_now_and_then(channel: Channel, record: Shared) {
+async fn compact_now_and_then(channel: Channel, record: Shared, mut random: Rng) {
     let mut kv = KvClient::new(channel);
     loop {
-        inject_delay_async(Duration::from_millis(fastrand::u64(5..60))).await;
+        inject_delay_async(Duration::from_millis(random.u64(5..60))).await;
         let revision = record.borrow().last_seen() - 100;
-        let physical = fastrand::bool();
+        let physical = random.bool();
         let _ = kv.compact(CompactionRequest { revision, physical }).await;
     }
 }
@@ -211,25 +218,35 @@ async fn watch_all(channel: Channel, record: Shared) -> Result<(), Status> {
 }
 
 /// Runs the load, then kills the server. Returns a hash that the server must report again after its restart.
-async fn load_then_kill(server: &mut Server, record: &Shared) -> Option<(i64, i64, u32)> {
+async fn load_then_kill(
+    server: &mut Server,
+    record: &Shared,
+    random: &mut Rng,
+) -> Option<(i64, i64, u32)> {
     let mut tasks = Vec::new();
     for id in 0..WRITERS {
         let (channel, record) = (server.channel(), record.clone());
+        // Each task has its own generator, so that its choices do not depend on the order in which the tasks run.
+        let mut random = random.fork();
         tasks.push(tokio::task::spawn_local(async move {
-            while write_once(channel.clone(), id, &record).await.is_ok() {}
+            while write_once(channel.clone(), id, &record, &mut random)
+                .await
+                .is_ok()
+            {}
         }));
     }
     tasks.push(tokio::task::spawn_local(compact_now_and_then(
         server.channel(),
         record.clone(),
+        random.fork(),
     )));
     let watch = tokio::task::spawn_local(watch_all(server.channel(), record.clone()));
-    inject_delay_async(Duration::from_millis(fastrand::u64(30..400))).await;
+    inject_delay_async(Duration::from_millis(random.u64(30..400))).await;
 
     let revision = record.borrow().last_seen();
     let hash = hash_at(server.channel(), revision).await;
-    if fastrand::bool() {
-        inject_delay_async(Duration::from_millis(fastrand::u64(..150))).await;
+    if random.bool() {
+        inject_delay_async(Duration::from_millis(random.u64(..150))).await;
     }
     server.kill();
     for task in tasks {
@@ -369,9 +386,8 @@ fn crash_repeatedly(engine: &str, dir: &Path, default_cycles: u32, after_kill: i
             .map(|text| text.parse().expect("a number"))
     };
     let cycles = number("KV_CRASH_CYCLES").unwrap_or(u64::from(default_cycles));
-    let seed = number("KV_CRASH_SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("engine {engine}, seed {seed}, {cycles} cycles");
-    fastrand::seed(seed);
+    println!("engine {engine}, {cycles} cycles");
+    let mut random = Rng::with_seed(test_seed());
     // With frequent snapshots, kills also hit log purges. Every start loads an index checkpoint and writes a new one.
     let engine_flag = format!("--storage-engine={engine}");
     let flags = [
@@ -390,7 +406,7 @@ fn crash_repeatedly(engine: &str, dir: &Path, default_cycles: u32, after_kill: i
     let mut lost_bytes = 0;
     LocalSet::new().block_on(&runtime, async {
         for _ in 0..cycles {
-            let hash = load_then_kill(&mut server, &record).await;
+            let hash = load_then_kill(&mut server, &record, &mut random).await;
             lost_bytes += after_kill();
             let start = Instant::now();
             server.restart();

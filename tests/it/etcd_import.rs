@@ -31,6 +31,7 @@ use crate::support::TempDir;
 use crate::support::ask_until;
 use crate::support::binary;
 use crate::support::number;
+use crate::support::test_seed;
 
 const VERSIONS: [&str; 4] = ["3.4", "3.5", "3.6", "3.7"];
 const DB: &str = "member/snap/db";
@@ -188,9 +189,7 @@ fn logged_command(server: &Server, text: &str) -> String {
 }
 
 fn seeded() -> fastrand::Rng {
-    let seed = number("SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("SEED={seed}");
-    fastrand::Rng::with_seed(seed)
+    fastrand::Rng::with_seed(test_seed())
 }
 
 fn imported_member_answers_like_etcd(version: &str) {

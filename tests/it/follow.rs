@@ -369,8 +369,7 @@ fn kill_at_random(from: &Cluster, to: &Cluster, flags: &[&str], random: &mut fas
 
 /// Migrates to kv and back, under load, with TLS and authentication. If `etcd` is `None`, the old cluster is kv too.
 async fn there_and_back(etcd: Option<&Path>) {
-    let seed = support::number("SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("SEED={seed}");
+    let seed = support::test_seed();
     let (mut random, dir) = (fastrand::Rng::with_seed(seed), TempDir::new("follow-tls"));
     let authority = tls::Authority::new("authority");
     let [nobody, root] =

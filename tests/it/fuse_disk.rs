@@ -2,7 +2,7 @@
 //!
 //! Every write is visible at once. [`LossyDisk::cut`] keeps all synced contents, and a random subset of the sectors of
 //! each later write. Directories behave as on a journalling file system: any sync makes all earlier creations, renames
-//! and removals durable. Without a sync, they may or may not survive.
+//! and removals durable. Without a sync, they may or may not survive. `SEED` repeats these choices.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -18,6 +18,7 @@ use std::time::Duration;
 use std::time::SystemTime;
 use std::time::UNIX_EPOCH;
 
+use fastrand::Rng;
 use fuser::BackgroundSession;
 use fuser::Errno;
 use fuser::FileAttr;
@@ -45,6 +46,7 @@ use fuser::TimeOrNow;
 use fuser::WriteFlags;
 
 use crate::support::inject_delay;
+use crate::support::test_seed;
 
 const ROOT: u64 = 1;
 const SECTOR: usize = 512;
@@ -77,18 +79,16 @@ impl Contents {
     }
 
     /// Simulates a power cut. Returns the number of bytes lost.
-    fn cut(&mut self) -> usize {
-        let survives = [0.0, 0.5, 0.9, 1.0][fastrand::usize(..4)];
+    fn cut(&mut self, random: &mut Rng) -> usize {
+        let survives = [0.0, 0.5, 0.9, 1.0][random.usize(..4)];
         let mut lost = 0;
         for change in std::mem::take(&mut self.unsynced) {
             match change {
-                Unsynced::Resize(len) if fastrand::f64() < survives => {
-                    resize(&mut self.durable, len)
-                }
+                Unsynced::Resize(len) if random.f64() < survives => resize(&mut self.durable, len),
                 Unsynced::Resize(_) => {}
                 Unsynced::Write { offset, data } => {
                     for (at, sector) in sectors(offset, &data) {
-                        if fastrand::f64() < survives {
+                        if random.f64() < survives {
                             overwrite(&mut self.durable, at, sector);
                         } else {
                             lost += sector.len();
@@ -144,6 +144,8 @@ struct Tree {
     hanging: Option<Vec<ReplyEmpty>>,
     /// Number of changes until the power fails.
     changes_left: u64,
+    /// Chooses what survives a power cut.
+    random: Rng,
 }
 
 impl Tree {
@@ -159,6 +161,7 @@ impl Tree {
             sync_duration: Duration::ZERO,
             hanging: None,
             changes_left: u64::MAX,
+            random: Rng::with_seed(test_seed()),
         }
     }
 
@@ -218,13 +221,14 @@ impl Tree {
 
     fn cut(&mut self) -> usize {
         self.changes_left = u64::MAX;
-        if fastrand::bool() {
+        if self.random.bool() {
             self.dirs.clone_from(&self.durable_dirs);
         } else {
             self.sync_names();
         }
         self.remove_unlinked();
-        self.files.values_mut().map(Contents::cut).sum()
+        let files = self.files.values_mut();
+        files.map(|file| file.cut(&mut self.random)).sum()
     }
 
     /// Deletes files that no directory refers to. After a cut, no process has them open.

@@ -1,6 +1,6 @@
 //! Fuzzes tokens, certificates and revocation lists. Mutated credentials must never grant access or crash the server.
 //!
-//! `KV_MUTANTS_SECONDS` sets the duration of each test, and `KV_MUTANTS_SEED` repeats a run.
+//! `KV_MUTANTS_SECONDS` sets the duration of each test, and `SEED` repeats a run.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -17,6 +17,7 @@ use crate::auth::World;
 use crate::auth::letter;
 use crate::support::TempDir;
 use crate::support::number;
+use crate::support::test_seed;
 use crate::tls::Authority;
 use crate::tls::ask;
 use crate::tls::files;
@@ -25,8 +26,7 @@ use crate::tls::replace;
 
 /// Returns the seeded random generator and the time at which to stop.
 fn seed_and_deadline() -> (Rng, Instant) {
-    let seed = number("KV_MUTANTS_SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("KV_MUTANTS_SEED={seed}");
+    let seed = test_seed();
     let seconds = number("KV_MUTANTS_SECONDS").unwrap_or(1);
     let end = Instant::now() + Duration::from_secs(seconds);
     (Rng::with_seed(seed), end)

@@ -3,7 +3,7 @@
 //! Any response is acceptable, but the log must never get an entry that cannot be decoded again. After the run, all
 //! members must be alive, have the same data, restart from their files, and serve requests.
 //!
-//! `KV_MUTANTS_SECONDS` sets the duration, and `KV_MUTANTS_SEED` repeats a run.
+//! `KV_MUTANTS_SECONDS` sets the duration, and `SEED` repeats a run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -52,6 +52,7 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::eventually;
 use crate::support::number;
+use crate::support::test_seed;
 
 const FLAGS: [&str; 2] = ["--max-txn-ops=1000", "--bcrypt-cost=4"];
 /// Default duration of fuzzing in seconds. With it, both tests and their final checks take about a minute together.
@@ -382,8 +383,8 @@ async fn hash(server: &Server, revision: i64) -> u32 {
 
 async fn fuzz(mut servers: Vec<Server>) {
     let seconds = number("KV_MUTANTS_SECONDS").unwrap_or(SECONDS);
-    let seed = number("KV_MUTANTS_SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("KV_MUTANTS_SEED={seed}, {} members", servers.len());
+    let seed = test_seed();
+    println!("{} members", servers.len());
     let end = Instant::now() + Duration::from_secs(seconds);
     let sent = (0..CLIENTS).map(|client| send(&servers, seed.wrapping_add(client), end));
     let mut answers: BTreeMap<i32, usize> = BTreeMap::new();

@@ -1,7 +1,7 @@
 //! Fuzzes HTTP requests and configuration files, and tests clients that read or write too slowly. Well-behaved clients
 //! must be served throughout.
 //!
-//! `KV_MUTANTS_SECONDS` sets the duration, and `KV_MUTANTS_SEED` repeats a run.
+//! `KV_MUTANTS_SECONDS` sets the duration, and `SEED` repeats a run.
 
 use std::io::Read;
 use std::io::Write;
@@ -20,6 +20,7 @@ use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::inject_delay;
 use crate::support::number;
+use crate::support::test_seed;
 
 /// Fragments that are inserted at random positions of a request or a file.
 const FRAGMENTS: &[&[u8]] = &[
@@ -181,8 +182,7 @@ fn mutated_requests_do_not_affect_other_clients() {
     let dir = TempDir::new("scrambled");
     let mut server = Server::start(dir.path(), &[]);
     let seconds = number("KV_MUTANTS_SECONDS").unwrap_or(2);
-    let seed = number("KV_MUTANTS_SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("KV_MUTANTS_SEED={seed}");
+    let seed = test_seed();
     put(&server, "before", "");
     let before = peak_memory_mib(&server);
     let end = Instant::now() + Duration::from_secs(seconds);
@@ -236,8 +236,7 @@ fn mutated_config_files_are_accepted_or_rejected_with_a_reason() {
     let dir = TempDir::new("scrambled-settings");
     let path = dir.path().join("kv.yaml");
     let example = include_str!("../../docs/deploy/kv.yaml").replace("# client-tr", "client-tr");
-    let seed = number("KV_MUTANTS_SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("KV_MUTANTS_SEED={seed}");
+    let seed = test_seed();
     let mut random = Rng::with_seed(seed);
     let (mut good, mut refused) = (0, 0);
     for _ in 0..3000 {

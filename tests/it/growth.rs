@@ -54,12 +54,13 @@ impl Size {
 
 async fn write(channel: Channel, keys: usize, first: usize, txns: usize) {
     let mut kv = KvClient::new(channel);
-    let letters = std::iter::repeat_with(|| fastrand::alphanumeric() as u8);
+    let mut random = fastrand::Rng::with_seed(first as u64);
+    let letters = std::iter::repeat_with(|| random.alphanumeric() as u8);
     let letters: Vec<u8> = letters.take(1 << 16).collect();
     for txn in 0..txns {
         let puts = (0..TXN_PUTS).map(|put| {
             let number = (first + txn * TXN_PUTS + put) % keys;
-            let value = fastrand::usize(..letters.len() - VALUE_BYTES);
+            let value = random.usize(..letters.len() - VALUE_BYTES);
             let request = PutRequest {
                 key: format!("growth/{number:056}").into_bytes(),
                 value: letters[value..value + VALUE_BYTES].to_vec(),

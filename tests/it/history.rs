@@ -19,7 +19,7 @@ use kv::proto::etcdserverpb::request_op::Request;
 use crate::commands::Fixture;
 use crate::support::Server;
 use crate::support::TempDir;
-use crate::support::number;
+use crate::support::test_seed;
 
 /// Runs a shell line on a terminal of 80 columns, and types `input`.
 fn at_terminal(line: &str, input: &str) -> String {
@@ -467,8 +467,7 @@ async fn a_new_plan_continues_an_undo_that_stopped_between_batches() {
 
 #[tokio::test]
 async fn undo_reaches_any_revision_within_low_server_limits() {
-    let seed = number("SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("SEED={seed}");
+    let seed = test_seed();
     let mut random = fastrand::Rng::with_seed(seed);
     let store = Store::start(&["--max-txn-ops=10", "--max-request-bytes=2000"]).await;
     for _ in 0..10 {

@@ -11,6 +11,7 @@ use std::process::Child;
 use std::process::Command;
 use std::process::ExitStatus;
 use std::process::Stdio;
+use std::sync::LazyLock;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -32,6 +33,16 @@ pub fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     let parsed = text.parse();
     Some(parsed.unwrap_or_else(|_| panic!("{name}={text} is no number")))
+}
+
+/// Returns the number in the environment variable `SEED`, or a random number, and prints how to repeat the run. All
+/// calls in one process return the same seed.
+pub fn test_seed() -> u64 {
+    static SEED: LazyLock<u64> =
+        LazyLock::new(|| number("SEED").unwrap_or_else(|| fastrand::u64(..1 << 32)));
+    let seed = *SEED;
+    println!("to repeat this run, set SEED={seed}");
+    seed
 }
 
 /// Ports below the kernel's ephemeral range, so that outgoing connections and binds to port 0 never take them.
@@ -63,7 +74,10 @@ pub struct TempDir(PathBuf);
 
 impl TempDir {
     pub fn new(name: &str) -> TempDir {
-        let unique = format!("kv-{name}-{}-{}", std::process::id(), fastrand::u32(..));
+        // Tests that seed their threads get equal random numbers. The counter keeps their directories apart.
+        static CREATED: AtomicU32 = AtomicU32::new(0);
+        let suffix = fastrand::u32(..).wrapping_add(CREATED.fetch_add(1, Ordering::Relaxed));
+        let unique = format!("kv-{name}-{}-{suffix}", std::process::id());
         let path = std::env::temp_dir().join(unique);
         fs::create_dir_all(&path).expect("a temporary directory");
         TempDir(path)

@@ -5,7 +5,7 @@
 //! operation (a write, a sync or a directory change) than the previous one before the power fails. The next writer
 //! first checks what survived.
 //!
-//! `KV_CRASH_CYCLES` sets the minimum number of cuts. `KV_CRASH_SEED` determines which unsynced data survives them.
+//! `KV_CRASH_CYCLES` sets the minimum number of cuts. `SEED` determines which unsynced data survives them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -180,9 +180,6 @@ fn cut_at_each_step(kind: Kind) {
         return println!("left out: no FUSE here");
     };
     let cycles = number("KV_CRASH_CYCLES").unwrap_or(1);
-    let seed = number("KV_CRASH_SEED").unwrap_or_else(|| fastrand::u64(..));
-    println!("engine {kind}, seed {seed}");
-    fastrand::seed(seed);
     let log = dir.path().join("writer.log");
     let (mut cuts, mut flushed, mut lost_bytes) = (0, 0, 0);
     while cuts < cycles {

@@ -3,7 +3,7 @@
 //! Under load, members are killed (one or all at once), paused, stopped, partitioned, corrupted on disk and replaced.
 //!
 //! `KV_CHAOS_ROUNDS=200` injects 200 faults instead of the default. `KV_CHAOS_REPLACED=50` replaces 50 members in a
-//! row. `KV_CHAOS_SEED` repeats the choice of faults.
+//! row. `SEED` repeats the choice of faults and seeds the clients.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,6 +45,7 @@ use crate::proxy::Proxy;
 use crate::support::Server;
 use crate::support::TempDir;
 use crate::support::number;
+use crate::support::test_seed;
 
 /// Default number of faults.
 const ROUNDS: u64 = 12;
@@ -108,6 +109,8 @@ impl World {
         for server in founders {
             world.admit(server, &urls);
         }
+        // The clients take their seeds from the generator of this thread.
+        fastrand::seed(world.rng.u64(..));
         workload::spawn_clients(&world.context, |worker| {
             world.runtime.spawn(worker);
         });
@@ -416,9 +419,7 @@ async fn listen(context: &ClientContext, host: Host, next: &mut i64) -> Option<(
 }
 
 fn seeded() -> Rng {
-    let seed = number("KV_CHAOS_SEED").unwrap_or_else(|| fastrand::u64(..1 << 32));
-    eprintln!("KV_CHAOS_SEED={seed}");
-    Rng::with_seed(seed)
+    Rng::with_seed(test_seed())
 }
 
 #[test]
