@@ -277,9 +277,10 @@ impl Chunks {
         }
     }
 
-    /// Loads from disk the values of the next chunk, which has the keys at the positions `aim`. If `aim` starts at 0,
-    /// also loads values for later chunks. Returns the end of the chunk: `aim.end`, or less if the chunk would be too
-    /// large.
+    /// Loads the values of the next chunk from disk. `aim` is the range of indexes into the found keys that the chunk
+    /// should cover. For the first chunk, also reads ahead for later chunks, within the limit `ahead_bytes`.
+    ///
+    /// Returns the index at which the chunk ends. It is less than `aim.end` if the values exceed the size limit.
     fn load(&mut self, aim: Range<usize>, view: &dyn View) -> storage::Result<usize> {
         let (all, is_whole) = (self.found.len(), self.is_whole());
         let (found, reader) = (&mut self.found, &mut self.reader);

@@ -263,9 +263,11 @@ pub struct Reader<IO> {
     has_waited: bool,
 }
 
+/// The state of a connection whose socket is not read, because the memory budget does not cover its unread data.
 struct Pause {
-    /// The connection's unread bytes when its calls last read something, and the time by which they must read more.
+    /// The bytes of unread request data at the start of the pause. If the calls read some of them, the pause restarts.
     unread: usize,
+    /// The connection is closed if the pause lasts until this time.
     deadline: Instant,
     retry: Pin<Box<Sleep>>,
 }

@@ -29,8 +29,11 @@ const PAGE_BYTES: usize = 4096;
 /// The longest key that bbolt can update.
 const MAX_KEY_BYTES: usize = 32_768;
 
-/// A B+ tree node may span several pages. Elements are added to it until at most `1 / PADDING_DIVISOR` of its pages is
-/// unused. With one page per node, values of just over half a page would count twice against etcd's quota.
+/// Limits the unused bytes at the end of a B+ tree node to an eighth of its used bytes. A node that would waste more
+/// takes further elements and grows by whole pages.
+///
+/// If each node had only one page, a value of 2.1 KiB would occupy 4 KiB. The file would be twice as large as its data,
+/// and could exceed etcd's storage quota.
 const PADDING_DIVISOR: usize = 8;
 
 /// The writer of one file. Call [`Writer::put`] for the pairs of a bucket, and then [`Writer::end_bucket`].

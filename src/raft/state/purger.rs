@@ -69,8 +69,11 @@ impl Purger {
         Ok(())
     }
 
-    /// Asks openraft to purge the log entries that its own settings would keep, but that exceed the log's size limit or
-    /// that no other member can need. Returns true if there were such entries.
+    /// Requests a purge of the log beyond openraft's automatic one, which keeps some entries for slow followers.
+    ///
+    /// A cluster of one has no followers, so all entries are purged. In a larger cluster, the oldest entries are purged
+    /// until the log fits its size limit. Entries after the last snapshot always stay. Returns true if a purge was
+    /// requested.
     async fn purge(&self) -> Result<bool, Ended<Types>> {
         let upto = self.surplus().min(self.snapshot());
         let (_, purged) = self.log.bounds();

@@ -8,7 +8,7 @@
 //! | `table` | all flags and feature gates |
 //! | `former` | flag names from earlier releases |
 //! | `value` | flag types and their parsers |
-//! | `typed` | the values of all flags |
+//! | `values` | the values of all flags |
 //! | `line`, `environment` | the sources of values; for files, see [`super::file`] |
 //! | `port` | the shorthand `--port` |
 //! | `help` | the output of `--help` |

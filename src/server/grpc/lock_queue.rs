@@ -66,7 +66,8 @@ use crate::raft::response_memory;
 const TTL: i64 = 60;
 const RENEWAL: Duration = Duration::from_secs(TTL as u64 / 3);
 
-/// With this many keys or more, the member forgets the granted locks. Acquiring such a lock again costs a write.
+/// Limits the memory in which a member records the locks that it has granted. With this many lock keys or more, it
+/// drops the records that no call is using. The locks stay held, but a holder that locks again causes an extra write.
 const MAX_GRANTED: usize = 10_000;
 
 /// Maximum bytes of watch responses that a lock or election call reads from its watch at once.

@@ -319,7 +319,7 @@ fn create(kind: Kind, dir: &Path, path: &Path) -> Result<()> {
     write().map_err(|error| Fault::io("create", path, error))
 }
 
-/// The error text for an etcd database. The message starts with the database's path, followed by this text.
+/// The error message if kv finds etcd's bbolt file in place of its own database. It is printed after the file's path.
 const BBOLT: &str = "is an etcd database (bbolt), which kv does not change: import it first, with `kv server` or `kv utl snapshot restore`";
 
 /// The magic number in the meta pages of an etcd database.
