@@ -1,6 +1,5 @@
 //! Runs a load: sends requests on schedule, records their latencies, and shows the progress.
 
-use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering;
@@ -18,6 +17,7 @@ use super::recorder::Recorder;
 use super::report::Outcome;
 use super::report::Part;
 use super::report::terminal;
+use crate::cli;
 use crate::cli::failure::Failure;
 use crate::cli::progress;
 use crate::cli::terminal::Terminal;
@@ -225,24 +225,26 @@ impl Progress {
             let kinds = recorders.iter();
             let kinds = kinds.map(|(name, recorder)| (&name[..], recorder.last_second(now)));
             let text = terminal::second(second, &kinds.collect::<Vec<_>>());
-            // Ignore write errors: the terminal may be gone.
-            let _ = match self {
-                Progress::Appending => writeln!(std::io::stdout(), "{text}"),
+            match self {
+                Progress::Appending => {
+                    // Ignore write errors: the terminal may be gone.
+                    let _ = cli::write(format!("{text}\n").as_bytes());
+                }
                 Progress::Overwriting => {
                     let width = Terminal::errors().map_or(0, |terminal| terminal.width - 1);
                     let left = forecast.as_ref().and_then(|it| it.time_left());
                     let left = left.map_or(String::new(), |it| format!("  {}", progress::left(it)));
                     let text = text.chars().take(width.saturating_sub(left.len()));
                     let text = String::from_iter(text) + &left;
-                    write!(std::io::stderr(), "\r{text}\x1b[K")
+                    cli::eprint(&format!("\r{text}\x1b[K"));
                 }
-            };
+            }
         }
     }
 
     fn clear() {
         if Terminal::errors().is_some() {
-            let _ = write!(std::io::stderr(), "\r\x1b[K");
+            cli::eprint("\r\x1b[K");
         }
     }
 }

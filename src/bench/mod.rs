@@ -141,7 +141,8 @@ fn usage_error(voice: Voice, failure: &Failure) -> ExitCode {
     if voice == Voice::Own {
         return ExitCode::from(failure.exit.code());
     }
-    eprintln!("{}", failure.message.as_deref().unwrap_or_default());
+    let message = failure.message.as_deref().unwrap_or_default();
+    cli::eprint(&format!("{message}\n"));
     ExitCode::from(255)
 }
 
@@ -149,8 +150,8 @@ fn usage_error(voice: Voice, failure: &Failure) -> ExitCode {
 fn end(voice: Voice, outcome: Result<(), Failure>) -> ExitCode {
     match outcome {
         Err(failure) if voice == Voice::Etcd => {
-            eprint!("{}{}", failure.message.unwrap_or_default(), failure.advice);
-            eprintln!();
+            let message = failure.message.unwrap_or_default();
+            cli::eprint(&format!("{message}{}\n", failure.advice));
             ExitCode::FAILURE
         }
         outcome => cli::end(voice, outcome),

@@ -77,8 +77,8 @@ impl Mvcc {
     pub fn run(self, global: &Global) -> Result<Outcome, Failure> {
         let Command::Put(put) = &self.command;
         if !put.cpuprofile.is_empty() || !put.memprofile.is_empty() {
-            eprintln!(
-                "--cpuprofile and --memprofile have no effect: kv does not write Go profiles"
+            cli::eprint(
+                "--cpuprofile and --memprofile have no effect: kv does not write Go profiles\n",
             );
         }
         let name = format!("kv-mvcc-bench-{}", std::process::id());
