@@ -127,7 +127,7 @@ pub fn complete(name: &str, asked: &[OsString]) -> ExitCode {
         None => (definitions(name), words),
     };
     let cursor = Cursor::find(&root, words);
-    let candidates = cursor.candidates(|what| ask(what, &cursor));
+    let candidates = cursor.candidates(|what| ask(name, what, &cursor));
     match cli::write(shells::answer(&asked, &typed, candidates).as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) => ExitCode::FAILURE,
@@ -140,7 +140,7 @@ pub fn complete_for_cobra(name: &str, words: &[OsString]) -> ExitCode {
     let words: Vec<String> = words.collect();
     let root = definitions(name);
     let cursor = Cursor::find(&root, &words);
-    let candidates = cursor.candidates(|what| ask(what, &cursor));
+    let candidates = cursor.candidates(|what| ask(name, what, &cursor));
     let typed = words.last().map_or("", String::as_str);
     match cli::write(shells::for_cobra(typed, &candidates).as_bytes()) {
         Ok(()) => ExitCode::SUCCESS,
@@ -148,13 +148,15 @@ pub fn complete_for_cobra(name: &str, words: &[OsString]) -> ExitCode {
     }
 }
 
-fn ask(what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
+/// Returns the candidates for the placeholder `what`. `name` is the name of the executable.
+fn ask(name: &str, what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
+    let voice = Voice::of(&[OsString::from(name)]);
     let is_local = cursor
         .path
         .iter()
         .any(|command| command.get_name() == "local");
     match (is_local, what) {
-        (false, _) => return etcdctl::complete::live(what, cursor),
+        (false, _) => return etcdctl::complete::live(voice, what, cursor),
         (true, "NAME") => {}
         (true, _) => return Vec::new(),
     }

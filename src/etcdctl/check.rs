@@ -308,6 +308,7 @@ impl Outcome {
 
 /// The key prefix that a check writes to.
 struct TestPrefix {
+    voice: Voice,
     client: Client,
     prefix: Vec<u8>,
 }
@@ -321,6 +322,7 @@ impl TestPrefix {
         context: &mut Context,
     ) -> Result<TestPrefix, Failure> {
         let target = TestPrefix {
+            voice: context.voice,
             client: context.client_without_timeout().await?,
             prefix: prefix.as_bytes().to_vec(),
         };
@@ -353,7 +355,7 @@ impl TestPrefix {
 
     /// Writes `rate` keys per second for `time`, on a fixed schedule.
     async fn write_for(&self, time: Duration, rate: u64, clients: usize) -> Outcome {
-        let (bar, step) = bar(time.as_secs(), rate);
+        let (bar, step) = bar(self.voice, time.as_secs(), rate);
         let (total, start) = (rate * time.as_secs(), Instant::now());
         let due = move |number: u64| start + Duration::from_secs_f64(number as f64 / rate as f64);
         let tick = bar.clone();
@@ -369,7 +371,7 @@ impl TestPrefix {
 
     /// Writes `total` keys as fast as the cluster accepts them.
     async fn write(&self, total: u64, clients: usize) -> Outcome {
-        let (bar, _) = bar(total, 1);
+        let (bar, _) = bar(self.voice, total, 1);
         let tick = bar.clone();
         let outcome = self
             .run(total, clients, move |number| {
@@ -433,9 +435,9 @@ fn put(prefix: &[u8]) -> PutRequest {
 
 /// Returns a progress bar for `length` steps that write `keys` keys each, and the amount to add to the bar per step.
 /// The bar of `kv` counts keys, and that of etcdctl counts steps.
-fn bar(length: u64, keys: u64) -> (ProgressBar, u64) {
-    if Voice::current() == Voice::Own {
-        return (progress::keys(Voice::Own, "writing", length * keys), keys);
+fn bar(voice: Voice, length: u64, keys: u64) -> (ProgressBar, u64) {
+    if voice == Voice::Own {
+        return (progress::keys(voice, "writing", length * keys), keys);
     }
     let bar = ProgressBar::new(length);
     let style =

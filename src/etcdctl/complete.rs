@@ -24,8 +24,18 @@ const TIMEOUT: Duration = Duration::from_millis(80);
 /// The completion timeout if a login is needed. It is longer, because password hashing is deliberately slow.
 const TIMEOUT_WITH_LOGIN: Duration = Duration::from_millis(400);
 
+/// The word to complete.
+#[derive(Clone, Copy, Debug)]
+pub struct Query<'a> {
+    pub voice: Voice,
+    /// The word's placeholder in the usage line, such as `key`, or the flag that takes the word as its value.
+    pub what: &'a str,
+    /// The part of the word that the user has typed.
+    pub typed: &'a str,
+}
+
 /// Returns the candidates for the placeholder `what`, from the cluster that the command line refers to.
-pub fn live(what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
+pub fn live(voice: Voice, what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
     let env = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     let Ok(globals) = Globals::read(&cursor.flags, &env.collect(), false, Voice::Own) else {
@@ -47,17 +57,22 @@ pub fn live(what: &str, cursor: &Cursor<'_>) -> Vec<Candidate> {
     let Ok(runtime) = runtime else {
         return Vec::new();
     };
-    let found = runtime.block_on(ask(what, &cursor.typed, config, timeout));
+    let query = Query {
+        voice,
+        what,
+        typed: &cursor.typed,
+    };
+    let found = runtime.block_on(ask(query, config, timeout));
     runtime.shutdown_background();
     found
 }
 
-/// Returns the candidates for the placeholder `what`, from the cluster of `config`.
-pub async fn ask(what: &str, typed: &str, config: Config, timeout: Duration) -> Vec<Candidate> {
+/// Returns the candidates for `query`, from the cluster of `config`.
+pub async fn ask(query: Query<'_>, config: Config, timeout: Duration) -> Vec<Candidate> {
     let mut found = Vec::new();
     let asking = async {
         let client = Client::connect(config).await?;
-        fetch(&what.to_lowercase(), typed, &client, &mut found).await
+        fetch(query, &client, &mut found).await
     };
     // Ignore errors and timeouts: completion must not print messages while the user types.
     let _ = tokio::time::timeout(timeout, asking).await;
@@ -65,12 +80,12 @@ pub async fn ask(what: &str, typed: &str, config: Config, timeout: Duration) -> 
 }
 
 async fn fetch(
-    what: &str,
-    typed: &str,
+    query: Query<'_>,
     client: &Client,
     found: &mut Vec<Candidate>,
 ) -> client::Result<()> {
-    match what {
+    let Query { voice, what, typed } = query;
+    match what.to_lowercase().as_str() {
         "key" | "key or prefix" | "prefix" | "range_end" | "end" | "endkey" | "lockname"
         | "election-name" | "--prefix" => keys(typed, client, found).await?,
         "leaseid" | "--lease" => {
@@ -91,7 +106,7 @@ async fn fetch(
             );
             // Offer member names only after a letter is typed. Otherwise each member would be listed twice, by ID and
             // by name.
-            if Voice::current() == Voice::Own && !typed.is_empty() {
+            if voice == Voice::Own && !typed.is_empty() {
                 found.extend(members.iter().map(|it| Candidate::new(&it.name, "")));
             }
         }

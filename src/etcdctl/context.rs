@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io;
 use std::io::BufRead;
+use std::io::IsTerminal;
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
@@ -282,7 +283,7 @@ impl Context {
     pub fn render_options(&mut self) -> Result<RenderOptions, Failure> {
         let terminal = match self.voice {
             Voice::Etcd => None,
-            Voice::Own => Terminal::output(),
+            Voice::Own => self.terminal(),
         };
         let is_default_format = !self.is_set("write-out");
         let globals = &self.settings()?.globals;
@@ -316,10 +317,25 @@ impl Context {
         cli::write(bytes)
     }
 
+    /// Returns the terminal that shows the output, or `None` for a pipe or file.
+    pub fn terminal(&self) -> Option<Terminal> {
+        Terminal::output()
+    }
+
     /// Returns buffered standard input.
     pub fn input(&mut self) -> impl BufRead + use<> {
-        io::BufReader::new(io::stdin())
+        standard_input()
     }
+
+    /// Returns true if the input is a terminal, so that a user can answer questions.
+    pub fn is_interactive(&self) -> bool {
+        io::stdin().is_terminal()
+    }
+}
+
+/// Returns buffered standard input. The v2 commands have no [`Context`], and get it as an argument.
+pub fn standard_input() -> io::BufReader<io::Stdin> {
+    io::BufReader::new(io::stdin())
 }
 
 fn variable_name(flag: &str) -> String {

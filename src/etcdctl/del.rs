@@ -2,8 +2,6 @@
 
 use std::ffi::OsString;
 use std::fmt;
-use std::io;
-use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
@@ -69,7 +67,7 @@ pub struct Del {
 impl Del {
     pub async fn run(mut self, context: &mut Context) -> Result<(), Failure> {
         let (dry_run, yes) = (self.dry_run, self.yes);
-        let asks = progress::is_shown(context.voice) && io::stdin().is_terminal() && !yes;
+        let asks = progress::is_shown(context.voice) && context.is_interactive() && !yes;
         // Skip the warning and its delay for a dry run, or if the user confirms the deletion.
         self.range |= dry_run || asks || yes;
         let request = self.into_request().await?;
@@ -79,7 +77,8 @@ impl Del {
         }
         if asks && !request.range_end.is_empty() {
             let preview = Preview::find(&request, context).await?;
-            if preview.count > 1 && !input::confirm(&format!("{preview}\nDelete them?"))? {
+            let question = format!("{preview}\nDelete them?");
+            if preview.count > 1 && !input::confirm(&question, &mut context.input())? {
                 return Err(Failure::error("cancelled: no keys were deleted"));
             }
         }

@@ -43,7 +43,7 @@ impl Doctor {
         let report = Report {
             findings: doctor::examine(&cluster),
             cluster,
-            terminal: Terminal::output(),
+            terminal: context.terminal(),
         };
         context.print(&report)?;
         let is_broken = |(_, finding): &(_, Finding)| finding.level == Level::Broken;

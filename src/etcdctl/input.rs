@@ -1,6 +1,5 @@
 //! Reads user input: lines, words and passwords.
 
-use std::io;
 use std::io::BufRead;
 
 use crate::cli;
@@ -9,10 +8,10 @@ pub use crate::cli::password::ask as ask_password;
 use crate::text::go;
 
 /// Asks on standard error, and returns true if the user answers yes.
-pub fn confirm(question: &str) -> Result<bool, Failure> {
+pub fn confirm(question: &str, input: &mut impl BufRead) -> Result<bool, Failure> {
     cli::eprint(&format!("{question} [y/N] "));
     let mut answer = String::new();
-    let read = io::stdin().read_line(&mut answer);
+    let read = input.read_line(&mut answer);
     read.map_err(Failure::input)?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

@@ -1,8 +1,6 @@
 //! `put`: stores one key.
 
 use std::ffi::OsString;
-use std::io;
-use std::io::IsTerminal;
 use std::io::Read;
 
 use clap::Args;
@@ -81,7 +79,7 @@ impl Put {
             self.lease = go::lease_id(id);
         }
         let reads_value = self.words.len() == 1 && !self.ignore_value;
-        if reads_value && progress::is_shown(context.voice) && io::stdin().is_terminal() {
+        if reads_value && progress::is_shown(context.voice) && context.is_interactive() {
             cli::remark("Type the value, and end it with Ctrl-D.");
         }
         let mut request = self.into_request(&mut context.input())?;

@@ -63,6 +63,7 @@ pub fn log_command_line() {
 
 /// Adds the environment variables to the flags, or replaces the flags with a configuration file, and validates them.
 pub fn configure(
+    voice: Voice,
     typed: FlagValues,
     environment: Vec<(String, String)>,
     is_at_terminal: bool,
@@ -83,7 +84,7 @@ pub fn configure(
     }
     let checked = Config::check(&typed);
     if let Ok(checked) = &checked {
-        let default_warnings = config::default_warnings(&typed, Voice::current());
+        let default_warnings = config::default_warnings(&typed, voice);
         let default_warnings = default_warnings.iter().filter(|_| !telemetry::is_plain());
         for warning in default_warnings.chain(&checked.warnings) {
             warn!("{warning}");

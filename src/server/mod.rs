@@ -109,13 +109,13 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             return ExitCode::from(OK);
         }
         Ok(flags::Request::Help) => {
-            eprint!("{}", flags::USAGE);
+            cli::eprint(flags::USAGE);
             cli::show(&flags::help());
             return ExitCode::from(OK);
         }
         Err(Refusal::Syntax(message)) => {
             match voice {
-                Voice::Etcd => eprint!("{message}\n{}", flags::USAGE),
+                Voice::Etcd => cli::eprint(&format!("{message}\n{}", flags::USAGE)),
                 Voice::Own => {
                     let advice = "Run `kv server --help` for a list of flags.\n".into();
                     cli::print_error(voice, &Failure::error(message).with_advice(advice));
@@ -128,12 +128,12 @@ pub fn main(args: Vec<OsString>) -> ExitCode {
             return refuse(&message);
         }
     };
-    match configure(typed, environment, is_interactive) {
-        Ok(configured) => run(configured),
-        Err(ConfigError::DataDir(fault)) => fail(&fault.to_string()),
+    match configure(voice, typed, environment, is_interactive) {
+        Ok(configured) => run(voice, configured),
+        Err(ConfigError::DataDir(fault)) => fail(voice, &fault.to_string()),
         Err(ConfigError::Flags(reason)) => refuse(&reason),
         Err(ConfigError::Level(reason)) => {
-            eprintln!("panic: {reason}");
+            cli::eprint(&format!("panic: {reason}\n"));
             ExitCode::from(MISUSED)
         }
         Err(ConfigError::Shadowed(name)) => {
@@ -187,7 +187,7 @@ fn print_error(reason: &str) -> ExitCode {
 }
 
 /// Runs a configured server. This thread becomes its main thread: see `runtime/threads.rs`.
-fn run(configured: Configured) -> ExitCode {
+fn run(voice: Voice, configured: Configured) -> ExitCode {
     let connection_threads = configured.config.connection_threads();
     let started = threads::runtime().and_then(|runtime| {
         let threads = Threads::start(runtime.handle().clone(), connection_threads)?;
@@ -195,22 +195,22 @@ fn run(configured: Configured) -> ExitCode {
     });
     let (runtime, threads) = match started {
         Ok(started) => started,
-        Err(error) => return fail(&format!("cannot start the threads: {error}")),
+        Err(error) => return fail(voice, &format!("cannot start the threads: {error}")),
     };
     let ended = task::run(&runtime, start::run(configured, threads));
     // Wait at most one second for storage calls that are still running: no request needs their results.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match ended {
         Ok(ending) => ending.end_process(),
-        Err(fault) => fail(&fault.to_string()),
+        Err(fault) => fail(voice, &fault.to_string()),
     }
 }
 
-fn fail(reason: &str) -> ExitCode {
+fn fail(voice: Voice, reason: &str) -> ExitCode {
     if telemetry::is_plain() {
         return print_error(reason);
     }
-    let message = match Voice::current() {
+    let message = match voice {
         // etcd logs "discovery failed" for a failed start, even if discovery was not used.
         Voice::Etcd => "discovery failed",
         Voice::Own => "cannot start",

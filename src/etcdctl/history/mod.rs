@@ -65,7 +65,7 @@ impl Output {
         // Reject an unsupported format before anything is changed.
         context.render(&Record(Json::Null))?;
         Ok(Output {
-            terminal: Terminal::output(),
+            terminal: context.terminal(),
             now: history::now(),
             is_text: context.format()? == Format::Simple,
             has_origins: history::has_origins(client).await?,

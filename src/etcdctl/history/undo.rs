@@ -1,8 +1,6 @@
 //! `undo`: shows the writes that undo changes, asks for confirmation, and applies them.
 
 use std::ffi::OsString;
-use std::io;
-use std::io::IsTerminal;
 
 use clap::Args;
 
@@ -156,11 +154,8 @@ impl Undo {
             context.write(preview.as_bytes())?;
         }
         if writes && !self.yes {
-            confirm(if output.is_text && output.terminal.is_some() {
-                ""
-            } else {
-                &preview
-            })?;
+            let is_shown = output.is_text && output.terminal.is_some();
+            confirm(if is_shown { "" } else { &preview }, context)?;
         }
         let revision = match writes {
             true => Some(apply(client, plan, &again, context).await?),
@@ -297,13 +292,14 @@ fn summary(plan: &Plan, most: usize, again: &str) -> String {
 }
 
 /// Asks for confirmation. `preview` is empty if the user has already seen it.
-fn confirm(preview: &str) -> Result<(), Failure> {
-    if !io::stdin().is_terminal() {
+fn confirm(preview: &str, context: &mut Context) -> Result<(), Failure> {
+    if !context.is_interactive() {
         return Err(Failure::error(
             "nothing was changed: there is no terminal to ask for confirmation; add --yes",
         ));
     }
-    match input::confirm(&format!("{preview}Apply these changes?"))? {
+    let question = format!("{preview}Apply these changes?");
+    match input::confirm(&question, &mut context.input())? {
         true => Ok(()),
         false => Err(Failure::error("cancelled: nothing was changed")),
     }

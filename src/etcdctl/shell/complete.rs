@@ -14,14 +14,17 @@ use tokio::runtime::Runtime;
 use crate::cli::complete::Candidate;
 use crate::cli::complete::Cursor;
 use crate::cli::complete::shells::PartialLine;
+use crate::cli::voice::Voice;
 use crate::client::Config;
 use crate::etcdctl::complete;
+use crate::etcdctl::complete::Query;
 use crate::text::go;
 
 /// Timeout for fetching candidates from the cluster. It is short because the user is waiting.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 pub struct Completer<'a> {
+    pub voice: Voice,
     pub root: &'a Command,
     pub runtime: &'a Runtime,
     pub config: Config,
@@ -56,7 +59,12 @@ impl Completer<'_> {
         let place = Cursor::find(self.root, words);
         place.candidates(|what| {
             let config = self.config.clone();
-            let asking = complete::ask(what, &place.typed, config, TIMEOUT);
+            let query = Query {
+                voice: self.voice,
+                what,
+                typed: &place.typed,
+            };
+            let asking = complete::ask(query, config, TIMEOUT);
             self.runtime.block_on(asking)
         })
     }

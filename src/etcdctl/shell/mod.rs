@@ -6,8 +6,7 @@ mod complete;
 
 use std::ffi::OsString;
 use std::fs;
-use std::io;
-use std::io::IsTerminal;
+use std::io::BufRead;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -49,14 +48,15 @@ impl Shell {
         runtime: &Runtime,
     ) -> Result<(), Failure> {
         let mut commands = Commands::new(line)?;
-        if !io::stdin().is_terminal() {
-            return commands.run_all();
+        if !context.is_interactive() {
+            return commands.run_all(context.input());
         }
         let settings = context.settings()?.clone();
         // Prompt for the password once, and pass it to every command.
         let asked = settings.globals.needs_password();
         commands.password = settings.config.password.clone().filter(|_| asked);
         let completer = Completer {
+            voice: context.voice,
             root: line.path[0],
             runtime,
             config: settings.config,
@@ -160,10 +160,10 @@ impl Commands {
         Ok(status.map_err(Failure::error)?.success())
     }
 
-    /// Runs all lines of standard input. Continues after a failed command, but then fails at the end.
-    fn run_all(&self) -> Result<(), Failure> {
+    /// Runs all lines of `script`. Continues after a failed command, but then fails at the end.
+    fn run_all(&self, script: impl BufRead) -> Result<(), Failure> {
         let mut succeeded = true;
-        for line in io::stdin().lines() {
+        for line in script.lines() {
             let line = line.map_err(Failure::input)?;
             if matches!(line.trim(), "exit" | "quit") {
                 break;

@@ -8,7 +8,7 @@ mod keys;
 mod view;
 
 use std::io;
-use std::io::IsTerminal;
+use std::io::Read;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -71,13 +71,13 @@ impl Top {
             true => Some(watch(&changes, context).await?),
             false => None,
         };
-        match Terminal::output() {
-            Some(terminal) if io::stdin().is_terminal() => {
+        match context.terminal() {
+            Some(terminal) if context.is_interactive() => {
                 Top::follow(terminal, config, changes, counter, context).await
             }
             _ => {
                 let cluster = Cluster::sample(&logged_in(&config).await).await;
-                let terminal = Terminal::output();
+                let terminal = context.terminal();
                 let mut text = table::draw(&members(&cluster), terminal) + "\n";
                 let mut others = vec![clients(&cluster)];
                 others.extend(self.keys.then(|| changes.take("")));
@@ -85,7 +85,7 @@ impl Top {
                     grid.rows.truncate(BUSIEST_ROWS);
                     text.push_str(&format!("\n{}\n", table::draw(&grid, terminal)));
                 }
-                cli::write(text.as_bytes())
+                context.write(text.as_bytes())
             }
         }
     }
@@ -101,7 +101,7 @@ impl Top {
         let mut view = View::default();
         let (mut cluster, mut keys) = (Cluster::default(), Grid::default());
         let _screen = Screen::open().map_err(Failure::error)?;
-        let mut typed = read_keys().map_err(Failure::error)?;
+        let mut typed = read_keys(context.input()).map_err(Failure::error)?;
         let mut poll = Box::pin(poll(&config, None));
         loop {
             if view.list == List::Keys && counter.is_none() {
@@ -114,7 +114,7 @@ impl Top {
                 List::Keys => keys.clone(),
                 List::Clients => clients(&cluster),
             };
-            cli::write(overwrite(&view.draw(&cluster, grid, terminal)).as_bytes())?;
+            context.write(overwrite(&view.draw(&cluster, grid, terminal)).as_bytes())?;
             tokio::select! {
                 (seen, login) = &mut poll => {
                     cluster = seen;
@@ -181,10 +181,9 @@ impl Drop for Screen {
 }
 
 /// Reads key presses on a separate thread until the receiver is dropped.
-fn read_keys() -> io::Result<mpsc::Receiver<Key>> {
+fn read_keys(mut input: impl Read + Send + 'static) -> io::Result<mpsc::Receiver<Key>> {
     let (sender, receiver) = mpsc::channel(QUEUED_KEYS);
     threads::spawn("input", move || {
-        let mut input = io::stdin();
         while !sender.is_closed() {
             match Key::read(&mut input) {
                 Ok(Some(key)) => drop(sender.blocking_send(key)),

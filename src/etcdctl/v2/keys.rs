@@ -112,13 +112,12 @@ pub fn key(line: &Line) -> Result<&str, Failure> {
     key.ok_or_else(|| bad_args("key required"))
 }
 
-fn value(line: &Line) -> Result<String, Failure> {
+fn value(line: &Line, input: &mut impl Read) -> Result<String, Failure> {
     if let Some(value) = line.args.get(1) {
         return Ok(value.clone());
     }
     let mut text = Vec::new();
-    let read = std::io::stdin().lock().read_to_end(&mut text);
-    match read {
+    match input.read_to_end(&mut text) {
         Ok(length) if length > 0 => Ok(String::from_utf8_lossy(&text).into_owned()),
         _ => Err(bad_args("value required")),
     }
@@ -137,14 +136,14 @@ async fn ask(client: &Client, ask: HttpRequest) -> Result<Answer, Failure> {
     answered.map_err(|error| error.end(SERVER_ERROR))
 }
 
-pub async fn run(line: &Line) -> Result<(), Failure> {
+pub async fn run(line: &Line, input: &mut impl Read) -> Result<(), Failure> {
     let client = Client::connect(line).await?;
     match line.command {
         "get" => get(line, &client).await,
         "ls" => list(line, &client).await,
         "rm" | "rmdir" => remove(line, &client).await,
         "mkdir" | "setdir" | "updatedir" => make_directory(line, &client).await,
-        _ => write(line, &client).await,
+        _ => write(line, &client, input).await,
     }
 }
 
@@ -243,9 +242,9 @@ async fn make_directory(line: &Line, client: &Client) -> Result<(), Failure> {
 }
 
 /// Runs `set`, `mk` or `update`.
-async fn write(line: &Line, client: &Client) -> Result<(), Failure> {
+async fn write(line: &Line, client: &Client, input: &mut impl Read) -> Result<(), Failure> {
     let path = path(key(line)?);
-    let form = format!("value={}{}", escape(&value(line)?, ""), ttl(line)?);
+    let form = format!("value={}{}", escape(&value(line, input)?, ""), ttl(line)?);
     let mut query = match line.command {
         "mk" if !line.is_on("in-order") => "prevExist=false".to_string(),
         "update" => "prevExist=true".to_string(),

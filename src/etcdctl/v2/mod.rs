@@ -20,6 +20,7 @@ mod watch;
 
 use std::ffi::OsString;
 use std::fmt::Display;
+use std::io::Read;
 
 use self::line::Action;
 use self::line::Line;
@@ -84,7 +85,7 @@ fn bad_args(text: &str) -> Failure {
 }
 
 /// Runs the program; the first argument is its name.
-pub fn run(args: &[OsString]) -> Result<(), Failure> {
+pub fn run(args: &[OsString], input: &mut impl Read) -> Result<(), Failure> {
     let words = args.iter().skip(1).map(|word| word.to_string_lossy());
     let line = match line::parse(words.map(|word| word.into_owned()).collect()) {
         Ok(Action::Run(line)) => line,
@@ -103,13 +104,13 @@ pub fn run(args: &[OsString]) -> Result<(), Failure> {
         .enable_all()
         .build()
         .map_err(Failure::error)?;
-    let outcome = task::run(&runtime, dispatch(&line));
+    let outcome = task::run(&runtime, dispatch(&line, input));
     // Do not wait for threads: one may be blocked on standard input.
     runtime.shutdown_background();
     outcome
 }
 
-async fn dispatch(line: &Line) -> Result<(), Failure> {
+async fn dispatch(line: &Line, input: &mut impl Read) -> Result<(), Failure> {
     let (group, _) = line.command.split_once(' ').unwrap_or((line.command, ""));
     match group {
         "member" | "cluster-health" => members::run(line).await,
@@ -119,6 +120,6 @@ async fn dispatch(line: &Line) -> Result<(), Failure> {
         "backup" => Err(fail(
             "to save the data of this server, including its v2 keys, run 'ETCDCTL_API=3 etcdctl snapshot save FILE'",
         )),
-        _ => keys::run(line).await,
+        _ => keys::run(line, input).await,
     }
 }
