@@ -1,6 +1,6 @@
 //! Checks of the source tree: modules import only lower layers, core modules are deterministic, all refusals
-//! are in the catalogue, tasks have names and owners, no lock is asynchronous, no to-do markers remain, and tests do
-//! not sleep.
+//! are in the catalogue, tasks have names and owners, no lock is asynchronous, no to-do markers remain, commands use no
+//! global input or output, and tests do not sleep.
 
 use std::fs;
 use std::path::Path;
@@ -159,6 +159,43 @@ fn integration_tests_sleep_only_through_the_support_module() {
     assert!(
         found.is_empty(),
         "use `wait_until`, `eventually` or `inject_delay` from support.rs:\n{}",
+        found.join("\n")
+    );
+}
+
+/// A command gets its voice and its input from its caller, and prints through its context or the helpers in `cli`.
+#[test]
+fn commands_do_not_use_process_arguments_or_standard_streams_directly() {
+    let forbidden = [
+        "env::args",
+        "io::stdin",
+        "io::stdout",
+        "io::stderr",
+        "print!(",
+        "println!(",
+    ];
+    let exempt = [
+        ("src/etcdctl/context.rs", "io::stdin"), // provides the input to the commands
+        ("src/etcdctl/top/keys.rs", "io::stdin"), // switches the terminal to raw mode
+    ];
+    let dirs = ["src/etcdctl", "src/etcdutl", "src/bench"];
+    let mut found = Vec::new();
+    for path in dirs.iter().flat_map(|dir| rust_files(Path::new(dir))) {
+        if path.iter().any(|it| it == "tests" || it == "tests.rs") {
+            continue;
+        }
+        let text = fs::read_to_string(&path).expect("readable source");
+        let code = text.split("mod tests {").next().unwrap_or_default();
+        for name in forbidden {
+            let is_exempt = |&(file, used): &(&str, &str)| path == Path::new(file) && used == name;
+            if code.contains(name) && !exempt.iter().any(is_exempt) {
+                found.push(format!("{}: {name}", path.display()));
+            }
+        }
+    }
+    assert!(
+        found.is_empty(),
+        "use `Context` or the helpers in src/cli/mod.rs:\n{}",
         found.join("\n")
     );
 }
