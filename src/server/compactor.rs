@@ -218,7 +218,7 @@ async fn run_revisions(member: &Member, keep: i64) {
 }
 
 fn revision(member: &Member) -> i64 {
-    member.node.machine().store.revision()
+    member.node.query_local(|it| it.store.revision())
 }
 
 /// Proposes a compaction. Also succeeds if the store is already compacted at this or a later revision.
@@ -281,16 +281,15 @@ async fn reclaim_all(
     limits: ReclaimLimits,
     reclaimed: &watch::Sender<i64>,
 ) -> Result<(), Fault> {
-    while node.machine().store.is_reclaiming() {
+    while node.query_local(|it| it.store.is_reclaiming()) {
         let hash = remember_hash(node).await?;
         let start = Instant::now();
-        let before = node.machine().store.compaction_finished();
+        let before = node.query_local(|it| it.store.compaction_finished());
         let finished = loop {
             wait_for_engine(node).await;
             let slice = Instant::now();
             let max_records = (node.free_space().free() / PAGE_BYTES).max(1);
-            let (progress, finished) =
-                reclaim_slice(node, limits.records.min(max_records as usize));
+            let (progress, finished) = node.reclaim_slice(limits.records.min(max_records as usize));
             metrics::DB_COMPACTION_PAUSE.observe(slice.elapsed().as_secs_f64() * 1e3);
             reclaimed.send_replace(finished);
             match progress {
@@ -314,7 +313,7 @@ async fn reclaim_all(
             "finished scheduled compaction"
         );
     }
-    let finished = node.machine().store.compaction_finished();
+    let finished = node.query_local(|it| it.store.compaction_finished());
     reclaimed.send_replace(finished);
     Ok(())
 }
@@ -340,24 +339,10 @@ async fn wait_for_engine(node: &Node) {
     }
 }
 
-/// Deletes one batch of compacted records. Holds the state machine's lock, to stay in order with other writes.
-fn reclaim_slice(node: &Node, records: usize) -> (Progress, i64) {
-    let mut machine = node.machine_mut();
-    let held = Instant::now();
-    let (batch, progress) = machine.store.compact_at_most(records);
-    metrics::DB_COMPACTION_KEYS.inc_by(batch.writes.len() as u64);
-    let applied = machine.applied().map_or(0, |applied| applied.index);
-    if !batch.is_empty() {
-        node.tables().write(batch, applied);
-    }
-    metrics::INDEX_COMPACTION_PAUSE.observe(held.elapsed().as_secs_f64() * 1e3);
-    (progress, machine.store.compaction_finished())
-}
-
 /// Computes and stores the hash that members compare for the next compaction, before that compaction deletes any
 /// revisions. It reads the records that were written before the last compaction or before this process started.
 async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
-    let scan = node.machine().store.compaction_hash();
+    let scan = node.query_local(|it| it.store.compaction_hash());
     let Some(mut scan) = scan else {
         return Ok(None);
     };
@@ -370,7 +355,7 @@ async fn remember_hash(node: &Node) -> Result<Option<u32>, Fault> {
         match fed {
             Ok(Some(hash)) => {
                 drop(next);
-                node.machine_mut().store.compaction_hashed(hash);
+                node.record_compaction_hash(hash);
                 return Ok(Some(hash.hash));
             }
             Ok(None) => tokio::task::yield_now().await,
@@ -487,7 +472,7 @@ mod tests {
                     };
                     propose(Command::Put(put)).await;
                 }
-                let revision = node.machine().store.revision();
+                let revision = node.query_local(|it| it.store.revision());
                 let request = CompactionRequest {
                     revision,
                     physical: false,
@@ -502,7 +487,7 @@ mod tests {
             };
             let revision = compact().await;
             compact().await;
-            let result = node.machine().store.hash_kv(&**node.tables(), revision);
+            let result = node.query_local(|it| it.store.hash_kv(&**node.tables(), revision));
             assert!(result.is_ok(), "{result:?}");
         })
         .await;

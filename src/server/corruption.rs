@@ -47,14 +47,14 @@ struct Header {
 /// It is `None` for all members if the store has no live key at `revision`, because such hashes may differ.
 async fn fetch_peer_hashes(member: &Member, revision: i64) -> Vec<(u64, Option<PeerHash>)> {
     let own = member.identity().member_id;
-    let peers: Vec<(u64, Vec<String>)> = {
-        let machine = member.node.machine();
+    let (peers, any_live) = member.node.query_local(|machine| {
         let others = machine.cluster.members().filter(|it| it.id != own);
-        if !machine.store.any_live(revision) {
-            return others.map(|it| (it.id, None)).collect();
-        }
-        others.map(|it| (it.id, it.peer_ur_ls.clone())).collect()
-    };
+        let peers: Vec<_> = others.map(|it| (it.id, it.peer_ur_ls.clone())).collect();
+        (peers, machine.store.any_live(revision))
+    });
+    if !any_live {
+        return peers.into_iter().map(|(id, _)| (id, None)).collect();
+    }
     let asked = peers.into_iter().map(|(id, urls)| async move {
         for url in urls {
             match fetch_hash(member, &url, revision).await {
@@ -224,13 +224,12 @@ fn offender(
 /// Compares the newest compaction hash that all members have. `checked` is the revision of the last matching hash.
 async fn compare_compactions(member: &Member, checked: &mut i64) {
     info!("starting compact hash check");
-    let hashes: Vec<HashKv> = {
-        let machine = member.node.machine();
+    let hashes: Vec<HashKv> = member.node.query_local(|machine| {
         let newest_first = machine.store.compaction_hashes().rev();
         newest_first
             .take_while(|hash| hash.hash_revision > *checked)
             .collect()
-    };
+    });
     let mut hashes_checked = 0;
     for own in hashes {
         hashes_checked += 1;

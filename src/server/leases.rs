@@ -69,17 +69,18 @@ fn term(member: &Member) -> Option<u64> {
 /// Returns the leases to revoke now. There are none during a CORRUPT alarm, because all members would reject the
 /// command.
 fn expired(node: &Node, now: Uptime) -> LeaseExpireRequest {
-    let machine = node.machine();
-    if machine.cluster.has_alarm(AlarmType::Corrupt) {
-        return LeaseExpireRequest::default();
-    }
-    let ids = machine.lessor.expired(now, LEASES_PER_ENTRY).into_iter();
-    let found = ids.filter_map(|id| Some((id.0, machine.lessor.generation(id)?)));
-    let (leases, generations) = found.unzip();
-    LeaseExpireRequest {
-        leases,
-        generations,
-    }
+    node.query_local(|machine| {
+        if machine.cluster.has_alarm(AlarmType::Corrupt) {
+            return LeaseExpireRequest::default();
+        }
+        let ids = machine.lessor.expired(now, LEASES_PER_ENTRY).into_iter();
+        let found = ids.filter_map(|id| Some((id.0, machine.lessor.generation(id)?)));
+        let (leases, generations) = found.unzip();
+        LeaseExpireRequest {
+            leases,
+            generations,
+        }
+    })
 }
 
 /// Proposes a lease command that is applied only in the Raft term `term`. In a later term it would be outdated, because
@@ -115,10 +116,9 @@ async fn revoke(member: &Member, term: u64) -> bool {
 /// Deletes expired v2 keys. As with leases, nothing expires during a CORRUPT alarm.
 async fn expire_v2(node: &Node, term: u64) {
     let now = node.clock().wall_ms();
-    let is_due = {
-        let machine = node.machine();
+    let is_due = node.query_local(|machine| {
         machine.v2.has_expired(now) && !machine.cluster.has_alarm(AlarmType::Corrupt)
-    };
+    });
     if !is_due {
         return;
     }
@@ -130,10 +130,9 @@ async fn expire_v2(node: &Node, term: u64) {
 
 async fn checkpoint(member: &Member, term: u64) {
     let now = member.node.clock().uptime();
-    let checkpoints = {
-        let mut machine = member.node.machine_mut();
-        machine.lessor.take_checkpoints(now, CHECKPOINTS_PER_ENTRY)
-    };
+    let checkpoints = member
+        .node
+        .take_lease_checkpoints(now, CHECKPOINTS_PER_ENTRY);
     if checkpoints.is_empty() {
         return;
     }
@@ -212,14 +211,16 @@ mod tests {
                 early = &mut renewal => panic!("the checkpoint was not undone: {early:?}"),
                 () = std::future::ready(()) => {}
             }
-            {
-                let mut machine = node.machine_mut();
+            node.change_local(|machine| {
                 machine.lessor.demote();
                 machine.lessor.promote(now, Duration::ZERO);
                 assert_eq!(machine.lessor.remaining(id, now), Some(300));
-            }
+            });
             assert_eq!(renewal.await.expect("renewed"), 600);
-            assert_eq!(node.machine().lessor.remaining(id, now), Some(600));
+            assert_eq!(
+                node.query_local(|it| it.lessor.remaining(id, now)),
+                Some(600)
+            );
         })
         .await;
     }

@@ -77,7 +77,7 @@ impl Member {
 
     /// Returns a response header with the store's current revision.
     pub fn header(&self) -> ResponseHeader {
-        let revision = self.node.machine().store.revision();
+        let revision = self.node.query_local(|it| it.store.revision());
         self.header_at(revision)
     }
 
@@ -134,9 +134,10 @@ impl Member {
     ) -> Result<(HashKv, i64), E> {
         let timer = metrics::HASH_REV_DURATION.start_timer();
         let begin = || {
-            let machine = self.node.machine();
-            let scan = start(&machine.store)?;
-            Ok::<_, E>((scan, machine.store.revision()))
+            self.node.query_local(|machine| {
+                let scan = start(&machine.store)?;
+                Ok::<_, E>((scan, machine.store.revision()))
+            })
         };
         let (mut scan, mut current) = begin()?;
         let hash = loop {
@@ -150,7 +151,7 @@ impl Member {
             }
             tokio::task::yield_now().await;
         };
-        self.node.machine_mut().store.hash_answered(hash);
+        self.node.record_answered_hash(hash);
         timer.observe_duration();
         Ok((hash, current))
     }
@@ -191,10 +192,11 @@ impl Member {
 
     /// Returns the cluster version as `major.minor.0`, or `None` if it is not set yet.
     pub fn cluster_version(&self) -> Option<String> {
-        let machine = self.node.machine();
-        let version = machine.cluster.version();
-        let mut parts = version.split('.');
-        Some(format!("{}.{}.0", parts.next()?, parts.next()?)).filter(|_| !version.is_empty())
+        self.node.query_local(|machine| {
+            let version = machine.cluster.version();
+            let mut parts = version.split('.');
+            Some(format!("{}.{}.0", parts.next()?, parts.next()?)).filter(|_| !version.is_empty())
+        })
     }
 }
 
@@ -206,7 +208,7 @@ pub(super) async fn hash_page(
     let node = node.clone();
     let hashed = blocking(move || {
         scan.read(&**node.tables())?;
-        let hash = scan.feed(&node.machine().store);
+        let hash = node.query_local(|it| scan.feed(&it.store));
         Ok((scan, hash))
     });
     hashed.await

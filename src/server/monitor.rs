@@ -128,7 +128,7 @@ pub async fn watch_files(stop: CancellationToken) {
 
 /// Enforces `--memory-limit`, until `stop`.
 pub async fn watch_memory(node: Node, stop: CancellationToken) {
-    let limit_cache = |percent| node.machine_mut().store.limit_cache(percent);
+    let limit_cache = |percent| node.limit_cache(percent);
     stop.run_until_cancelled(memory::enforce(limit_cache)).await;
 }
 

@@ -86,16 +86,17 @@ struct Reachability {
 impl Reachability {
     fn of(member: &Member) -> Reachability {
         let (node, own) = (&member.node, member.identity().member_id);
-        let machine = node.machine();
-        let voters = machine.cluster.voters().map(|voter| {
-            let name = match voter.name.as_str() {
-                "" => format!("{:x}", voter.id),
-                name => name.to_string(),
-            };
-            let reached = voter.id == own || node.peers().is_active(voter.id);
-            (reached, format!("{name} ({})", voter.peer_ur_ls.join(",")))
+        let (reached, missing): (Vec<_>, Vec<_>) = node.query_local(|machine| {
+            let voters = machine.cluster.voters().map(|voter| {
+                let name = match voter.name.as_str() {
+                    "" => format!("{:x}", voter.id),
+                    name => name.to_string(),
+                };
+                let reached = voter.id == own || node.peers().is_active(voter.id);
+                (reached, format!("{name} ({})", voter.peer_ur_ls.join(",")))
+            });
+            voters.partition(|(reached, _)| *reached)
         });
-        let (reached, missing): (Vec<_>, Vec<_>) = voters.partition(|(reached, _)| *reached);
         let names =
             |voters: Vec<(bool, String)>| voters.into_iter().map(|(_, name)| name).collect();
         Reachability {

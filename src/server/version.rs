@@ -85,19 +85,18 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
 /// Returns true if a downgrade is in progress and the check for its completion is enabled.
 fn is_downgrading(member: &Member) -> bool {
     let is_checked = !member.config.downgrade_check.is_zero();
-    is_checked && member.node.machine().cluster.downgrade().enabled
+    is_checked && member.node.query_local(|it| it.cluster.downgrade().enabled)
 }
 
 async fn update_version(member: &Member, may_wait: bool) -> Result<(), Error> {
     let own = member.identity().member_id;
-    let (current, target, ids) = {
-        let machine = member.node.machine();
+    let (current, target, ids) = member.node.query_local(|machine| {
         let cluster = &machine.cluster;
         let downgrade = cluster.downgrade();
         let target = downgrade.enabled.then(|| read(&downgrade.target_version));
         let ids: Vec<u64> = cluster.members().map(|member| member.id).collect();
         (read(cluster.version()), target.flatten(), ids)
-    };
+    });
     let versions = ids.into_iter().map(|id| match id == own {
         true => read(CLUSTER_VERSION),
         false => member.node.peers().version(id).and_then(|it| read(&it)),
@@ -193,7 +192,7 @@ fn announce(member: &Member, last: &str, version: &str) {
     metrics::CLUSTER_VERSION
         .with_label_values(&[version])
         .set(1);
-    let downgrade = member.node.machine().cluster.downgrade();
+    let downgrade = member.node.query_local(|it| it.cluster.downgrade());
     if downgrade.enabled && !last.is_empty() {
         info!(
             "target-version" = downgrade.target_version,

@@ -200,10 +200,10 @@ fn commands_do_not_use_process_arguments_or_standard_streams_directly() {
     );
 }
 
-/// Services read through `Node`, which holds the lock only for one short step.
+/// The server reads and writes through `Node`, which holds the lock only for one short step.
 #[test]
-fn grpc_services_do_not_lock_the_store() {
-    for path in rust_files(Path::new("src/server/grpc")) {
+fn server_does_not_lock_the_store() {
+    for path in rust_files(Path::new("src/server")) {
         let text = fs::read_to_string(&path).expect("readable source");
         let locks = text.contains(".machine()") || text.contains(".machine_mut()");
         assert!(!locks, "{}", path.display());

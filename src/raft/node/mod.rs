@@ -11,6 +11,7 @@ mod election;
 mod given_up;
 mod leaders;
 mod leases;
+mod local_writes;
 mod members;
 mod origins;
 mod pings;

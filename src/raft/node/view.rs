@@ -57,19 +57,24 @@ pub struct Status {
 
 impl Node {
     /// Locks the state machine for reading. Hold the guard briefly, and never across an `await`.
-    pub fn machine(&self) -> RwLockReadGuard<'_, Machine> {
+    pub(in crate::raft) fn machine(&self) -> RwLockReadGuard<'_, Machine> {
         self.0.state.machine.read()
     }
 
-    /// Locks the state machine for changes that are not in the log: lease renewals and compaction steps. A compaction
-    /// step must write its changes to the tables before it drops the guard.
-    pub fn machine_mut(&self) -> RwLockWriteGuard<'_, Machine> {
+    /// Locks the state machine for changes that are not in the log: see `local_writes.rs` and `leases.rs`.
+    pub(in crate::raft) fn machine_mut(&self) -> RwLockWriteGuard<'_, Machine> {
         self.0.state.machine.write()
     }
 
-    /// Like [`Node::machine`], but returns `None` after `timeout`, for example while a long entry is applied.
-    pub fn try_machine(&self, timeout: Duration) -> Option<RwLockReadGuard<'_, Machine>> {
-        self.0.state.machine.try_read_for(timeout)
+    /// Like [`Node::query_local`], but returns `None` if the store's lock is not free within `timeout`, for example
+    /// while a long entry is applied.
+    pub fn try_query_local<T>(
+        &self,
+        timeout: Duration,
+        query: impl FnOnce(&Machine) -> T,
+    ) -> Option<T> {
+        let machine = self.0.state.machine.try_read_for(timeout)?;
+        Some(query(&machine))
     }
 
     /// The members, alarms and versions as of the last applied entry. Never waits.

@@ -154,9 +154,8 @@ fn measure(member: &Member) {
     metrics::HAS_LEADER.set(i64::from(status.leader != 0));
     metrics::IS_LEADER.set(i64::from(status.leader == status.id));
     metrics::IS_LEARNER.set(i64::from(status.is_learner));
-    if let Some(machine) = member.node.try_machine(LOCK_TIMEOUT) {
-        measure_store(member, &machine);
-    }
+    let measure = |machine: &Machine| measure_store(member, machine);
+    member.node.try_query_local(LOCK_TIMEOUT, measure);
     metrics::ALARMS.reset();
     for alarm in member.node.alarms() {
         let member = format!("{:x}", alarm.member_id);

@@ -113,7 +113,7 @@ fn with_cluster(own: Identity, mut response: Response<Body>) -> Response<Body> {
 
 /// Serves `/members`. IDs are JSON numbers, and empty fields are omitted.
 fn members(member: &Member) -> Response<Body> {
-    let list = member.node.machine().member_list();
+    let list = member.node.query_local(|it| it.member_list());
     let rows: Vec<String> = list
         .iter()
         .map(|row| {
@@ -172,7 +172,7 @@ async fn hash(member: &Member, request: Request<RequestBody>) -> Response<Body> 
 async fn downgrade(member: &Member) -> Response<Body> {
     let response = match member.node.read_index().await {
         Ok(()) => {
-            let enabled = member.node.machine().cluster.downgrade().enabled;
+            let enabled = member.node.query_local(|it| it.cluster.downgrade().enabled);
             let kind = HeaderValue::from_static("text/plain");
             answer(StatusCode::OK, kind, enabled.to_string())
         }

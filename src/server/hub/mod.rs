@@ -339,13 +339,14 @@ impl HubTask {
             now,
             charge: _charge,
         } = asked;
-        let machine = self.node.machine();
-        self.core.set_compacted(machine.store.compacted());
-        let allowed = who.and_then(|who| {
-            machine.watch(&who, &range(&request))?;
-            Ok(who)
+        let (compacted, allowed) = self.node.query_local(|machine| {
+            let allowed = who.and_then(|who| {
+                machine.watch(&who, &range(&request))?;
+                Ok(who)
+            });
+            (machine.store.compacted(), allowed)
         });
-        drop(machine);
+        self.core.set_compacted(compacted);
         if request.start_revision < 0 {
             // A negative start revision is reported as compacted, even to a user without permission.
             let reason = ApiError::Compacted.text();
@@ -372,7 +373,9 @@ impl HubTask {
     fn recheck_permissions(&mut self) {
         // Lock the store separately for each watcher's permission check, because there may be a million watchers. If
         // permissions change meanwhile, all watchers are checked again before the next event.
-        let may = |who: &Who, range: &KeyRange| self.node.machine().watch(who, range).map(drop);
+        let may = |who: &Who, range: &KeyRange| {
+            self.node.query_local(|it| it.watch(who, range).map(drop))
+        };
         self.core.recheck_permissions(may);
     }
 

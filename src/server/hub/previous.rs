@@ -35,11 +35,10 @@ pub async fn load_previous(
         return Ok(Some((Loaded::default(), i64::MAX)));
     }
     let is_slow = node.tables().is_slow_read(events.len());
-    let (pin, compacted) = {
-        let machine = node.machine();
+    let (pin, compacted) = node.query_local(|machine| {
         let compacted = machine.store.compacted().max(0);
         (machine.store.pin(compacted), compacted)
-    };
+    });
     let node = node.clone();
     let load = move || {
         let mut loaded = Loaded::with_capacity_and_hasher(events.len(), FixedState::default());
@@ -53,7 +52,7 @@ pub async fn load_previous(
             if event.is_creation() || revision - 1 < compacted {
                 continue;
             }
-            let Some(found) = node.machine().store.find_previous(event) else {
+            let Some(found) = node.query_local(|it| it.store.find_previous(event)) else {
                 continue;
             };
             let read = found.load(&**node.tables());
@@ -103,20 +102,22 @@ impl<'a> Previous<'a> {
             return None;
         }
         loop {
-            let (found, pin) = {
-                let store = &self.node.machine().store;
+            let (found, pin) = self.node.query_local(|machine| {
+                let store = &machine.store;
                 let before = event.revision() - 1;
                 if before < store.compacted() {
                     return None;
                 }
-                match store.find_previous(event)? {
-                    Lookup::Cached(kv) => return Some(kv),
-                    stored => (stored, store.pin(before)),
-                }
-            };
+                let found = store.find_previous(event)?;
+                let is_cached = matches!(found, Lookup::Cached(_));
+                Some((found, (!is_cached).then(|| store.pin(before))))
+            })?;
+            if let Lookup::Cached(kv) = found {
+                return Some(kv);
+            }
             match found.load(&**self.node.tables()) {
                 // Discard the result if a snapshot has replaced the store during the read.
-                _ if pin.is_void() => {}
+                _ if pin.as_ref().is_some_and(|pin| pin.is_void()) => {}
                 Ok(kv) => return Some(kv),
                 Err(fault) if fault.is_damage() => return None,
                 Err(fault) => {

@@ -55,7 +55,7 @@ async fn a_new_watch_receives_no_earlier_write() {
         assert!(join_all(puts).await.iter().all(Result::is_ok));
 
         let (late, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-        let now = node.machine().store.revision();
+        let now = node.query_local(|it| it.store.revision());
         let created = late.create(request, Ok(Who::Anonymous), now).await;
         created.expect("a hub");
         while task.step().await.expect("the store is readable") {}
@@ -72,7 +72,7 @@ async fn a_new_watch_reports_writes_from_before_its_creation() {
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         for is_compacted in [false, true] {
             let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
-            let now = node.machine().store.revision();
+            let now = node.query_local(|it| it.store.revision());
             let created = watch.create(in_full(0), Ok(Who::Anonymous), now).await;
             created.expect("a hub");
             put_names(node, 3).await;
@@ -259,14 +259,14 @@ async fn the_store_is_not_locked_while_a_previous_value_is_read() {
         put_names(node, 1).await;
         let deletion = Event::delete(KeyValue {
             key: "k0".into(),
-            mod_revision: node.machine().store.revision() + 1,
+            mod_revision: node.query_local(|it| it.store.revision()) + 1,
             ..KeyValue::default()
         });
         held.reads.store(true, Ordering::SeqCst);
         std::thread::scope(|scope| {
             let reader = scope.spawn(|| Previous::new(node, Loaded::default()).fetch(&deletion));
             block_until("a read waits", || held.has_reader.load(Ordering::SeqCst));
-            drop(node.machine_mut());
+            node.change_local(|_| {});
             held.reads.store(false, Ordering::SeqCst);
             let previous = reader.join().expect("no panic");
             assert_eq!(previous.expect("read before the timeout").value, "k0");
@@ -310,7 +310,7 @@ async fn previous_values_are_loaded_in_slices() {
             });
             node.propose(put, Caller::default()).await.expect("stored");
         }
-        let now = node.machine().store.revision();
+        let now = node.query_local(|it| it.store.revision());
         let (hub, mut task) = Hub::new(node, 1 << 20, false);
         task.slice_bytes = SMALL_SLICE_BYTES;
         let watch = async |task: &mut HubTask| {
@@ -369,9 +369,9 @@ async fn catching_up_advances_through_one_expiry_of_many_leases() {
             expiry.leases.push(id);
             expiry
                 .generations
-                .extend(node.machine().lessor.generation(LeaseId(id)));
+                .extend(node.query_local(|it| it.lessor.generation(LeaseId(id))));
         }
-        let now = node.machine().store.revision();
+        let now = node.query_local(|it| it.store.revision());
         let expired = node.propose_in(node.term(), Command::LeaseExpire(expiry));
         expired.await.expect("applied");
         let (hub, mut task) = Hub::new(node, 1 << 20, false);

@@ -395,28 +395,29 @@ impl Server {
             return Err("no other member is running".into());
         }
         let asked = others[fastrand::usize(..others.len())];
-        let machine = asked.machine();
-        let is_own = |member: &&etcdserverpb::Member| {
-            member
-                .peer_ur_ls
-                .iter()
-                .any(|url| host(url) == Some(self.address))
-        };
-        let mut members = machine.cluster.members();
-        let own = members.find(is_own).ok_or(UNKNOWN)?;
-        let voters = machine.cluster.voters();
-        let voters = voters.filter(|voter| voter.id != own.id).count();
-        Ok(KnownMember {
-            own: Identity {
-                member_id: own.id,
-                ..asked.identity()
-            },
-            dispensable: voters > (voters + usize::from(!own.is_learner)) / 2,
-            members: machine
-                .cluster
-                .members()
-                .map(|member| (member.id, member.peer_ur_ls.clone()))
-                .collect(),
+        asked.query_local(|machine| {
+            let is_own = |member: &&etcdserverpb::Member| {
+                member
+                    .peer_ur_ls
+                    .iter()
+                    .any(|url| host(url) == Some(self.address))
+            };
+            let mut members = machine.cluster.members();
+            let own = members.find(is_own).ok_or(UNKNOWN)?;
+            let voters = machine.cluster.voters();
+            let voters = voters.filter(|voter| voter.id != own.id).count();
+            Ok(KnownMember {
+                own: Identity {
+                    member_id: own.id,
+                    ..asked.identity()
+                },
+                dispensable: voters > (voters + usize::from(!own.is_learner)) / 2,
+                members: machine
+                    .cluster
+                    .members()
+                    .map(|member| (member.id, member.peer_ur_ls.clone()))
+                    .collect(),
+            })
         })
     }
 
@@ -544,7 +545,7 @@ async fn accept(
         }
         let own = node.identity();
         // A removed member must learn of its removal, whichever member it meant to reach.
-        let is_removed = node.machine().cluster.is_removed(arrival.purpose);
+        let is_removed = node.query_local(|it| it.cluster.is_removed(arrival.purpose));
         if is_removed || is_meant_for(&arrival, own) {
             let node = node.clone();
             tokio::spawn(async move {
@@ -562,7 +563,7 @@ async fn accept(
 async fn record_applied(host: Host, node: Node, recorder: Recorder) {
     let (mut tail, mut newest) = node.tail();
     loop {
-        let mut next = node.machine().store.compacted() + 1;
+        let mut next = node.query_local(|it| it.store.compacted()) + 1;
         while next <= newest {
             let read = tail
                 .read_back(next, newest, EVENTS_PER_READ, usize::MAX)

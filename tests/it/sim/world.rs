@@ -260,7 +260,7 @@ impl World {
     fn start_new_members(&mut self) {
         let mut new = BTreeSet::new();
         for node in self.members.values().filter_map(Member::node) {
-            for member in node.machine().cluster.members() {
+            for member in node.query_local(|it| it.member_list()) {
                 let host = member.peer_ur_ls.iter().find_map(|url| member::host(url));
                 let host = host.expect("every member has an address");
                 if !self.known.contains(&host) {
@@ -406,19 +406,20 @@ impl World {
         let Some(newest) = nodes.iter().max_by_key(applied) else {
             return false;
         };
-        let machine = newest.machine();
-        let mut members = machine.cluster.members();
-        newest.is_leader()
-            && machine.cluster.voters().count() > 2
-            && members.all(|member| {
-                let node = nodes.iter().find(|it| it.identity().member_id == member.id);
-                let begun = node.is_some_and(|node| node.status().applied > 1);
-                // Check on every node, because only the leader may know yet that the member is a voter.
-                let whole = begun && nodes.iter().all(|node| node.has_vote(member.id));
-                // A member that never published its client URLs may keep its ID after a data loss, without its vote.
-                let known = !member.client_ur_ls.is_empty();
-                known && (whole || member.peer_ur_ls.contains(&member::url(host)))
-            })
+        newest.query_local(|machine| {
+            let mut members = machine.cluster.members();
+            newest.is_leader()
+                && machine.cluster.voters().count() > 2
+                && members.all(|member| {
+                    let node = nodes.iter().find(|it| it.identity().member_id == member.id);
+                    let begun = node.is_some_and(|node| node.status().applied > 1);
+                    // Check on every node, because only the leader may know yet that the member is a voter.
+                    let whole = begun && nodes.iter().all(|node| node.has_vote(member.id));
+                    // A member that never published its client URLs may keep its ID after a data loss, without its vote.
+                    let known = !member.client_ur_ls.is_empty();
+                    known && (whole || member.peer_ur_ls.contains(&member::url(host)))
+                })
+        })
     }
 
     /// Destroys a member's whole disk, its WAL disk, or only its WAL segments.
@@ -449,11 +450,12 @@ impl World {
         let url = member::url(host);
         let mut nodes = self.members.values().filter_map(Member::node);
         nodes.any(|node| {
-            let machine = node.machine();
-            machine
-                .cluster
-                .members()
-                .any(|it| it.peer_ur_ls.contains(&url))
+            node.query_local(|machine| {
+                machine
+                    .cluster
+                    .members()
+                    .any(|it| it.peer_ur_ls.contains(&url))
+            })
         })
     }
 
@@ -475,7 +477,7 @@ impl World {
         let id = member.node().map(|node| node.identity().member_id);
         let started = |id: &u64| {
             let node = member.node();
-            node.is_some_and(|node| node.machine().cluster.has_started(*id))
+            node.is_some_and(|node| node.query_local(|it| it.cluster.has_started(*id)))
         };
         if let Some(id) = id.filter(started) {
             self.image = Some(Image {
@@ -769,30 +771,34 @@ impl World {
     /// Returns the reason why the cluster has not settled yet, if any.
     fn unsettled(&self) -> Option<String> {
         let nodes: Vec<Node> = self.members.values().filter_map(Member::node).collect();
-        let applied = |node: &Node| node.machine().applied().map_or(0, |applied| applied.index);
+        let applied =
+            |node: &Node| node.query_local(|it| it.applied().map_or(0, |applied| applied.index));
         let Some(newest) = nodes.iter().max_by_key(|node| applied(node)) else {
             return Some("no member is up".into());
         };
         // Ignore members that were removed while they were down: they may never learn of it.
         let is_member = |node: &Node| {
             let id = node.identity().member_id;
-            newest.machine().cluster.member(id).is_some()
+            newest.query_local(|it| it.cluster.member(id).is_some())
         };
         let present: Vec<Node> = nodes
             .iter()
             .filter(|node| is_member(node))
             .cloned()
             .collect();
-        if present.is_empty() || present.len() < newest.machine().cluster.members().count() {
+        if present.is_empty()
+            || present.len() < newest.query_local(|it| it.cluster.members().count())
+        {
             return Some("a member is down".into());
         }
         let nodes = present;
         let states: Vec<_> = nodes
             .iter()
             .map(|node| {
-                let machine = node.machine();
-                let applied = machine.applied().map_or(0, |applied| applied.index);
-                (applied, machine.state_hash(), machine.lessor.len())
+                node.query_local(|machine| {
+                    let applied = machine.applied().map_or(0, |applied| applied.index);
+                    (applied, machine.state_hash(), machine.lessor.len())
+                })
             })
             .collect();
         if states.iter().any(|state| *state != states[0]) {
@@ -801,7 +807,7 @@ impl World {
         if states[0].2 > 0 {
             return Some(format!("{} leases are left", states[0].2));
         }
-        let last = nodes[0].machine().store.revision();
+        let last = nodes[0].query_local(|it| it.store.revision());
         let behind = self.recorder.with(|records| {
             let watches = records.watches.iter().filter(|watch| !watch.lost);
             watches.filter(|watch| watch.next() <= last).count()

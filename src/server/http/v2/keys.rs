@@ -272,11 +272,10 @@ async fn get(
         return Err(Refusal::of_request(Code::RaftInternal, error.to_string()));
     }
     let now_ms = member.node.clock().wall_ms();
-    let (listing, index) = {
-        let machine = member.node.machine();
-        let listing = machine.v2.get(path, recursive, now_ms)?;
-        (listing, machine.v2.index())
-    };
+    let (listing, index) = member.node.query_local(|machine| {
+        let listing = machine.v2.get(path, recursive, now_ms);
+        listing.map(|listing| (listing, machine.v2.index()))
+    })?;
     Ok(match listing_body(listing, account).await {
         Ok(body) => respond(member, index, body),
         Err(error) => unavailable(error),
@@ -394,7 +393,9 @@ fn watch(
         QUEUED_EVENTS_ONCE
     });
     let sink = Box::new(move |event: &Arc<V2Event>| enqueue(&sender, &account, event));
-    let watch = member.node.machine().v2.watch(&watch_options, sink)?;
+    let watch = member
+        .node
+        .query_local(|it| it.v2.watch(&watch_options, sink))?;
     let index = watch.index;
     let stopped = member.stop.clone().cancelled_owned();
     let events = Box::pin(watch_events(watch, events));

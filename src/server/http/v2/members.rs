@@ -41,7 +41,7 @@ pub fn machines(member: &Member, method: &Method) -> Response<Body> {
     if !matches!(*method, Method::GET | Method::HEAD) {
         return method_not_allowed("GET,HEAD");
     }
-    let members = member.node.machine().member_list();
+    let members = member.node.query_local(|it| it.member_list());
     let urls = members.into_iter().flat_map(|member| member.client_ur_ls);
     let mut urls: Vec<String> = urls.collect();
     urls.sort();
@@ -83,16 +83,17 @@ fn print(member: &etcdserverpb::Member) -> String {
 fn show(member: &Member, what: &str) -> Result<Response<Body>, HttpError> {
     let text = match what {
         "" => {
-            let members = member.node.machine().member_list();
+            let members = member.node.query_local(|it| it.member_list());
             let members: Vec<String> = members.iter().map(print).collect();
             format!("{{\"members\":[{}]}}\n", members.join(","))
         }
         "leader" => {
             let leader = member.node.status().leader;
-            let machine = member.node.machine();
-            let leader = machine.cluster.member(leader);
+            let leader = member
+                .node
+                .query_local(|it| it.cluster.member(leader).map(print));
             let no_leader = (StatusCode::SERVICE_UNAVAILABLE, "During election".into());
-            print(leader.ok_or(no_leader)?) + "\n"
+            leader.ok_or(no_leader)? + "\n"
         }
         _ => return Err((StatusCode::NOT_FOUND, "Not found".into())),
     };
@@ -157,7 +158,7 @@ async fn change(member: &Member, id: &str, change: Change, new_id: u64) -> Resul
 
 fn missing(member: &Member, id: &str) -> HttpError {
     let number = u64::from_str_radix(id, 16).unwrap_or(0);
-    match member.node.machine().cluster.is_removed(number) {
+    match member.node.query_local(|it| it.cluster.is_removed(number)) {
         true => (
             StatusCode::GONE,
             format!("Member permanently removed: {id}"),

@@ -134,7 +134,9 @@ async fn v3_auth_permits(
     credentials: &Credentials,
     is_about_members: bool,
 ) -> bool {
-    if !member.node.machine().auth.is_enabled() || auth::is_enabled(member) && !is_about_members {
+    if !member.node.query_local(|it| it.auth.is_enabled())
+        || auth::is_enabled(member) && !is_about_members
+    {
         return true;
     }
     let Ok(who) = member.identify(credentials).await else {

@@ -112,7 +112,7 @@ fn may_write_entry(member: &Member, path: &str) -> bool {
         return false;
     };
     let directory = format!("{}{DIRECTORY}/{token}", v2::KEYS);
-    let names = member.node.machine().v2.names(&directory);
+    let names = member.node.query_local(|it| it.v2.names(&directory));
     let is_member = !name.is_empty() && !name.starts_with('_');
     is_member && (names.len() as u64 <= MAX_MEMBERS || names.iter().any(|it| *it == name))
 }
@@ -121,7 +121,7 @@ fn may_write_entry(member: &Member, path: &str) -> bool {
 async fn token_exists(member: &Member, path: &str) -> bool {
     let token = path.split('/').nth(1).unwrap_or_default();
     let size = format!("{}{DIRECTORY}/{token}/_config/size", v2::KEYS);
-    let is_known = || member.node.machine().v2.read(&size).is_some();
+    let is_known = || member.node.query_local(|it| it.v2.read(&size).is_some());
     is_known() || member.node.read_index().await.is_ok() && is_known()
 }
 
@@ -139,7 +139,7 @@ async fn create(member: &Member, request: &BufferedRequest, remote: &Remote) -> 
         return error(StatusCode::BAD_REQUEST, &text);
     };
     let registry = format!("{}{DIRECTORY}", v2::KEYS);
-    if member.node.machine().v2.names(&registry).len() >= MAX_CLUSTERS {
+    if member.node.query_local(|it| it.v2.names(&registry).len()) >= MAX_CLUSTERS {
         let text = "too many discovery URLs were created in the last week; try again later";
         return error(StatusCode::SERVICE_UNAVAILABLE, text);
     }

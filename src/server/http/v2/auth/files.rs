@@ -15,12 +15,15 @@ use crate::v2::store::auth_path;
 pub const ENABLED_FILE: &str = "enabled";
 
 pub fn read(member: &Member, name: &str) -> Option<String> {
-    let machine = member.node.machine();
-    machine.v2.read(&auth_path(name)).map(str::to_string)
+    member
+        .node
+        .query_local(|it| it.v2.read(&auth_path(name)).map(str::to_string))
 }
 
 pub fn names(member: &Member, directory: &str) -> Vec<String> {
-    member.node.machine().v2.names(&auth_path(directory))
+    member
+        .node
+        .query_local(|it| it.v2.names(&auth_path(directory)))
 }
 
 pub fn is_enabled(member: &Member) -> bool {

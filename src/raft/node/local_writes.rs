@@ -1,0 +1,56 @@
+//! Changes to the state machine that are not in the log. Each member decides on its own when to make them.
+//!
+//! Each method holds the store's lock for writing until it returns. Lease renewals are in `leases.rs`.
+
+use std::time::Instant;
+
+use super::Node;
+use crate::metrics;
+use crate::mvcc::HashKv;
+use crate::mvcc::Progress;
+use crate::proto::etcdserverpb::LeaseCheckpoint;
+use crate::runtime::clock::Uptime;
+
+impl Node {
+    /// Deletes one batch of at most `records` compacted records. Returns the progress, and the revision of the last
+    /// finished compaction.
+    pub fn reclaim_slice(&self, records: usize) -> (Progress, i64) {
+        let mut machine = self.machine_mut();
+        let held = Instant::now();
+        let (batch, progress) = machine.store.compact_at_most(records);
+        metrics::DB_COMPACTION_KEYS.inc_by(batch.writes.len() as u64);
+        let applied = machine.applied().map_or(0, |applied| applied.index);
+        // Write the batch before the lock is released, so that it stays in order with the writes of applied entries.
+        if !batch.is_empty() {
+            self.tables().write(batch, applied);
+        }
+        metrics::INDEX_COMPACTION_PAUSE.observe(held.elapsed().as_secs_f64() * 1e3);
+        (progress, machine.store.compaction_finished())
+    }
+
+    /// Stores the hash of a pending compaction, which members compare to detect corruption.
+    pub fn record_compaction_hash(&self, hash: HashKv) {
+        self.machine_mut().store.compaction_hashed(hash);
+    }
+
+    /// Remembers a hash that was computed for a request, so that it can be returned again.
+    pub fn record_answered_hash(&self, hash: HashKv) {
+        self.machine_mut().store.hash_answered(hash);
+    }
+
+    /// Returns up to `limit` lease checkpoints that are due at `now`. The caller proposes them.
+    pub fn take_lease_checkpoints(&self, now: Uptime, limit: usize) -> Vec<LeaseCheckpoint> {
+        self.machine_mut().lessor.take_checkpoints(now, limit)
+    }
+
+    /// Limits the value cache, to enforce `--memory-limit`. See [`crate::mvcc::Store::limit_cache`].
+    pub fn limit_cache(&self, percent: usize) -> usize {
+        self.machine_mut().store.limit_cache(percent)
+    }
+
+    /// Lets a test outside this module change the state machine under the store's lock.
+    #[cfg(test)]
+    pub fn change_local(&self, change: impl FnOnce(&mut crate::machine::Machine)) {
+        change(&mut self.machine_mut());
+    }
+}
