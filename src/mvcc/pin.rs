@@ -26,7 +26,8 @@ impl Pin {
         self.pins.void.load(Ordering::Acquire)
     }
 
-    /// Fails if a snapshot may have replaced the store. For readers that cannot continue in the new store.
+    /// Returns a `DataReplaced` error if a snapshot may have replaced the store since this pin was created. A read that
+    /// cannot continue in the new store calls this, so that it never mixes data from both stores.
     pub fn check(&self) -> Result<(), Error> {
         match self.is_void() {
             true => Err(Unlisted::DataReplaced.into()),

@@ -85,8 +85,9 @@ impl Tail {
         }))
     }
 
-    /// Like [`Tail::read_back`], but from the history, where each event is encoded once for all watchers. `None` if the
-    /// history does not reach back to `from`.
+    /// Reads revisions `from..=upto` from the in-memory history, with the same limits as [`Tail::read_back`]. Watchers
+    /// share these events, so each is encoded only once. Returns the events and the next revision to read, or `None` if
+    /// the history does not contain revision `from`.
     fn recent(
         &self,
         from: i64,

@@ -48,7 +48,8 @@ pub struct Failures {
     given_up: Option<(Fault, Uptime)>,
     /// The last delay between two snapshot transfers; zero after a complete transfer.
     pause: Duration,
-    /// The number of engines that have leaked their buffers after a disk error.
+    /// The number of transfers in which a disk error made the snapshot's storage engine leak memory. The member stops
+    /// when this reaches `MAX_LOST_ENGINES`.
     lost: u32,
 }
 

@@ -264,8 +264,9 @@ impl<E: Engine> View for Packed<E> {
         let (main, sub) = revision(from);
         let mut next = from.to_vec();
         if !main.is_multiple_of(SLOTS as u64) || sub > 0 {
-            // Two blocks can begin before `from` and still hold records in the range: the block with the first change
-            // of this transaction, and a block with its further changes.
+            // A block is stored under its first revision, so a scan that starts at `from` can miss two blocks with
+            // records in the range. Read the block that holds sub revision 0 of `main` directly. If `from` has a later
+            // sub revision, move the start of the scan back to the block that holds that sub revision.
             let (first, _) = BlockId::of(main, 0);
             if let Some(block) = self.block(first)? {
                 merge.unpack(first, &block);

@@ -321,7 +321,8 @@ fn trailer_crc(sector: &[u8]) -> u32 {
     u32::from_le_bytes(sector[BODY + 12..SECTOR].try_into().expect("4 bytes"))
 }
 
-/// Copies the body of whole sectors to `body`, without the trailers.
+/// Replaces the contents of `body` with the data in `sectors`, without the trailer that ends each sector. An incomplete
+/// last sector is ignored.
 pub fn body_of(sectors: &[u8], body: &mut Vec<u8>) {
     body.clear();
     for sector in sectors.chunks_exact(SECTOR) {
