@@ -642,7 +642,7 @@ fn measure(what: &str, count: usize, mut work: impl FnMut(usize)) {
 
 /// Run with `cargo test --release --lib index::tests::figures -- --ignored --nocapture`.
 #[test]
-#[ignore = "a measurement of a million keys, for a release build"]
+#[ignore = "benchmark with a million keys; run it in a release build"]
 fn figures() {
     for in_order in [true, false] {
         let count = 1_000_000;

@@ -96,7 +96,7 @@ fn read(tables: &Tables) -> storage::Result<Contents> {
 }
 
 #[test]
-#[ignore = "run by the others, in a process of its own"]
+#[ignore = "child process of the other durability tests"]
 fn writer() {
     let name = std::env::var("KV_TEST_ENGINE").expect("KV_TEST_ENGINE says which");
     let dir = std::env::var_os("KV_TEST_DIR").expect("KV_TEST_DIR says where");

@@ -82,7 +82,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-#[ignore = "writes a copy of the tree with all mistakes in it to KV_MISTAKES_DIR"]
+#[ignore = "writes a source tree with all injected bugs to KV_MISTAKES_DIR: make mistakes"]
 fn inject_into_a_copy() {
     let to = std::env::var("KV_MISTAKES_DIR").expect("KV_MISTAKES_DIR says where");
     let to = Path::new(&to);
@@ -107,7 +107,7 @@ fn inject_into_a_copy() {
 
 /// At most 5% of the bugs may go undetected.
 #[test]
-#[ignore = "needs the copy in which they are made"]
+#[ignore = "needs the source tree with the injected bugs: make mistakes"]
 fn simulation_detects_injected_bugs() {
     let seeds = number("KV_SIM_SEEDS").unwrap_or(SEEDS);
     let (bugs, missed) = (all(), AtomicU64::new(0));

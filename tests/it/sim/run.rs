@@ -96,7 +96,7 @@ fn same_seed_gives_the_same_trace() {
 }
 
 #[test]
-#[ignore = "run by the others, in a process of its own"]
+#[ignore = "child process of the other simulation tests; needs KV_SIM_SEED"]
 fn one_seed() {
     let seed = number("KV_SIM_SEED").expect("KV_SIM_SEED says which");
     let verbose = std::env::var_os("KV_SIM_QUIET").is_none();

@@ -20,7 +20,7 @@ fn write(index: u64) -> Batch {
 }
 
 #[test]
-#[ignore = "run by a_full_disk_ends_the_writer_with_one_error, under a limit"]
+#[ignore = "child process of a_full_disk_ends_the_writer_with_one_error, with a file size limit"]
 fn fill_up() {
     let Some((kind, dir)) = helper_arguments() else {
         return;

@@ -39,7 +39,7 @@ fn revision_key(revision: u64) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "run by memory_and_disk_stay_bounded, in a process of its own"]
+#[ignore = "child process of memory_and_disk_stay_bounded"]
 fn grow() {
     let Some((kind, dir)) = helper_arguments() else {
         return;
@@ -99,7 +99,7 @@ fn grow() {
 }
 
 #[test]
-#[ignore = "run by memory_does_not_grow_with_the_data, in a process of its own"]
+#[ignore = "child process of memory_does_not_grow_with_the_data"]
 fn fill() {
     let Some((kind, dir)) = helper_arguments() else {
         return;

@@ -44,7 +44,7 @@ fn applied(view: &dyn View) -> u64 {
 }
 
 #[test]
-#[ignore = "run and killed by a_killed_writer_loses_nothing_that_was_flushed"]
+#[ignore = "child process of a_killed_writer_loses_nothing_that_was_flushed, which kills it"]
 fn writer() {
     let Some((kind, dir)) = helper_arguments() else {
         return;

@@ -4,7 +4,7 @@ use super::*;
 use crate::storage::engine::marker::EngineFiles;
 
 #[test]
-#[ignore = "run by a_panic_of_an_engine_names_its_files, in a process of its own"]
+#[ignore = "child process of a_panic_of_an_engine_names_its_files"]
 fn panic() {
     let Some((kind, dir)) = helper_arguments() else {
         return;

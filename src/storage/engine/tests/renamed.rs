@@ -12,7 +12,7 @@ use super::super::redb::Redb;
 use super::*;
 
 #[test]
-#[ignore = "run by writes_after_a_failed_compaction_are_durable, under a limit"]
+#[ignore = "child process of writes_after_a_failed_compaction_are_durable, with an open file limit"]
 fn compact_and_write() {
     let Some((_, dir)) = helper_arguments() else {
         return;
