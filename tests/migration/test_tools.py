@@ -69,7 +69,9 @@ class Tools(Test):
         self.assertLessEqual(logins(cluster) - before, 3)
 
     def doctor(self, cluster):
-        conditions = lambda: {it["condition"]: it for it in cluster.json("doctor", codes=[0, 1])["findings"]}
+        # A member on a loopback address gets the password only if --endpoints names it.
+        report = lambda: cluster.json("doctor", cluster.endpoints(), codes=[0, 1])
+        conditions = lambda: {it["condition"]: it for it in report()["findings"]}
         found = conditions()
         self.assertIn("expires in 20 days", found["certificate"]["problem"])
         self.assertFalse({"not-compared", "no-redundancy", "nearly-full"} & set(found), found)
