@@ -28,6 +28,7 @@ use crate::raft::state::install::Installer;
 use crate::raft::state::schedule::SnapshotSchedule;
 use crate::raft::state::snapshot::Incoming;
 use crate::raft::state::space::Space;
+use crate::raft::state::space::Writes;
 use crate::raft::state::waiters::Waiters;
 
 pub struct Components {
@@ -67,6 +68,7 @@ impl Components {
             clock: environment.clock.clone(),
             fatal: environment.fatal.clone(),
             failures: Mutex::default(),
+            writes: Writes::default(),
         };
         let installer = Installer {
             applier: applier.clone(),

@@ -78,6 +78,8 @@ struct Watchdog {
     threads: Wait,
     apply: Wait,
     engine: Wait,
+    /// The engine of an incoming snapshot.
+    snapshot: Wait,
     /// One empty task for each monitored thread. If a task has not finished by the next stall check, its thread has
     /// made no progress.
     probes: Vec<Task>,
@@ -96,6 +98,8 @@ impl Watchdog {
         let is_behind = node.is_behind() && (is_running || node.stall() == Some(Stall::Apply));
         let (log, tables) = (node.log(), node.tables());
         let flush = self.engine.check(tables.is_flushing(), tables.flushed());
+        let (is_writing, written) = node.installer().space.writes.progress();
+        let flush = flush.max(self.snapshot.check(is_writing, written));
         let waits = [
             (Stall::Log, self.log.check(log.is_writing(), log.durable())),
             (Stall::Thread, self.threads.check(!is_responding, 0)),
@@ -127,6 +131,17 @@ impl Node {
         };
         let tasks = self.supervisor().group(Group::Stalls);
         tasks.spawn_on("stalls", &self.threads().monitor, check);
+    }
+
+    /// Runs the checks of one minute without pauses, and returns the result of the last one.
+    #[cfg(test)]
+    pub(in crate::raft) async fn stall_after_a_minute(&self) -> Option<Stall> {
+        let mut watchdog = Watchdog::default();
+        for _ in 0..60_000 / CHECK_INTERVAL.as_millis() {
+            watchdog.check(self);
+            tokio::task::yield_now().await;
+        }
+        watchdog.check(self).stall
     }
 
     fn report(&self, now: Progress) {

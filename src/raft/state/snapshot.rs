@@ -165,7 +165,8 @@ impl Receiver {
         tables.write(batch, index);
         if self.offset - self.synced >= SYNC_BYTES {
             let timer = metrics::SNAP_DB_FSYNC.start_timer();
-            tables.flush().map_err(|fault| self.space.lose(fault))?;
+            let flushed = self.space.writes.track(|| tables.flush());
+            flushed.map_err(|fault| self.space.lose(fault))?;
             timer.observe_duration();
             // Check the free disk space only after the flush. If a write has already failed, the flush must report it
             // first, so that `Space::lose` counts the failed engine.
@@ -187,7 +188,8 @@ impl Receiver {
         let meta = meta(&machine)
             .map_err(|error| Fault::damaged("received snapshot", error.to_string()))?;
         let timer = metrics::SNAP_DB_FSYNC.start_timer();
-        let ready = self.successor.finish();
+        let successor = self.successor;
+        let ready = self.space.writes.track(|| successor.finish());
         let ready = ready.map_err(|fault| self.space.lose(fault))?;
         self.space.reset_delay();
         timer.observe_duration();

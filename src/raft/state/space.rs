@@ -6,6 +6,8 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -39,6 +41,30 @@ pub struct Space {
     /// The failures of earlier snapshot transfers. They need a lock, because one transfer may end while the next one
     /// begins.
     pub failures: Mutex<Failures>,
+    pub writes: Writes,
+}
+
+/// Counts the disk writes for incoming snapshots, so that the stall checks detect a write that hangs.
+#[derive(Default)]
+pub struct Writes {
+    begun: AtomicU64,
+    ended: AtomicU64,
+}
+
+impl Writes {
+    /// Runs `write`. Its size must not depend on the size of the snapshot, or a large snapshot would count as a stall.
+    pub fn track<T>(&self, write: impl FnOnce() -> T) -> T {
+        self.begun.fetch_add(1, Ordering::Relaxed);
+        let result = write();
+        self.ended.fetch_add(1, Ordering::Relaxed);
+        result
+    }
+
+    /// Returns whether a write is in progress, and how many writes have ended.
+    pub fn progress(&self) -> (bool, u64) {
+        let ended = self.ended.load(Ordering::Relaxed);
+        (self.begun.load(Ordering::Relaxed) > ended, ended)
+    }
 }
 
 /// The failures of earlier snapshot transfers.
@@ -63,8 +89,8 @@ impl Space {
             return Err(fault.clone());
         }
         self.check(0)?;
-        let successor = Successor::create(self.engine, self.disk.clone(), &self.dir);
-        successor.map_err(|fault| self.lose(fault))
+        let create = || Successor::create(self.engine, self.disk.clone(), &self.dir);
+        self.writes.track(create).map_err(|fault| self.lose(fault))
     }
 
     /// Aborts the transfer if disk space is low. `bytes` is the amount received so far, for the error message.
@@ -135,6 +161,7 @@ mod tests {
             clock: clock.clone(),
             fatal,
             failures: Mutex::default(),
+            writes: Writes::default(),
         }
     }
 

@@ -153,6 +153,34 @@ async fn snapshot_is_not_installed_before_the_log_is_durable() {
     node.shutdown().await;
 }
 
+/// The member gets no entries meanwhile, so its own log and engine are idle.
+#[tokio::test]
+async fn disk_that_hangs_while_a_snapshot_is_received_is_a_stall() {
+    let (scratch, held) = (Scratch::new(), Held::default());
+    let (mut environment, _) = environment();
+    environment.disk = Arc::new(held.clone());
+    let node = Node::start(scratch.options(Kind::Memory), environment).await;
+    let node = node.expect("the member starts");
+    put_at(&node, "k", "v").await;
+    node.tables().flush().expect("flushed");
+    let receiver = node.installer().receive("2");
+    let mut receiver = receiver.expect("space for both engines");
+
+    held.flushes.store(true, Ordering::SeqCst);
+    receiver.push(0, &export(&node)).expect("a valid snapshot");
+    let finished = tokio::task::spawn_blocking(move || receiver.finish().is_ok());
+    retry("the stall is detected", async || {
+        let stall = node.stall_after_a_minute().await;
+        stall.filter(|stall| *stall == Stall::Engine)
+    })
+    .await;
+
+    held.flushes.store(false, Ordering::SeqCst);
+    assert!(finished.await.expect("no panic"));
+    assert_ne!(node.stall_after_a_minute().await, Some(Stall::Engine));
+    node.shutdown().await;
+}
+
 /// A shutdown does not wait for the thread that writes a snapshot, so that thread must hold the directory lock.
 #[tokio::test]
 async fn directory_stays_locked_while_a_snapshot_is_written() {
