@@ -10,6 +10,7 @@ use std::time::Duration;
 use std::time::Instant;
 
 use futures_util::FutureExt;
+use tokio_util::sync::CancellationToken;
 use tracing::error;
 use tracing::info;
 use tracing::warn;
@@ -68,7 +69,7 @@ const LOCK_WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// descriptors for connections.
 const RESERVED_FILES: u64 = 150;
 
-/// After a signal, the time that a stalled member gets to shut down cleanly before the process exits.
+/// The time that a stalled member gets to shut down cleanly before the process exits.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
 /// The time for a clean shutdown after `SHUTDOWN_GRACE` has passed, if the member is not stalled. Their sum stays below
@@ -82,7 +83,8 @@ pub async fn run(configured: Configured, threads: Threads) -> Result<ShutdownCau
     if is_proxy {
         return old_proxy::run(&config, None, &mut signals).await;
     }
-    let watched = exit_on_signal_if_stalled(&threads)?;
+    let stopping = CancellationToken::new();
+    let watched = exit_if_shutdown_hangs(&threads, stopping.clone())?;
     let directories = Directories::of(&config);
     repair::prepare(&config, &directories);
     // A signal interrupts every wait during startup.
@@ -116,6 +118,7 @@ pub async fn run(configured: Configured, threads: Threads) -> Result<ShutdownCau
         fault = running.serve(sockets.client, sockets.client_http) => Err(fault),
         fault = directories.restart_if_covered() => Err(fault),
     };
+    stopping.cancel();
     tokio::select! {
         () = running.stop() => ended,
         // A second signal skips the graceful shutdown.
@@ -125,14 +128,23 @@ pub async fn run(configured: Configured, threads: Threads) -> Result<ShutdownCau
 
 /// Makes the monitor thread end the process if the shutdown hangs, waiting for the disk or the main thread. As in a
 /// crash, no acknowledged write is lost. The caller puts the node into the returned cell once it has started.
-fn exit_on_signal_if_stalled(threads: &Threads) -> Result<Arc<OnceLock<Node>>, Fault> {
+///
+/// The deadline starts with a signal, or when `stopping` is cancelled after a fault or a removal.
+fn exit_if_shutdown_hangs(
+    threads: &Threads,
+    stopping: CancellationToken,
+) -> Result<Arc<OnceLock<Node>>, Fault> {
     let _on_monitor = threads.monitor.enter();
     let mut signals = Signals::new().map_err(Fault::no_resource)?;
     let watched = Arc::new(OnceLock::<Node>::new());
     let node = watched.clone();
     // Detach the task that enforces the shutdown deadline: it must outlive every component whose shutdown can hang.
     task::detach("shutdown deadline", async move {
-        let ending = signals.next().await;
+        let signal = tokio::select! {
+            biased;
+            signal = signals.next() => Some(signal),
+            () = stopping.cancelled() => None,
+        };
         tokio::time::sleep(SHUTDOWN_GRACE).await;
         let reason = match node.get() {
             None => "the startup is waiting for the disk".to_string(),
@@ -142,10 +154,13 @@ fn exit_on_signal_if_stalled(threads: &Threads) -> Result<Arc<OnceLock<Node>>, F
             },
         };
         error!(
-            signal = ending.name(),
+            signal = signal.map(ShutdownCause::name),
             "{reason}; exiting without a clean shutdown"
         );
-        ending.end_process();
+        // A signal may also have arrived since the deadline started.
+        if let Some(signal) = signal.or_else(|| signals.next().now_or_never()) {
+            signal.end_process();
+        }
         std::process::exit(1);
     });
     Ok(watched)

@@ -6,17 +6,20 @@ use std::time::Duration;
 use std::time::Instant;
 
 use kv::proto::etcdserverpb::DeleteRangeRequest;
+use kv::proto::etcdserverpb::MemberRemoveRequest;
 use kv::proto::etcdserverpb::PutRequest;
 use kv::proto::etcdserverpb::RangeRequest;
 use kv::proto::etcdserverpb::RequestOp;
 use kv::proto::etcdserverpb::StatusRequest;
 use kv::proto::etcdserverpb::TxnRequest;
+use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::request_op::Request;
 
 use crate::cluster::added;
 use crate::cluster::count;
+use crate::cluster::member_id;
 use crate::cluster::put;
 use crate::fuse_disk::LossyDisk;
 use crate::proxy_cluster::leader;
@@ -194,6 +197,36 @@ async fn member_obeys_sigterm_if_a_read_hangs_during_startup() {
     let status = server.wait_exit(Duration::from_secs(60));
     assert_eq!(status.signal(), Some(15));
     assert!(server.log().contains("exiting without a clean shutdown"));
+}
+
+#[tokio::test]
+async fn removed_member_with_a_hanging_disk_exits_without_a_signal() {
+    let dir = TempDir::new("hang");
+    let flags = ["--strict-reconfig-check=false"];
+    let prepare = |number| Server::prepare_member(dir.path(), number, &flags);
+    let mut servers: Vec<Server> = (0..3).map(prepare).collect();
+    let Some(disk) = with_log_disk(&dir, &mut servers[0]) else {
+        return;
+    };
+    let mut servers = Server::found(servers);
+    let id = member_id(&servers[0]).await.expect("it runs");
+
+    let hang = disk.hang();
+    eventually("another leader", async || {
+        let is_written = put(&servers[1], "during").await.is_ok();
+        is_written && leader(&servers).await != 0
+    })
+    .await;
+    let mut cluster = ClusterClient::new(servers[1].channel());
+    let removed = cluster.member_remove(MemberRemoveRequest { id }).await;
+    removed.expect("two members remain");
+    servers[0].logged("exiting without a clean shutdown").await;
+
+    drop(hang);
+    let status = servers[0].wait_exit(Duration::from_secs(60));
+    assert_eq!(status.code(), Some(1));
+    // Stop the servers before the disk is unmounted.
+    drop(servers);
 }
 
 #[tokio::test]
