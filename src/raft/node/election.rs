@@ -139,12 +139,20 @@ impl Node {
 
     /// Begins a leadership transfer, without waiting for it.
     pub(in crate::raft) async fn hand_over(&self, to: u64) -> Result<(), ApiError> {
-        // Take the permit for membership changes: if the target were removed now, openraft would wait for it
-        // forever and accept no writes. A stalled member continues without the permit. The permit may never be released
-        // then, but no membership change can begin either.
+        // Take the permit for membership changes: if the last other voter were removed now, openraft would wait for it
+        // forever and accept no writes. A stalled member continues without the permit, which may never be released.
         let no_change =
             tokio::time::timeout(self.timing().election, self.changing().acquire()).await;
-        if no_change.is_err() && self.stall().is_none() || !self.has_vote(to) {
+        if no_change.is_err() && self.stall().is_none() {
+            return Err(ApiError::BadLeaderTransferee);
+        }
+        // Ask openraft instead of reading its reports. A cancelled removal has released the permit, but may still be in
+        // openraft's queue. openraft handles requests in order, and rejects removals once it has begun the transfer.
+        let is_voter = self.raft().with_raft_state(move |state| {
+            let mut voters = state.membership_state.effective().voter_ids();
+            voters.any(|id| id == to)
+        });
+        if !is_voter.await.map_err(|_| ApiError::Stopped)? {
             return Err(ApiError::BadLeaderTransferee);
         }
         let term = self.leading_term().ok_or(ApiError::NotLeader)?;

@@ -74,6 +74,36 @@ async fn leadership_is_not_transferred_to_a_stopped_or_unknown_member() {
     net.stop(leader).await;
 }
 
+/// The client cancels the removal while it is in openraft's queue. A transfer would then block all writes for ever.
+#[tokio::test]
+async fn leadership_is_not_transferred_to_a_member_whose_removal_is_queued() {
+    let (scratch, net) = (Scratch::new(), Net::default());
+    let lenient = |options: &mut Options| {
+        long_election_timeout(options);
+        options.rules.strict = false;
+    };
+    let mut nodes = net.found_with(&scratch, 2, lenient).await;
+    let leader = nodes.remove(leader(&nodes).await);
+    let target = nodes.remove(0);
+    put_at(&leader, "k", "v").await;
+
+    let (resume, paused) = std::sync::mpsc::channel::<()>();
+    let pause = leader.raft().external_request(move |_| {
+        paused.recv().ok();
+    });
+    pause.await.expect("openraft is running");
+    let removed = leader.change_members(removal(&target)).now_or_never();
+    assert!(removed.is_none(), "{removed:?}");
+    let resumed = async move { drop(resume) };
+    let (refused, ()) = tokio::join!(leader.hand_over(id(&target)), resumed);
+
+    assert_eq!(refused, Err(ApiError::BadLeaderTransferee));
+    put_at(&leader, "k", "w").await;
+    for node in [target, leader] {
+        net.stop(node).await;
+    }
+}
+
 /// The target of the leadership transfer responds to pings, but no longer accepts entries.
 #[tokio::test]
 async fn leadership_is_not_transferred_to_a_lagging_member() {
