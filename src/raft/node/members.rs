@@ -236,7 +236,7 @@ impl Node {
     /// Validates a membership change in etcd's order: the checks of `--strict-reconfig-check` come first. As in etcd,
     /// the flag of the member that received the request applies. For a promotion, the leader's flag applies, because
     /// etcd forwards promotions to the leader.
-    fn check_change(&self, change: &MemberChange) -> Result<(), Error> {
+    pub(in crate::raft) fn check_change(&self, change: &MemberChange) -> Result<(), Error> {
         let (rules, is_strict) = (self.rules(), !change.skip_strict_check);
         // Call `connected` before locking the state machine, because `connected` takes the same lock.
         let connected = self.connected();
@@ -322,8 +322,7 @@ impl Node {
         connected: usize,
     ) -> Result<(), Error> {
         let own = format!("{:x}", self.identity().member_id);
-        let itself = id == self.identity().member_id;
-        let linked = itself || self.peers().is_active(id);
+        let linked = self.responds(id);
         let mut safe = cluster.strict_remove(id, linked, connected);
         if safe.is_ok() && linked && self.is_needed_for_quorum(id) {
             safe = Err(ApiError::Unhealthy);
@@ -344,20 +343,24 @@ impl Node {
     /// lost its data. The majority is needed because the new membership takes effect as soon as it is appended, and
     /// must then be committed.
     fn can_replace(&self, id: u64) -> bool {
-        let own = self.identity().member_id;
-        let answers = |id: u64| id == own || self.peers().is_active(id);
         let voters: Vec<u64> = self.raft().voter_ids().collect();
-        let others = voters.iter().filter(|voter| **voter != id);
-        !answers(id) && others.filter(|voter| answers(**voter)).count() > voters.len() / 2
+        !self.responds(id) && self.majority_responds(&voters)
     }
 
     /// Returns true if `id` votes, and no majority of the other Raft voters responds. etcd's check is not enough: it also
     /// counts members that are still joining, and these cannot get their vote before the removal is committed.
-    pub(in crate::raft) fn is_needed_for_quorum(&self, id: u64) -> bool {
-        let own = self.identity().member_id;
+    fn is_needed_for_quorum(&self, id: u64) -> bool {
         let (removed, others): (Vec<_>, Vec<_>) = self.raft().voter_ids().partition(|it| *it == id);
-        let answers = |id: &&u64| **id == own || self.peers().is_active(**id);
-        !removed.is_empty() && others.iter().filter(answers).count() <= others.len() / 2
+        !removed.is_empty() && !self.majority_responds(&others)
+    }
+
+    fn majority_responds(&self, voters: &[u64]) -> bool {
+        voters.iter().filter(|id| self.responds(**id)).count() > voters.len() / 2
+    }
+
+    /// Returns true for this member, and for a member that responds to pings.
+    fn responds(&self, id: u64) -> bool {
+        id == self.identity().member_id || self.peers().is_active(id)
     }
 
     /// Counts the voters with a healthy link, including this member.

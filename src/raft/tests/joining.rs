@@ -613,7 +613,7 @@ async fn join(scratch: &Scratch, net: &Net, leader: &Node) -> Node {
 #[tokio::test]
 async fn removal_is_rejected_if_the_quorum_would_need_a_joining_member() {
     let (scratch, net) = (Scratch::new(), Net::default());
-    // The founders do not publish their names here, so etcd's check would count them as not started.
+    // Skip the strict check for the addition. The removal asks for it.
     let lenient = |options: &mut Options| {
         long_election_timeout(options);
         options.rules.strict = false;
@@ -627,7 +627,26 @@ async fn removal_is_rejected_if_the_quorum_would_need_a_joining_member() {
     // While this lock is held, no member is promoted to voter.
     let changing = leader.changing().acquire().await.expect("never closed");
     let joining = join(&scratch, &net, &leader).await;
-    assert!(!leader.is_needed_for_quorum(id(&removed)));
+    // etcd's own check passes from here on: it counts three members as started and connected.
+    for node in [&leader, &removed, &joining] {
+        let named = Command::ClusterMemberAttrSet(kvpb::ClusterMemberAttrSetRequest {
+            member_id: id(node),
+            member_attributes: Some(kvpb::Attributes {
+                name: format!("{:x}", id(node)),
+                client_urls: Vec::new(),
+            }),
+            start: node.start_number(),
+        });
+        let published = leader.propose(named, Caller::default()).await;
+        published.expect("there is a quorum");
+    }
+    let is_settled = |node: &Node| leader.peers().is_settled(id(node), leader.clock().uptime());
+    until("they are connected", || {
+        is_settled(&removed) && is_settled(&joining)
+    })
+    .await;
+    let check = || leader.check_change(&removal(&removed));
+    check().expect("the other two founders are a quorum");
 
     let failed_id = id(&failed);
     net.stop(failed).await;
@@ -635,10 +654,14 @@ async fn removal_is_rejected_if_the_quorum_would_need_a_joining_member() {
         !leader.peers().is_active(failed_id)
     })
     .await;
-    assert!(leader.is_needed_for_quorum(id(&removed)));
+    let refused = check();
+    assert!(
+        matches!(refused, Err(Error::Api(ApiError::Unhealthy))),
+        "{refused:?}"
+    );
     drop(changing);
     until("the member is a voter", || leader.has_vote(77)).await;
-    assert!(!leader.is_needed_for_quorum(id(&removed)));
+    check().expect("the leader and the new voter are a quorum");
     for node in [leader, removed, joining] {
         net.stop(node).await;
     }
