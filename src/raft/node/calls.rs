@@ -29,6 +29,7 @@ use crate::net::memory::BUDGET;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::net::memory::SMALL_BYTES;
+use crate::proto::kvpb::Proposal;
 use crate::raft::log::entry;
 use crate::raft::log::entry::Batch;
 use crate::raft::propose::queue::Pending;
@@ -93,10 +94,11 @@ impl Node {
         submitted.unwrap_or_else(|| Err(ApiError::Stopped.into()))
     }
 
-    async fn submit(&self, command: Command, caller: Caller) -> Result<Unfilled, Error> {
+    /// Fails if this member is stopping, is too far behind, or lacks the disk space or memory for the command.
+    fn admit(&self, command: &Command) -> Result<(), ApiError> {
         let inner = &self.0;
         if inner.tasks.stop.is_cancelled() {
-            return Err(ApiError::Stopped.into());
+            return Err(ApiError::Stopped);
         }
         let applied = inner.state.index();
         // Revoking a lease frees resources, so revocations have a higher backlog limit.
@@ -108,16 +110,24 @@ impl Node {
         // response.
         let is_blocked = inner.state.is_blocked.load(Ordering::Relaxed);
         if is_blocked || inner.log.committed().saturating_sub(applied) > most {
-            return Err(ApiError::TooManyRequests.into());
+            return Err(ApiError::TooManyRequests);
         }
-        if self.lacks_space() && command::cost(&command) > 0 {
-            return Err(ApiError::NoSpace.into());
+        if self.lacks_space() && command::cost(command) > 0 {
+            return Err(ApiError::NoSpace);
         }
-        if BUDGET.is_full() && command::cost(&command) > 0 {
-            return Err(ApiError::TooManyRequests.into());
+        if BUDGET.is_full() && command::cost(command) > 0 {
+            return Err(ApiError::TooManyRequests);
         }
-        let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
-        loaded.await.map_err(|_| ApiError::Timeout)??;
+        Ok(())
+    }
+
+    /// Returns the proposal for a command, and the most bytes that applying it writes. Fails if it is too large.
+    fn build_proposal(
+        &self,
+        command: Command,
+        caller: Caller,
+    ) -> Result<(Proposal, usize), ApiError> {
+        let inner = &self.0;
         let kept = (command::kept(&command) as usize).saturating_mul(inner.max_request_bytes);
         let copied = match &command {
             Command::V2(request) => self.machine().v2.copied_bytes(request),
@@ -130,9 +140,18 @@ impl Node {
         let proposal = inner.requests.proposal(command, caller);
         let length = proposal.request.as_ref().map_or(0, Message::encoded_len);
         if length.saturating_sub(extra) > inner.max_request_bytes {
-            return Err(ApiError::RequestTooLarge.into());
+            return Err(ApiError::RequestTooLarge);
         }
         let written = length + copied + kept.min(mvcc::values::MAX_BYTES);
+        Ok((proposal, written))
+    }
+
+    async fn submit(&self, command: Command, caller: Caller) -> Result<Unfilled, Error> {
+        let inner = &self.0;
+        self.admit(&command)?;
+        let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
+        loaded.await.map_err(|_| ApiError::Timeout)??;
+        let (proposal, written) = self.build_proposal(command, caller)?;
         let _in_flight = inner.log.sole_voter.in_flight();
         let (waiter, answer) = oneshot::channel();
         let start = inner.clock.uptime();
