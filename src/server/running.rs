@@ -293,15 +293,10 @@ impl Running {
     /// listeners.
     pub async fn stop(self) {
         let (config, node) = (&self.member.config, &self.member.node);
-        let about = || {
-            let urls = |urls: &[Url]| raw(urls.iter().map(Url::to_string).collect::<Vec<_>>());
-            (
-                config.data_dir.display().to_string(),
-                urls(&config.advertise_peer),
-                urls(&config.advertise_client),
-            )
-        };
-        let (dir, peer_urls, client_urls) = about();
+        let urls = |urls: &[Url]| raw(urls.iter().map(Url::to_string).collect::<Vec<_>>());
+        let dir = config.data_dir.display().to_string();
+        let peer_urls = urls(&config.advertise_peer);
+        let client_urls = urls(&config.advertise_client);
         info!(
             name = config.name,
             "data-dir" = dir,

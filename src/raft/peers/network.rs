@@ -100,11 +100,6 @@ impl RaftNetworkFactory<Types> for Network {
     async fn new_heartbeat_client(&mut self, to: u64, peer: &Peer) -> Client {
         self.client(to, peer, Lane::Control)
     }
-
-    async fn new_snapshot_client(&mut self, to: u64, peer: &Peer) -> Client {
-        // A snapshot client needs no shared link: each snapshot transfer opens its own.
-        self.client(to, peer, Lane::Append)
-    }
 }
 
 /// openraft's client for one member, over one of the connections to it.
