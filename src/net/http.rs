@@ -83,8 +83,8 @@ pub struct Settings {
     pub http2: bool,
     /// The TLS acceptor, if the listener accepts TLS.
     pub tls: Option<Arc<Acceptor>>,
-    /// True if the listener serves other members or health probes. A lack of memory neither delays nor closes its
-    /// connections.
+    /// True if the listener serves other members or health probes. The first connections of each address then
+    /// never wait for memory, and a flood on another listener does not close them.
     pub is_essential: bool,
 }
 

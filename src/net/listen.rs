@@ -13,7 +13,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -30,8 +29,6 @@ use tokio::net::TcpListener;
 use tokio::net::TcpStream;
 use tokio::net::UnixListener;
 use tokio::net::UnixStream;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use tracing::warn;
@@ -40,10 +37,9 @@ use super::http::Connection;
 use super::http::PREFACE;
 use super::http::Service;
 use super::http::Settings;
-use super::memory::Admission;
 use super::memory::CONNECTIONS;
+use super::memory::Slot;
 use super::remote::Remote;
-use super::remote::client_key;
 use super::stream::FIRST_BYTES;
 use super::stream::Stream;
 use super::url::Url;
@@ -228,14 +224,14 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
     service: Arc<S>,
     settings: Settings,
     stop: CancellationToken,
-    run: impl Fn(Connection<S>, Accepted) -> F,
+    run: impl FnOnce(Connection<S>, Accepted) -> F + Clone + Send + 'static,
 ) -> io::Result<()> {
     let connections = Tracker::default();
     let (tls, is_plain) = (
         settings.tls.clone().filter(|_| bound.is_secure),
         bound.is_plain,
     );
-    let start = |socket, remote, permit| {
+    let start = |socket: RawSocket, remote: Arc<Remote>, slot: Slot<'static>| {
         let connection = Connection {
             service: service.clone(),
             settings: settings.clone(),
@@ -244,10 +240,12 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
             is_plain,
             stop: stop.clone(),
         };
-        let task = run(connection, socket);
+        let run = run.clone();
         connections.spawn("connection", async move {
-            task.await;
-            drop(permit);
+            let admitted = connection.stop.run_until_cancelled(slot.admit()).await;
+            if let Some(slot) = admitted.flatten() {
+                run(connection, Accepted { socket, slot }).await;
+            }
         });
     };
     // Report a failed listener at once. Waiting for its connections first would delay the report until `stop`.
@@ -257,17 +255,14 @@ pub(super) async fn serve_with<S: Service, F: Future<Output = ()> + Send + 'stat
 }
 
 /// Serves a connection on the calling thread until it ends.
-pub(super) async fn run<S: Service>(connection: Connection<S>, socket: Accepted) {
+pub(super) async fn run<S: Service>(connection: Connection<S>, accepted: Accepted) {
+    let Accepted { socket, mut slot } = accepted;
     let served = match socket.register() {
-        Ok(stream) if connection.settings.is_essential => connection.run(stream).await,
-        Ok(stream) => {
-            let client = client_key(&connection.remote.address);
-            tokio::select! {
-                biased;
-                () = CONNECTIONS.evicted(client) => Ok(()),
-                served = connection.run(stream) => served,
-            }
-        }
+        Ok(stream) => tokio::select! {
+            biased;
+            () = slot.evicted() => Ok(()),
+            served = connection.run(stream) => served,
+        },
         Err(error) => Err(error.into()),
     };
     if let Err(error) = served {
@@ -279,21 +274,11 @@ async fn accept(
     listener: Listener,
     is_essential: bool,
     stop: &CancellationToken,
-    start: impl Fn(Accepted, Arc<Remote>, (OwnedSemaphorePermit, Option<Admission<'static>>)),
+    start: impl Fn(RawSocket, Arc<Remote>, Slot<'static>),
 ) -> io::Result<()> {
-    // Reserve some connection permits for this listener alone, so that a flood of connections on another listener
-    // cannot block it.
-    let count = connection_limit() / OWN_SHARE;
-    let taken = SHARED.clone().try_acquire_many_owned(count as u32);
-    let own = Arc::new(Semaphore::new(taken.as_ref().map_or(1, |_| count.max(1))));
+    let max_sockets = connection_limit() - connection_limit() / UPGRADED_SHARE;
     let acceptor = Acceptor::new(listener)?;
     loop {
-        let permit = tokio::select! {
-            biased;
-            permit = own.clone().acquire_owned() => permit.map_err(io::Error::other)?,
-            permit = SHARED.clone().acquire_owned() => permit.map_err(io::Error::other)?,
-            () = stop.cancelled() => return Ok(()),
-        };
         let stream = tokio::select! {
             stream = acceptor.accept() => stream,
             () = stop.cancelled() => return Ok(()),
@@ -307,14 +292,9 @@ async fn accept(
             }
             Err(error) => return Err(error),
         };
-        let admission = match is_essential {
-            true => None,
-            false => match CONNECTIONS.admit(&client_key(&remote.address)).await {
-                None => continue,
-                admission => admission,
-            },
-        };
-        start(stream, remote, (permit, admission));
+        if let Some(slot) = CONNECTIONS.open(remote.client, is_essential, max_sockets) {
+            start(stream, remote, slot);
+        }
     }
 }
 
@@ -331,19 +311,8 @@ pub fn raise_file_limit() {
     }
 }
 
-/// Connection permits shared by all listeners. They keep connections from using the file descriptors that the log
-/// needs.
-static SHARED: LazyLock<Arc<Semaphore>> = LazyLock::new(|| {
-    Arc::new(Semaphore::new(
-        connection_limit() - connection_limit() / UPGRADED_SHARE,
-    ))
-});
-
-/// Each listener reserves 1/32 of the connection permits. Even with many listeners, most permits stay shared.
-const OWN_SHARE: usize = 32;
-
-/// 1/32 of the connection limit is reserved for connections that were upgraded from HTTP to another protocol. Such
-/// connections no longer count against the limit of their listener.
+/// 1/32 of the connection limit is reserved for connections that no listener counts, such as those that were upgraded
+/// to the peer protocol. WebSockets are limited to the same number.
 pub const UPGRADED_SHARE: usize = 32;
 
 /// The connection limit if open files are unlimited. It is more than any machine can handle.
@@ -373,24 +342,31 @@ fn is_transient(error: &io::Error) -> bool {
 }
 
 /// An accepted connection that is not assigned to a thread yet.
-pub(super) enum Accepted {
+pub(super) struct Accepted {
+    socket: RawSocket,
+    slot: Slot<'static>,
+}
+
+impl Accepted {
+    /// Returns true if the client has sent the preface of HTTP/2 over plain TCP.
+    pub fn is_plain_http2(&self) -> bool {
+        let mut first = [0; FIRST_BYTES];
+        matches!(&self.socket, RawSocket::Tcp(socket) if socket.peek(&mut first).is_ok() && first == *PREFACE)
+    }
+}
+
+enum RawSocket {
     Tcp(std::net::TcpStream),
     Unix(std::os::unix::net::UnixStream),
 }
 
-impl Accepted {
+impl RawSocket {
     /// Registers the socket with the runtime of the calling thread.
     fn register(self) -> io::Result<Stream> {
         match self {
-            Accepted::Tcp(socket) => Stream::tcp(TcpStream::from_std(socket)?),
-            Accepted::Unix(socket) => Ok(Stream::unix(UnixStream::from_std(socket)?)),
+            RawSocket::Tcp(socket) => Stream::tcp(TcpStream::from_std(socket)?),
+            RawSocket::Unix(socket) => Ok(Stream::unix(UnixStream::from_std(socket)?)),
         }
-    }
-
-    /// Returns true if the client has sent the preface of HTTP/2 over plain TCP.
-    pub fn is_plain_http2(&self) -> bool {
-        let mut first = [0; FIRST_BYTES];
-        matches!(self, Accepted::Tcp(socket) if socket.peek(&mut first).is_ok() && first == *PREFACE)
     }
 }
 
@@ -440,18 +416,18 @@ impl Acceptor {
         })
     }
 
-    async fn accept(&self) -> io::Result<(Accepted, Arc<Remote>)> {
+    async fn accept(&self) -> io::Result<(RawSocket, Arc<Remote>)> {
         match self {
             Acceptor::Tcp(listener) => {
                 let (stream, address) = listener.accept().await?;
                 // Report an IPv4 client by its IPv4 address, not by the IPv4-mapped IPv6 address.
                 let address = SocketAddr::new(address.ip().to_canonical(), address.port());
-                let socket = Accepted::Tcp(stream.into_std()?);
+                let socket = RawSocket::Tcp(stream.into_std()?);
                 Ok((socket, Remote::new(address.to_string())))
             }
             Acceptor::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
-                Ok((Accepted::Unix(stream.into_std()?), Remote::new("@".into())))
+                Ok((RawSocket::Unix(stream.into_std()?), Remote::new("@".into())))
             }
         }
     }

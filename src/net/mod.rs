@@ -30,6 +30,7 @@ pub use listen::connection_limit;
 pub use listen::raise_file_limit;
 pub use listen::serve;
 pub use pool::Pool;
+pub use remote::ClientKey;
 pub use remote::Remote;
 pub use remote::client_key;
 pub use stream::Stream;

@@ -61,7 +61,8 @@ impl Pool {
         settings: Settings,
         stop: CancellationToken,
     ) -> io::Result<()> {
-        let run = |connection, socket| self.hand_over(connection, socket);
+        let run =
+            move |connection: Connection<S>, socket: Accepted| self.hand_over(connection, socket);
         listen::serve_with(bound, service, settings, stop, run).await
     }
 

@@ -1,5 +1,6 @@
 //! The client at the other end of a connection.
 
+use std::net::IpAddr;
 use std::net::Ipv6Addr;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ pub struct Remote {
     pub address: String,
     /// The address without its port. Empty for a Unix socket.
     pub ip: String,
+    pub client: ClientKey,
     /// Whether the connection is encrypted.
     pub is_secure: bool,
     /// The user in the client's certificate, with `--client-cert-auth`. Empty if the certificate names no user.
@@ -23,13 +25,22 @@ pub struct Remote {
 }
 
 /// Key for per-client limits: the IPv4 address, or the /64 prefix of an IPv6 address, because one client can use a
-/// whole /64.
-pub fn client_key(from: &str) -> String {
-    let host = from.rsplit_once(':').map_or(from, |(host, _)| host);
-    match host.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
-        Ok(address) => format!("{:?}", &address.segments()[..4]),
-        Err(_) => host.into(),
+/// whole /64. All clients without an IP address share one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClientKey(Option<IpAddr>);
+
+impl ClientKey {
+    pub(super) fn new(ip: Option<IpAddr>) -> ClientKey {
+        ClientKey(ip.map(|ip| match ip.to_canonical() {
+            IpAddr::V6(ip) => IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() & (u128::MAX << 64))),
+            ip => ip,
+        }))
     }
+}
+
+/// Returns the key of the client with this address and port.
+pub fn client_key(from: &str) -> ClientKey {
+    ClientKey::new(from.parse().ok().map(|it: SocketAddr| it.ip()))
 }
 
 impl Remote {
@@ -44,13 +55,39 @@ impl Remote {
 
     fn with(address: String, is_secure: bool, common_name: Option<String>) -> Arc<Remote> {
         let ip = address.parse().map(|it: SocketAddr| it.ip().to_canonical());
+        let client = ClientKey::new(ip.as_ref().ok().copied());
         Arc::new(Remote {
             ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
             calls: metrics::calls_of(&address),
             address,
+            client,
             is_secure,
             common_name,
             memory: Arc::default(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_is_an_ipv4_address_or_an_ipv6_prefix() {
+        let cases = [
+            ("10.0.0.1:1", "10.0.0.1:2", true),
+            ("10.0.0.1:1", "10.0.0.2:1", false),
+            ("10.0.0.1:1", "[::ffff:10.0.0.1]:1", true),
+            ("[1:2:3:4::1]:1", "[1:2:3:4:5::]:1", true),
+            ("[1:2:3:4::1]:1", "[1:2:3:5::1]:1", false),
+            ("@", "127.0.0.1:1", false),
+        ];
+        for (one, other, is_same) in cases {
+            assert_eq!(
+                client_key(one) == client_key(other),
+                is_same,
+                "{one} and {other}"
+            );
+        }
     }
 }

@@ -1,90 +1,139 @@
-//! Limits the connections by the measured size of the process, because their buffers are not charged to the budget.
+//! Limits the connections by the limit of open files, and by the measured size of the process, because their buffers
+//! are not charged to the budget.
 //!
 //! A fixed limit would have to assume that all buffers are full, and would reject many harmless clients. Instead, new
-//! connections are accepted more slowly as memory runs out. If that is not enough, the clients with the most
-//! connections lose their newest ones. A client is an address: see [`client_key`](crate::net::client_key).
+//! connections are admitted more slowly as memory runs out, from each client in turn. If that is not enough, or if file
+//! descriptors run out, the clients with the most connections lose their newest ones. A client is a [`ClientKey`].
 
 use std::collections::BTreeMap;
-use std::collections::BinaryHeap;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
+
+use crate::net::ClientKey;
 
 /// The memory in bytes that one connection can use outside the memory budget: its buffers, and the small amount that
 /// every connection is always granted.
 const BUSY_BYTES: usize = 400 << 10;
 
-/// Even at the memory limit, this many connections are accepted between two measurements of the process's size, so that
+/// Even at the memory limit, this many connections are admitted between two measurements of the process's size, so that
 /// operators and probes can connect.
 const MIN_ADMISSIONS: usize = 16;
 
-/// The longest time that a new connection waits for memory. It is then accepted anyway, because the task that measures
-/// the process's size may be blocked.
+/// The longest time that the first connection in the queue waits for memory. It is then admitted anyway, because the
+/// task that measures the process's size may be blocked.
 const ADMISSION_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A client with this many penalty points gets at most half of the admissions; its further connections are rejected. A
-/// client that has taken half of them gets two points for each connection that then has to wait or is rejected. It loses
-/// one point with each measurement of the process's size. So a constant flood is limited after a second.
-const MAX_PENALTY: usize = 10;
+/// The number of connections that may wait for memory. A client must leave as much of it free as it uses, so one client
+/// gets the length of a listen backlog. Every client may have one waiting connection.
+const MAX_WAITING: usize = 8192;
+
+/// A client's first connections to essential listeners never wait for memory. Members and probes need fewer than this.
+const ESSENTIAL_CONNECTIONS: usize = 16;
+
+/// 1/32 of the sockets is reserved for evicted connections that their thread has not closed yet. Another 1/32 is
+/// reserved for essential listeners, in case that thread is blocked.
+const RESERVED_SHARE: usize = 32;
 
 pub static CONNECTIONS: Connections = Connections::new();
 
 pub struct Connections {
-    /// One permit for each connection that may be accepted before the process's size is measured again.
+    /// One permit for each connection that may be admitted before the process's size is measured again.
     admissions: Semaphore,
-    /// The number of accepted connections, including those that no thread serves yet.
-    admitted: AtomicUsize,
-    /// Locked when a connection opens, closes or has to wait, and after each measurement of the process's size.
+    /// Orders the clients that wait for an admission. It has one permit.
+    queue: Semaphore,
+    /// Locked when a connection opens, starts or closes, and after each measurement of the process's size.
     state: Mutex<State>,
+}
+
+/// A client counts separately on the essential listeners, so that its flood on another listener does not affect them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Source {
+    client: ClientKey,
+    is_essential: bool,
+}
+
+/// The connections of one [`Source`], numbered from oldest to newest. Dropping the channel sender of a connection closes
+/// that connection.
+struct Client {
+    waiting: BTreeMap<u64, oneshot::Sender<()>>,
+    admitted: BTreeMap<u64, oneshot::Sender<()>>,
+    /// The number of the connection that was opened last.
+    newest: u64,
+    /// Orders the waiting connections. It has one permit, so only one of them is in [`Connections::queue`].
+    queue: Arc<Semaphore>,
+}
+
+/// The client with the highest rank loses a connection first. It has the most connections. Among equals, it is not
+/// essential, and has connected last.
+type Rank = (usize, bool, u64, Source);
+
+impl Client {
+    fn count(&self) -> usize {
+        self.waiting.len() + self.admitted.len()
+    }
+
+    fn rank(&self, source: Source) -> Rank {
+        (self.count(), !source.is_essential, self.newest, source)
+    }
 }
 
 struct State {
     /// The size of the process in bytes above which connections are closed. It is raised if closing connections has not
     /// made the process small enough.
     tolerated: usize,
-    /// The penalty points of each client whose connections recently had to wait for memory: see [`MAX_PENALTY`].
-    penalties: BTreeMap<String, usize>,
-    /// The number of admissions that the last measurement has allowed. `None` before the first measurement.
-    allowed: Option<usize>,
-    /// The number of admissions that each client has asked for since the last measurement.
-    taken: BTreeMap<String, usize>,
-    /// The connections that were rejected since the last measurement.
-    rejected: usize,
     next_number: u64,
-    /// The open connections of each client, numbered from oldest to newest. Dropping the channel sender of a connection
-    /// closes that connection.
-    open: BTreeMap<String, BTreeMap<u64, oneshot::Sender<()>>>,
+    clients: BTreeMap<Source, Client>,
+    ranks: BTreeSet<Rank>,
+    /// The waiting and the admitted connections of all `clients`.
+    waiting: usize,
+    admitted: usize,
+    /// The admitted connections that no thread serves yet. Their buffers are not part of the measured size.
+    unserved: usize,
+    /// All connections, including evicted ones that are not closed yet.
+    sockets: usize,
+    /// The connections that were evicted or rejected since the last measurement.
+    closed: usize,
 }
 
 impl State {
-    /// Counts a new connection of `client`, and returns true if it must be rejected: see [`MAX_PENALTY`].
-    fn rejects(&mut self, client: &str, must_wait: bool) -> bool {
-        let Some(allowed) = self.allowed else {
-            return false;
-        };
-        let taken = self.taken.entry(client.into()).or_default();
-        let has_half = *taken >= allowed.max(MIN_ADMISSIONS) / 2;
-        *taken += 1;
-        let points = self.penalties.get(client).copied().unwrap_or(0);
-        let is_rejected = has_half && points >= MAX_PENALTY;
-        if is_rejected || has_half && must_wait {
-            self.penalties
-                .insert(client.into(), (points + 2).min(2 * MAX_PENALTY));
+    /// Changes the connections of `source`, and keeps the ranks and the totals up to date.
+    fn update<T>(&mut self, source: Source, change: impl FnOnce(&mut Client) -> T) -> T {
+        let client = self.clients.entry(source).or_insert_with(|| Client {
+            waiting: BTreeMap::new(),
+            admitted: BTreeMap::new(),
+            newest: 0,
+            queue: Arc::new(Semaphore::new(1)),
+        });
+        self.ranks.remove(&client.rank(source));
+        self.waiting -= client.waiting.len();
+        self.admitted -= client.admitted.len();
+        let result = change(client);
+        self.waiting += client.waiting.len();
+        self.admitted += client.admitted.len();
+        if client.count() == 0 {
+            self.clients.remove(&source);
+        } else {
+            self.ranks.insert(client.rank(source));
         }
-        self.rejected += usize::from(is_rejected);
-        is_rejected
+        result
     }
 
-    /// Adds an open connection of `client`, and returns its number.
-    fn insert(&mut self, client: String, sender: oneshot::Sender<()>) -> u64 {
-        let number = self.next_number;
-        self.next_number += 1;
-        self.open.entry(client).or_default().insert(number, sender);
-        number
+    /// Evicts the newest connection of the client with the highest [`Rank`].
+    fn evict(&mut self) {
+        if let Some(&(_, _, _, source)) = self.ranks.last() {
+            self.update(source, |client| {
+                if client.waiting.pop_last().is_none() {
+                    client.admitted.pop_last();
+                }
+            });
+            self.closed += 1;
+        }
     }
 }
 
@@ -92,130 +141,184 @@ impl Connections {
     const fn new() -> Connections {
         Connections {
             admissions: Semaphore::const_new(Semaphore::MAX_PERMITS),
-            admitted: AtomicUsize::new(0),
+            queue: Semaphore::const_new(1),
             state: Mutex::new(State {
                 tolerated: 0,
-                penalties: BTreeMap::new(),
-                allowed: None,
-                taken: BTreeMap::new(),
-                rejected: 0,
                 next_number: 0,
-                open: BTreeMap::new(),
+                clients: BTreeMap::new(),
+                ranks: BTreeSet::new(),
+                waiting: 0,
+                admitted: 0,
+                unserved: 0,
+                sockets: 0,
+                closed: 0,
             }),
         }
     }
 
-    /// Waits until there is memory for another connection. Keep the result until the connection has ended. Returns
-    /// `None` instead of waiting for a client that has waited too often, because other clients would wait behind it.
-    pub async fn admit(&self, client: &str) -> Option<Admission<'_>> {
-        let must_wait = self.admissions.available_permits() == 0;
-        if self.state.lock().rejects(client, must_wait) {
-            return None;
+    /// Counts an accepted connection, and evicts another one if the process has nearly `max_sockets`. Returns `None` if
+    /// the new connection must be closed. Never waits, so that a listener always reaches the next client.
+    pub fn open(
+        &self,
+        client: ClientKey,
+        is_essential: bool,
+        max_sockets: usize,
+    ) -> Option<Slot<'_>> {
+        let exempt = if is_essential {
+            ESSENTIAL_CONNECTIONS
+        } else {
+            0
+        };
+        let mut slot = self.insert(
+            Source {
+                client,
+                is_essential,
+            },
+            exempt,
+        );
+        let reserved = max_sockets.div_ceil(RESERVED_SHARE);
+        let mut state = self.state.lock();
+        while state.waiting + state.admitted > max_sockets.saturating_sub(2 * reserved) {
+            state.evict();
         }
-        let permit = tokio::time::timeout(ADMISSION_TIMEOUT, self.admissions.acquire());
-        if let Ok(Ok(permit)) = permit.await {
-            permit.forget();
+        let is_evicted = slot.evicted.try_recv() == Err(TryRecvError::Closed);
+        let own = state.clients.get(&slot.source);
+        let own_waiting = own.map_or(0, |it| it.waiting.len());
+        let is_rejected = state.sockets + usize::from(!is_essential) * reserved > max_sockets
+            || own_waiting > 1 && own_waiting + state.waiting > MAX_WAITING;
+        state.closed += usize::from(is_rejected && !is_evicted);
+        // Dropping the slot takes the lock.
+        drop(state);
+        (!is_evicted && !is_rejected).then_some(slot)
+    }
+
+    /// Counts a connection that has left its listener, such as a WebSocket, while this future runs. The future completes
+    /// when the connection must be closed.
+    pub async fn evicted(&self, client: ClientKey) {
+        let source = Source {
+            client,
+            is_essential: false,
+        };
+        self.insert(source, usize::MAX).evicted().await;
+    }
+
+    /// Adds a connection. It has to wait for an admission, unless `source` has fewer than `exempt` connections.
+    fn insert(&self, source: Source, exempt: usize) -> Slot<'_> {
+        let (sender, evicted) = oneshot::channel();
+        let mut state = self.state.lock();
+        let number = state.next_number;
+        state.next_number += 1;
+        state.sockets += 1;
+        let queue = state.update(source, |client| {
+            client.newest = number;
+            if client.count() < exempt {
+                client.admitted.insert(number, sender);
+                return None;
+            }
+            client.waiting.insert(number, sender);
+            Some(client.queue.clone())
+        });
+        Slot {
+            connections: self,
+            source,
+            number,
+            queue,
+            is_unserved: false,
+            evicted,
         }
-        self.admitted.fetch_add(1, Ordering::Relaxed);
-        Some(Admission(self))
     }
 
-    /// Counts a connection of `client` as open while this future runs. The future completes when the connection must be
-    /// closed to free memory.
-    pub async fn evicted(&self, client: String) {
-        let (sender, dropped) = oneshot::channel();
-        let number = self.state.lock().insert(client.clone(), sender);
-        let _entry = Entry(self, client, number);
-        let _ = dropped.await;
-    }
-
-    /// Returns the number of connections that were rejected since the last call.
-    pub(super) fn take_rejected(&self) -> usize {
-        std::mem::take(&mut self.state.lock().rejected)
-    }
-
-    /// Limits the connections for a process that now has `size` bytes: sets how many new ones may be accepted, and
-    /// closes open ones if necessary. Returns the number of closed connections.
+    /// Limits the connections for a process that now has `size` bytes: sets how many new ones may be admitted, and
+    /// evicts open ones if necessary. Returns the number of connections that were evicted or rejected since the last
+    /// call.
     pub(super) fn enforce(&self, size: usize, limit: usize) -> usize {
         // Limit connections at 90 % of the memory limit, before writes are rejected at 95 %.
         let max_size = limit / 10 * 9;
         let mut state = self.state.lock();
-        let count: usize = state.open.values().map(BTreeMap::len).sum();
-        // Count the accepted connections that no thread serves yet: their buffers are not part of the measured size.
-        let waiting = (self.admitted.load(Ordering::Relaxed)).saturating_sub(count);
         let fitting = (max_size.saturating_sub(size) / BUSY_BYTES).max(MIN_ADMISSIONS);
+        let allowed = fitting.saturating_sub(state.unserved).max(1);
         self.admissions.forget_permits(usize::MAX);
-        let allowed = fitting.saturating_sub(waiting).max(1);
         self.admissions.add_permits(allowed);
-        state.allowed = Some(allowed);
-        state.taken.clear();
-
-        state.penalties.retain(|_, points| {
-            *points -= 1;
-            *points > 0
-        });
 
         // A fifth of the memory limit is reserved for the buffers of connections. Keep as many connections as fit into
         // it.
-        let kept = limit / 5 / BUSY_BYTES;
-        let excess = count.saturating_sub(kept);
+        let excess = state.admitted.saturating_sub(limit / 5 / BUSY_BYTES);
         if size <= max_size {
             state.tolerated = max_size;
-        }
-        if size <= state.tolerated {
-            return 0;
-        }
-        if excess <= MIN_ADMISSIONS {
+        } else if size > state.tolerated && excess <= MIN_ADMISSIONS {
             // The memory is used by stored data, not by connections. So leave new connections open: an operator needs
             // one to delete keys.
             state.tolerated = size + limit / 32;
-            return 0;
-        }
-        let closed = (excess / 8).max(2 * MIN_ADMISSIONS).min(excess);
-        // Close connections of the client that has the most. If several clients have equally many, choose the client
-        // with the newest connection.
-        let rank = |(index, own): (usize, &BTreeMap<u64, _>)| {
-            (own.len(), own.last_key_value().map(|it| *it.0), index)
-        };
-        let mut clients: Vec<_> = state.open.values_mut().collect();
-        let mut ranks: BinaryHeap<_> = clients
-            .iter()
-            .map(|it| &**it)
-            .enumerate()
-            .map(rank)
-            .collect();
-        for _ in 0..closed {
-            let Some((_, _, index)) = ranks.pop() else {
-                break;
-            };
-            clients[index].pop_last();
-            ranks.push(rank((index, clients[index])));
-        }
-        closed
-    }
-}
-
-pub struct Admission<'a>(&'a Connections);
-
-impl Drop for Admission<'_> {
-    fn drop(&mut self) {
-        self.0.admitted.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Removes a connection from [`State::open`] when it is dropped.
-struct Entry<'a>(&'a Connections, String, u64);
-
-impl Drop for Entry<'_> {
-    fn drop(&mut self) {
-        let Entry(connections, client, number) = self;
-        let mut state = connections.state.lock();
-        if let Some(own) = state.open.get_mut(client) {
-            own.remove(number);
-            if own.is_empty() {
-                state.open.remove(client);
+        } else if size > state.tolerated {
+            // Waiting connections are evicted too, but do not count, because they have no buffers.
+            let kept = state.admitted - (excess / 8).max(2 * MIN_ADMISSIONS).min(excess);
+            while state.admitted > kept {
+                state.evict();
             }
         }
+        std::mem::take(&mut state.closed)
+    }
+}
+
+/// Counts a connection until it is dropped.
+pub struct Slot<'a> {
+    connections: &'a Connections,
+    source: Source,
+    number: u64,
+    /// The client's queue, if the connection has to wait for an admission.
+    queue: Option<Arc<Semaphore>>,
+    /// True while the connection counts in [`State::unserved`].
+    is_unserved: bool,
+    evicted: oneshot::Receiver<()>,
+}
+
+impl Slot<'_> {
+    /// Waits until there is memory for the connection. Returns `None` if the connection is evicted meanwhile.
+    pub async fn admit(mut self) -> Option<Self> {
+        let Some(queue) = self.queue.take() else {
+            return Some(self);
+        };
+        let (connections, number) = (self.connections, self.number);
+        let admission = async {
+            let _first_of_client = queue.acquire().await;
+            let _first = connections.queue.acquire().await;
+            let permit = tokio::time::timeout(ADMISSION_TIMEOUT, connections.admissions.acquire());
+            if let Ok(Ok(permit)) = permit.await {
+                permit.forget();
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = &mut self.evicted => return None,
+            () = admission => {}
+        }
+        let mut state = connections.state.lock();
+        state.update(self.source, |client| {
+            client.admitted.extend(client.waiting.remove_entry(&number));
+        });
+        state.unserved += 1;
+        self.is_unserved = true;
+        Some(self)
+    }
+
+    /// Poll this while the connection is served. Completes when the connection must be closed.
+    pub async fn evicted(&mut self) {
+        if std::mem::take(&mut self.is_unserved) {
+            self.connections.state.lock().unserved -= 1;
+        }
+        let _ = (&mut self.evicted).await;
+    }
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        let mut state = self.connections.state.lock();
+        state.sockets -= 1;
+        state.unserved -= usize::from(self.is_unserved);
+        state.update(self.source, |client| {
+            client.waiting.remove(&self.number);
+            client.admitted.remove(&self.number);
+        });
     }
 }
 
@@ -225,15 +328,30 @@ mod tests {
     use tokio::task::unconstrained;
 
     use super::*;
+    use crate::net::client_key;
 
     const LIMIT: usize = 50 * BUSY_BYTES;
+    const FLOOD: &str = "10.0.0.1:1";
+    const OPERATOR: &str = "10.0.0.2:1";
+
+    fn open<'a>(connections: &'a Connections, from: &str) -> Option<Slot<'a>> {
+        connections.open(client_key(from), false, usize::MAX)
+    }
+
+    /// Returns `None` if the connection would have to wait.
+    fn admit(slot: Slot<'_>) -> Option<Slot<'_>> {
+        unconstrained(slot.admit()).now_or_never().flatten()
+    }
+
+    fn is_evicted(slot: &mut Slot<'_>) -> bool {
+        unconstrained(slot.evicted()).now_or_never().is_some()
+    }
 
     #[test]
     fn newest_connections_are_closed_only_near_the_limit_and_the_oldest_never() {
         let connections = Connections::new();
-        let mut open: Vec<_> = (0..30)
-            .map(|_| Box::pin(connections.evicted("a".into())))
-            .collect();
+        let connect = |_| Box::pin(connections.evicted(client_key(FLOOD)));
+        let mut open: Vec<_> = (0..30).map(connect).collect();
         assert!(open.iter_mut().all(|it| it.now_or_never().is_none()));
         assert_eq!(connections.enforce(LIMIT / 10 * 9, LIMIT), 0);
         while connections.enforce(LIMIT, LIMIT) > 0 {}
@@ -243,72 +361,96 @@ mod tests {
             .collect();
         assert_eq!(closed, [vec![false; 10], vec![true; 20]].concat());
 
-        let mut later: Vec<_> = (0..30)
-            .map(|_| Box::pin(connections.evicted("a".into())))
-            .collect();
+        let mut later: Vec<_> = (0..30).map(connect).collect();
         assert!(later.iter_mut().all(|it| it.now_or_never().is_none()));
         assert_eq!(connections.enforce(LIMIT, LIMIT), 0, "closing did not help");
         assert_eq!(connections.enforce(LIMIT / 10 * 11, LIMIT), 30);
         drop((open, later));
-        assert!(connections.state.lock().open.is_empty());
+        let state = connections.state.lock();
+        assert!(state.clients.is_empty() && state.ranks.is_empty());
+        assert_eq!((state.sockets, state.admitted), (0, 0));
+    }
+
+    #[tokio::test]
+    async fn client_with_the_most_connections_loses_them_first_on_any_listener() {
+        for is_essential in [false, true] {
+            let connections = Connections::new();
+            let connect = |from: &str| {
+                let slot = connections.open(client_key(from), is_essential, usize::MAX);
+                slot.expect("a free socket")
+            };
+            let mut slots: Vec<_> = (0..100).filter_map(|_| admit(connect(FLOOD))).collect();
+            slots.extend(admit(connect(OPERATOR)));
+            // Evicting connections that still wait frees no memory.
+            slots.extend((0..50).map(|_| connect(FLOOD)));
+            assert_eq!(connections.enforce(LIMIT, LIMIT), 32 + 50);
+            let closed: Vec<_> = slots.iter_mut().map(is_evicted).collect();
+            let expected = [vec![false; 68], vec![true; 32], vec![false], vec![true; 50]];
+            assert_eq!(closed, expected.concat());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_delays_another_client_by_one_admission() {
+        let connections = Connections::new();
+        connections.admissions.forget_permits(usize::MAX);
+        let mut slots: Vec<_> = std::iter::from_fn(|| open(&connections, FLOOD)).collect();
+        assert_eq!(slots.len(), MAX_WAITING / 2);
+        slots.truncate(100);
+        slots.extend(open(&connections, OPERATOR));
+        let mut waiting: Vec<_> = slots
+            .into_iter()
+            .map(|slot| Box::pin(unconstrained(slot.admit())))
+            .collect();
+        assert!(waiting.iter_mut().all(|it| it.now_or_never().is_none()));
+        connections.admissions.add_permits(2);
+        let admitted = (0..=100).filter(|at: &usize| (&mut waiting[*at]).now_or_never().is_some());
+        assert_eq!(admitted.collect::<Vec<_>>(), [0, 100]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_few_essential_connections_of_a_client_skip_the_queue() {
+        let connections = Connections::new();
+        connections.admissions.forget_permits(usize::MAX);
+        let _flood: Vec<_> = (0..100).map(|_| open(&connections, FLOOD)).collect();
+        let connect = || admit(connections.open(client_key(FLOOD), true, usize::MAX)?);
+        let probes: Vec<_> = std::iter::from_fn(connect).collect();
+        assert_eq!(probes.len(), ESSENTIAL_CONNECTIONS);
     }
 
     #[test]
-    fn client_with_the_most_connections_loses_them_first() {
+    fn client_that_uses_up_the_sockets_loses_one_to_each_other_connection() {
         let connections = Connections::new();
-        let connect = |client: &str| Box::pin(connections.evicted(client.into()));
-        let mut open: Vec<_> = (0..100).map(|_| connect("flood")).collect();
-        open.push(connect("operator"));
-        let mut closed = || {
-            open.iter_mut()
-                .map(|it| it.now_or_never().is_some())
-                .collect::<Vec<_>>()
-        };
-        assert!(!closed().contains(&true));
-        assert_eq!(connections.enforce(LIMIT, LIMIT), 32);
-        assert_eq!(
-            closed(),
-            [vec![false; 68], vec![true; 32], vec![false]].concat()
-        );
+        let connect =
+            |from: &str, is_essential: bool| connections.open(client_key(from), is_essential, 64);
+        let mut flood: Vec<_> = std::iter::from_fn(|| connect(FLOOD, false)).collect();
+        assert_eq!(flood.len(), 60);
+        let operators: Vec<_> = std::iter::from_fn(|| connect(OPERATOR, false)).collect();
+        assert_eq!(operators.len(), 2, "evicted sockets are still open");
+        let probes: Vec<_> = std::iter::from_fn(|| connect(OPERATOR, true)).collect();
+        assert_eq!(probes.len(), 2);
+        flood.retain_mut(|slot| !is_evicted(slot));
+        assert_eq!(flood.len(), 55);
+        assert!(connect(OPERATOR, false).is_some());
     }
 
-    #[tokio::test]
-    async fn client_that_keeps_using_up_the_admissions_is_rejected_instead_of_delaying_others() {
-        let connections = Connections::new();
-        let admit = |client| unconstrained(connections.admit(client)).now_or_never();
-        let admitted = |client| std::iter::from_fn(move || admit(client).flatten()).count();
-        for _ in 0..MAX_PENALTY {
-            connections.enforce(LIMIT, LIMIT);
-            assert_eq!(admitted("flood"), MIN_ADMISSIONS);
-        }
-        for _ in 0..5 * MAX_PENALTY {
-            connections.enforce(LIMIT, LIMIT);
-            assert_eq!(admitted("flood"), MIN_ADMISSIONS / 2);
-            for _ in 0..MIN_ADMISSIONS / 2 {
-                assert!(admit("operator").flatten().is_some(), "without a wait");
-            }
-        }
-        for _ in 0..2 * MAX_PENALTY {
-            connections.enforce(LIMIT, LIMIT);
-        }
-        assert!(connections.state.lock().penalties.is_empty());
-    }
-
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn fewer_connections_are_admitted_as_memory_runs_out() {
         let connections = Connections::new();
-        for (size, expected) in [(0, 45), (LIMIT / 2, 20), (2 * LIMIT, MIN_ADMISSIONS)] {
+        let admit_all = |size: usize| {
             connections.enforce(size, LIMIT);
-            let admitted =
-                std::iter::from_fn(|| unconstrained(connections.admit("a")).now_or_never());
-            assert_eq!(admitted.count(), expected);
-        }
-        let admit_all = || {
-            connections.enforce(0, LIMIT);
-            std::iter::from_fn(|| unconstrained(connections.admit("a")).now_or_never())
-                .collect::<Vec<_>>()
+            std::iter::from_fn(|| admit(open(&connections, FLOOD)?)).collect::<Vec<_>>()
         };
-        let waiting = admit_all();
-        assert_eq!((waiting.len(), admit_all().len()), (45, 1));
+        for (size, expected) in [(0, 45), (LIMIT / 2, 20), (2 * LIMIT, MIN_ADMISSIONS)] {
+            assert_eq!(admit_all(size).len(), expected);
+        }
+        let mut unserved = admit_all(0);
+        assert_eq!((unserved.len(), admit_all(0).len()), (45, 1));
+        assert!(!unserved.iter_mut().any(is_evicted));
+        assert_eq!(
+            admit_all(0).len(),
+            45,
+            "the measured size includes served connections"
+        );
     }
 }

@@ -115,17 +115,13 @@ pub async fn enforce(mut limit_caches: impl FnMut(usize) -> usize) {
             pool.released.notify_waiters();
         }
         let closed = CONNECTIONS.enforce(size, limit);
-        let rejected = CONNECTIONS.take_rejected();
-        if closed + rejected > 0
-            && last_warning.is_none_or(|at: Instant| at.elapsed() > WARNING_INTERVAL)
-        {
+        if closed > 0 && last_warning.is_none_or(|at: Instant| at.elapsed() > WARNING_INTERVAL) {
             last_warning = Some(Instant::now());
             warn!(
                 "resident-bytes" = size,
                 "memory-limit" = limit,
                 closed,
-                rejected,
-                "too many connections for the memory limit: closing or rejecting the newest; use fewer connections, or raise --memory-limit"
+                "too many connections for the memory limit or the limit of open files: closing the newest; use fewer connections, or raise --memory-limit or ulimit -n"
             );
         }
         let is_full = size > limit / 20 * 19;

@@ -37,8 +37,8 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-pub use self::connections::Admission;
 pub use self::connections::CONNECTIONS;
+pub use self::connections::Slot;
 pub use self::limit::enforce;
 pub use self::limit::set_limit;
 use crate::error::ApiError;

@@ -41,7 +41,6 @@ use super::super::origins::origin_allowed;
 use super::Gateway;
 use crate::net::Remote;
 use crate::net::RequestBody;
-use crate::net::client_key;
 use crate::net::memory::CONNECTIONS;
 use crate::net::memory::Kind;
 use crate::server::body::Body;
@@ -124,7 +123,7 @@ pub fn accept(
         tokio::select! {
             () = serve => {}
             () = remote.memory.stalled() => {}
-            () = CONNECTIONS.evicted(client_key(&remote.address)) => {}
+            () = CONNECTIONS.evicted(remote.client) => {}
             () = stop.cancelled() => {}
         }
         drop(place);
