@@ -1,5 +1,8 @@
 //! The client at the other end of a connection.
 
+use std::hash::BuildHasher;
+use std::hash::BuildHasherDefault;
+use std::hash::DefaultHasher;
 use std::net::IpAddr;
 use std::net::Ipv6Addr;
 use std::net::SocketAddr;
@@ -8,6 +11,7 @@ use std::sync::Arc;
 use prometheus::IntCounter;
 
 use super::memory::Account;
+use super::memory::BUDGET;
 use crate::metrics;
 
 pub struct Remote {
@@ -30,11 +34,19 @@ pub struct Remote {
 pub struct ClientKey(Option<IpAddr>);
 
 impl ClientKey {
+    /// Some limits apply to groups of clients, so that they need no map. Two clients rarely share a group.
+    pub(super) const GROUPS: usize = 1024;
+
     pub(super) fn new(ip: Option<IpAddr>) -> ClientKey {
         ClientKey(ip.map(|ip| match ip.to_canonical() {
             IpAddr::V6(ip) => IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() & (u128::MAX << 64))),
             ip => ip,
         }))
+    }
+
+    /// Returns a number below [`ClientKey::GROUPS`].
+    pub(super) fn group(self) -> usize {
+        BuildHasherDefault::<DefaultHasher>::default().hash_one(self) as usize % ClientKey::GROUPS
     }
 }
 
@@ -63,7 +75,7 @@ impl Remote {
             client,
             is_secure,
             common_name,
-            memory: Arc::default(),
+            memory: Arc::new(Account::of(client, &BUDGET)),
         })
     }
 }

@@ -14,7 +14,8 @@
 //!
 //! Each connection has an [`Account`]. An account must leave at least as much of a share free as it holds
 //! ([`Charge::headroom`] has the exceptions). Its first [`FREE_BYTES`] of each kind are always granted, without
-//! updating a shared counter.
+//! updating a shared counter. The accounts of one address together must leave a smaller part free
+//! ([`ADDRESS_HEADROOM`]).
 //!
 //! The buffers of connections are not charged. `connections.rs` limits them by the measured size of the process.
 //!
@@ -41,6 +42,7 @@ pub use self::connections::CONNECTIONS;
 pub use self::connections::Slot;
 pub use self::limit::enforce;
 pub use self::limit::set_limit;
+use super::ClientKey;
 use crate::error::ApiError;
 use crate::runtime::sync::AtomicUsize;
 use crate::runtime::sync::Mutex;
@@ -80,6 +82,10 @@ const URGENT_BACKLOGS: usize = 4;
 /// Bytes of each kind that every account always gets. Enough for a few small calls, so that a new client is served
 /// while other clients exhaust the budget.
 const FREE_BYTES: usize = 64 << 10;
+
+/// A connection must leave 1/16 of what the other connections of its address hold free. So one address cannot lock out
+/// the others, and a proxy can still use 94 % of a share.
+const ADDRESS_HEADROOM: usize = 16;
 
 /// The memory in bytes that is charged for each open call: its task, its headers and its HTTP/2 stream.
 const CALL_BYTES: usize = 8 << 10;
@@ -131,6 +137,8 @@ pub struct Budget {
 
 struct Pool {
     used: AtomicUsize,
+    /// The part of `used` that each group of client addresses holds.
+    used_by: [AtomicUsize; ClientKey::GROUPS],
     /// Set when this memory share is too full for a charge. Cleared by [`enforce`], which then shrinks the caches.
     was_short: AtomicBool,
     waiters: AtomicUsize,
@@ -146,6 +154,7 @@ impl Budget {
             pools: [const {
                 Pool {
                     used: AtomicUsize::new(0),
+                    used_by: [const { AtomicUsize::new(0) }; ClientKey::GROUPS],
                     was_short: AtomicBool::new(false),
                     waiters: AtomicUsize::new(0),
                     released: Notify::const_new(),
@@ -189,6 +198,8 @@ impl Budget {
 /// The memory that is charged to one connection.
 pub struct Account {
     budget: &'static Budget,
+    /// The index in [`Pool::used_by`]. `None` if the account belongs to no client.
+    group: Option<usize>,
     /// The total bytes that this connection is charged. The lock is held while a charge changes, so that these totals
     /// stay consistent with the counters of the whole memory budget.
     held: Mutex<Held>,
@@ -232,10 +243,19 @@ impl Account {
     pub fn new(budget: &'static Budget) -> Account {
         Account {
             budget,
+            group: None,
             held: Mutex::default(),
             sent: AtomicUsize::new(0),
             released: Notify::new(),
             queue: Semaphore::new(1),
+        }
+    }
+
+    /// Returns the account for a connection of `client`.
+    pub fn of(client: ClientKey, budget: &'static Budget) -> Account {
+        Account {
+            group: Some(client.group()),
+            ..Account::new(budget)
         }
     }
 
@@ -512,10 +532,16 @@ impl Charge {
         let others = held.bytes[kind] - self.bytes;
         let shared = |bytes: usize| others.saturating_add(bytes).saturating_sub(FREE_BYTES);
         let (before, after) = (shared(self.bytes), shared(bytes));
+        let of_address = account.group.map(|group| &pool.used_by[group]);
         if after > before {
             let most = match checked {
-                true => usable(account.budget.share(self.kind), bytes)
-                    .saturating_sub(self.headroom(&held, bytes)),
+                true => {
+                    let share = account.budget.share(self.kind);
+                    let siblings = of_address.map_or(0, |used| used.load(SeqCst) - before);
+                    usable(share, bytes)
+                        .saturating_sub(self.headroom(&held, bytes))
+                        .min(share.saturating_sub(siblings / ADDRESS_HEADROOM))
+                }
                 false => usize::MAX,
             };
             let add = |used: usize| used.checked_add(after - before).filter(|it| *it <= most);
@@ -525,7 +551,13 @@ impl Charge {
                 }
                 return false;
             }
+            if let Some(used) = of_address {
+                used.fetch_add(after - before, SeqCst);
+            }
         } else if after < before {
+            if let Some(used) = of_address {
+                used.fetch_sub(before - after, SeqCst);
+            }
             let used = pool.used.fetch_sub(before - after, SeqCst);
             debug_assert!(
                 used >= before,

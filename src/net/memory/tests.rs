@@ -32,6 +32,22 @@ fn a_connection_leaves_as_much_memory_free_as_it_holds() {
 }
 
 #[test]
+fn connections_of_one_address_leave_memory_to_other_addresses() {
+    let [any] = accounts(1000 * MIB);
+    let connect = |from: &str| Arc::new(Account::of(crate::net::client_key(from), any.budget));
+    for kind in [Requests, Watches, Responses] {
+        let flood: Vec<_> = (0..30)
+            .flat_map(|_| fill(&connect("10.0.0.1:1"), kind, MIB))
+            .collect();
+        assert!(flood.len() * MIB > any.budget.share(kind) / 10 * 9);
+        assert!(fill(&connect("10.0.0.2:1"), kind, CALL_BYTES).len() > 500);
+        drop(flood);
+        let used_by = &any.budget.pools[kind as usize].used_by;
+        assert!(used_by.iter().all(|used| used.load(SeqCst) == 0));
+    }
+}
+
+#[test]
 fn small_calls_and_single_values_are_served_while_lists_wait() {
     let [greedy, lists, values, small] = accounts(100 * MIB);
     let _list = greedy.try_charge(Responses, 43 * MIB).expect("alone");
