@@ -32,6 +32,7 @@ use super::threads;
 use super::verify;
 use super::verify::ClientVerifier;
 use super::verify::Trusted;
+use crate::net::ClientKey;
 use crate::net::stream::Stream;
 
 /// Minimum interval between log lines for rejections with the same host and reason. Members retry many times a second.
@@ -188,7 +189,7 @@ impl Acceptor {
     ) -> io::Result<Accepted> {
         let remote = stream.remote();
         let own = self.clone();
-        let (sni, stream) = threads::run(async move {
+        let (sni, stream) = threads::run_for(ClientKey::new(remote), async move {
             let hello = LazyConfigAcceptor::new(Default::default(), stream).await?;
             let sni = hello.client_hello().server_name().map(str::to_string);
             let config = own.loaded.get().config.clone();
