@@ -1,7 +1,7 @@
-//! Writes that the engine does not hold yet, as one sorted map for each table.
+//! Writes that the engine does not hold yet, sorted by table and key.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map;
+use std::mem;
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -16,10 +16,44 @@ const ENTRY_BYTES: usize = 96;
 /// A key and its new value; `None` is a deletion.
 pub(super) type Change = (Bytes, Option<Bytes>);
 
+/// The newest change of each key of one table.
+///
+/// New revisions arrive in key order, so they are appended to a list. That needs no search, and half the memory of a map.
+#[derive(Default)]
+struct Changes {
+    map: BTreeMap<Bytes, Option<Bytes>>,
+    /// Changes in key order. Their keys are greater than all keys in `map`.
+    tail: Vec<Change>,
+}
+
+impl Changes {
+    /// The position of `key` in `tail`, or the position at which it belongs.
+    fn search(&self, key: &[u8]) -> Result<usize, usize> {
+        self.tail.binary_search_by(|(other, _)| other[..].cmp(key))
+    }
+
+    /// Sets the change of `key`, and returns the change that it replaces.
+    fn insert(&mut self, key: Bytes, value: Option<Bytes>) -> Option<Option<Bytes>> {
+        let last = self.tail.last().map(|(last, _)| last);
+        let last = last.or_else(|| self.map.keys().next_back());
+        if last.is_none_or(|last| *last < key) {
+            self.tail.push((key, value));
+            return None;
+        }
+        match self.search(&key) {
+            Ok(at) => return Some(mem::replace(&mut self.tail[at].1, value)),
+            Err(0) => {}
+            // Inserting into the list would shift its changes each time. This way, each change moves only once.
+            Err(_) => self.map.extend(self.tail.drain(..)),
+        }
+        self.map.insert(key, value)
+    }
+}
+
 /// A set of buffered writes that is flushed to the engine atomically. It holds only the newest change of each key.
 #[derive(Default)]
 pub(super) struct Generation {
-    tables: [BTreeMap<Bytes, Option<Bytes>>; Table::ALL.len()],
+    tables: [Changes; Table::ALL.len()],
     /// The approximate memory that these writes take, in bytes.
     pub bytes: usize,
     /// Log index of the newest write.
@@ -39,13 +73,16 @@ impl Generation {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.tables.iter().all(BTreeMap::is_empty)
+        self.bytes == 0
     }
 
     pub fn apply(&mut self, batch: Batch, applied: u64) {
         assert!(applied >= self.applied, "{applied} after {}", self.applied);
         self.applied = applied;
         self.batches += 1;
+        // Only the revisions can have millions of writes in one batch.
+        let revisions = &mut self.tables[Table::Revisions.index()];
+        revisions.tail.reserve(batch.writes.len());
         for write in batch.writes {
             match write {
                 Write::Put { table, key, value } => self.set(table, key, Some(value)),
@@ -55,28 +92,26 @@ impl Generation {
     }
 
     fn set(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
-        let size = value.as_ref().map_or(0, Bytes::len);
-        match self.tables[table.index()].entry(key) {
-            btree_map::Entry::Vacant(entry) => {
-                self.bytes += ENTRY_BYTES + entry.key().len() + size;
-                entry.insert(value);
-            }
-            btree_map::Entry::Occupied(mut entry) => {
-                let old = entry.insert(value);
-                self.bytes += size;
-                self.bytes -= old.map_or(0, |old| old.len());
-            }
+        let entry = ENTRY_BYTES + key.len();
+        let size = |value: &Option<Bytes>| entry + value.as_ref().map_or(0, Bytes::len);
+        self.bytes += size(&value);
+        if let Some(old) = self.tables[table.index()].insert(key, value) {
+            self.bytes -= size(&old);
         }
     }
 
     /// The newest change of `key`, if it was changed at all.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Bytes>> {
-        self.tables[table.index()].get(key)
+        let changes = &self.tables[table.index()];
+        match changes.search(key) {
+            Ok(at) => Some(&changes.tail[at].1),
+            Err(_) => changes.map.get(key),
+        }
     }
 
     /// The changes of a table in key order.
     pub fn changes(&self, table: Table) -> impl Iterator<Item = (&Bytes, &Option<Bytes>)> {
-        self.tables[table.index()].iter()
+        self.range(table, &[], None)
     }
 
     /// The changes of `[from, to)` in key order. The range must not be empty.
@@ -85,9 +120,13 @@ impl Generation {
         table: Table,
         from: &[u8],
         to: Option<&[u8]>,
-    ) -> btree_map::Range<'_, Bytes, Option<Bytes>> {
+    ) -> impl Iterator<Item = (&Bytes, &Option<Bytes>)> {
+        let changes = &self.tables[table.index()];
         let end = to.map_or(Bound::Unbounded, Bound::Excluded);
-        self.tables[table.index()].range::<[u8], _>((Bound::Included(from), end))
+        let mapped = changes.map.range::<[u8], _>((Bound::Included(from), end));
+        let position = |key: &[u8]| changes.search(key).unwrap_or_else(|at| at);
+        let tail = &changes.tail[position(from)..to.map_or(changes.tail.len(), position)];
+        mapped.chain(tail.iter().map(|(key, value)| (key, value)))
     }
 }
 
@@ -142,6 +181,24 @@ mod tests {
         assert_eq!((generation.applied, generation.batches), (99, 99));
         generation.apply(batch(&[("applied", None)]), 100);
         assert_eq!(generation.bytes, once - 1);
+    }
+
+    #[test]
+    fn writes_in_any_order_read_like_a_sorted_map() {
+        let mut random = fastrand::Rng::with_seed(1);
+        let (mut generation, mut model) = (Generation::default(), BTreeMap::new());
+        for step in 0..250u8 {
+            let near = random.u8(step.saturating_sub(6)..=step);
+            let key = Bytes::from(vec![if random.bool() { step } else { near }]);
+            let value = random.bool().then(|| Bytes::from(vec![step]));
+            generation.set(Table::Revisions, key.clone(), value.clone());
+            model.insert(key, value);
+            assert!(generation.changes(Table::Revisions).eq(&model));
+            let (from, to) = (Bytes::from(vec![near]), Bytes::from(vec![near + 3]));
+            assert_eq!(generation.get(Table::Revisions, &from), model.get(&from));
+            let found = generation.range(Table::Revisions, &from, Some(&to[..]));
+            assert!(found.eq(model.range(from.clone()..to.clone())));
+        }
     }
 
     #[test]
