@@ -40,6 +40,9 @@ pub type Visit<'a> = dyn FnMut(&[u8], Version, Handle) -> ControlFlow<()> + 'a;
 /// The callback of an export of the index, called for each key with its versions.
 pub type Export<'a> = dyn FnMut(&[u8], Versions<'_>) -> ControlFlow<()> + 'a;
 
+/// The callback of a range deletion, called for each key with the cache handle of its value before this revision.
+pub type Deleted<'a> = dyn FnMut(&[u8], Handle) + 'a;
+
 /// A version that a compaction has removed from the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Freed {
@@ -152,6 +155,24 @@ impl<const N: usize> Index<N> {
     pub fn delete(&mut self, key: &[u8], at: Revision) -> Option<Handle> {
         let (_, before) = self.write(key, Change::Delete { at })?;
         Some(before)
+    }
+
+    /// Like [`Index::delete`] for each live key of `range` in ascending order, but visits each node only once. The
+    /// tombstones get consecutive sub-revisions from `at` on. Returns their number.
+    pub fn delete_range(
+        &mut self,
+        range: &KeyRange,
+        mut at: Revision,
+        visit: &mut Deleted<'_>,
+    ) -> u32 {
+        if range.is_empty() {
+            return 0;
+        }
+        let deleted = self
+            .root
+            .delete(span(range), &mut at, &mut Vec::new(), visit);
+        self.live -= u64::from(deleted);
+        deleted
     }
 
     /// Stores the cache handle of the version of `key` that was written at `modified`, if that is still the newest

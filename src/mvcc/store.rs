@@ -1,9 +1,9 @@
 //! The store: puts, deletions, and reads of past events.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use bytes::BytesMut;
 
 use super::Event;
 use super::Revision;
@@ -19,7 +19,6 @@ use super::index::Version;
 use super::origin::Source;
 use super::pin::Pin;
 use super::range::RangeScan;
-use super::range::STEP_BYTES;
 use super::range::header;
 use super::record;
 use super::record::Encoder;
@@ -42,8 +41,8 @@ use crate::storage::Batch;
 use crate::storage::Table;
 use crate::storage::View;
 
-/// How many keys of a range are found and then deleted in one step, while their index leaves are in the CPU cache.
-const DELETE_STEP_KEYS: usize = 512;
+/// The keys of new records share buffers of this many bytes, which saves two allocations for each record.
+const RECORD_KEYS_BYTES: usize = 1 << 10;
 
 /// A function that returns true if a lease exists.
 pub type Leases<'a> = dyn Fn(i64) -> bool + 'a;
@@ -87,6 +86,8 @@ pub struct Store {
     ranges: Vec<RangeScan>,
     /// The bytes of cached values that were copied for the responses to the current log entry.
     copied: usize,
+    /// The buffer for the keys of the next records.
+    record_keys: BytesMut,
 }
 
 /// A running transaction. It gets the next revision with its first change.
@@ -140,6 +141,7 @@ impl Store {
             events: Vec::new(),
             ranges: Vec::new(),
             copied: 0,
+            record_keys: BytesMut::new(),
         };
         Pages::new(if upto > 0 { upto + 1 } else { 0 }, i64::MAX).each(loader, |page| {
             for record in page {
@@ -261,10 +263,13 @@ impl Store {
         keys.sort_unstable();
         metrics::DELETES.inc_by(keys.len() as u64);
         let mut change = self.begin(source);
-        let deleted = keys
-            .into_iter()
-            .filter(|key| self.delete_key(batch, &mut change, key))
-            .count();
+        self.reserve(batch, keys.len());
+        for key in keys {
+            if let Some(before) = self.index.delete(key, change.next) {
+                self.log_deletion(batch, &mut change, key, before);
+            }
+        }
+        let deleted = change.next.sub as usize;
         self.commit(change);
         deleted
     }
@@ -385,10 +390,20 @@ impl Store {
             };
             self.read_later(change, &deleted);
         }
-        let deleted = self.delete_within(batch, change, range);
+        if !request.range_end.is_empty() {
+            let keys = self.index.count(&range, i64::MAX);
+            self.reserve(batch, keys as usize);
+        }
+        // Move the index out, so that the callback can borrow the rest of the store.
+        let mut index = std::mem::take(&mut self.index);
+        let first = change.next;
+        let deleted = index.delete_range(&range, first, &mut |key, before| {
+            self.log_deletion(batch, change, key, before);
+        });
+        self.index = index;
         DeleteRangeResponse {
             header: header(change.next.current()),
-            deleted: deleted as i64,
+            deleted: i64::from(deleted),
             // The previous values are read later. `Fill` puts them in place of this placeholder.
             prev_kvs: match request.prev_kv {
                 true => vec![KeyValue::default()],
@@ -397,48 +412,18 @@ impl Store {
         }
     }
 
-    /// Deletes all keys of `range`, and returns their number.
-    fn delete_within(
-        &mut self,
-        batch: &mut Batch,
-        change: &mut Change,
-        mut range: KeyRange,
-    ) -> usize {
-        // Collect the keys of one deletion step in a single buffer.
-        let (mut keys, mut spans, mut deleted) = (Vec::new(), Vec::new(), 0);
-        let is_full = |keys: usize, bytes: usize| keys == DELETE_STEP_KEYS || bytes >= STEP_BYTES;
-        loop {
-            let mut collect = |key: &[u8], _, _| {
-                spans.push(keys.len()..keys.len() + key.len());
-                keys.extend_from_slice(key);
-                match is_full(spans.len(), keys.len()) {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
-                }
-            };
-            self.index.walk(&range, change.next.current(), &mut collect);
-            for span in &spans {
-                let was_live = self.delete_key(batch, change, &keys[span.clone()]);
-                assert!(was_live, "a key that was just found is live");
-            }
-            deleted += spans.len();
-            let Some(last) = spans.last().filter(|_| is_full(spans.len(), keys.len())) else {
-                return deleted;
-            };
-            range.start = keys[last.clone()].to_vec();
-            keys.clear();
-            spans.clear();
-        }
+    /// Allocates the lists for the deletion of this many keys, because growing lists would be copied many times. The
+    /// additional eighth is for the later writes of the log entry.
+    fn reserve(&mut self, batch: &mut Batch, keys: usize) {
+        batch.writes.reserve(keys + keys / 8);
+        self.events.reserve(keys + keys / 8);
     }
 
-    fn delete_key(&mut self, batch: &mut Batch, change: &mut Change, key: &[u8]) -> bool {
-        let Some(before) = self.index.delete(key, change.next) else {
-            return false;
-        };
+    /// Adds the record and the event for a key that was just deleted from the index.
+    fn log_deletion(&mut self, batch: &mut Batch, change: &mut Change, key: &[u8], before: Handle) {
         let at = change.next();
         let (bytes, kv) = change.encoder.tombstone(key, at);
         self.log(batch, at, bytes, Event::delete(kv).after(before));
-        true
     }
 
     pub(super) fn log(&mut self, batch: &mut Batch, at: Revision, bytes: Bytes, event: Event) {
@@ -457,7 +442,12 @@ impl Store {
                 .is_none_or(|last| last.revision() <= at.main),
             "events are in revision order"
         );
-        let key = Bytes::copy_from_slice(&record::key(at));
+        let key = record::key(at);
+        if self.record_keys.capacity() < key.len() {
+            self.record_keys = BytesMut::with_capacity(RECORD_KEYS_BYTES);
+        }
+        self.record_keys.extend_from_slice(&key);
+        let key = self.record_keys.split().freeze();
         self.sizes.add(at, key.len() + bytes.len());
         self.checksums.add(at, event.kv.version == 0, &bytes);
         self.since_checkpoint += 1;

@@ -12,6 +12,7 @@
 use std::ops::ControlFlow;
 
 use super::Change;
+use super::Deleted;
 use super::Export;
 use super::Freed;
 use super::Handle;
@@ -136,6 +137,57 @@ impl<const N: usize> Node<N> {
             Node::Leaf(leaf) => write_leaf(leaf, write),
             Node::Inner(inner) => inner.write(write),
         }
+    }
+
+    /// Deletes the live keys of `span`, and returns their number. Each key advances the sub-revision of `next`. Short
+    /// keys are assembled in `buffer`.
+    pub(super) fn delete(
+        &mut self,
+        span: Span<'_>,
+        next: &mut Revision,
+        buffer: &mut Vec<u8>,
+        visit: &mut Deleted<'_>,
+    ) -> u32 {
+        let (now, first_sub) = (next.main, next.sub);
+        match self {
+            Node::Leaf(leaf) => {
+                let (low, high) = leaf_range(leaf, span);
+                for index in low..high {
+                    let entry = &leaf.entries()[index];
+                    if !entry.is_live() {
+                        continue;
+                    }
+                    let before = entry.at(now - 1).map_or(Handle::NONE, |(_, value)| value);
+                    let tombstone = Version {
+                        modified: *next,
+                        ..Version::default()
+                    };
+                    leaf.update(index, |entry| entry.push(tombstone, Handle::NONE));
+                    next.sub += 1;
+                    visit(leaf.key(index, buffer), before);
+                }
+            }
+            Node::Inner(inner) => {
+                let (first, last) = inner.children(span);
+                for index in first..=last {
+                    if inner.live[index] == 0 {
+                        continue;
+                    }
+                    let span = span.of(index, first, last);
+                    let deleted = inner.children[index].delete(span, next, buffer, visit);
+                    if deleted == 0 {
+                        continue;
+                    }
+                    inner.live[index] -= deleted;
+                    inner.newest[index] = now;
+                    inner.garbage[index] = inner.garbage[index].min(now);
+                    if let Some(log) = &mut inner.log {
+                        log.push(now, log.last() - deleted);
+                    }
+                }
+            }
+        }
+        next.sub - first_sub
     }
 
     fn len(&self) -> usize {

@@ -145,6 +145,23 @@ impl<const N: usize> Pair<N> {
         assert_eq!(self.tree.live(), self.model.live());
     }
 
+    fn delete_range(&mut self, range: &KeyRange, first: Revision) {
+        let (mut of_tree, mut of_model, mut keys) = (Vec::new(), Vec::new(), Vec::new());
+        self.model.walk(range, self.now, &mut |key, _, _| {
+            keys.push(key.to_vec());
+            ControlFlow::Continue(())
+        });
+        for (sub, key) in (first.sub..).zip(keys) {
+            let before = self.model.delete(&key, Revision { sub, ..first });
+            of_model.push((key, before));
+        }
+        let deleted = self.tree.delete_range(range, first, &mut |key, before| {
+            of_tree.push((key.to_vec(), Some(before)));
+        });
+        assert_eq!((deleted as usize, of_tree), (of_model.len(), of_model));
+        assert_eq!(self.tree.live(), self.model.live());
+    }
+
     fn compaction(&mut self) {
         self.compacted = self.random.i64(self.compacted..=self.now);
         let done = self
@@ -759,4 +776,25 @@ fn a_long_key_is_not_copied_by_reads_splits_or_merges() {
     }
     assert_eq!((index.live(), addresses(&index)), (1, before));
     index.check(5);
+}
+
+#[test]
+fn a_range_deletion_equals_the_deletion_of_each_key() {
+    let mut pair = Pair::<4>::new(1, 300);
+    for round in 0..200 {
+        (0..20).for_each(|_| pair.transaction(10));
+        // The deletion continues the last transaction, which has fewer than five changes.
+        let first = Revision {
+            main: pair.now,
+            sub: 5,
+        };
+        let range = pair.range();
+        pair.delete_range(&range, first);
+        pair.tree.check(pair.now);
+        (0..5).for_each(|_| pair.compare_reads());
+        if round % 50 == 49 {
+            pair.compaction();
+            pair.restart();
+        }
+    }
 }
