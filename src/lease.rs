@@ -305,8 +305,13 @@ impl Lessor {
         let attached = self.keys.extract_if((id, Key::default()).., |_| true);
         let keys: Vec<Key> = attached.take(count).map(|(_, key)| key).collect();
         debug_assert_eq!(keys.len(), count, "a lease counts its keys");
-        for key in &keys {
-            self.holders.remove(key);
+        // A search for one key takes about as long as passing 16 keys.
+        if count > self.holders.len() / 16 {
+            self.holders.retain(|_, holder| *holder != id);
+        } else {
+            for key in &keys {
+                self.holders.remove(key);
+            }
         }
         Some(keys)
     }
