@@ -176,6 +176,7 @@ refusals! {
     TooManyChanges InvalidArgument "etcdserver: too many changes in the request; ask for at most 1000 origins at a time",
     SnapshotNotTaken DeadlineExceeded "etcdserver: snapshot timed out: the client stopped reading it; start it again",
     SnapshotChunkMissing Aborted "snapshot chunk rejected: earlier chunks are missing; send the snapshot again from the start",
+    KeysTooLong ResourceExhausted "etcdserver: keys of more than 1 KiB exceed their total size limit; use shorter keys, or delete long keys first",
     UsersTooLarge ResourceExhausted "etcdserver: users and roles exceed their size limit; remove some roles or permissions first",
     WatcherUnknown Unavailable "etcdserver: watch stream closed: credentials are no longer valid; authenticate again",
     RequestUnfinished DeadlineExceeded "request timed out: the client did not send all of it; try again",

@@ -149,6 +149,15 @@ pub fn kept(command: &Command) -> u64 {
     }
 }
 
+/// The sum of [`excess_bytes`](mvcc::index::excess_bytes) over the keys that a command may put.
+pub fn excess_key_bytes(command: &Command) -> u64 {
+    match command {
+        Command::Put(request) => mvcc::index::excess_bytes(&request.key),
+        Command::Txn(request) => mvcc::txn::excess_key_bytes(request),
+        _ => 0,
+    }
+}
+
 /// Estimates the work of applying a proposal, which limits how many proposals share a log entry. See
 /// [`mvcc::txn::weight`].
 pub fn weight(proposal: &Proposal) -> usize {

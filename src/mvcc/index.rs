@@ -100,6 +100,8 @@ pub struct Index<const N: usize = 64> {
     live: u64,
     /// The sum of [`key_bytes`] over all keys, including deleted ones that are not compacted.
     key_bytes: usize,
+    /// The sum of [`excess_bytes`] over the live keys.
+    excess_bytes: u64,
     compacted: i64,
 }
 
@@ -121,6 +123,7 @@ impl<const N: usize> Index<N> {
             root: Node::new(),
             live: 0,
             key_bytes: 0,
+            excess_bytes: 0,
             compacted: 0,
         }
     }
@@ -168,9 +171,13 @@ impl<const N: usize> Index<N> {
         if range.is_empty() {
             return 0;
         }
+        let mut visit = |key: &[u8], before: Handle| {
+            self.excess_bytes -= excess_bytes(key);
+            visit(key, before);
+        };
         let deleted = self
             .root
-            .delete(span(range), &mut at, &mut Vec::new(), visit);
+            .delete(span(range), &mut at, &mut Vec::new(), &mut visit);
         self.live -= u64::from(deleted);
         deleted
     }
@@ -202,6 +209,8 @@ impl<const N: usize> Index<N> {
             "only a counted key can be deleted"
         );
         self.live = self.live.wrapping_add_signed(outcome.delta.into());
+        let excess = i64::from(outcome.delta) * excess_bytes(key) as i64;
+        self.excess_bytes = self.excess_bytes.wrapping_add_signed(excess);
         if outcome.is_new_key {
             self.key_bytes += key_bytes(key.len());
         }
@@ -293,6 +302,11 @@ impl<const N: usize> Index<N> {
         self.live
     }
 
+    /// The sum of [`excess_bytes`] over the live keys.
+    pub fn excess_bytes(&self) -> u64 {
+        self.excess_bytes
+    }
+
     /// Estimates the memory of the index, given the number of its versions. Shared prefixes make it smaller.
     pub fn bytes(&self, versions: usize) -> usize {
         self.key_bytes + versions * VERSION_BYTES
@@ -305,6 +319,11 @@ const VERSION_BYTES: usize = 32;
 /// The memory of a key of `length` bytes, without its versions. Its slot in a partly filled leaf takes about 48 bytes.
 fn key_bytes(length: usize) -> usize {
     length + 48
+}
+
+/// The bytes of a key beyond its first KiB. Their sum is limited, because the limits on requests count only keys.
+pub fn excess_bytes(key: &[u8]) -> u64 {
+    key.len().saturating_sub(1 << 10) as u64
 }
 
 fn span(range: &KeyRange) -> Span<'_> {

@@ -204,6 +204,11 @@ impl Store {
         self.index.bytes(self.records() as usize)
     }
 
+    /// The sum of [`excess_bytes`](super::index::excess_bytes) over the keys that exist now.
+    pub fn excess_key_bytes(&self) -> u64 {
+        self.index.excess_bytes()
+    }
+
     /// The bytes that cached values take.
     pub fn cache_bytes(&self) -> usize {
         self.cache.bytes()

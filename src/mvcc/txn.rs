@@ -23,6 +23,7 @@ use std::ops::ControlFlow;
 use super::Revision;
 use super::Store;
 use super::index::Version;
+use super::index::excess_bytes;
 use super::put_cost;
 use super::range;
 use super::range::RangeScan;
@@ -209,6 +210,11 @@ pub fn cost(request: &TxnRequest) -> u64 {
 /// Returns how many puts with `ignore_value` a transaction may run. Each of them writes a stored value again.
 pub fn kept(request: &TxnRequest) -> u64 {
     sum_puts(request, |put| u64::from(put.ignore_value))
+}
+
+/// The sum of [`excess_bytes`] over the keys that a transaction may put.
+pub fn excess_key_bytes(request: &TxnRequest) -> u64 {
+    sum_puts(request, |put| excess_bytes(&put.key))
 }
 
 /// Sums `each` over the puts of each branch, and returns the higher sum.

@@ -424,8 +424,17 @@ async fn a_member_at_its_limit_rejects_puts_and_accepts_deletions() {
     let mut kv = KvClient::new(server.channel());
     let mut refusal = None;
     for number in 0..4000 {
-        let key = format!("k{number}{}", "x".repeat(50_000));
-        refusal = kv.put(put(&key, 0)).await.err();
+        let operation = |part: usize| {
+            let key = format!("k{number}/{part}{}", "x".repeat(1000));
+            RequestOp {
+                request: Some(Request::RequestPut(put(&key, 0))),
+            }
+        };
+        let txn = TxnRequest {
+            success: (0..50).map(operation).collect(),
+            ..TxnRequest::default()
+        };
+        refusal = kv.txn(txn).await.err();
         if refusal.is_some() {
             break;
         }
@@ -440,4 +449,27 @@ async fn a_member_at_its_limit_rejects_puts_and_accepts_deletions() {
         ..DeleteRangeRequest::default()
     };
     kv.delete_range(delete).await.expect("deletions still work");
+}
+
+#[tokio::test]
+async fn long_keys_are_limited_so_that_their_deletion_fits() {
+    let dir = TempDir::new("memory-long-keys");
+    let flags = ["--memory-limit=256MiB", "--unsafe-no-fsync", LONG_REQUESTS];
+    let server = Server::start(dir.path(), &flags);
+    let mut kv = KvClient::new(server.channel());
+    let long = |number: usize| put(&format!("k{number}{}", "x".repeat(1 << 20)), 0);
+    // An eighth of the memory limit holds 32 of these keys.
+    for number in 0..32 {
+        kv.put(long(number)).await.expect("it fits");
+    }
+    let refusal = kv.put(long(32)).await.expect_err("over the limit");
+    assert!(refusal.message().contains("use shorter keys"), "{refusal}");
+    kv.put(put("k", 10)).await.expect("short keys still fit");
+    let delete = DeleteRangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..DeleteRangeRequest::default()
+    };
+    kv.delete_range(delete).await.expect("deleted");
+    kv.put(long(32)).await.expect("it fits again");
 }

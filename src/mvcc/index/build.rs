@@ -5,6 +5,7 @@ use super::Index;
 use super::Version;
 use super::bytes;
 use super::entry::Entry;
+use super::excess_bytes;
 use super::key_bytes;
 use super::leaf::Keys;
 use super::leaf::Leaf;
@@ -20,6 +21,7 @@ pub struct Builder<const N: usize = 64> {
     row: Vec<(Vec<u8>, Node<N>)>,
     newest: i64,
     key_bytes: usize,
+    excess_bytes: u64,
 }
 
 impl Default for Builder {
@@ -37,6 +39,7 @@ impl<const N: usize> Builder<N> {
             row: Vec::new(),
             newest: 0,
             key_bytes: 0,
+            excess_bytes: 0,
         }
     }
 
@@ -79,6 +82,7 @@ impl<const N: usize> Builder<N> {
         Index {
             live: root.live().into(),
             key_bytes: self.key_bytes,
+            excess_bytes: self.excess_bytes,
             root,
             compacted: compacted.max(0),
         }
@@ -86,6 +90,9 @@ impl<const N: usize> Builder<N> {
 
     fn close_leaf(&mut self) {
         let entries = std::mem::replace(&mut self.entries, Vec::with_capacity(N));
+        for (index, _) in entries.iter().enumerate().filter(|(_, it)| it.is_live()) {
+            self.excess_bytes += excess_bytes(self.keys.get(index));
+        }
         let separator = match self.row.is_empty() {
             true => Vec::new(),
             false => bytes::separator(&self.before, self.keys.get(0)),

@@ -10,6 +10,7 @@ use super::Freed;
 use super::Handle;
 use super::Index;
 use super::Version;
+use super::excess_bytes;
 use super::key_bytes;
 use super::model;
 use super::node::Span;
@@ -33,6 +34,12 @@ impl<const N: usize> Index<N> {
             ControlFlow::Continue(())
         });
         assert_eq!(self.key_bytes, expected);
+        let mut excess = 0;
+        self.walk(&all, i64::MAX, &mut |key, _, _| {
+            excess += excess_bytes(key);
+            ControlFlow::Continue(())
+        });
+        assert_eq!(self.excess_bytes, excess);
     }
 }
 
@@ -781,6 +788,10 @@ fn a_long_key_is_not_copied_by_reads_splits_or_merges() {
 #[test]
 fn a_range_deletion_equals_the_deletion_of_each_key() {
     let mut pair = Pair::<4>::new(1, 300);
+    // Some keys get more than 1 KiB, so that `check` covers their excess bytes.
+    for key in pair.keys.iter_mut().step_by(10) {
+        key.extend_from_slice(&[7; 1100]);
+    }
     for round in 0..200 {
         (0..20).for_each(|_| pair.transaction(10));
         // The deletion continues the last transaction, which has fewer than five changes.

@@ -38,6 +38,10 @@ use crate::runtime::blocking::Permit;
 /// New proposals are rejected if more entries than this are committed but not applied. The limit is etcd's.
 const MAX_BACKLOG: u64 = 5000;
 
+/// The limit on the bytes of all keys beyond their first KiB. A deletion copies its keys, and a comparison reads them
+/// from disk. For this many bytes, either takes about 0.3 s.
+const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
+
 impl Node {
     /// Proposes a command and returns its result once this member has applied it.
     pub async fn propose(&self, command: Command, caller: Caller) -> Result<Reply, Error> {
@@ -151,6 +155,7 @@ impl Node {
         self.admit(&command)?;
         let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
         loaded.await.map_err(|_| ApiError::Timeout)??;
+        let excess = command::excess_key_bytes(&command);
         let (proposal, written) = self.build_proposal(command, caller)?;
         let _in_flight = inner.log.sole_voter.in_flight();
         let (waiter, answer) = oneshot::channel();
@@ -166,6 +171,12 @@ impl Node {
                     return Some(Err(error.into()));
                 }
                 memory = Some(Arc::new(charge));
+            }
+            // Check this after the wait, so that waiting proposals cannot all pass at once. A deletion's copy of the
+            // keys is not charged, and has to fit into the last fifth of the memory limit.
+            let most = MAX_EXCESS_KEY_BYTES.min(BUDGET.limit() / 8) as u64;
+            if excess > 0 && self.machine().store.excess_key_bytes() + excess > most {
+                return Some(Err(Unlisted::KeysTooLong.into()));
             }
             let pending = Pending {
                 proposal,
