@@ -39,6 +39,7 @@ use crate::metrics;
 use crate::proto::KeyRange;
 use crate::proto::KeyRanges;
 use crate::proto::etcdserverpb::Compare;
+use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::etcdserverpb::DeleteRangeResponse;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::PutResponse;
@@ -475,6 +476,23 @@ impl Store {
             }
         }
         Some(left)
+    }
+
+    /// The number of keys that a deletion would delete now.
+    pub fn deleted_by(&self, request: &DeleteRangeRequest) -> u64 {
+        let range = KeyRange::new(&request.key, &request.range_end);
+        self.index.count(&range, self.revision)
+    }
+
+    /// An upper bound for the number of existing keys that a transaction would delete now.
+    pub fn deleted_by_txn(&self, request: &TxnRequest) -> u64 {
+        let keys = |op: &RequestOp| match &op.request {
+            Some(Request::RequestDeleteRange(delete)) => self.deleted_by(delete),
+            Some(Request::RequestTxn(txn)) => self.deleted_by_txn(txn),
+            _ => 0,
+        };
+        let sum = |ops: &[RequestOp]| ops.iter().map(keys).sum::<u64>();
+        sum(&request.success).max(sum(&request.failure))
     }
 
     /// Begins a read-only transaction at the revision of `values`. The response still lacks the results of its ranges.

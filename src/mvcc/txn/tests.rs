@@ -5,7 +5,6 @@ use crate::error::Error;
 use crate::mvcc::Found;
 use crate::mvcc::range::tests::Bench;
 use crate::mvcc::range::tests::everything;
-use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::storage::Engine;
 use crate::storage::engine::memory::Memory;
 
@@ -445,4 +444,20 @@ fn a_deletion_continues_after_a_step_of_long_keys() {
     }));
     apply(&mut bench, &txn(vec![delete]));
     assert_eq!(bench.store.live_keys(), 0);
+}
+
+#[test]
+fn deleted_keys_are_counted_in_the_larger_branch() {
+    let delete = |key: &str, range_end: &str| {
+        operation(Request::RequestDeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            ..Default::default()
+        }))
+    };
+    let request = TxnRequest {
+        failure: vec![delete("000000", "000003")],
+        ..nested(vec![delete("000005", "1"), delete("000000", "")], 2)
+    };
+    assert_eq!(Bench::new(10).store.deleted_by_txn(&request), 6);
 }

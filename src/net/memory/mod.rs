@@ -177,6 +177,11 @@ impl Budget {
         self.is_full.load(SeqCst)
     }
 
+    /// The bytes by which the process can grow while clients hold no memory: their share, and the last fifth of the limit.
+    pub fn headroom(&self) -> usize {
+        self.capacity.load(SeqCst).saturating_add(self.limit() / 5)
+    }
+
     /// Returns `--memory-limit` in bytes.
     pub fn limit(&self) -> usize {
         self.limit.load(SeqCst)

@@ -42,6 +42,9 @@ const MAX_BACKLOG: u64 = 5000;
 /// from disk. For this many bytes, either takes about 0.3 s.
 const MAX_EXCESS_KEY_BYTES: usize = 128 << 20;
 
+/// The memory in bytes that a deleted key of ordinary length needs until its event and its record are written.
+const DELETED_KEY_BYTES: usize = 512;
+
 impl Node {
     /// Proposes a command and returns its result once this member has applied it.
     pub async fn propose(&self, command: Command, caller: Caller) -> Result<Reply, Error> {
@@ -153,6 +156,9 @@ impl Node {
     async fn submit(&self, command: Command, caller: Caller) -> Result<Unfilled, Error> {
         let inner = &self.0;
         self.admit(&command)?;
+        if self.deletes_too_many(&command) {
+            return Err(Unlisted::DeletionTooLarge.into());
+        }
         let loaded = tokio::time::timeout(inner.timing.request(), self.load_stored(&command));
         loaded.await.map_err(|_| ApiError::Timeout)??;
         let excess = command::excess_key_bytes(&command);
@@ -194,6 +200,22 @@ impl Node {
         };
         metrics::PROPOSALS_FAILED.inc();
         Err(result)
+    }
+
+    /// Returns true if the memory cannot hold the keys that a command deletes. Such a command would kill every member,
+    /// and again when the member applies its log after the restart.
+    fn deletes_too_many(&self, command: &Command) -> bool {
+        if !matches!(command, Command::DeleteRange(_) | Command::Txn(_)) {
+            return false;
+        }
+        let most = (BUDGET.headroom() / DELETED_KEY_BYTES) as u64;
+        let store = &self.machine().store;
+        match command {
+            _ if store.live_keys() <= most => false,
+            Command::DeleteRange(request) => store.deleted_by(request) > most,
+            Command::Txn(request) => store.deleted_by_txn(request) > most,
+            _ => false,
+        }
     }
 
     /// Proposes a command that is valid only while this member is the leader in `term`, and waits until it is applied
