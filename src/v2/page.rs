@@ -13,8 +13,28 @@ use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Node;
 
-/// The JSON of a v2 directory listing is sent in chunks. A chunk ends once it has this many bytes.
-const CHUNK_BYTES: usize = 64 << 10;
+/// The JSON of a v2 directory listing is sent in chunks. A chunk ends once its nodes have this many [`text_bytes`].
+const CHUNK_BYTES: usize = 32 << 10;
+
+/// The most bytes of JSON that one byte of text can become, as in `\u0001`.
+pub const MAX_EXPANSION: usize = 6;
+
+/// An upper bound on the JSON of a node without its path and value, in bytes.
+const FIELD_BYTES: usize = 192;
+
+/// Measures a node without reading its text. Its JSON has at most [`MAX_EXPANSION`] times as many bytes.
+fn text_bytes(path: &[u8], node: &V2Node) -> usize {
+    path.len() + node.value.as_ref().map_or(0, String::len) + FIELD_BYTES / MAX_EXPANSION
+}
+
+/// The [`text_bytes`] of the nodes in an event.
+pub fn event_bytes(event: &V2Event) -> usize {
+    let (path, nodes) = (
+        event.path.as_bytes(),
+        event.node.iter().chain(&event.previous),
+    );
+    nodes.map(|node| text_bytes(path, node)).sum()
+}
 
 /// Serializes an event, for the response to a write or a watch.
 pub fn event(event: &V2Event) -> String {
@@ -100,7 +120,11 @@ fn seconds_left(expires_ms: i64, now_ms: i64) -> i64 {
 /// The response to a get. It is serialized in chunks, because a directory can be large and the client slow.
 #[derive(Clone)]
 pub struct Listing {
-    nodes: Walk,
+    /// `None` after the last node.
+    nodes: Option<Walk>,
+    /// The nodes of the next chunk, and their [`text_bytes`].
+    due: Vec<(NodePath, Arc<V2Node>)>,
+    due_bytes: usize,
     /// The nodes whose JSON object is still open, and whether each has started its list of children.
     open: Vec<(NodePath, Arc<V2Node>, bool)>,
     now_ms: i64,
@@ -111,7 +135,9 @@ impl Listing {
     /// Starts the response to a get. `nodes` yields the requested node and then the nodes to list below it, in order.
     pub fn new(nodes: Walk, now_ms: i64) -> Listing {
         Listing {
-            nodes,
+            nodes: Some(nodes),
+            due: Vec::new(),
+            due_bytes: 0,
             open: Vec::new(),
             now_ms,
             started: false,
@@ -121,6 +147,19 @@ impl Listing {
     /// Returns true if the last chunk has been returned.
     pub fn is_done(&self) -> bool {
         self.started && self.open.is_empty()
+    }
+
+    /// Selects the nodes of the next chunk, and returns their [`text_bytes`].
+    pub fn next_bytes(&mut self) -> usize {
+        while self.due_bytes < CHUNK_BYTES {
+            let Some((node_path, node)) = self.nodes.as_mut().and_then(Iterator::next) else {
+                self.nodes = None;
+                break;
+            };
+            self.due_bytes += text_bytes(node_path.as_bytes(), &node);
+            self.due.push((node_path, node));
+        }
+        self.due_bytes
     }
 
     fn add(&mut self, out: &mut String, node_path: NodePath, node: Arc<V2Node>) {
@@ -157,13 +196,14 @@ impl Iterator for Listing {
         } else if self.open.is_empty() {
             return None;
         }
-        while out.len() < CHUNK_BYTES {
-            let Some((node_path, node)) = self.nodes.next() else {
-                self.close(&mut out, |_| true);
-                out.push_str("}\n");
-                break;
-            };
+        self.next_bytes();
+        self.due_bytes = 0;
+        for (node_path, node) in std::mem::take(&mut self.due) {
             self.add(&mut out, node_path, node);
+        }
+        if self.nodes.is_none() {
+            self.close(&mut out, |_| true);
+            out.push_str("}\n");
         }
         Some(out)
     }

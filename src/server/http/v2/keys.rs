@@ -35,14 +35,17 @@ use crate::net::Remote;
 use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
+use crate::net::memory::SMALL_BYTES;
 use crate::net::memory::call_bytes;
 use crate::proto::kvpb::V2Action;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
+use crate::runtime::blocking::blocking_if;
 use crate::server::body::Body;
 use crate::server::data::Data;
 use crate::server::http::JSON;
 use crate::server::http::answer;
+use crate::server::http::gateway::LARGE_BYTES;
 use crate::server::http::head_bytes;
 use crate::server::http::method_not_allowed;
 use crate::server::member::Member;
@@ -84,13 +87,14 @@ pub async fn serve(member: &Arc<Member>, request: BufferedRequest) -> Response<B
     match run(member, request, &method, &account).await {
         Ok(response) => response,
         Err(mut refusal) => {
-            let response = refuse(&refusal);
-            if fits(&response, &account) {
-                return response;
-            }
             // The cause of a failed comparison contains the stored value.
-            refusal.cause.clear();
-            refuse(&refusal)
+            let mut charge = urgent_charge(&account);
+            if reserve(&mut charge, refusal.cause.len()).is_err() {
+                refusal.cause.clear();
+            }
+            let bytes = refusal.cause.len();
+            let (response, _) = serialize(bytes, charge, move || refuse(&refusal)).await;
+            response
         }
     }
 }
@@ -152,18 +156,16 @@ async fn run(
                 credentials,
                 path,
                 recursive,
-                _memory: memory,
+                memory,
             };
             watch(listener, watch_options, account.clone())
         }
         Operation::Change { request, quiet } => {
             let event = propose(member, request).await?;
-            let response = changed(member, &event, quiet);
-            if !fits(&response, account) {
+            changed(member, event, quiet, account).await.map_err(|_| {
                 let status: Status = Unlisted::ResponseTooLarge.into();
-                return Err(Refusal::of_request(Code::RaftInternal, status.message()));
-            }
-            Ok(response)
+                Refusal::of_request(Code::RaftInternal, status.message())
+            })
         }
     }
 }
@@ -283,50 +285,64 @@ async fn get(
 }
 
 /// Returns the body for the listing of a v2 directory, which is serialized while it is sent.
-async fn listing_body(mut listing: Listing, account: &Arc<Account>) -> Result<Body, ApiError> {
-    let first = next_chunk(&mut listing, account.charge(Kind::Responses)).await?;
+async fn listing_body(listing: Listing, account: &Arc<Account>) -> Result<Body, ApiError> {
+    let (first, listing) = next_chunk(listing, account.charge(Kind::Responses)).await?;
     // Stream the body only if the JSON of the directory listing has more than one chunk. Most listings have one.
     if listing.is_done() {
         return Ok(Body::Text(Some(first)));
     }
     let state = (listing, account.clone());
-    let rest = stream::try_unfold(state, |(mut listing, account)| async move {
+    let rest = stream::try_unfold(state, |(listing, account)| async move {
         if listing.is_done() {
             return Ok(None);
         }
-        let mut charge = account.charge(Kind::Responses);
-        charge.set_urgent();
-        let chunk = next_chunk(&mut listing, charge).await?;
+        // A fast client would otherwise keep this thread busy for the whole listing.
+        tokio::task::yield_now().await;
+        let (chunk, listing) = next_chunk(listing, urgent_charge(&account)).await?;
         Ok::<_, Status>(Some((Frame::data(chunk), (listing, account))))
     });
     let frames = stream::iter([Ok::<_, Status>(Frame::data(first))]).chain(rest);
     Ok(Body::Stream(StreamBody::new(frames).boxed_unsync()))
 }
 
-/// Serializes the next chunk and charges it. If the budget is short, frees the chunk, waits, and serializes it again.
-async fn next_chunk(listing: &mut Listing, mut charge: Charge) -> Result<Data, ApiError> {
-    let mut before = listing.clone();
-    let mut chunk = listing.next().unwrap_or_default();
-    if charge.reserve(chunk.len(), chunk.len()).is_err() {
-        drop(chunk);
+/// Waits for memory, then serializes the next chunk.
+async fn next_chunk(mut listing: Listing, mut charge: Charge) -> Result<(Data, Listing), ApiError> {
+    let bytes = listing.next_bytes();
+    if reserve(&mut charge, bytes).is_err() {
         charge.retry().await?;
-        chunk = before.next().unwrap_or_default();
     }
-    Ok(Data::from(Bytes::from(chunk)).charged(charge))
+    let build = move || (listing.next().unwrap_or_default(), listing);
+    let ((chunk, listing), charge) = serialize(bytes, charge, build).await;
+    Ok((Data::from(Bytes::from(chunk)).charged(charge), listing))
 }
 
-/// Returns true if the budget has memory for a response that is already built. It may be the response to an applied
-/// write, so it does not wait.
-fn fits(response: &Response<Body>, account: &Arc<Account>) -> bool {
-    let size = http_body::Body::size_hint(response.body()).lower() as usize;
+/// Returns an empty charge for the rest of a listing, or for the response to an applied write.
+fn urgent_charge(account: &Arc<Account>) -> Charge {
     let mut charge = account.charge(Kind::Responses);
     charge.set_urgent();
-    charge.reserve(size, size).is_ok()
+    charge
+}
+
+/// Reserves memory for the JSON of a text with this many bytes. Never waits.
+fn reserve(charge: &mut Charge, bytes: usize) -> Result<(), ApiError> {
+    let most = bytes * page::MAX_EXPANSION;
+    // Few texts reach the upper bound, so do not reject a text only because that bound exceeds the whole share.
+    charge.reserve(most.min(bytes + SMALL_BYTES), most)
+}
+
+/// Builds the JSON of a text with this many bytes, on a blocking thread if it is large. Holds `charge` until the JSON is
+/// built, even if the call is cancelled.
+async fn serialize<T: Send + 'static>(
+    bytes: usize,
+    charge: Charge,
+    build: impl FnOnce() -> T + Send + 'static,
+) -> (T, Charge) {
+    blocking_if(bytes >= LARGE_BYTES, move || (build(), charge)).await
 }
 
 /// Builds a response body that sends each of `pieces` as soon as it is ready.
-fn streamed_body(pieces: impl Stream<Item = Bytes> + Send + 'static) -> Body {
-    let frames = pieces.map(|piece| Ok(Frame::data(piece.into())));
+fn streamed_body(pieces: impl Stream<Item = Data> + Send + 'static) -> Body {
+    let frames = pieces.map(|piece| Ok(Frame::data(piece)));
     Body::Stream(StreamBody::new(frames).boxed_unsync())
 }
 
@@ -342,21 +358,30 @@ fn respond(member: &Member, index: u64, body: Body) -> Response<Body> {
     response
 }
 
-fn changed(member: &Member, event: &V2Event, quiet: bool) -> Response<Body> {
+/// Builds the response to an applied write. Does not wait for memory, because the event is not charged meanwhile.
+async fn changed(
+    member: &Member,
+    event: Arc<V2Event>,
+    quiet: bool,
+    account: &Arc<Account>,
+) -> Result<Response<Body>, ApiError> {
     use V2Action::*;
     let action = event.action();
-    let short = quiet && matches!(action, Set | Create | Update | CompareAndSwap);
-    let text = if short {
-        page::short(event)
-    } else {
-        page::event(event)
-    };
+    let is_new = action == Create || (action == Set && event.previous.is_none());
     let index = event.node.as_ref().map_or(0, |node| node.modified_index);
+    let text = if quiet && matches!(action, Set | Create | Update | CompareAndSwap) {
+        page::short(&event)
+    } else {
+        let (bytes, mut charge) = (page::event_bytes(&event), urgent_charge(account));
+        reserve(&mut charge, bytes)?;
+        let (text, _) = serialize(bytes, charge, move || page::event(&event)).await;
+        text
+    };
     let mut response = respond(member, index, Body::text(text));
-    if action == Create || (action == Set && event.previous.is_none()) {
+    if is_new {
         *response.status_mut() = StatusCode::CREATED;
     }
-    response
+    Ok(response)
 }
 
 /// The client of a watch, with the credentials to check its permission again.
@@ -367,7 +392,7 @@ struct Listener {
     path: String,
     recursive: bool,
     /// The charge for the watch, which is released when its response ends.
-    _memory: Charge,
+    memory: Charge,
 }
 
 impl Listener {
@@ -401,7 +426,7 @@ fn watch(
     let events = Box::pin(watch_events(watch, events));
     let pieces = stream::unfold((events, listener), async |(mut events, listener)| {
         let event = events.next().await?;
-        let page = page_of(&event);
+        let page = charged_page(event, listener.memory.account()).await.ok()?;
         let may_read = listener.may_read().await;
         may_read.then_some((page, (events, listener)))
     });
@@ -421,18 +446,28 @@ fn enqueue(queue: &mpsc::Sender<Queued>, account: &Arc<Account>, event: &Arc<V2E
     charge.is_ok_and(|charge| queue.try_send((event.clone(), charge)).is_ok())
 }
 
+/// Waits for memory, then serializes an event for a watcher.
+async fn charged_page(event: Arc<V2Event>, account: &Arc<Account>) -> Result<Data, ApiError> {
+    let (bytes, mut charge) = (page::event_bytes(&event), account.charge(Kind::Responses));
+    if reserve(&mut charge, bytes).is_err() {
+        charge.retry().await?;
+    }
+    let (page, charge) = serialize(bytes, charge, move || page_of(&event)).await;
+    Ok(Data::from(page).charged(charge))
+}
+
 /// Serializes an event. Caches the last result, because thousands of watchers may receive the same event.
 fn page_of(event: &Arc<V2Event>) -> Bytes {
     /// The most recently serialized watch event, and its JSON.
     static LAST: Mutex<Option<(Arc<V2Event>, Bytes)>> = Mutex::new(None);
-    let mut last = LAST.lock();
-    if let Some((known, page)) = &*last
+    if let Some((known, page)) = &*LAST.lock()
         && Arc::ptr_eq(known, event)
     {
         return page.clone();
     }
+    // Do not hold the lock here: a large event would block the threads that serialize small ones.
     let page = Bytes::from(page::event(event));
-    *last = Some((event.clone(), page.clone()));
+    *LAST.lock() = Some((event.clone(), page.clone()));
     page
 }
 
@@ -507,5 +542,26 @@ mod tests {
         let pages = [0, 0, 1].map(|at| page_of(&events[at]));
         let [first, again, other] = pages.each_ref().map(|page| page.as_ptr());
         assert!(first == again && first != other);
+    }
+
+    #[tokio::test]
+    async fn an_event_is_not_serialized_without_memory() {
+        // The share for responses is 5 MB.
+        static SMALL: Budget = Budget::new(10_000_000);
+        let account = Arc::new(Account::new(&SMALL));
+        let node = V2Node {
+            value: Some("\x01".repeat(100_000)),
+            ..Default::default()
+        };
+        let event = Arc::new(V2Event {
+            node: Some(node),
+            ..Default::default()
+        });
+        assert!(page::event(&event).len() <= page::event_bytes(&event) * page::MAX_EXPANSION);
+        let _unread = account
+            .try_charge(Kind::Responses, 4_000_000)
+            .expect("fits");
+        let waiting = futures_util::FutureExt::now_or_never(charged_page(event, &account));
+        assert!(waiting.is_none());
     }
 }
