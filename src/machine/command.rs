@@ -139,12 +139,13 @@ pub fn cost(command: &Command) -> u64 {
     }
 }
 
-/// The number of stored values that a command may write again, through puts with `ignore_value`. Each value may be as
-/// large as the request size limit, even if the command is short.
+/// The number of stored values that a command may write again, through puts with `ignore_value` or through the v2 API.
+/// Each value may be as large as the request size limit, even if the command is short.
 pub fn kept(command: &Command) -> u64 {
     match command {
         Command::Put(request) => u64::from(request.ignore_value),
         Command::Txn(request) => mvcc::txn::kept(request),
+        Command::V2(request) => u64::from(v2::store::repeats_value(request)),
         _ => 0,
     }
 }
@@ -158,12 +159,17 @@ pub fn excess_key_bytes(command: &Command) -> u64 {
     }
 }
 
+/// The [`weight`] of a v2 write that repeats a stored value. A refresh writes the value three times, so 16 of them can
+/// write 72 MiB.
+const V2_VALUE_WEIGHT: usize = mvcc::txn::ENTRY_WEIGHT / 16;
+
 /// Estimates the work of applying a proposal, which limits how many proposals share a log entry. See
 /// [`mvcc::txn::weight`].
 pub fn weight(proposal: &Proposal) -> usize {
     match of(proposal) {
         Some(Command::Put(request)) => mvcc::txn::put_weight(request),
         Some(Command::Txn(request)) => mvcc::txn::weight(request),
+        Some(Command::V2(request)) if v2::store::repeats_value(request) => V2_VALUE_WEIGHT,
         _ => 0,
     }
 }
@@ -333,6 +339,18 @@ mod tests {
     fn quota_zero_is_the_default_and_negative_is_unlimited() {
         for (configured, in_force) in [(0, Some(2 << 30)), (-1, None), (5, Some(5))] {
             assert_eq!(Quota::from_flag(configured).limit(), in_force);
+        }
+    }
+
+    #[test]
+    fn v2_refresh_and_comparison_are_charged_for_a_stored_value() {
+        for (refresh, prev_value, values) in [(false, "", 0), (true, "", 1), (false, "a", 1)] {
+            let command = Command::V2(crate::proto::kvpb::V2Request {
+                refresh,
+                prev_value: prev_value.into(),
+                ..Default::default()
+            });
+            assert_eq!(kept(&command), values);
         }
     }
 }

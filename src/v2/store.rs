@@ -61,6 +61,12 @@ pub fn cost(request: &V2Request) -> u64 {
     }
 }
 
+/// Returns true if a request may copy a stored value without replacing it, so that many short requests can copy the same
+/// large value. A refresh writes the value again, and a failed comparison returns it.
+pub fn repeats_value(request: &V2Request) -> bool {
+    request.refresh || !request.prev_value.is_empty()
+}
+
 /// An upper bound on the bytes of the paths that a request stores. Each missing parent directory stores its full path.
 pub fn path_bytes(request: &V2Request) -> usize {
     match request.action() {
@@ -570,13 +576,13 @@ fn difference(request: &V2Request, node: &V2Node) -> Option<String> {
     let value = node.value.as_deref().unwrap_or_default();
     let same_value = request.prev_value.is_empty() || request.prev_value == value;
     let same_index = request.prev_index == 0 || request.prev_index == node.modified_index;
-    let value = format!("[{} != {value}]", request.prev_value);
-    let index = format!("[{} != {}]", request.prev_index, node.modified_index);
+    let value = || format!("[{} != {value}]", request.prev_value);
+    let index = || format!("[{} != {}]", request.prev_index, node.modified_index);
     match (same_value, same_index) {
         (true, true) => None,
-        (true, false) => Some(index),
-        (false, true) => Some(value),
-        (false, false) => Some(format!("{value} {index}")),
+        (true, false) => Some(index()),
+        (false, true) => Some(value()),
+        (false, false) => Some(format!("{} {}", value(), index())),
     }
 }
 
