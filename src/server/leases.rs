@@ -41,7 +41,7 @@ pub async fn run(member: Arc<Member>, stop: CancellationToken) {
             if checkpoints {
                 checkpoint(&member, term).await;
             }
-            expire_v2(&member.node, term).await;
+            has_backlog |= expire_v2(&member.node, term).await;
         }
         let pause = if has_backlog {
             BACKLOG_PAUSE
@@ -113,19 +113,24 @@ async fn revoke(member: &Member, term: u64) -> bool {
     }
 }
 
-/// Deletes expired v2 keys. As with leases, nothing expires during a CORRUPT alarm.
-async fn expire_v2(node: &Node, term: u64) {
+/// Deletes as many expired v2 keys as fit into one entry. Returns true if more have expired. As with leases, nothing
+/// expires during a CORRUPT alarm.
+async fn expire_v2(node: &Node, term: u64) -> bool {
     let now = node.clock().wall_ms();
-    let is_due = node.query_local(|machine| {
-        machine.v2.has_expired(now) && !machine.cluster.has_alarm(AlarmType::Corrupt)
-    });
-    if !is_due {
-        return;
+    let is_due = || {
+        node.query_local(|machine| {
+            machine.v2.has_expired(now) && !machine.cluster.has_alarm(AlarmType::Corrupt)
+        })
+    };
+    if !is_due() {
+        return false;
     }
     let expire = Command::V2Expire(V2ExpireRequest {});
     if let Err(error) = propose(node, term, expire).await {
         warn!(error = %error, "cannot delete expired v2 keys; retrying");
+        return false;
     }
+    is_due()
 }
 
 async fn checkpoint(member: &Member, term: u64) {
@@ -221,6 +226,28 @@ mod tests {
                 node.query_local(|it| it.lessor.remaining(id, now)),
                 Some(600)
             );
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn expired_v2_keys_beyond_one_entry_are_a_backlog() {
+        with_member("v2-backlog", async |node, clock| {
+            // One entry expires four of these values.
+            for number in 0..5 {
+                let set = Command::V2(V2Request {
+                    path: format!("/1/{number}"),
+                    value: "v".repeat(1 << 20),
+                    ttl: Some(10),
+                    ..V2Request::default()
+                });
+                node.propose(set, Caller::default())
+                    .await
+                    .expect("accepted");
+            }
+            clock.advance(Duration::from_secs(60));
+            assert!(expire_v2(node, node.term()).await);
+            assert!(!expire_v2(node, node.term()).await);
         })
         .await;
     }

@@ -50,6 +50,10 @@ pub const MAX_TTL_SECONDS: u64 = 9_223_372_036;
 /// Maximum number of nodes that one log entry expires.
 const EXPIRE_BATCH: usize = 250;
 
+/// One log entry expires no further node after this many bytes of values and of [`OVERHEAD_BYTES`] for each record. That
+/// takes some milliseconds.
+const EXPIRE_BYTES: usize = 4 << 20;
+
 /// Bytes charged to the quota for each write, in addition to its path and value.
 const OVERHEAD_BYTES: u64 = 256;
 
@@ -382,8 +386,8 @@ impl Store {
 
     /// Removes up to [`EXPIRE_BATCH`] expired nodes, earliest first, and returns their number.
     pub fn expire(&mut self, batch: &mut Batch, now_ms: i64) -> usize {
-        let mut expired = 0;
-        while expired < EXPIRE_BATCH && self.has_expired(now_ms) {
+        let (mut expired, mut bytes) = (0, 0);
+        while expired < EXPIRE_BATCH && bytes < EXPIRE_BYTES && self.has_expired(now_ms) {
             let Some((deadline, node_path)) = self.deadlines.first().cloned() else {
                 break;
             };
@@ -395,7 +399,9 @@ impl Store {
             let Some(previous) = self.nodes.get(&node_path).cloned() else {
                 break;
             };
-            self.remove(batch, V2Action::Expire, node_path, previous, now_ms);
+            let writes = batch.writes.len();
+            let event = self.remove(batch, V2Action::Expire, node_path, previous, now_ms);
+            bytes += event.encoded_len() + (batch.writes.len() - writes) * OVERHEAD_BYTES as usize;
             self.stats.note(V2Action::Expire, true);
             expired += 1;
         }
