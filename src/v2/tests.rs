@@ -434,3 +434,20 @@ fn nodes_stay_ordered_and_clones_are_isolated() {
         assert_eq!(found, Some(*index));
     }
 }
+
+/// Checking each watcher for each write would take 10^9 steps.
+#[test]
+fn writes_do_not_visit_watchers_that_receive_nothing() {
+    let mut world = World::new();
+    let watch = |number: u32| match number % 2 {
+        0 => world.watch("/", false, 0),
+        _ => world.watch("/", true, u64::MAX),
+    };
+    let watches: Vec<_> = (0..50_000).map(watch).collect();
+    let (_watch, received) = world.watch("/", true, 0);
+    for _ in 0..20_000 {
+        world.run("set /a");
+    }
+    assert_eq!(received.lock().len(), 20_000);
+    assert!(watches.iter().all(|(_, it)| it.lock().is_empty()));
+}

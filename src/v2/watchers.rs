@@ -1,6 +1,6 @@
 //! The watchers of the v2 store, indexed by path.
 //!
-//! An event looks up only its own path and its parents, so watchers of other paths add no cost.
+//! An event looks up only its own path and its parents, and visits only the watchers that receive it.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -40,17 +40,18 @@ pub struct Watch {
     pub registration: Option<Registration>,
 }
 
+/// Whether a watcher is recursive, its first index, and its ID. In this order, the watchers that receive an event are
+/// adjacent.
+type Key = (bool, u64, u64);
+
 struct Waiter {
-    recursive: bool,
     stream: bool,
-    since: u64,
     sink: EventSink,
 }
 
 #[derive(Default)]
 struct Waiting {
-    /// The watchers of each path by ID, so that the oldest is notified first.
-    paths: HashMap<NodePath, BTreeMap<u64, Waiter>>,
+    paths: HashMap<NodePath, BTreeMap<Key, Waiter>>,
     count: usize,
     last: u64,
 }
@@ -63,7 +64,7 @@ pub struct Watchers(Mutex<Waiting>);
 pub struct Registration {
     watchers: Arc<Watchers>,
     node_path: NodePath,
-    id: u64,
+    key: Key,
 }
 
 impl Watchers {
@@ -80,22 +81,20 @@ impl Watchers {
         }
         waiting.count += 1;
         waiting.last += 1;
-        let id = waiting.last;
+        let key = (watch_options.recursive, since, waiting.last);
         let waiter = Waiter {
-            recursive: watch_options.recursive,
             stream: watch_options.stream,
-            since,
             sink,
         };
         let here = waiting
             .paths
             .entry(watch_options.node_path.clone())
             .or_default();
-        here.insert(id, waiter);
+        here.insert(key, waiter);
         Some(Registration {
             watchers: self.clone(),
             node_path: watch_options.node_path.clone(),
-            id,
+            key,
         })
     }
 
@@ -129,12 +128,18 @@ impl Waiting {
             return;
         };
         let before = here.len();
-        here.retain(|_, waiter| {
-            let concerned =
-                change.index() >= waiter.since && change.concerns(node_path, waiter.recursive);
+        for recursive in [false, true] {
+            if !change.concerns(node_path, recursive) {
+                continue;
+            }
+            let due = here.range((recursive, 0, 0)..=(recursive, change.index(), u64::MAX));
             // Drop a watcher whose queue is full, or that wanted only one event. This ends its response.
-            !concerned || ((waiter.sink)(&change.event) && waiter.stream)
-        });
+            let ended = due.filter(|(_, waiter)| !((waiter.sink)(&change.event) && waiter.stream));
+            let ended: Vec<Key> = ended.map(|(key, _)| *key).collect();
+            for key in ended {
+                here.remove(&key);
+            }
+        }
         self.count -= before - here.len();
         if here.is_empty() {
             self.paths.remove(node_path);
@@ -148,7 +153,7 @@ impl Drop for Registration {
         let Some(here) = waiting.paths.get_mut(&self.node_path) else {
             return;
         };
-        if here.remove(&self.id).is_none() {
+        if here.remove(&self.key).is_none() {
             return;
         }
         let empty = here.is_empty();
