@@ -418,11 +418,13 @@ impl Store {
         now_ms: i64,
     ) -> Arc<V2Event> {
         debug_assert!(node_path != NodePath::new("/"), "the root is never removed");
-        let below: Vec<NodePath> = self.all_below(&node_path).cloned().collect();
-        for node_path in below.iter().chain([&node_path]) {
-            batch.delete(Table::V2, node_key(node_path));
-            self.remove_node(node_path);
-        }
+        let mut below: Vec<NodePath> = self.all_below(&node_path).cloned().collect();
+        // Free each path as soon as the batch has its copy, or a large directory would need twice its memory.
+        below.retain(|node_path| {
+            self.remove_node(batch, node_path);
+            self.watchers.is_watched(node_path)
+        });
+        self.remove_node(batch, &node_path);
         debug_assert!(
             self.all_below(&node_path).next().is_none(),
             "no node remains below a removed directory"
@@ -482,7 +484,8 @@ impl Store {
         self.nodes.insert(node_path, node);
     }
 
-    fn remove_node(&mut self, node_path: &NodePath) {
+    fn remove_node(&mut self, batch: &mut Batch, node_path: &NodePath) {
+        batch.delete(Table::V2, node_key(node_path));
         let Some(node) = self.nodes.get(node_path) else {
             return;
         };
