@@ -123,11 +123,13 @@ impl Walk {
                 if !is_root && !self.root.is_ancestor_of(node_path) {
                     break;
                 }
-                let shown = is_root || self.hidden || !node_path.is_hidden();
-                if shown {
-                    found.push((node_path.clone(), node.clone()));
+                if !is_root && !self.hidden && node_path.is_hidden() {
+                    // Skip all hidden nodes of the directory in one step: there can be millions.
+                    self.from = node_path.parent().map(|parent| parent.after_hidden());
+                    break;
                 }
-                if !is_root && node.dir && !(shown && self.recursive) {
+                found.push((node_path.clone(), node.clone()));
+                if !is_root && node.dir && !self.recursive {
                     self.from = Some(node_path.end());
                     break;
                 }

@@ -89,6 +89,12 @@ impl NodePath {
         NodePath(format!("{}\0", self.0).into())
     }
 
+    /// Returns a bound for range scans that sorts after all hidden nodes in this directory, and after their descendants.
+    pub fn after_hidden(&self) -> NodePath {
+        // The next character after `_`.
+        self.child("`")
+    }
+
     /// Returns a bound for range scans that sorts after all descendants of this path.
     pub fn end(&self) -> NodePath {
         NodePath(format!("{}\x01", self.0).into())

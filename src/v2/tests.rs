@@ -451,3 +451,20 @@ fn writes_do_not_visit_watchers_that_receive_nothing() {
     assert_eq!(received.lock().len(), 20_000);
     assert!(watches.iter().all(|(_, it)| it.lock().is_empty()));
 }
+
+/// Visiting each hidden node for each listing would take 10^8 lookups.
+#[test]
+fn listings_skip_all_hidden_nodes_of_a_directory_at_once() {
+    let mut world = World::new();
+    for number in 0..10_000 {
+        world.run(&format!("set /d/_{number} dir"));
+    }
+    for name in ["^", "_", "_ü/x", "`", "a/_b", "a/c"] {
+        world.run(&format!("set /d/{name}"));
+    }
+    for _ in 0..10_000 {
+        let page = world.run("get /d recursive");
+        let keys = page.split('"').filter(|it| it.starts_with('/'));
+        assert!(keys.eq(["/d", "/d/^", "/d/`", "/d/a", "/d/a/c"]), "{page}");
+    }
+}
