@@ -123,7 +123,8 @@ pub fn decode(text: &str, plus: bool) -> Result<String, String> {
             byte => decoded.push(*byte),
         }
     }
-    Ok(String::from_utf8_lossy(&decoded).into_owned())
+    let text = String::from_utf8(decoded);
+    Ok(text.unwrap_or_else(|invalid| String::from_utf8_lossy(invalid.as_bytes()).into_owned()))
 }
 
 #[cfg(test)]

@@ -39,6 +39,7 @@ use crate::machine::Command;
 use crate::machine::Reply;
 use crate::net::Remote;
 use crate::net::RequestBody;
+use crate::net::memory::Account;
 use crate::net::memory::Kind;
 use crate::proto::kvpb::V2Event;
 use crate::proto::kvpb::V2Request;
@@ -67,7 +68,18 @@ pub async fn read_request(request: Request<RequestBody>, remote: &Remote) -> Buf
         Method::GET | Method::HEAD => None,
         _ => read_body(body, remote).await,
     };
+    let body = body.and_then(|body| charge_invalid_text(body, &remote.memory));
     Request::from_parts(head, body)
+}
+
+/// Charges a body that is not UTF-8 for two decoded copies, in which each invalid byte becomes three bytes. Returns
+/// `None` if the budget has no memory for them.
+fn charge_invalid_text(body: Bytes, account: &Arc<Account>) -> Option<Bytes> {
+    if str::from_utf8(&body).is_ok() {
+        return Some(body);
+    }
+    let charge = account.try_charge(Kind::Requests, 2 * 3 * body.len());
+    Some(charge.ok()?.attach(body))
 }
 
 /// Routes requests under `/v2`.
@@ -198,4 +210,26 @@ async fn propose(member: &Member, request: V2Request) -> Result<Arc<V2Event>, Re
 
 fn raft_refusal(error: &Error) -> Refusal {
     Refusal::of_request(Code::RaftInternal, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::memory::Budget;
+
+    #[test]
+    fn invalid_text_is_charged_for_its_decoded_size() {
+        // The share for requests is 2 MB.
+        static SMALL: Budget = Budget::new(10_000_000);
+        let account = Arc::new(Account::new(&SMALL));
+        let cases = [
+            (b'a', 1_000_000, true),
+            (0xff, 1000, true),
+            (0xff, 1_000_000, false),
+        ];
+        for (byte, length, fits) in cases {
+            let body = charge_invalid_text(Bytes::from(vec![byte; length]), &account);
+            assert_eq!(body.is_some(), fits, "{byte} {length}");
+        }
+    }
 }
