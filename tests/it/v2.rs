@@ -279,3 +279,29 @@ fn path_that_is_both_long_and_deep_is_rejected() {
     let put = ask(&server, &format!("{long}/a"), "value=1");
     assert!(put.starts_with("HTTP/1.1 201"), "{put}");
 }
+
+#[test]
+fn roles_and_their_lists_have_size_limits() {
+    let dir = TempDir::new("v2-roles");
+    let server = Server::start(dir.path(), &[]);
+    let put = |name: &str, field: &str, pattern: &str| {
+        let json = format!(r#"{{"role":"{name}","{field}":{{"kv":{{"read":["{pattern}"]}}}}}}"#);
+        ask(&server, &format!("PUT /v2/auth/roles/{name}"), &json)
+    };
+    let expect = |answer: String, status: &str| {
+        assert!(
+            answer.starts_with(&format!("HTTP/1.1 {status}")),
+            "{answer:.300}"
+        );
+    };
+    let long = "a".repeat(60_000);
+    expect(put("r", "permissions", &long), "201");
+    expect(put("r", "grant", &"b".repeat(10_000)), "413");
+    expect(put("r", "revoke", &"b".repeat(70_000)), "413");
+    expect(ask(&server, "GET /v2/auth/roles", ""), "200");
+    for number in 0..70 {
+        expect(put(&format!("r{number}"), "permissions", &long), "201");
+    }
+    expect(ask(&server, "GET /v2/auth/roles", ""), "500");
+    expect(ask(&server, "GET /v2/auth/roles/r", ""), "200");
+}

@@ -12,6 +12,7 @@ use serde_json::json;
 use super::BufferedRequest;
 use super::auth;
 use super::auth::Login;
+use super::check_json_size;
 use super::error_response;
 use super::method_not_allowed;
 use super::no_credentials;
@@ -25,13 +26,11 @@ use crate::proto::etcdserverpb::MemberRemoveRequest;
 use crate::proto::etcdserverpb::MemberUpdateRequest;
 use crate::proto::kvpb::MemberChange;
 use crate::proto::kvpb::member_change::Change;
-use crate::runtime::blocking::blocking_if;
 use crate::server::body::Body;
 use crate::server::http;
 use crate::server::http::JSON;
 use crate::server::http::TEXT;
 use crate::server::http::answer;
-use crate::server::http::gateway::LARGE_BYTES;
 use crate::server::member::Member;
 
 type HttpError = (StatusCode, String);
@@ -107,7 +106,7 @@ struct Addresses {
 }
 
 /// Returns the sorted peer URLs from the request body.
-async fn addresses(request: BufferedRequest) -> Result<Vec<String>, HttpError> {
+fn addresses(request: BufferedRequest) -> Result<Vec<String>, HttpError> {
     let kind = request.headers().get(header::CONTENT_TYPE);
     let kind = kind.and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     let kind = kind.split(';').next().unwrap_or_default().trim();
@@ -116,9 +115,8 @@ async fn addresses(request: BufferedRequest) -> Result<Vec<String>, HttpError> {
         return Err((StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
     }
     let body = request.into_body().unwrap_or_default();
-    let is_large = body.len() >= LARGE_BYTES;
-    let urls = blocking_if(is_large, move || parse(&body)).await;
-    urls.map_err(|reason| (StatusCode::BAD_REQUEST, reason))
+    check_json_size(&body)?;
+    parse(&body).map_err(|reason| (StatusCode::BAD_REQUEST, reason))
 }
 
 fn parse(body: &[u8]) -> Result<Vec<String>, String> {
@@ -168,7 +166,7 @@ fn missing(member: &Member, id: &str) -> HttpError {
 }
 
 async fn add(member: &Member, request: BufferedRequest) -> Result<Response<Body>, HttpError> {
-    let urls = addresses(request).await?;
+    let urls = addresses(request)?;
     let seconds = member.node.clock().wall_ms() / 1000;
     let id = cluster::added_member_id(&urls, seconds);
     let added = MemberAddRequest {
@@ -202,7 +200,7 @@ async fn update(
     let number = number(member, id)?;
     let update = MemberUpdateRequest {
         id: number,
-        peer_ur_ls: addresses(request).await?,
+        peer_ur_ls: addresses(request)?,
     };
     change(member, id, Change::Update(update), 0).await?;
     Ok(done())

@@ -58,6 +58,10 @@ const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 /// Go's size limit for a form body.
 const MAX_FORM_BYTES: usize = 10 << 20;
 
+/// Maximum size in bytes of a user, a role or a member as JSON: enough for a thousand permissions. JSON with short strings
+/// takes many times its size when it is parsed.
+const MAX_JSON_BYTES: usize = 64 << 10;
+
 /// A request with its complete body. The body is `None` for GET and HEAD, or if it could not be read.
 pub type BufferedRequest = Request<Option<Bytes>>;
 
@@ -162,6 +166,15 @@ async fn v3_auth_permits(
 fn error_response(status: StatusCode, message: &str) -> Response<Body> {
     let text = json!({ "message": message }).to_string();
     answer(status, JSON, text)
+}
+
+/// Returns an error if the JSON of a user, a role or a member has more than [`MAX_JSON_BYTES`].
+fn check_json_size(json: &[u8]) -> Result<(), (StatusCode, String)> {
+    if json.len() > MAX_JSON_BYTES {
+        let text = format!("a user, a role or a member has at most {MAX_JSON_BYTES} bytes of JSON");
+        return Err((StatusCode::PAYLOAD_TOO_LARGE, text));
+    }
+    Ok(())
 }
 
 /// Builds the response to a request for which the memory budget has no memory.

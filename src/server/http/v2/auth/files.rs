@@ -2,6 +2,7 @@
 
 use http::StatusCode;
 
+use super::super::check_json_size;
 use super::super::propose;
 use super::HttpError;
 use crate::proto::kvpb::V2Action;
@@ -75,6 +76,10 @@ pub async fn write(
     before: Option<&str>,
     text: String,
 ) -> Result<bool, HttpError> {
+    // An imported file may exceed the limit. It must remain possible to revoke its permissions or change its password.
+    if text.len() > before.map_or(0, str::len) {
+        check_json_size(text.as_bytes())?;
+    }
     prepare(member).await?;
     let action = match before {
         Some(_) => V2Action::CompareAndSwap,

@@ -13,12 +13,17 @@ use super::Entry;
 use super::GUEST;
 use super::ROOT;
 use super::files::is_enabled;
+use super::read_many;
 use super::roles::Role;
 use super::roles::User;
 use crate::auth::Secret;
 use crate::net::Remote;
 use crate::server::member::Member;
 use crate::server::session::Credentials;
+
+/// The roles of a user are checked on a blocking thread if there are more than this. Parsing a large role takes about a
+/// millisecond.
+const FEW_ROLES: usize = 8;
 
 /// The credentials of a request. The password is not verified yet.
 pub enum Login {
@@ -85,7 +90,7 @@ impl Login {
 
 /// Returns true if the client may read the key, or write it if `writes` is set.
 pub async fn may_use(
-    member: &Member,
+    member: &Arc<Member>,
     login: &Login,
     key: &str,
     writes: bool,
@@ -99,10 +104,17 @@ pub async fn may_use(
         // A request without a v2 user gets the `guest` role.
         roles = roles.or_else(|| Some(BTreeSet::from([GUEST.to_string()])));
     }
-    let key = if key.is_empty() { "/" } else { key };
-    let roles = roles.into_iter().flatten();
-    let mut roles = roles.filter_map(|name| Role::find(member, &name));
-    roles.any(|role| role.covers(key, writes, recursive))
+    let key = String::from(if key.is_empty() { "/" } else { key });
+    let roles = roles.unwrap_or_default();
+    let has_few = roles.len() <= FEW_ROLES;
+    let covers = move |member: &Member| {
+        let mut roles = roles.iter().filter_map(|name| Role::find(member, name));
+        roles.any(|role| role.covers(&key, writes, recursive))
+    };
+    if has_few {
+        return covers(member.as_ref());
+    }
+    read_many(member, covers).await
 }
 
 /// Returns true if the client has the root role or v2 authentication is off. Changing users and members requires this.

@@ -15,6 +15,7 @@ use http::StatusCode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use tokio::sync::Semaphore;
 
 use self::files::ENABLED_FILE;
 use self::files::file;
@@ -31,20 +32,24 @@ use self::roles::Permissions;
 use self::roles::Role;
 use self::roles::User;
 use super::BufferedRequest;
+use super::check_json_size;
 use super::error_response;
 use super::form;
 use super::method_not_allowed;
 use super::no_credentials;
-use crate::runtime::blocking::blocking_if;
+use crate::runtime::blocking::blocking;
 use crate::server::body::Body;
 use crate::server::http::JSON;
 use crate::server::http::answer;
-use crate::server::http::gateway::LARGE_BYTES;
 use crate::server::http::not_found;
 use crate::server::member::Member;
 
 const ROOT: &str = "root";
 const GUEST: &str = "guest";
+
+/// Maximum bytes of users and roles in one response: enough for thousands of users. A list repeats a role for each of
+/// its users, so it can be far larger than the stored files.
+const MAX_LISTED_BYTES: usize = 4 << 20;
 
 /// An HTTP status and an error text, which is sent as `{"message":…}`.
 type HttpError = (StatusCode, String);
@@ -77,7 +82,7 @@ trait Entry: Clone + PartialEq + Serialize + DeserializeOwned + Send + 'static {
 
     fn name(&self) -> &str;
     fn find(member: &Member, name: &str) -> Option<Self>;
-    fn show(self, member: &Member) -> Response<Body>;
+    fn show(self, member: &Member) -> Result<Response<Body>, HttpError>;
     /// Returns an error if the user or role `name` must not be removed.
     fn check_removal(member: &Member, name: &str) -> Result<(), HttpError>;
     async fn put(self, member: &Member) -> Result<(StatusCode, Self), HttpError>;
@@ -105,8 +110,8 @@ impl Entry for User {
         Some(user)
     }
 
-    fn show(self, member: &Member) -> Response<Body> {
-        page(StatusCode::OK, &shown(member, self))
+    fn show(self, member: &Member) -> Result<Response<Body>, HttpError> {
+        Ok(page(StatusCode::OK, &shown(member, self, &mut 0)?))
     }
 
     fn check_removal(member: &Member, name: &str) -> Result<(), HttpError> {
@@ -154,8 +159,8 @@ impl Entry for Role {
         }
     }
 
-    fn show(self, _: &Member) -> Response<Body> {
-        page(StatusCode::OK, &self)
+    fn show(self, _: &Member) -> Result<Response<Body>, HttpError> {
+        Ok(page(StatusCode::OK, &self))
     }
 
     fn check_removal(_: &Member, name: &str) -> Result<(), HttpError> {
@@ -216,9 +221,9 @@ pub async fn serve(member: &Arc<Member>, request: BufferedRequest, rest: &str) -
     }
     let served = match (kind, name.as_str()) {
         ("enable", _) => switch(member, &method).await,
-        ("users", "") => Ok(all_users(member)),
+        ("users", "") => read_many(member, all_users).await,
         ("users", name) => entry::<User>(member, request, name).await,
-        (_, "") => Ok(all_roles(member)),
+        (_, "") => read_many(member, all_roles).await,
         (_, name) => entry::<Role>(member, request, name).await,
     };
     served.unwrap_or_else(|(status, text)| error_response(status, &text))
@@ -274,36 +279,69 @@ struct Roles {
     roles: Vec<Role>,
 }
 
-fn shown(member: &Member, user: User) -> UserResponse {
-    let roles = user.roles.iter().flatten();
-    UserResponse {
-        roles: roles.filter_map(|name| Role::find(member, name)).collect(),
-        user: user.user,
+/// Runs work that parses many users or roles on a blocking thread. Only one runs at a time, because its memory is not
+/// charged.
+async fn read_many<T: Send + 'static>(
+    member: &Arc<Member>,
+    work: impl FnOnce(&Member) -> T + Send + 'static,
+) -> T {
+    static PERMITS: Semaphore = Semaphore::const_new(1);
+    let (member, permit) = (member.clone(), PERMITS.acquire().await);
+    blocking(move || {
+        let _permit = permit;
+        work(&member)
+    })
+    .await
+}
+
+/// Returns the users or roles with these names, and adds the size of their files to `bytes`.
+fn find_all<E: Entry>(
+    member: &Member,
+    names: impl IntoIterator<Item = String>,
+    bytes: &mut usize,
+) -> Result<Vec<E>, HttpError> {
+    let mut found = Vec::new();
+    for name in names {
+        *bytes += read(member, &file(E::DIRECTORY, &name)).map_or(0, |text| text.len());
+        if *bytes > MAX_LISTED_BYTES {
+            let text = format!(
+                "the response exceeds {MAX_LISTED_BYTES} bytes; read users and roles one by one"
+            );
+            return Err(refuse(StatusCode::INTERNAL_SERVER_ERROR, text));
+        }
+        found.extend(E::find(member, &name));
     }
+    Ok(found)
 }
 
-fn all_users(member: &Member) -> Response<Body> {
-    let names = names(member, "users").into_iter();
-    let users = names.filter_map(|name| User::find(member, &name));
-    let users: Vec<UserResponse> = users.map(|user| shown(member, user)).collect();
+fn shown(member: &Member, user: User, bytes: &mut usize) -> Result<UserResponse, HttpError> {
+    Ok(UserResponse {
+        roles: find_all(member, user.roles.unwrap_or_default(), bytes)?,
+        user: user.user,
+    })
+}
+
+fn all_users(member: &Member) -> Result<Response<Body>, HttpError> {
+    let (mut users, mut bytes) = (Vec::new(), 0);
+    for user in find_all::<User>(member, names(member, "users"), &mut bytes)? {
+        users.push(shown(member, user, &mut bytes)?);
+    }
     let users = Some(users).filter(|users| !users.is_empty());
-    page(StatusCode::OK, &Users { users })
+    Ok(page(StatusCode::OK, &Users { users }))
 }
 
-fn all_roles(member: &Member) -> Response<Body> {
+fn all_roles(member: &Member) -> Result<Response<Body>, HttpError> {
     let mut names = names(member, "roles");
     names.push(ROOT.into());
     names.sort();
-    let roles = names.iter().filter_map(|name| Role::find(member, name));
-    let roles = roles.collect();
-    page(StatusCode::OK, &Roles { roles })
+    let roles = find_all(member, names, &mut 0)?;
+    Ok(page(StatusCode::OK, &Roles { roles }))
 }
 
-async fn parse<E: Entry>(request: BufferedRequest) -> Result<E, HttpError> {
+fn parse<E: Entry>(request: BufferedRequest) -> Result<E, HttpError> {
     let body = request.into_body().unwrap_or_default();
-    let is_large = body.len() >= LARGE_BYTES;
-    let parsed = blocking_if(is_large, move || serde_json::from_slice::<E>(&body)).await;
-    parsed.map_err(|_| bad("Invalid JSON in request body."))
+    check_json_size(&body)?;
+    serde_json::from_slice(&body).map_err(|_| bad("Invalid JSON in request body."))
 }
 
 fn bad(text: &str) -> HttpError {
@@ -312,7 +350,7 @@ fn bad(text: &str) -> HttpError {
 
 /// Handles a request for one user or role.
 async fn entry<E: Entry>(
-    member: &Member,
+    member: &Arc<Member>,
     request: BufferedRequest,
     name: &str,
 ) -> Result<Response<Body>, HttpError> {
@@ -320,10 +358,14 @@ async fn entry<E: Entry>(
         return Err(bad("Invalid path"));
     }
     match *request.method() {
-        Method::GET => match E::find(member, name) {
-            Some(entry) => Ok(entry.show(member)),
-            None => Err(unknown(E::KIND, name, "does not exist.")),
-        },
+        Method::GET => {
+            let name = name.to_string();
+            let show = move |member: &Member| match E::find(member, &name) {
+                Some(entry) => entry.show(member),
+                None => Err(unknown(E::KIND, &name, "does not exist.")),
+            };
+            read_many(member, show).await
+        }
         Method::DELETE => {
             E::check_removal(member, name)?;
             match remove(member, &file(E::DIRECTORY, name)).await? {
@@ -332,7 +374,7 @@ async fn entry<E: Entry>(
             }
         }
         _ => {
-            let wanted: E = parse(request).await?;
+            let wanted: E = parse(request)?;
             if wanted.name() != name {
                 let text = format!("{} JSON name does not match the name in the URL", E::KIND);
                 return Err(bad(&text));

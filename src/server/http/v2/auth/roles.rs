@@ -113,7 +113,7 @@ fn grant(to: &mut Set, patterns: &Set, kind: &str) -> Result<(), HttpError> {
 
 fn revoke(from: &mut Set, patterns: &Set) {
     let from = from.get_or_insert_default();
-    from.retain(|pattern| !patterns.iter().flatten().any(|it| it == pattern));
+    from.retain(|pattern| patterns.as_ref().is_none_or(|it| !it.contains(pattern)));
 }
 
 #[cfg(test)]
