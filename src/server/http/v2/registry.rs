@@ -84,11 +84,7 @@ pub async fn serve(
                 "unknown or expired discovery URL: get a new one from /new",
             );
         }
-        let is_long = request
-            .body()
-            .as_ref()
-            .is_none_or(|body| body.len() > MAX_ENTRY_BYTES);
-        if is_long || !may_write_entry(member, &path) {
+        if !is_entry(&request) || !may_write_entry(member, &path) {
             let text = "a discovery URL accepts only the entries of its members, and only as many as a cluster can have";
             return error(StatusCode::FORBIDDEN, text);
         }
@@ -101,6 +97,17 @@ pub async fn serve(
     };
     *request.uri_mut() = uri;
     super::route(member, request, remote, &path).await
+}
+
+/// Returns true if a write is small enough for a member's entry, whose value can also be in the URL. A POST is not an
+/// entry: it would add any number of keys below one.
+fn is_entry(request: &BufferedRequest) -> bool {
+    let url = request
+        .uri()
+        .path_and_query()
+        .map_or(0, |it| it.as_str().len());
+    let body = request.body().as_ref();
+    request.method() != Method::POST && body.is_some_and(|body| url + body.len() <= MAX_ENTRY_BYTES)
 }
 
 /// Returns true if a client may write `path`: it must name a member's entry in a discovery directory, and that entry
@@ -184,5 +191,20 @@ mod tests {
         assert!(!has(&format!("/{token}/../a")) && !has(&format!("/{token}/%2e%2e/a")));
         assert!(is_list("/1/_etcd/registry") && is_list("/1/_etcd/"));
         assert!(!is_list(&format!("/1/_etcd/registry/{token}")) && !is_list("/1/a"));
+    }
+
+    #[test]
+    fn entries_cannot_grow_through_the_url_or_posts() {
+        let long = format!("/token/a?value={}", "v".repeat(MAX_ENTRY_BYTES));
+        let cases = [
+            ("PUT", "/token/a?value=v", true),
+            ("PUT", long.as_str(), false),
+            ("POST", "/token/a", false),
+        ];
+        for (method, url, accepted) in cases {
+            let request = Request::builder().method(method).uri(url);
+            let request = request.body(Some(bytes::Bytes::new())).expect("a request");
+            assert_eq!(is_entry(&request), accepted, "{method} {url}");
+        }
     }
 }
