@@ -149,6 +149,7 @@ pub async fn run(
         let serve = net::serve(bound, proxy.clone(), settings, stop.clone());
         listeners.spawn("client listener", serve);
     }
+    let _memory = task::spawn("memory", net::memory::enforce(|_| 0));
     notify_init();
     let refresh = refresh(&proxy, &tls.dialer, peers, &file);
     let ending = tokio::select! {
