@@ -76,7 +76,7 @@ const HOP_BY_HOP_HEADERS: &[&str] = &[
     "upgrade",
 ];
 
-/// A member's client URL, and the time until which it is skipped after a failure.
+/// A member's client URL, and the time until which other members are preferred after a failure.
 struct Endpoint {
     url: Url,
     skip_until: Option<Instant>,
@@ -290,13 +290,14 @@ impl Proxy {
         fastrand::shuffle(&mut endpoints);
     }
 
+    /// Returns the endpoints in the order in which to try them. Those that failed recently come last. They are not left
+    /// out, because a client can provoke failures: a member closes the connection if it does not read a large body.
     fn ready(&self) -> Vec<Url> {
         let now = Instant::now();
         let endpoints = self.endpoints.lock();
-        let ready = endpoints
-            .iter()
-            .filter(|it| it.skip_until.is_none_or(|end| end <= now));
-        ready.map(|endpoint| endpoint.url.clone()).collect()
+        let mut ready: Vec<&Endpoint> = endpoints.iter().collect();
+        ready.sort_by_key(|it| it.skip_until.filter(|end| *end > now));
+        ready.iter().map(|endpoint| endpoint.url.clone()).collect()
     }
 
     fn mark_failed(&self, url: &Url) {
@@ -429,9 +430,8 @@ mod tests {
         Url::parse(&format!("http://{address}")).expect("an address")
     }
 
-    #[tokio::test]
-    async fn write_with_unknown_outcome_is_not_retried() {
-        let proxy = Proxy {
+    fn proxy() -> Proxy {
+        Proxy {
             endpoints: Mutex::default(),
             dialer: Dialer::default(),
             options: Options {
@@ -442,7 +442,22 @@ mod tests {
                 dial_timeout: TIMEOUT,
                 read_timeout: TIMEOUT,
             },
-        };
+        }
+    }
+
+    #[test]
+    fn failed_endpoints_are_tried_last() {
+        let proxy = proxy();
+        proxy.set_endpoints(urls(&json!(["http://127.0.0.1:1", "http://127.0.0.1:2"])));
+        let mut order = proxy.ready();
+        proxy.mark_failed(&order[0]);
+        order.reverse();
+        assert_eq!(proxy.ready(), order);
+    }
+
+    #[tokio::test]
+    async fn write_with_unknown_outcome_is_not_retried() {
+        let proxy = proxy();
         let unreachable_url = Url::parse("http://127.0.0.1:1").expect("an address");
         let lost = lost().await;
         let ready = [unreachable_url, lost.clone(), lost];

@@ -17,7 +17,7 @@ pub struct Options {
     pub mode: Mode,
     /// True if the process becomes a v2 proxy when discovery finds that the cluster already has all its members.
     pub is_fallback: bool,
-    /// How long the v2 proxy skips a member after a request to it has failed.
+    /// How long the v2 proxy prefers other members after a request to a member has failed.
     pub failure_wait: Duration,
     pub refresh_interval: Duration,
     pub dial_timeout: Duration,
