@@ -28,12 +28,15 @@ impl Config {
     pub fn distrust(&self, endpoint: &str) -> Option<&'static str> {
         let single = self.with_endpoint(endpoint);
         let address = Address::read(&single.endpoints[0]).1;
+        // Names such as `localhost.localdomain` are often local too. That is enough to withhold credentials.
+        let may_be_local =
+            is_local(&address) || address.host().to_lowercase().contains("localhost");
         let mut named = self.endpoints.iter().chain(&self.trusted_urls);
         if !self.has_credentials() {
             None
         } else if self.uses_tls() && !single.uses_tls() {
             Some("it has no TLS, unlike the first endpoint")
-        } else if is_local(&address) && !named.any(|it| Address::read(it).1 == address) {
+        } else if may_be_local && !named.any(|it| Address::read(it).1 == address) {
             Some("any local user could listen there, and --endpoints does not name it")
         } else {
             None
@@ -42,14 +45,8 @@ impl Config {
 
     /// Returns true if all endpoints are on this machine.
     pub fn is_local(&self) -> bool {
-        self.endpoints.iter().all(|endpoint| {
-            let address = Address::read(endpoint).1;
-            // The function `is_local` also accepts host names that merely contain "localhost". That is safe when
-            // withholding credentials, but not here, where the result grants trust.
-            let host = address.host();
-            is_local(&address)
-                && (host == "localhost" || !host.to_lowercase().contains("localhost"))
-        })
+        let mut endpoints = self.endpoints.iter();
+        endpoints.all(|endpoint| is_local(&Address::read(endpoint).1))
     }
 
     /// Returns true if the client uses TLS. As in etcd, the first endpoint decides this for all endpoints.
@@ -102,6 +99,6 @@ fn is_local(address: &Address) -> bool {
     match (address, host.parse().map(|ip: IpAddr| ip.to_canonical())) {
         (Address::Unix(_), _) => true,
         (_, Ok(ip)) => ip.is_loopback() || ip.is_unspecified(),
-        _ => host.contains("localhost") || host.split('.').all(is_number),
+        _ => address.host() == "localhost" || host.split('.').all(is_number),
     }
 }
