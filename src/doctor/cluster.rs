@@ -72,6 +72,8 @@ pub struct Node {
     pub advertised: bool,
     /// True if the server may be healthy, but cannot be queried with the user's credentials: see [`Config::distrust`].
     pub is_hidden: bool,
+    /// True if the server did not get the user's password or token. It may still accept a client certificate.
+    pub is_distrusted: bool,
     pub status: Option<StatusResponse>,
     /// The error of the status request, if it failed.
     pub problem: String,
@@ -242,7 +244,8 @@ impl Cluster {
                 ..Node::default()
             };
             let mut node = node.ask(config).await;
-            node.is_hidden = node.refuses() && config.distrust(&node.endpoint).is_some();
+            node.is_distrusted = config.distrust(&node.endpoint).is_some();
+            node.is_hidden = node.refuses() && node.is_distrusted;
             if measures && node.status.is_some() {
                 let endpoint = config.only(&node.endpoint).endpoint(&node.endpoint);
                 node.measure(endpoint).await;

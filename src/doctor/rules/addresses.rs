@@ -15,6 +15,9 @@ use crate::doctor::cluster::without_scheme;
 use crate::net::Url;
 use crate::proto::etcdserverpb::Member;
 
+/// The fix if a member did not get the user's password or token.
+pub const NAME_ALL_MEMBERS: &str = "Run kv doctor or kv console with all members in --endpoints. If the first one has TLS, all need TLS.";
+
 /// Returns the endpoints that did not answer, unless their member answered at another endpoint.
 fn silent(cluster: &Cluster) -> impl Iterator<Item = &Node> {
     let silent = cluster.nodes.iter().filter(|node| node.status.is_none());
@@ -112,7 +115,7 @@ pub fn hidden_members(cluster: &Cluster) -> Vec<Finding> {
         Level::Note,
         "Some members were not checked, because your credentials cannot be sent to them safely",
         reasons(cluster, &hidden),
-        "Run kv doctor or kv console with all members in --endpoints. If the first one has TLS, all need TLS.",
+        NAME_ALL_MEMBERS,
     )]
 }
 

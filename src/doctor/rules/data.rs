@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::Finding;
 use super::Level;
+use super::addresses::NAME_ALL_MEMBERS;
 use super::each;
 use super::finding;
 use super::list;
@@ -136,11 +137,16 @@ pub fn not_compared(cluster: &Cluster) -> Vec<Finding> {
         return Vec::new();
     }
     let is_denied = |line: &String| line.contains("permission denied") || line.contains("user ");
+    let distrusted = cluster.alive().filter(|(node, _)| node.is_distrusted);
+    let distrusted: Vec<u64> = distrusted.filter_map(|(node, _)| node.id()).collect();
+    let mut hashes = cluster.hashes.iter();
+    let is_withheld = hashes.all(|(id, hash)| hash.is_ok() || distrusted.contains(id));
     vec![finding(
         Level::Note,
         "It is unknown whether all members have the same data",
         lines.join("\n"),
         match lines.iter().all(is_denied) {
+            true if is_withheld => NAME_ALL_MEMBERS,
             true => "Only a user with the role root can compare them:  --user=root",
             false => {
                 "To compare them with more time:  kv endpoint hashkv --cluster --command-timeout=1m"

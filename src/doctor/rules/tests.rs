@@ -347,3 +347,14 @@ fn each_rule_detects_its_condition() {
     let missing: Vec<&str> = all.filter(|name| !covered.contains(name)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
+
+#[test]
+fn member_that_did_not_get_the_password_must_be_named() {
+    let mut cluster = healthy();
+    cluster.hashes = vec![(1, hash(5, 9)), (2, Err("permission denied".into()))];
+    for (is_distrusted, advice) in [(false, "--user=root"), (true, "--endpoints")] {
+        cluster.nodes[1].is_distrusted = is_distrusted;
+        let findings = data::not_compared(&cluster);
+        assert!(findings[0].fix.contains(advice), "{findings:?}");
+    }
+}
