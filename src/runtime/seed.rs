@@ -1,4 +1,4 @@
-//! The seed for unit tests that make different random choices in each run.
+//! The seed for tests that make different random choices in each run. `tests/it/support.rs` includes this file too.
 
 use std::sync::LazyLock;
 
@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 pub fn test_seed() -> u64 {
     static SEED: LazyLock<u64> = LazyLock::new(|| match std::env::var("SEED") {
         Ok(text) => text.parse().expect("SEED must be a number"),
-        Err(_) => fastrand::u64(..),
+        Err(_) => fastrand::u64(..1 << 32),
     });
     let seed = *SEED;
     println!("to repeat this run, set SEED={seed}");

@@ -1,5 +1,8 @@
 //! Test helpers that wait for conditions, and that start, kill, stop and restart real servers on loopback.
 
+#[path = "../../src/runtime/seed.rs"]
+mod seed;
+
 use std::fmt::Debug;
 use std::fmt::Display;
 use std::fs;
@@ -11,7 +14,6 @@ use std::process::Child;
 use std::process::Command;
 use std::process::ExitStatus;
 use std::process::Stdio;
-use std::sync::LazyLock;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,6 +21,8 @@ use std::time::Instant;
 
 use tonic::transport::Channel;
 use tonic::transport::Endpoint;
+
+pub use self::seed::test_seed;
 
 /// The log line that shows that a server accepts requests.
 const READY: &str = "ready to serve client requests";
@@ -33,16 +37,6 @@ pub fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     let parsed = text.parse();
     Some(parsed.unwrap_or_else(|_| panic!("{name}={text} is no number")))
-}
-
-/// Returns the number in the environment variable `SEED`, or a random number, and prints how to repeat the run. All
-/// calls in one process return the same seed.
-pub fn test_seed() -> u64 {
-    static SEED: LazyLock<u64> =
-        LazyLock::new(|| number("SEED").unwrap_or_else(|| fastrand::u64(..1 << 32)));
-    let seed = *SEED;
-    println!("to repeat this run, set SEED={seed}");
-    seed
 }
 
 /// Ports below the kernel's ephemeral range, so that outgoing connections and binds to port 0 never take them.
