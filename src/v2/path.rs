@@ -89,7 +89,8 @@ impl NodePath {
         NodePath(format!("{}\0", self.0).into())
     }
 
-    /// Returns a bound for range scans that sorts after all hidden nodes in this directory, and after their descendants.
+    /// Returns a bound for range scans that sorts after all hidden nodes in this directory, and after their
+    /// descendants.
     pub fn after_hidden(&self) -> NodePath {
         // The next character after `_`.
         self.child("`")

@@ -50,8 +50,8 @@ pub const MAX_TTL_SECONDS: u64 = 9_223_372_036;
 /// Maximum number of nodes that one log entry expires.
 const EXPIRE_BATCH: usize = 250;
 
-/// One log entry expires no further node after this many bytes of values and of [`OVERHEAD_BYTES`] for each record. That
-/// takes some milliseconds.
+/// One log entry expires no further node after this many bytes of values and of [`OVERHEAD_BYTES`] for each record.
+/// That takes some milliseconds.
 const EXPIRE_BYTES: usize = 4 << 20;
 
 /// Bytes charged to the quota for each write, in addition to its path and value.
@@ -65,8 +65,8 @@ pub fn cost(request: &V2Request) -> u64 {
     }
 }
 
-/// Returns true if a request may copy a stored value without replacing it, so that many short requests can copy the same
-/// large value. A refresh writes the value again, and a failed comparison returns it.
+/// Returns true if a request may copy a stored value without replacing it, so that many short requests can copy the
+/// same large value. A refresh writes the value again, and a failed comparison returns it.
 pub fn repeats_value(request: &V2Request) -> bool {
     request.refresh || !request.prev_value.is_empty()
 }

@@ -106,7 +106,8 @@ impl Watchers {
         self.0.lock().paths.contains_key(node_path)
     }
 
-    /// Notifies all watchers that match the event. `removed` lists the watched paths that were deleted with a directory.
+    /// Notifies all watchers that match the event. `removed` lists the watched paths that were deleted with a
+    /// directory.
     pub fn notify(&self, change: &Change, removed: &[NodePath]) {
         let mut waiting = self.0.lock();
         debug_assert_eq!(

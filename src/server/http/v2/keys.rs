@@ -330,8 +330,8 @@ fn reserve(charge: &mut Charge, bytes: usize) -> Result<(), ApiError> {
     charge.reserve(most.min(bytes + SMALL_BYTES), most)
 }
 
-/// Builds the JSON of a text with this many bytes, on a blocking thread if it is large. Holds `charge` until the JSON is
-/// built, even if the call is cancelled.
+/// Builds the JSON of a text with this many bytes, on a blocking thread if it is large. Holds `charge` until the JSON
+/// is built, even if the call is cancelled.
 async fn serialize<T: Send + 'static>(
     bytes: usize,
     charge: Charge,

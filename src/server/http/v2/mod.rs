@@ -58,8 +58,8 @@ const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 /// Go's size limit for a form body.
 const MAX_FORM_BYTES: usize = 10 << 20;
 
-/// Maximum size in bytes of a user, a role or a member as JSON: enough for a thousand permissions. JSON with short strings
-/// takes many times its size when it is parsed.
+/// Maximum size in bytes of a user, a role or a member as JSON: enough for a thousand permissions. JSON with short
+/// strings takes many times its size when it is parsed.
 const MAX_JSON_BYTES: usize = 64 << 10;
 
 /// A request with its complete body. The body is `None` for GET and HEAD, or if it could not be read.
