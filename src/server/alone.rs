@@ -2,11 +2,17 @@
 
 use std::sync::Arc;
 
+use super::config::tests::config;
+use super::logins::Logins;
+use super::running::Running;
+use super::running::Security;
+use super::tls::Tls;
 use crate::machine;
 use crate::raft::Alone;
 use crate::raft::Environment;
 use crate::raft::Node;
 use crate::raft::Options;
+use crate::release::VERSION;
 use crate::runtime::clock::ManualClock;
 use crate::storage::disk::Disk;
 use crate::storage::disk::RealDisk;
@@ -36,6 +42,7 @@ pub async fn with_member_on(
         data_dir: dir.clone(),
         engine: Kind::Memory,
         no_sync: true,
+        version: VERSION.to_string(),
         machine: machine::Options {
             cache_bytes,
             ..machine::Options::default()
@@ -49,4 +56,14 @@ pub async fn with_member_on(
     test(&node, &clock).await;
     node.shutdown().await;
     std::fs::remove_dir_all(&dir).ok();
+}
+
+/// Starts a server with the default flags and without listeners on `node`.
+pub fn server(node: &Node) -> Running {
+    let config = config("");
+    let security = Security {
+        tls: Tls::default(),
+        logins: Logins::open(&config).expect("the default flags are valid"),
+    };
+    Running::new(config, node.clone(), security, Vec::new(), Vec::new())
 }

@@ -149,6 +149,7 @@ async fn checkpoint(member: &Member, term: u64) {
 
 #[cfg(test)]
 mod tests {
+    use super::super::alone::server;
     use super::super::alone::with_member;
     use super::*;
     use crate::auth::Caller;
@@ -158,6 +159,29 @@ mod tests {
     use crate::proto::etcdserverpb::LeaseGrantRequest;
     use crate::proto::etcdserverpb::alarm_request::AlarmAction;
     use crate::proto::kvpb::V2Request;
+
+    /// Grants lease 7 with a TTL of 100 s.
+    async fn grant(node: &Node) {
+        let grant = Command::LeaseGrant(LeaseGrantRequest { id: 7, ttl: 100 });
+        let granted = node.propose(grant, Caller::default()).await;
+        granted.expect("granted");
+    }
+
+    fn remaining(node: &Node) -> Option<i64> {
+        node.query_local(|it| it.lessor.remaining(LeaseId(7), node.clock().uptime()))
+    }
+
+    #[tokio::test]
+    async fn leases_do_not_expire_before_clients_are_served() {
+        with_member("leases-and-startup", async |node, clock| {
+            let server = server(node);
+            grant(node).await;
+            clock.advance(Duration::from_secs(200));
+            server.prepare().await.expect("ready");
+            assert!(remaining(node) >= Some(100), "{:?}", remaining(node));
+        })
+        .await;
+    }
 
     #[tokio::test]
     async fn no_lease_expires_during_a_corrupt_alarm() {

@@ -71,7 +71,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts everything that needs no quorum: the background tasks, and the peer and metrics listeners.
+    /// Starts everything that needs no quorum: most background tasks, and the peer and metrics listeners.
     pub fn new(
         config: Config,
         node: Node,
@@ -129,9 +129,6 @@ impl Running {
     fn start_background_tasks(&self, hub: HubTask) {
         let (member, stop) = (&self.member, &self.background.stop);
         self.background.spawn_graceful("hub", hub.run(stop.clone()));
-        // Stop lease expiry as soon as the shutdown stops lease renewals. Otherwise leases could expire while the
-        // client connections are closing.
-        let leases = leases::run(member.clone(), member.stop.clone());
         let compactor = compactor::run(member.clone(), stop.clone());
         let corruption = corruption::run(member.clone(), stop.clone());
         let files = monitor::watch_files(stop.clone());
@@ -139,7 +136,6 @@ impl Running {
         let quorum = quorum::watch(member.clone(), stop.clone());
         let versions = version::run(member.clone(), stop.clone());
         let version = version::follow(member.clone(), stop.clone());
-        self.background.spawn_graceful("leases", leases);
         self.background.spawn_graceful("certificates", certificates);
         self.background.spawn_graceful("versions", versions);
         self.background.spawn_graceful("version", version);
@@ -204,7 +200,7 @@ impl Running {
         self.failed().await
     }
 
-    /// Waits until this member is published and can vote. Fails if a task fails meanwhile.
+    /// Waits until this member is published and can vote, then starts lease expiry. Fails if a task fails meanwhile.
     ///
     /// The vote matters for a rolling replacement, which stops the next member as soon as this member serves clients.
     pub async fn prepare(&self) -> Result<(), Fault> {
@@ -217,6 +213,10 @@ impl Running {
             if settled.await.is_err() {
                 warn!("this member cannot vote yet; accepting clients anyway");
             }
+            // Leases expire only while clients can renew them: from now on, until the shutdown closes their connections.
+            member.node.restart_leases();
+            let leases = leases::run(member.clone(), member.stop.clone());
+            self.background.spawn_graceful("leases", leases);
             Ok(())
         };
         tokio::select! {

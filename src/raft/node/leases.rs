@@ -185,6 +185,15 @@ impl Node {
         }
     }
 
+    /// Restarts the TTLs of all leases, if this member leads.
+    pub fn restart_leases(&self) {
+        let mut machine = self.machine_mut();
+        if machine.lessor.is_primary() {
+            let now = self.clock().uptime();
+            machine.lessor.promote(now, self.timing().election);
+        }
+    }
+
     /// Records a forwarded lease renewal that this member was too busy to handle in time, so that `scan_leases` applies
     /// it later. Does not take the store's lock.
     pub(super) fn record_late_renewal(&self, id: LeaseId) {
