@@ -153,6 +153,7 @@ mod tests {
     use super::super::alone::with_member;
     use super::*;
     use crate::auth::Caller;
+    use crate::error::ApiError;
     use crate::lease::LeaseId;
     use crate::proto::etcdserverpb::AlarmRequest;
     use crate::proto::etcdserverpb::LeaseCheckpoint;
@@ -272,6 +273,21 @@ mod tests {
             clock.advance(Duration::from_secs(60));
             assert!(expire_v2(node, node.term()).await);
             assert!(!expire_v2(node, node.term()).await);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn renewal_with_outdated_permissions_does_not_extend_the_lease() {
+        with_member("leases-and-epochs", async |node, clock| {
+            grant(node).await;
+            clock.advance(Duration::from_secs(50));
+            let renewed = node.renew(LeaseId(7), Some(0)).await;
+            assert!(matches!(
+                renewed,
+                Err(Error::Api(ApiError::AuthOldRevision))
+            ));
+            assert!(remaining(node) < Some(60), "{:?}", remaining(node));
         })
         .await;
     }

@@ -1,6 +1,6 @@
 //! Lease renewals and TTL queries. Only the leader tracks the expiry of leases, so followers forward these requests.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
@@ -35,20 +35,25 @@ const REVOKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of late renewals that are recorded, which limits their memory to a few megabytes.
 const MAX_LATE_RENEWALS: usize = 100_000;
 
-/// Leases whose forwarded renewals timed out on this member. See [`Node::scan_leases`].
+/// The forwarded renewals that timed out on this member. See [`Node::scan_leases`].
 #[derive(Default)]
-pub(super) struct LateRenewals(Mutex<BTreeSet<LeaseId>>);
+pub(super) struct LateRenewals(Mutex<BTreeMap<LeaseId, (u64, u64)>>);
 
 impl LateRenewals {
-    fn insert(&self, id: LeaseId) {
+    /// Keeps the newest Raft term and auth epoch for each lease.
+    fn insert(&self, renewal: kvpb::Renewal, term: u64) {
         let mut late = self.0.lock();
         if late.len() < MAX_LATE_RENEWALS {
-            late.insert(id);
+            let newest = late.entry(LeaseId(renewal.id)).or_default();
+            *newest = (term, renewal.epoch.unwrap_or(u64::MAX)).max(*newest);
         }
     }
 
-    fn take(&self) -> BTreeSet<LeaseId> {
-        std::mem::take(&mut *self.0.lock())
+    /// Removes all renewals. Returns the leases of those that arrived in `term`, and were authorized in `epoch`.
+    fn take(&self, term: u64, epoch: u64) -> Vec<LeaseId> {
+        let mut late = std::mem::take(&mut *self.0.lock());
+        late.retain(|_, newest| *newest >= (term, epoch));
+        late.into_keys().collect()
     }
 }
 
@@ -143,6 +148,9 @@ impl Node {
                 // Read the time and the leadership under the lock, because both can change while this thread waits for
                 // it. With an outdated time, a lease could be renewed although its revocation is already proposed.
                 let mut machine = self.machine_mut();
+                if renewal.epoch.is_some_and(|it| it < machine.auth.epoch()) {
+                    return Err(ApiError::AuthOldRevision.into());
+                }
                 confirmed = confirmed || self.has_recent_quorum() && !self.is_behind();
                 machine.lessor.renew(id, self.clock().uptime())
             };
@@ -167,7 +175,6 @@ impl Node {
                     ttl,
                     stale_checkpoint,
                 } => {
-                    self.check_epoch(renewal.epoch)?;
                     if !stale_checkpoint {
                         metrics::LEASES_RENEWED.inc();
                         return Ok(renewed(ttl));
@@ -196,29 +203,21 @@ impl Node {
 
     /// Records a forwarded lease renewal that this member was too busy to handle in time, so that `scan_leases` applies
     /// it later. Does not take the store's lock.
-    pub(super) fn record_late_renewal(&self, id: LeaseId) {
-        self.0.late_renewals.insert(id);
+    pub(super) fn record_late_renewal(&self, renewal: kvpb::Renewal) {
+        self.0.late_renewals.insert(renewal, self.term());
     }
 
     /// Applies the lease renewals that this member was too busy to handle in time, so that those leases do not expire.
     /// Call it before checking for expired leases. Returns the time to use for that check.
     pub fn scan_leases(&self) -> Uptime {
         let mut machine = self.machine_mut();
-        let late = self.0.late_renewals.take();
+        let late = self.0.late_renewals.take(self.term(), machine.auth.epoch());
         let now = self.clock().uptime();
         for id in late {
             machine.lessor.renew(id, now);
         }
         machine.lessor.scan(now, self.timing().election);
         now
-    }
-
-    /// Rejects a request that was authorized with an outdated version of the users and roles.
-    fn check_epoch(&self, epoch: Option<u64>) -> Result<(), Error> {
-        match epoch.is_some_and(|epoch| epoch < self.machine().auth.epoch()) {
-            true => Err(ApiError::AuthOldRevision.into()),
-            false => Ok(()),
-        }
     }
 
     /// Returns the remaining TTL of a lease. Fails unless this member leads.
@@ -277,5 +276,27 @@ impl Node {
             Ok(()) => Ok(()),
             Err(_) => Err(ApiError::Timeout.into()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_renewals_of_an_earlier_term_or_auth_epoch_are_dropped() {
+        let late = LateRenewals::default();
+        let renewals = [
+            (1, 5, Some(8)),
+            (1, 5, Some(7)),
+            (2, 5, None),
+            (3, 5, Some(7)),
+            (4, 4, None),
+        ];
+        for (id, term, epoch) in renewals {
+            late.insert(kvpb::Renewal { id, epoch }, term);
+        }
+        assert_eq!(late.take(5, 8), [1, 2].map(LeaseId));
+        assert!(late.take(0, 0).is_empty());
     }
 }

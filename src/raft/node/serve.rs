@@ -22,7 +22,6 @@ use crate::error::ApiError;
 use crate::error::Error;
 use crate::error::Fault;
 use crate::error::Unlisted;
-use crate::lease::LeaseId;
 use crate::machine::command;
 use crate::metrics;
 use crate::proto::kvpb::Append;
@@ -378,7 +377,7 @@ impl Connection {
             Ask::Hello(_) => Answer::Greeting(node.greet(self.from)),
             Ask::Renew(request) => {
                 let renewed = self.on_main(async move |node| node.renew_here(request).await);
-                let late = || node.record_late_renewal(LeaseId(request.id));
+                let late = || node.record_late_renewal(request);
                 let renewed = self.with_timeout(async { Ok(renewed.await) }).await;
                 Answer::Renewed(renewed.inspect_err(|_| late())??)
             }
