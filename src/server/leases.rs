@@ -149,6 +149,8 @@ async fn checkpoint(member: &Member, term: u64) {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::super::alone::server;
     use super::super::alone::with_member;
     use super::*;
@@ -159,6 +161,7 @@ mod tests {
     use crate::proto::etcdserverpb::LeaseCheckpoint;
     use crate::proto::etcdserverpb::LeaseGrantRequest;
     use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+    use crate::proto::kvpb::Renewal;
     use crate::proto::kvpb::V2Request;
 
     /// Grants lease 7 with a TTL of 100 s.
@@ -288,6 +291,23 @@ mod tests {
                 Err(Error::Api(ApiError::AuthOldRevision))
             ));
             assert!(remaining(node) < Some(60), "{:?}", remaining(node));
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn leader_does_not_hold_the_renewal_of_an_expired_lease() {
+        with_member("leases-and-expiry", async |node, clock| {
+            grant(node).await;
+            clock.advance(Duration::from_secs(200));
+            let renewal = Renewal { id: 7, epoch: None };
+            let rejected = node.renew_here(renewal).now_or_never();
+            assert!(matches!(rejected, Some(Err(_))));
+            let (renewed, ()) = tokio::join!(node.renew(LeaseId(7), None), async {
+                let expire = Command::LeaseExpire(expired(node, node.clock().uptime()));
+                propose(node, node.term(), expire).await.expect("revoked");
+            });
+            assert_eq!(renewed.expect("an answer"), 0);
         })
         .await;
     }

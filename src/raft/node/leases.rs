@@ -29,9 +29,6 @@ use crate::runtime::clock::Uptime;
 /// The pause before a lease request is retried, because no leader has handled it. A leader change ends the pause early.
 const LEADER_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// How often to check whether an expired lease was revoked, in case no applied entry wakes the waiter.
-const REVOKED_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
 /// Maximum number of late renewals that are recorded, which limits their memory to a few megabytes.
 const MAX_LATE_RENEWALS: usize = 100_000;
 
@@ -186,8 +183,9 @@ impl Node {
                     self.clear_checkpoint(id).await?;
                 }
                 Renewal::NotFound => return Ok(renewed(0)),
-                Renewal::Expired => self.await_end(id).await?,
-                Renewal::NotPrimary => return Err(ApiError::NoLeader.into()),
+                // The caller retries until an expired lease is revoked, or a new leader has extended it. Waiting here
+                // would delay the other renewals from the same member, which share a limited number of requests.
+                Renewal::Expired | Renewal::NotPrimary => return Err(ApiError::NoLeader.into()),
             }
         }
     }
@@ -258,24 +256,6 @@ impl Node {
             checkpoints: vec![checkpoint],
         });
         self.propose(command, Caller::member()).await.map(|_| ())
-    }
-
-    /// Waits until an expired lease is revoked. Fails if the leadership is lost first, because that restarts the TTL.
-    async fn await_end(&self, id: LeaseId) -> Result<(), Error> {
-        let mut applied = self.applied();
-        let generation = || self.machine().lessor.generation(id);
-        let expired = generation();
-        let exists = || expired.is_some() && generation() == expired;
-        let gone = async {
-            while exists() && self.is_leader() {
-                let _ = tokio::time::timeout(REVOKED_CHECK_INTERVAL, applied.changed()).await;
-            }
-        };
-        match tokio::time::timeout(self.timing().request(), gone).await {
-            Ok(()) if exists() => Err(ApiError::NoLeader.into()),
-            Ok(()) => Ok(()),
-            Err(_) => Err(ApiError::Timeout.into()),
-        }
     }
 }
 
