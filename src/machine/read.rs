@@ -82,7 +82,7 @@ impl Machine {
         Ok(self.lessor.leases())
     }
 
-    /// Returns the leader's response about a lease, if the user may read all keys in it.
+    /// Returns the response about a lease, if the user may read all keys in it.
     pub fn check_lease_keys(
         &self,
         who: &Who,

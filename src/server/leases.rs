@@ -160,6 +160,7 @@ mod tests {
     use crate::proto::etcdserverpb::AlarmRequest;
     use crate::proto::etcdserverpb::LeaseCheckpoint;
     use crate::proto::etcdserverpb::LeaseGrantRequest;
+    use crate::proto::etcdserverpb::LeaseTimeToLiveRequest;
     use crate::proto::etcdserverpb::alarm_request::AlarmAction;
     use crate::proto::kvpb::Renewal;
     use crate::proto::kvpb::V2Request;
@@ -308,6 +309,20 @@ mod tests {
                 propose(node, node.term(), expire).await.expect("revoked");
             });
             assert_eq!(renewed.expect("an answer"), 0);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn leader_does_not_list_the_keys_of_a_lease_for_other_members() {
+        with_member("leases-and-keys", async |node, _| {
+            grant(node).await;
+            node.change_local(|machine| machine.lessor.attach(b"k", LeaseId(7)));
+            let request = LeaseTimeToLiveRequest { id: 7, keys: true };
+            let forwarded = node.time_to_live_here(&request).await;
+            assert!(forwarded.expect("it leads").keys.is_empty());
+            let response = node.time_to_live(request).await;
+            assert_eq!(response.expect("it leads").keys, [b"k"]);
         })
         .await;
     }

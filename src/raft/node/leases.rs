@@ -75,10 +75,18 @@ impl Node {
             let answered = self.time_to_live_here(&request).await;
             answered.map(Answer::TimeToLive)
         };
-        match self.ask_leader(Ask::TimeToLive(request), here).await? {
-            Answer::TimeToLive(response) => Ok(response),
-            _ => Err(ApiError::LeaderChanged.into()),
+        let answer = self.ask_leader(Ask::TimeToLive(request), here).await?;
+        let Answer::TimeToLive(mut response) = answer else {
+            return Err(ApiError::LeaderChanged.into());
+        };
+        // List the keys on this member, which has reserved the memory for them.
+        if request.keys && response.granted_ttl > 0 {
+            self.read_index().await?;
+            while self.query_local(|machine| machine.add_lease_keys(&mut response)) {
+                tokio::task::yield_now().await;
+            }
         }
+        Ok(response)
     }
 
     /// Sends the request `ask` to the leader, or calls the local handler `here` if this member leads. Retries until the
@@ -218,7 +226,7 @@ impl Node {
         now
     }
 
-    /// Returns the remaining TTL of a lease. Fails unless this member leads.
+    /// Returns the remaining TTL of a lease, without its keys. Fails unless this member leads.
     pub async fn time_to_live_here(
         &self,
         request: &LeaseTimeToLiveRequest,
@@ -229,22 +237,13 @@ impl Node {
         // Another member may have acknowledged the lease grant before this member has applied it.
         let committed = self.confirm_leadership().await?;
         self.apply_until(committed).await;
-        let (mut response, mut has_more) = {
-            let (machine, now) = (self.machine(), self.clock().uptime());
-            // Check again that this member leads. If it has lost the leadership meanwhile, it no longer has the expiry
-            // times.
-            if !machine.lessor.is_primary() {
-                return Err(ApiError::NoLeader.into());
-            }
-            let mut response = machine.lease_time_to_live(request, now);
-            let has_more = request.keys && machine.add_lease_keys(&mut response);
-            (response, has_more)
-        };
-        while has_more {
-            tokio::task::yield_now().await;
-            has_more = self.machine().add_lease_keys(&mut response);
+        let (machine, now) = (self.machine(), self.clock().uptime());
+        // Check again that this member leads. If it has lost the leadership meanwhile, it no longer has the expiry
+        // times.
+        match machine.lessor.is_primary() {
+            true => Ok(machine.lease_time_to_live(request, now)),
+            false => Err(ApiError::NoLeader.into()),
         }
-        Ok(response)
     }
 
     async fn clear_checkpoint(&self, id: LeaseId) -> Result<(), Error> {

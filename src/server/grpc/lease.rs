@@ -76,21 +76,14 @@ pub async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse> {
     let node = &session.member.node;
+    // Check the user first, because an anonymous client must not reserve memory or cause requests to the leader.
+    let is_user = session.member.allow(|it| it.auth.check_user(&session.who));
+    is_user.await?;
     if request.keys {
-        // Check the user first, because an anonymous client must not reserve memory.
-        let is_user = session.member.allow(|it| it.auth.check_user(&session.who));
-        is_user.await?;
-        // The leader's response will list the lease's keys. Reserve memory for them now, estimated from this member's
-        // copy of the lease.
         let size = node.lease_keys_memory(LeaseId(request.id)).await;
         session.memory.wait(size).await?;
     }
     let response = node.time_to_live(request).await?;
-    if !response.keys.is_empty() {
-        // The lease's keys come from the leader. Catch up with the leader before checking the user's permission to read
-        // them.
-        node.read_index().await?;
-    }
     Ok(node.query_local(|machine| machine.check_lease_keys(&session.who, response))?)
 }
 
