@@ -62,6 +62,9 @@ const SHORT_BYTES: usize = 4 << 10;
 /// Permits to decompress large messages. More threads would take CPU time from the main thread.
 static UNPACKING: Semaphore = Semaphore::const_new(2);
 
+/// Permits to compress large messages. Clients must not occupy the blocking threads that load values.
+static PACKING: Semaphore = Semaphore::const_new(4);
+
 /// How the messages of a call are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
@@ -409,10 +412,22 @@ pub fn write<M: Message>(message: &M) -> Result<Encoded, Status> {
     })
 }
 
-/// Like [`seal`], but compresses a large message on a blocking thread.
-pub async fn pack(encoded: Encoded, encoding: Encoding) -> Result<Bytes, Status> {
-    let is_long = encoding == Encoding::Gzip && encoded.message().len() >= LARGE_BYTES;
-    blocking_if(is_long, move || seal(encoded, encoding)).await
+/// Like [`seal`], but compresses a large message on a blocking thread. That thread keeps working if the call is
+/// cancelled, so it holds the message's `charge` meanwhile.
+pub async fn pack(
+    encoded: Encoded,
+    encoding: Encoding,
+    charge: Charge,
+) -> Result<(Bytes, Charge), Status> {
+    let permit = match encoding == Encoding::Gzip && encoded.message().len() >= LARGE_BYTES {
+        true => PACKING.acquire().await.ok(),
+        false => None,
+    };
+    blocking_if(permit.is_some(), move || {
+        let _permit = permit;
+        seal(encoded, encoding).map(|frame| (frame, charge))
+    })
+    .await
 }
 
 /// Turns an encoded message into a frame: compresses it if needed, and adds the prefix.
@@ -667,6 +682,7 @@ mod tests {
             bytes: [&[0; PREFIX][..], &bytes[..length]].concat(),
             start: PREFIX,
         };
+        let charge = || remote().memory.charge(Kind::Responses);
         // Use the simulated scheduler, so that blocking work cannot finish before the first poll.
         SimScheduler::set(Some(SimScheduler::new(|| Duration::ZERO)));
         for (length, encoding, at_once) in [
@@ -674,16 +690,39 @@ mod tests {
             (LARGE_BYTES - 1, Encoding::Gzip, true),
             (LARGE_BYTES, Encoding::Gzip, false),
         ] {
-            let packed = pack(encoded(length), encoding).now_or_never();
+            let packed = pack(encoded(length), encoding, charge()).now_or_never();
             assert_eq!(packed.is_some(), at_once, "{length} bytes, {encoding:?}");
         }
-        let packed = pack(encoded(LARGE_BYTES), Encoding::Gzip).await;
+        let packed = pack(encoded(LARGE_BYTES), Encoding::Gzip, charge()).await;
         let remote = remote();
-        let mut body = body(&[&packed.expect("a frame")]);
+        let mut body = body(&[&packed.expect("a frame").0]);
         let mut received = Box::pin(receive(&mut body, Encoding::Gzip, 2 * LARGE_BYTES, &remote));
         assert!(received.as_mut().now_or_never().is_none());
         assert_eq!(received.await.expect("a message"), bytes);
         SimScheduler::set(None);
+    }
+
+    #[test]
+    fn a_cancelled_compression_stays_charged_until_it_ends() {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.max_blocking_threads(1).build().expect("a runtime");
+        runtime.block_on(async {
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            let _busy = tokio::task::spawn_blocking(move || released.recv());
+            let account = remote().memory.clone();
+            let mut charge = account.charge(Kind::Responses);
+            charge.set(LARGE_BYTES);
+            let encoded = write(&put(LARGE_BYTES)).expect("a message");
+            assert!(
+                pack(encoded, Encoding::Gzip, charge)
+                    .now_or_never()
+                    .is_none()
+            );
+            assert_eq!(account.used(Kind::Responses), LARGE_BYTES);
+            drop(release);
+            blocking(|| ()).await;
+            assert_eq!(account.used(Kind::Responses), 0);
+        });
     }
 
     /// Returns the expected error. The compressed frame may itself exceed the limit, which gives another error.

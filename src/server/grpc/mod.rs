@@ -173,10 +173,10 @@ impl Grpc {
                 charge = session.memory.take();
                 cover(&mut charge, method, response.message().len())?;
             }
-            let frame = match encoding {
-                Encoding::Identity => message::seal(response, encoding)?,
+            let (frame, charge) = match encoding {
+                Encoding::Identity => (message::seal(response, encoding)?, charge),
                 // Box the future of the compression, so that it does not enlarge the futures of uncompressed calls.
-                Encoding::Gzip => Box::pin(message::pack(response, encoding)).await?,
+                Encoding::Gzip => Box::pin(message::pack(response, encoding, charge)).await?,
             };
             counted::note_sent(method, frame.len() - message::PREFIX);
             Ok((frame, encoding, charge))

@@ -175,7 +175,7 @@ fn frames(
 ) -> Response<Messages> {
     let frames = messages.then(move |message| async move {
         let (encoded, charge) = message?;
-        let frame = message::pack(encoded, encoding).await?;
+        let (frame, charge) = message::pack(encoded, encoding, charge).await?;
         Ok::<_, Status>(Frame::data(Data::from(frame).charged(charge)))
     });
     let frames = frames.chain(stream::once(async { Ok(trailers()) }));
