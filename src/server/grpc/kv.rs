@@ -96,8 +96,8 @@ pub async fn range_stream(
     if request.sort_target() != SortTarget::Key || request.limit < 0 {
         let found = read(&mut session, &request).await?;
         let header = session.member.header_at(found.revision());
-        let whole = (found.into_chunk(&header), session.memory);
-        return Ok(stream::iter([Ok(whole)]).left_stream());
+        let whole = blocking_if(session.memory.is_large(), move || found.into_chunk(&header)).await;
+        return Ok(stream::iter([Ok((whole, session.memory))]).left_stream());
     }
     let member = session.member;
     let chunks = member
