@@ -33,10 +33,12 @@ use crate::error::Unlisted;
 use crate::net::Remote;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
+use crate::proto::encoded::Encoded;
 use crate::rpc::Encoding;
 use crate::rpc::Method;
 use crate::rpc::head;
 use crate::rpc::message::PREFIX;
+use crate::rpc::message::pack;
 use crate::runtime::task;
 
 /// HTTP/2 stream window towards the cluster: the bytes of one response that can arrive before the client reads them.
@@ -284,13 +286,15 @@ fn check_length(frame: &Frame<Bytes>, limit: usize) -> Result<usize, Status> {
 
 /// Builds a response with one message from the proxy itself. It is charged to the client's budget, because a client can
 /// send many requests before it reads a response.
-pub fn reply(
+pub async fn reply(
     method: Method,
-    frame: Bytes,
+    response: Encoded,
     encoding: Encoding,
     remote: &Arc<Remote>,
 ) -> Result<Response<Body>, Status> {
-    reserve(method, &mut urgent(remote), frame.len())?;
+    let mut charge = urgent(remote);
+    reserve(method, &mut charge, response.message().len())?;
+    let (frame, _) = pack(response, encoding, charge).await?;
     let frames = vec![remote.memory.unsent(frame)];
     let trailers = trailers_for(&Status::ok(""));
     Ok(head::reply(encoding).map(|()| Body::Messages(frames.into_iter(), Some(trailers))))
@@ -384,13 +388,23 @@ impl http_body::Body for Body {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     #[test]
     fn unread_responses_are_limited_per_client() {
         let remote = Remote::new("127.0.0.1:1".into());
-        let frame = Bytes::from(vec![7; 1 << 20]);
-        let call = |method| reply(method, frame.clone(), Encoding::Identity, &remote);
+        let call = |method| {
+            let (bytes, start) = (vec![0; 1 << 20], PREFIX);
+            let sent = reply(
+                method,
+                Encoded { bytes, start },
+                Encoding::Identity,
+                &remote,
+            );
+            sent.now_or_never().expect("nothing is compressed")
+        };
         let answer = || call(Method::Range).ok();
         let unread: Vec<_> = std::iter::from_fn(answer).take(1000).collect();
         assert_eq!(unread.len(), 512);

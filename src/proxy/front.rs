@@ -136,15 +136,10 @@ impl Front {
         if method == Method::MemberList && self.registry.answers() {
             let members = self.registry.members().await;
             let encoding = Encoding::of(&head.headers)?;
-            return body::reply(
-                method,
-                message::encode(&members, encoding)?,
-                encoding,
-                remote,
-            );
+            return body::reply(method, message::write(&members)?, encoding, remote).await;
         }
         let frame = match self.is_ordered && method == Method::Range {
-            true => linearizable(frame, &head.headers)?,
+            true => linearizable(frame, &head.headers, remote).await?,
             false => frame,
         };
         if let Some(namespaced_client) = self
@@ -206,10 +201,7 @@ impl Front {
         remote: &Arc<Remote>,
     ) -> Result<Response<Body>, Status> {
         let encoding = Encoding::of(headers)?;
-        let message = match encoding {
-            Encoding::Identity => message::unpack(frame, encoding, MAX_REQUEST_BYTES)?,
-            Encoding::Gzip => message::unpack_compressed(frame, MAX_REQUEST_BYTES, remote).await?,
-        };
+        let message = unpack(frame, encoding, remote).await?;
         // Charge extra memory for decompressing and decoding the request. The result can be many times larger than the
         // received bytes, which are already charged.
         let decoded = match method {
@@ -224,17 +216,27 @@ impl Front {
             .memory
             .try_charge(Kind::Requests, unpacked + decoded)?;
         let client = Caller::of(headers).client(client);
-        let frame = namespaced::answer(&client, method, &message, encoding).await?;
-        body::reply(method, frame, encoding, remote)
+        let response = namespaced::answer(&client, method, &message).await?;
+        body::reply(method, response, encoding, remote).await
     }
 }
 
-fn linearizable(frame: Bytes, headers: &HeaderMap) -> Result<Bytes, Status> {
+async fn unpack(frame: Bytes, encoding: Encoding, remote: &Remote) -> Result<Bytes, Status> {
+    match encoding {
+        Encoding::Identity => message::unpack(frame, encoding, MAX_REQUEST_BYTES),
+        Encoding::Gzip => message::unpack_compressed(frame, MAX_REQUEST_BYTES, remote).await,
+    }
+}
+
+async fn linearizable(frame: Bytes, headers: &HeaderMap, remote: &Remote) -> Result<Bytes, Status> {
     let encoding = Encoding::of(headers)?;
-    let message = message::unpack(frame, encoding, MAX_REQUEST_BYTES)?;
-    let mut request: RangeRequest = message::decode(&message)?;
+    let mut request: RangeRequest = message::decode(&unpack(frame, encoding, remote).await?)?;
     request.serializable = false;
-    message::encode(&request, encoding)
+    let encoded = message::write(&request)?;
+    drop(request);
+    let bytes = encoded.message().len();
+    let charge = remote.memory.try_charge(Kind::Requests, bytes)?;
+    Ok(message::pack(encoded, encoding, charge).await?.0)
 }
 
 /// Returns true if the framed range request has a key and no range end. Returns false if in doubt.
@@ -284,5 +286,20 @@ mod tests {
             let frame = message::encode(&request, Encoding::Identity).expect("a frame");
             assert_eq!(is_single_key_range(&frame), one, "{key} {end}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_large_ordered_read_is_not_decompressed_on_its_connection_thread() {
+        let request = RangeRequest {
+            key: vec![7; 1 << 20],
+            ..RangeRequest::default()
+        };
+        let frame = message::encode(&request, Encoding::Gzip).expect("a frame");
+        let mut headers = HeaderMap::new();
+        headers.insert("grpc-encoding", http::HeaderValue::from_static("gzip"));
+        let remote = Remote::new("127.0.0.1:1".into());
+        let mut ordered = Box::pin(linearizable(frame.clone(), &headers, &remote));
+        assert!(futures_util::FutureExt::now_or_never(&mut ordered).is_none());
+        assert_eq!(ordered.await.expect("a frame"), frame);
     }
 }

@@ -7,12 +7,12 @@ use tonic::Status;
 
 use crate::client::Client;
 use crate::error::Detailed;
+use crate::proto::encoded::Encoded;
 use crate::proto::etcdserverpb::RangeStreamResponse;
-use crate::rpc::Encoding;
 use crate::rpc::Method;
 use crate::rpc::message::check_origins;
 use crate::rpc::message::decode;
-use crate::rpc::message::encode;
+use crate::rpc::message::write;
 
 /// Returns true if the prefix applies to keys in this method's request or response.
 pub fn concerns(method: Method) -> bool {
@@ -23,38 +23,33 @@ pub fn concerns(method: Method) -> bool {
     )
 }
 
-/// Sends the call through a namespaced client, and returns the response as a frame.
-pub async fn answer(
-    client: &Client,
-    method: Method,
-    message: &Bytes,
-    encoding: Encoding,
-) -> Result<Bytes, Status> {
+/// Sends the call through a namespaced client, and returns the encoded response.
+pub async fn answer(client: &Client, method: Method, message: &Bytes) -> Result<Encoded, Status> {
     let kv = client.kv();
     match method {
-        Method::Range => encode(&kv.range(decode(message)?).await?, encoding),
-        Method::Put => encode(&kv.put(decode(message)?).await?, encoding),
-        Method::Txn => encode(&kv.txn(decode(message)?).await?, encoding),
+        Method::Range => write(&kv.range(decode(message)?).await?),
+        Method::Put => write(&kv.put(decode(message)?).await?),
+        Method::Txn => write(&kv.txn(decode(message)?).await?),
         Method::DeleteRange => {
             let response = kv.delete(decode(message)?).await?;
-            encode(&response, encoding)
+            write(&response)
         }
         Method::RangeStream => {
             let response = kv.range_stream(decode(message)?).await?;
             let response = RangeStreamResponse {
                 range_response: Some(response),
             };
-            encode(&response, encoding)
+            write(&response)
         }
         Method::LeaseTimeToLive => {
             let lease = client.lease();
             let response = lease.time_to_live(decode(message)?).await?;
-            encode(&response, encoding)
+            write(&response)
         }
         Method::Origins => {
             check_origins(message)?;
             let response = client.origins(decode(message)?).await?;
-            encode(&response, encoding)
+            write(&response)
         }
         other => {
             let method = other.name();
