@@ -32,6 +32,7 @@ use crate::proto::etcdserverpb::range_request::SortOrder;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::mvccpb::event::EventType;
@@ -249,6 +250,7 @@ impl<C: Calls> QueueEntry<C> {
                 range_end: prefix_end(&self.prefix),
                 max_create_revision: self.revision - 1,
                 limit: 1,
+                keys_only: true,
                 sort_order: SortOrder::Descend.into(),
                 sort_target: SortTarget::Create.into(),
                 ..Default::default()
@@ -270,6 +272,7 @@ impl<C: Calls> QueueEntry<C> {
         let request = WatchCreateRequest {
             key: kv.key.to_vec(),
             start_revision,
+            filters: vec![FilterType::Noput.into()],
             ..Default::default()
         };
         let mut events = self.calls.watch(request).await?;

@@ -6,8 +6,13 @@ use super::config::tests::config;
 use super::logins::Logins;
 use super::running::Running;
 use super::running::Security;
+use super::session::Session;
 use super::tls::Tls;
+use crate::auth::Caller;
 use crate::machine;
+use crate::machine::Command;
+use crate::net::Remote;
+use crate::proto::etcdserverpb::PutRequest;
 use crate::raft::Alone;
 use crate::raft::Environment;
 use crate::raft::Node;
@@ -66,4 +71,20 @@ pub fn server(node: &Node) -> Running {
         logins: Logins::open(&config).expect("the default flags are valid"),
     };
     Running::new(config, node.clone(), security, Vec::new(), Vec::new())
+}
+
+/// Returns the session of an anonymous call on a new connection.
+pub fn session(server: &Running) -> Session {
+    let remote = Remote::new("127.0.0.1:1".into());
+    Session::new(&server.member, &remote, &http::HeaderMap::new(), None)
+}
+
+/// Puts a key with a value of `bytes`.
+pub async fn put(node: &Node, key: &[u8], bytes: usize) {
+    let put = Command::Put(PutRequest {
+        key: key.to_vec(),
+        value: vec![7; bytes],
+        ..PutRequest::default()
+    });
+    node.propose(put, Caller::default()).await.expect("stored");
 }

@@ -47,7 +47,9 @@ use crate::error::plain_reason;
 use crate::lease::LeaseId;
 use crate::machine::Command;
 use crate::net::memory::Account;
+use crate::net::memory::Charge;
 use crate::net::memory::Kind;
+use crate::proto::encoded::Encoded;
 use crate::proto::etcdserverpb::LeaseGrantRequest;
 use crate::proto::etcdserverpb::LeaseRevokeRequest;
 use crate::proto::etcdserverpb::PutRequest;
@@ -61,6 +63,7 @@ use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::mvccpb::KeyValue;
 use crate::raft::response_memory;
+use crate::rpc::message;
 
 /// TTL in seconds of the lease that is granted if the client has none. It is renewed while the call waits.
 const TTL: i64 = 60;
@@ -69,6 +72,9 @@ const RENEWAL: Duration = Duration::from_secs(TTL as u64 / 3);
 /// Limits the memory in which a member records the locks that it has granted. With this many lock keys or more, it
 /// drops the records that no call is using. The locks stay held, but a holder that locks again causes an extra write.
 const MAX_GRANTED: usize = 10_000;
+
+/// A call holds up to this many copies of its name, seven of them in the transaction that creates its key.
+const NAME_COPIES: usize = 12;
 
 /// Maximum bytes of watch responses that a lock or election call reads from its watch at once.
 const BATCH_BYTES: usize = 32 << 10;
@@ -160,7 +166,8 @@ pub async fn acquire(
     lease: i64,
     value: Vec<u8>,
 ) -> Result<Acquired, Status> {
-    let charge = session.remote.memory.open_call(name.len() + value.len())?;
+    let bytes = NAME_COPIES * name.len() + 2 * value.len();
+    let charge = session.remote.memory.open_call(bytes)?;
     let client = LocalClient::new(session);
     let (sender, acquired) = oneshot::channel();
     let cancelled = CancellationToken::new();
@@ -396,13 +403,20 @@ fn decode<M: Message + Default>(bytes: impl bytes::Buf) -> Result<M, Status> {
     })
 }
 
+/// Like [`decode`]. The decoded keys and values point into `encoded`, which stays charged until they are dropped.
+fn decode_charged<M: Message + Default>(encoded: Encoded, mut memory: Charge) -> Result<M, Status> {
+    memory.set(encoded.message().len());
+    decode(memory.attach(encoded.bytes.into()).slice(encoded.start..))
+}
+
 impl Calls for LocalClient {
     type Error = Status;
     type Events = LocalWatch;
 
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let response = kv::txn(&mut self.0.fork(), request).await;
-        response.map_err(without_code)
+        let mut session = self.0.fork();
+        let response = kv::txn(&mut session, request).await.map_err(without_code)?;
+        decode_charged(message::write(&response)?, session.memory)
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
@@ -410,14 +424,7 @@ impl Calls for LocalClient {
         let encoded = kv::range(&mut session, request)
             .await
             .map_err(without_code)?;
-        session.memory.set(encoded.message().len());
-        // The decoded keys and values point into the encoded response, so its memory stays charged until they are
-        // dropped.
-        let bytes = session
-            .memory
-            .attach(encoded.bytes.into())
-            .slice(encoded.start..);
-        decode(bytes)
+        decode_charged(encoded, session.memory)
     }
 
     async fn watch(&self, request: WatchCreateRequest) -> Result<LocalWatch, Status> {
@@ -487,6 +494,8 @@ impl LocalWatch {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::wait::until;
+    use crate::server::alone;
 
     fn acquired(revision: i64) -> Acquired {
         Acquired {
@@ -538,5 +547,36 @@ mod tests {
             keys.leave(&key, Some(&acquired(1)));
         }
         assert!(keys.states.len() <= MAX_GRANTED);
+    }
+
+    #[tokio::test]
+    async fn a_waiting_call_is_charged_for_its_name_and_holds_no_other_value() {
+        alone::with_member("lock-memory", async |node, _| {
+            let server = alone::server(node);
+            let (session, name) = (alone::session(&server), vec![b'n'; 10_000]);
+            let used = |kind| session.remote.memory.used(kind);
+            alone::put(node, &concurrency::key(&name, 1), 1 << 20).await;
+            tokio::select! {
+                _ = acquire(&session, name, 0, Vec::new()) => panic!("the lock is held"),
+                () = until("the call waits", || used(Kind::Watches) > 0) => {}
+            }
+            assert!(used(Kind::Requests) >= NAME_COPIES * 10_000);
+            assert!(used(Kind::Responses) < 1 << 20);
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn the_value_of_the_holder_is_charged_while_a_call_has_it() {
+        alone::with_member("lock-holder", async |node, _| {
+            let server = alone::server(node);
+            let session = alone::session(&server);
+            alone::put(node, b"n/1", 1 << 20).await;
+            let taken = QueueEntry::take(LocalClient::new(&session), 0, b"n", b"").await;
+            let (_, line) = taken.expect("queued");
+            assert!(session.remote.memory.used(Kind::Responses) >= 1 << 20);
+            assert!(line.first.is_some());
+        })
+        .await;
     }
 }

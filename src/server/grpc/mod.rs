@@ -218,11 +218,13 @@ impl Grpc {
     }
 }
 
-/// Rejects a request with too many items to decode. Returns the extra bytes of memory that decoding its lists needs.
+/// Rejects a request with too many items to decode. Returns the extra bytes of memory that its lists and copies need.
 fn check_size(session: &Session, method: Method, message: &[u8]) -> Result<usize> {
     match method {
         Method::MemberAdd => cluster::check_add(message).map(|()| 0),
         Method::Txn => kv::check_count(session, message),
+        // These calls copy their key twice, into the range or the transaction that they run.
+        Method::Leader | Method::Proclaim | Method::Resign => Ok(2 * message.len()),
         // An empty URL has two bytes.
         Method::MemberUpdate => Ok(message.len() / 2 * size_of::<String>()),
         Method::Follow => Ok(decoded_bytes(message).ok_or(ApiError::RequestTooLarge)?),
