@@ -245,7 +245,8 @@ impl Attempt<'_> {
     /// Creates this call's key in the lock queue. If another call with the same lease has already created the key, uses
     /// that key.
     async fn enqueue(&self, name: &[u8], value: &[u8]) -> Result<Position, Status> {
-        loop {
+        // Calls with the same lease compete for their key, so this loop can take long.
+        while !self.cancelled.is_cancelled() {
             let queued = QueueEntry::take(self.client.clone(), self.lease, name, value);
             let (turn, line) = queued.await.inspect_err(|status| {
                 // The transaction may have created the lock key although it reports an error. Record the key's
@@ -274,6 +275,7 @@ impl Attempt<'_> {
                 false => Position::Behind(turn, line.header),
             });
         }
+        Err(ApiError::Canceled.into())
     }
 
     /// Writes this call's key in the lock queue again, to change its mod revision. An earlier, cancelled call deletes
@@ -493,6 +495,8 @@ impl LocalWatch {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
     use crate::runtime::wait::until;
     use crate::server::alone;
@@ -576,6 +580,20 @@ mod tests {
             let (_, line) = taken.expect("queued");
             assert!(session.remote.memory.used(Kind::Responses) >= 1 << 20);
             assert!(line.first.is_some());
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_call_does_not_try_to_write_its_key() {
+        alone::with_member("lock-cancelled", async |node, _| {
+            let server = alone::server(node);
+            let (session, member) = (alone::session(&server), &server.member);
+            let before = member.header().revision;
+            let call = acquire(&session, b"n".to_vec(), 0, Vec::new());
+            assert!(call.now_or_never().is_none());
+            until("the call has ended", || member.streams.count() == 0).await;
+            assert_eq!(member.header().revision, before);
         })
         .await;
     }
