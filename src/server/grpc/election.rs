@@ -75,7 +75,7 @@ pub async fn resign(session: &Session, request: ResignRequest) -> Result<ResignR
 
 /// Sends each new leader and each new value. As in etcd, an error ends the stream without a status.
 pub fn observe(session: Session, request: LeaderRequest) -> impl Stream<Item = Result<Encoded>> {
-    let observer = Observer::of(LocalClient::new(&session), &request.name);
+    let observer = Observer::of(LocalClient::streaming(&session), &request.name);
     stream::unfold((session, observer), |(session, mut observer)| async move {
         let found = observer.next().await.ok()?;
         Some((
@@ -89,5 +89,31 @@ fn leader_response(found: RangeResponse) -> LeaderResponse {
     LeaderResponse {
         header: found.header,
         kv: found.kvs.into_iter().next(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::StreamExt;
+
+    use super::*;
+    use crate::net::memory::Kind;
+    use crate::runtime::wait::until;
+    use crate::server::alone;
+
+    #[tokio::test]
+    async fn unread_events_of_an_observer_are_charged_to_its_connection() {
+        alone::with_member("observer", async |node, _| {
+            let server = alone::server(node);
+            let session = alone::session(&server);
+            let account = session.remote.memory.clone();
+            alone::put(node, b"e/1", 1).await;
+            let request = LeaderRequest { name: "e".into() };
+            let mut leaders = Box::pin(observe(session, request));
+            assert!(leaders.next().await.is_some());
+            alone::put(node, b"e/1", 1 << 20).await;
+            until("it is charged", || account.used(Kind::Events) >= 1 << 20).await;
+        })
+        .await;
     }
 }

@@ -192,7 +192,7 @@ pub async fn acquire(
         let _ = sender.send(outcome);
         if owns_lease && has_failed {
             let revoke = Command::LeaseRevoke(LeaseRevokeRequest { id: lease });
-            let _ = client.0.clean_up(revoke).await;
+            let _ = client.session.clean_up(revoke).await;
         }
     });
     acquired
@@ -219,7 +219,7 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     fn keys(&self) -> MutexGuard<'_, Keys> {
-        self.client.0.member.services.lock_keys.lock()
+        self.client.session.member.services.lock_keys.lock()
     }
 
     async fn run(&self, name: &[u8], value: &[u8]) -> Result<Acquired, Status> {
@@ -237,7 +237,7 @@ impl Attempt<'_> {
         let written = self.keys().leave(&self.key, outcome.as_ref().ok());
         if let Some(written) = written {
             let delete = delete_if(&self.key, TargetUnion::ModRevision(written));
-            let _ = self.client.0.clean_up(Command::Txn(delete)).await;
+            let _ = self.client.session.clean_up(Command::Txn(delete)).await;
         }
         outcome
     }
@@ -314,7 +314,7 @@ impl Attempt<'_> {
                 // would delete that key afterwards.
                 biased;
                 () = self.cancelled.cancelled() => return Err(ApiError::Canceled.into()),
-                () = self.client.0.member.stop.cancelled() => return Err(ApiError::Stopped.into()),
+                () = self.client.session.member.stop.cancelled() => return Err(ApiError::Stopped.into()),
                 own = turn.wait_until_first() => own?,
                 () = self.keep_alive() => RangeResponse::default(),
             };
@@ -334,7 +334,7 @@ impl Attempt<'_> {
     /// Keeps renewing the call's lease if the member granted it because the client gave none. Returns only when that
     /// lease has expired.
     async fn keep_alive(&self) {
-        let node = &self.client.0.member.node;
+        let node = &self.client.session.member.node;
         loop {
             match self.owns_lease {
                 true => tokio::time::sleep(RENEWAL).await,
@@ -364,11 +364,27 @@ impl Attempt<'_> {
 
 /// Calls the services of this member as the user of a session.
 #[derive(Clone)]
-pub struct LocalClient(Arc<Session>);
+pub struct LocalClient {
+    session: Arc<Session>,
+    /// The account for unread events. `None` if the member reads them at once: the client's other unread events must not
+    /// delay a lock.
+    events: Option<Arc<Account>>,
+}
 
 impl LocalClient {
     pub fn new(session: &Session) -> LocalClient {
-        LocalClient(Arc::new(session.fork()))
+        LocalClient {
+            session: Arc::new(session.fork()),
+            events: None,
+        }
+    }
+
+    /// Like [`LocalClient::new`], for a call that takes events only as fast as its client reads them.
+    pub fn streaming(session: &Session) -> LocalClient {
+        LocalClient {
+            events: Some(session.remote.memory.clone()),
+            ..LocalClient::new(session)
+        }
     }
 
     /// Returns the lease ID `id`. If `id` is 0, grants a new lease and returns its ID.
@@ -376,7 +392,8 @@ impl LocalClient {
         if id != 0 {
             return Ok(id);
         }
-        let granted = lease::grant(&mut self.0.fork(), LeaseGrantRequest { ttl: TTL, id }).await;
+        let granted =
+            lease::grant(&mut self.session.fork(), LeaseGrantRequest { ttl: TTL, id }).await;
         Ok(granted.map_err(without_code)?.id)
     }
 }
@@ -416,13 +433,13 @@ impl Calls for LocalClient {
     type Events = LocalWatch;
 
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let mut session = self.0.fork();
+        let mut session = self.session.fork();
         let response = kv::txn(&mut session, request).await.map_err(without_code)?;
         decode_charged(message::write(&response)?, session.memory)
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let mut session = self.0.fork();
+        let mut session = self.session.fork();
         let encoded = kv::range(&mut session, request)
             .await
             .map_err(without_code)?;
@@ -430,13 +447,14 @@ impl Calls for LocalClient {
     }
 
     async fn watch(&self, request: WatchCreateRequest) -> Result<LocalWatch, Status> {
-        let (member, account) = (&self.0.member, self.0.remote.memory.clone());
-        // Open the stream without the client's event budget. The member reads these events itself, so the client's
-        // unread events must not delay them.
-        let (requests, responses) = member.hub.open(None, account.clone()).await?;
+        let (member, account) = (&self.session.member, self.session.remote.memory.clone());
+        let (requests, responses) = member
+            .hub
+            .open(self.events.clone(), account.clone())
+            .await?;
         let now = member.node.query_local(|machine| machine.store.revision());
         requests
-            .create(request, Ok(self.0.who.clone().without_expiry()), now)
+            .create(request, Ok(self.session.who.clone().without_expiry()), now)
             .await?;
         Ok(LocalWatch {
             _requests: requests,
