@@ -5,7 +5,6 @@
 //! This member may lag behind the others. So a request that passes the early check is checked again on the data that it
 //! uses: when a write is applied, or when a read starts. A request is rejected only after this member has caught up.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use http::HeaderMap;
@@ -163,11 +162,16 @@ impl Credentials {
         self.certified.as_ref()?.common_name.as_deref()
     }
 
-    /// The token, without the prefix `Bearer`.
-    fn token(&self) -> Option<Cow<'_, str>> {
+    /// The memory that the token takes.
+    pub fn bytes(&self) -> usize {
+        self.token.as_ref().map_or(0, HeaderValue::len)
+    }
+
+    /// The token, without the prefix `Bearer`. It is empty, and thus invalid, if it is not UTF-8.
+    fn token(&self) -> Option<&str> {
         let token = self.token.as_ref()?.as_bytes();
         let token = token.strip_prefix(b"Bearer ").unwrap_or(token);
-        Some(String::from_utf8_lossy(token))
+        Some(str::from_utf8(token).unwrap_or_default())
     }
 }
 
@@ -224,7 +228,7 @@ impl Member {
     /// Returns true if authentication is enabled on this member. Also true if the token was issued by a log entry that
     /// is not applied here yet: authentication may have been enabled before that entry.
     fn needs_user(&self, credentials: &Credentials) -> bool {
-        let issued = credentials.token().and_then(|token| tokens::index(&token));
+        let issued = credentials.token().and_then(tokens::index);
         self.node.query_local(|machine| {
             let applied = machine.applied().map_or(0, |last| last.index);
             machine.auth.is_enabled() || issued.is_some_and(|index| index > applied)
@@ -242,15 +246,15 @@ impl Member {
         };
         let known = match &self.logins.tokens {
             Tokens::Off => None,
-            Tokens::Simple => self.bearer(&token).await?,
+            Tokens::Simple => self.bearer(token).await?,
             Tokens::Signed(jwt) => {
                 let now = self.node.clock().wall_ms();
-                match jwt.has_seen(&token) {
-                    true => jwt.bearer(&token, now),
+                match jwt.has_seen(token) {
+                    true => jwt.bearer(token, now),
                     // Verify on a blocking thread: it is slow, even for an invalid signature.
                     false => {
-                        let token = token.into_owned();
-                        jwt.run(move |jwt| jwt.bearer(&token, now)).await
+                        let shared = credentials.clone();
+                        jwt.run(move |jwt| jwt.bearer(shared.token()?, now)).await
                     }
                 }
             }
@@ -319,7 +323,7 @@ mod tests {
                 headers.append(*name, HeaderValue::from_str(value).expect("a header value"));
             }
             let credentials = Credentials::new(&headers, None);
-            assert_eq!(credentials.token().as_deref(), *token, "{given:?}");
+            assert_eq!(credentials.token(), *token, "{given:?}");
         }
     }
 }

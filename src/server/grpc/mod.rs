@@ -166,7 +166,8 @@ impl Grpc {
                 message = undecoded.attach(message);
             } else {
                 let decoded = check_size(&session, method, &message)?;
-                charge.resize(call_bytes(message.len() + decoded))?;
+                let held = session.credentials.bytes() + message.len() + decoded;
+                charge.resize(call_bytes(held))?;
             }
             let response = run(&mut session, method, message).await?;
             if response.message().len() >= SMALL_BYTES && !is_lock {
@@ -198,6 +199,8 @@ impl Grpc {
         let span = member.traces.as_ref();
         let span = span.and_then(|traces| traces.begin(method, headers));
         let mut call = Call::start(method, member.config.extensive_metrics, span);
+        let deadline = timeout.map(|timeout| Instant::now() + timeout);
+        let session = Session::new(member, remote, headers, deadline);
         let admit = || -> Result<Charge> {
             if member.node.is_learner() && !method.is_for_learners() {
                 return Err(ApiError::NotSupportedForLearner.into());
@@ -209,11 +212,9 @@ impl Grpc {
             if timeout == Some(Duration::ZERO) {
                 return Err(Unlisted::ContextDeadline.into());
             }
-            Ok(remote.memory.open_call(0)?)
+            Ok(remote.memory.open_call(session.credentials.bytes())?)
         };
         let charge = admit().inspect_err(|status| call.end(status.code()))?;
-        let deadline = timeout.map(|timeout| Instant::now() + timeout);
-        let session = Session::new(member, remote, headers, deadline);
         Ok((call, session, charge))
     }
 }
@@ -385,6 +386,7 @@ mod tests {
     use http::HeaderValue;
 
     use super::*;
+    use crate::server::alone;
 
     #[test]
     fn only_the_first_hasleader_header_counts() {
@@ -395,5 +397,19 @@ mod tests {
         assert!(!needs_leader(&headers));
         headers.insert("hasleader", HeaderValue::from_static("true"));
         assert!(needs_leader(&headers));
+    }
+
+    #[tokio::test]
+    async fn a_call_is_charged_for_its_token() {
+        alone::with_member("long-token", async |node, _| {
+            let server = alone::server(node);
+            let (grpc, session) = (Grpc(server.member.clone()), alone::session(&server));
+            let mut headers = HeaderMap::new();
+            let token = HeaderValue::from_bytes(&[b't'; 15_000]);
+            headers.insert("token", token.expect("a header value"));
+            let begun = grpc.begin(Method::Watch, &headers, None, &session.remote);
+            assert_eq!(begun.expect("admitted").2.bytes(), call_bytes(15_000));
+        })
+        .await;
     }
 }

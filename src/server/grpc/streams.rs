@@ -129,7 +129,8 @@ async fn open(
     // Receive the request before checking the permission, because the user may lose the permission during the wait.
     let message = message::receive(&mut body, encoding, limit, &session.remote).await?;
     drop(body);
-    charge.resize(call_bytes(REQUEST_COPIES * message.len()))?;
+    let held = session.credentials.bytes() + REQUEST_COPIES * message.len();
+    charge.resize(call_bytes(held))?;
     match super::authorize(&mut session, method, &message).await {
         // For an unauthorised Observe call, etcd ends the stream without an error.
         Err(_) if method == Method::Observe => {
