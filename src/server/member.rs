@@ -68,6 +68,8 @@ pub struct Member {
     pub reclaimed: watch::Receiver<i64>,
     /// Permits to compute a hash for a request on the peer port.
     pub peer_hashes: Semaphore,
+    /// One permit to measure the database. Any user can request the size, and must not occupy all blocking threads.
+    pub size_checks: Arc<Semaphore>,
 }
 
 impl Member {
@@ -159,7 +161,9 @@ impl Member {
     /// Returns the database size and the size in use, in bytes. Measures them on a blocking thread.
     pub async fn sizes(&self) -> Result<(u64, u64), Error> {
         let tables = self.node.tables().clone();
-        let (disk, live) = blocking(move || tables.size()).await?;
+        let permit = self.size_checks.clone().acquire_owned().await;
+        let (sizes, _) = blocking(move || (tables.size(), permit)).await;
+        let (disk, live) = sizes?;
         Ok((self.allocated(disk.max(live)), live))
     }
 

@@ -107,6 +107,7 @@ impl Running {
             allocated_by: AtomicU64::new(0),
             postponed: Default::default(),
             peer_hashes: Semaphore::new(MAX_CONCURRENT_HASHES),
+            size_checks: Arc::new(Semaphore::new(1)),
             reclaimed: finished,
         });
         let running = Running {
