@@ -6,7 +6,7 @@
 //! The check for an unknown user takes as long as that for a known one. No address can occupy all threads, unless there
 //! is only one, so a client that tries many passwords does not lock out other addresses.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::hash::BuildHasher;
 use std::hash::RandomState;
 use std::num::NonZero;
@@ -70,12 +70,21 @@ pub struct Passwords {
 #[derive(Default)]
 struct ValidPasswords {
     key: OnceLock<[u8; 32]>,
-    /// The digests of the valid passwords. The bcrypt threads add them, and each login looks its password up here.
-    digests: Mutex<HashSet<[u8; 32]>>,
+    /// The valid password for each bcrypt hash. The bcrypt threads add them, and each login looks its password up here.
+    cached: Mutex<HashMap<Vec<u8>, Cached>>,
+}
+
+/// Passwords are stored as their digests.
+#[derive(Default)]
+struct Cached {
+    valid: [u8; 32],
+    /// The last wrong password. Repeating it is no new guess: a client may still have an old password.
+    last_wrong: [u8; 32],
+    /// True after a wrong guess, until a login with a permit has the valid password.
+    is_guessed: bool,
 }
 
 impl ValidPasswords {
-    /// The cache key. It includes the bcrypt hash, so a password change invalidates the cached entry.
     fn digest(&self, password: &str, secret: &Secret) -> [u8; 32] {
         let mut digest = digest::Context::new(&digest::SHA256);
         digest.update(self.key.get_or_init(random));
@@ -86,16 +95,30 @@ impl ValidPasswords {
         digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 
-    fn has(&self, password: &str, secret: &Secret) -> bool {
-        secret.is_real && self.digests.lock().contains(&self.digest(password, secret))
+    /// Returns true if the password is cached as valid. After a wrong guess, that takes a permit to check a password.
+    /// Otherwise a client could cancel all logins that do not succeed at once, and guess without waiting for bcrypt.
+    fn has(&self, password: &str, secret: &Secret, has_permit: bool) -> bool {
+        let digest = self.digest(password, secret);
+        let mut all = self.cached.lock();
+        let Some(cached) = all.get_mut(&secret.hash).filter(|_| secret.is_real) else {
+            return false;
+        };
+        if digest != cached.valid {
+            cached.is_guessed |= digest != cached.last_wrong;
+            cached.last_wrong = digest;
+            return false;
+        }
+        cached.is_guessed &= !has_permit;
+        !cached.is_guessed
     }
 
     fn keep(&self, password: &str, secret: &Secret) {
-        let mut digests = self.digests.lock();
-        if digests.len() >= MAX_CACHED {
-            digests.clear();
+        let valid = self.digest(password, secret);
+        let mut all = self.cached.lock();
+        if all.len() >= MAX_CACHED {
+            all.clear();
         }
-        digests.insert(self.digest(password, secret));
+        all.entry(secret.hash.clone()).or_default().valid = valid;
     }
 }
 
@@ -137,7 +160,7 @@ impl Passwords {
         if password.len() > MAX_PASSWORD_BYTES {
             return Ok(false);
         }
-        if self.known.has(&password, &secret) {
+        if self.known.has(&password, &secret, false) {
             return Ok(true);
         }
         let group = self.hasher.hash_one(client_key(from)) as usize % ADDRESS_GROUPS;
@@ -148,7 +171,7 @@ impl Passwords {
             .map_err(|_| ApiError::TooManyRequests)?;
         let permit = checks.clone().acquire_owned().await;
         // Another login may have verified the same password meanwhile.
-        if self.known.has(&password, &secret) {
+        if self.known.has(&password, &secret, true) {
             return Ok(true);
         }
         let known = self.known.clone();
@@ -344,11 +367,11 @@ mod tests {
         let passwords = Passwords::new(4);
         let first = secret(&passwords, "secret").await;
         assert!(check(&passwords, "secret", first.clone()).await);
-        assert!(passwords.known.has("secret", &first));
-        assert!(!passwords.known.has("other", &first));
+        assert!(passwords.known.has("secret", &first, true));
+        assert!(!passwords.known.has("other", &first, true));
         // Setting the same password again gives another hash.
         let next = secret(&passwords, "secret").await;
-        assert!(!passwords.known.has("secret", &next));
+        assert!(!passwords.known.has("secret", &next, true));
     }
 
     /// A hash is checked even for an unknown user, so that the response time does not reveal which users exist.
@@ -362,5 +385,17 @@ mod tests {
             ..real
         };
         assert!(!check(&passwords, "secret", unreal).await);
+    }
+
+    #[tokio::test]
+    async fn the_cache_does_not_speed_up_guessing() {
+        let passwords = Passwords::new(4);
+        let secret = secret(&passwords, "secret").await;
+        let is_instant = |password| passwords.known.has(password, &secret, false);
+        assert!(check(&passwords, "secret", secret.clone()).await);
+        assert!(is_instant("secret"));
+        assert!(!is_instant("guess") && !is_instant("secret"));
+        assert!(check(&passwords, "secret", secret.clone()).await);
+        assert!(!is_instant("guess") && is_instant("secret"), "no new guess");
     }
 }
