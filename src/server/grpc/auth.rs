@@ -17,6 +17,7 @@ use crate::machine::Command;
 use crate::proto::etcdserverpb::*;
 use crate::proto::kvpb;
 use crate::server::logins::Tokens;
+use crate::server::logins::passwords::MAX_PASSWORD_BYTES;
 use crate::server::logins::random_letters;
 use crate::server::session::Session;
 
@@ -178,7 +179,10 @@ pub async fn authenticate(
             .check(address, password.clone(), secret)
             .await?
         {
-            warn!("user-name" = name, "invalid authentication request");
+            // A password that is too long fails without a wait, so any client could flood the log with it.
+            if password.len() <= MAX_PASSWORD_BYTES {
+                warn!("user-name" = name, "invalid authentication request");
+            }
             return Err(ApiError::AuthFailed.into());
         }
         match issue_token(session, name.clone(), revision).await {

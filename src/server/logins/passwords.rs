@@ -35,7 +35,7 @@ use crate::runtime::blocking::SimScheduler;
 const QUEUED_PASSWORDS: usize = 1024;
 
 /// bcrypt ignores the bytes of a password beyond this length.
-const MAX_PASSWORD_BYTES: usize = 72;
+pub const MAX_PASSWORD_BYTES: usize = 72;
 
 /// Maximum number of valid passwords in the cache.
 const MAX_CACHED: usize = 1 << 16;
