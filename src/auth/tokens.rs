@@ -18,9 +18,13 @@ pub const LETTERS: usize = 16;
 /// The default time after its last use at which a token expires.
 const TTL: Duration = Duration::from_secs(300);
 
-/// The maximum number of tokens in memory; they take 100 MB. Beyond that, old tokens are dropped, and their clients
+/// The maximum number of tokens in memory; they take about 200 MB. Beyond that, old tokens are dropped, and their clients
 /// authenticate again.
 const MAX_TOKENS: usize = 1 << 20;
+
+/// Beyond this many tokens of one user, its old tokens are dropped. A client that logs in for every request then takes
+/// about 25 MB, and does not displace the tokens of other users.
+const MAX_TOKENS_PER_USER: usize = 1 << 17;
 
 /// How many old tokens are checked for expiry when a token is added. More than one, so that expired tokens cannot pile
 /// up.
@@ -31,6 +35,8 @@ pub struct Tokens {
     tokens: HashMap<Arc<str>, Token>,
     /// All tokens, in the order in which they are checked for expiry.
     queue: VecDeque<Arc<str>>,
+    /// The number of tokens of each user that has any.
+    counts: HashMap<String, usize>,
     limit: usize,
 }
 
@@ -52,6 +58,7 @@ impl Tokens {
             ttl: if ttl.is_zero() { TTL } else { ttl },
             tokens: HashMap::new(),
             queue: VecDeque::new(),
+            counts: HashMap::new(),
             limit: MAX_TOKENS,
         }
     }
@@ -64,6 +71,7 @@ impl Tokens {
             revision,
             deadline: AtomicU64::new(millis(now + self.ttl)),
         };
+        *self.counts.entry(user.to_string()).or_default() += 1;
         self.queue.push_back(text.clone());
         self.tokens.insert(text, token);
         debug_assert!(
@@ -81,11 +89,17 @@ impl Tokens {
             let Some(text) = self.queue.pop_front() else {
                 return;
             };
-            let lives = |token: &Token| token.deadline.load(Ordering::Relaxed) > millis(now);
+            let lives = |token: &Token| {
+                token.deadline.load(Ordering::Relaxed) > millis(now)
+                    && self.counts.get(&token.user) < Some(&MAX_TOKENS_PER_USER)
+            };
             if self.queue.len() < self.limit && self.tokens.get(&text).is_some_and(lives) {
                 self.queue.push_back(text);
-            } else {
-                self.tokens.remove(&text);
+            } else if let Some(token) = self.tokens.remove(&text)
+                && let Some(count) = self.counts.remove(&token.user)
+                && count > 1
+            {
+                self.counts.insert(token.user, count - 1);
             }
         }
     }
@@ -104,6 +118,7 @@ impl Tokens {
     pub fn clear(&mut self) {
         self.tokens.clear();
         self.queue.clear();
+        self.counts.clear();
     }
 }
 
@@ -152,6 +167,17 @@ mod tests {
         }
         assert!(tokens.tokens.len() <= 51);
         assert!(tokens.find("1999", at(1000)).is_some());
+    }
+
+    #[test]
+    fn a_user_with_many_logins_loses_only_its_own_tokens() {
+        let mut tokens = Tokens::new(TTL);
+        tokens.add("other", "v", 1, at(0));
+        for number in 0..MAX_TOKENS_PER_USER + 1000 {
+            tokens.add(&number.to_string(), "u", 1, at(0));
+        }
+        assert!(tokens.tokens.len() <= MAX_TOKENS_PER_USER + 1);
+        assert!(tokens.find("other", at(0)).is_some());
     }
 
     #[test]
