@@ -58,14 +58,13 @@ impl Backlog {
 
     /// Removes and returns up to `most` unsynced watchers whose next revision is before `to`, lowest revision first.
     pub fn take(&mut self, to: i64, most: usize) -> Vec<(i64, usize)> {
-        let mut taken = Vec::new();
-        while taken.len() < most
-            && let Some((next, stream)) = self.first()
-            && next < to
-        {
-            taken.extend(self.change(stream, |queue| queue.watchers.pop_first()));
-        }
-        taken
+        std::iter::from_fn(|| self.pop(to)).take(most).collect()
+    }
+
+    /// Like [`Backlog::take`], for one watcher.
+    pub fn pop(&mut self, to: i64) -> Option<(i64, usize)> {
+        let (_, stream) = self.first().filter(|(next, _)| *next < to)?;
+        self.change(stream, |queue| queue.watchers.pop_first())
     }
 
     /// Changes one stream's queue of unsynced watchers. Then updates that stream's position in the order in which

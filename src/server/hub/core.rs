@@ -8,6 +8,9 @@
 //!
 //! All changes up to `tip` were dispatched to the synced watchers. So no event is skipped or repeated when a watcher
 //! changes its state.
+//!
+//! The `async` methods wait for nothing. They only yield, because the hub shares its thread with apply, and there may
+//! be millions of watchers. They must not be cancelled while the hub is still in use.
 
 use std::collections::BTreeMap;
 use std::collections::HashMap;
@@ -51,8 +54,7 @@ const WATCHERS_PER_SLICE: usize = 512;
 /// once could take seconds and gigabytes.
 const MAX_PAIRS: usize = 1_000_000;
 
-/// The hub yields between revisions after it has matched this many watcher-event pairs. That takes about ten
-/// milliseconds.
+/// The hub yields after it has matched this many watcher-event pairs. That takes about ten milliseconds.
 const PAIRS_PER_YIELD: usize = 100_000;
 
 /// A watcher that has missed fewer revisions than this is queued separately, and does not wait for long histories.
@@ -194,27 +196,11 @@ impl Core {
         self.streams.insert(stream, opened);
     }
 
-    /// Removes the watchers of a stream before it is closed. Returns false if the hub must yield first, and then call
-    /// this again.
-    #[must_use]
-    pub fn remove_watchers(&mut self, stream: u64) -> bool {
-        while let Some((_, id)) = self
-            .streams
-            .get_mut(&stream)
-            .and_then(|of| of.ids.pop_last())
-        {
-            self.forget(id);
-            if self.should_yield() {
-                return false;
-            }
-        }
-        true
-    }
-
-    pub fn close(&mut self, stream: u64) {
+    pub async fn close(&mut self, stream: u64) {
         if let Some(closed) = self.streams.remove(&stream) {
             for id in closed.ids.into_values() {
                 self.forget(id);
+                self.yield_if_due().await;
             }
         }
     }
@@ -229,8 +215,8 @@ impl Core {
             self.pairs += listing_weight(&watcher.range);
         }
         if self.watchers.is_empty() {
-            // No watcher is left. Replace the slab to free its memory, because it does not shrink by itself.
-            self.watchers = Slab::new();
+            // No watcher is left. Replace the collections to free their memory, because they do not shrink.
+            (self.watchers, self.matching) = (Slab::new(), Matching::new());
         }
     }
 
@@ -267,7 +253,6 @@ impl Core {
         of.outbox.push(Frame::control(header, watch_id, &created));
         let watcher = Watcher::new(of.outbox.clone(), watch_id, request, who, now, charge);
         let progress = watcher.progress;
-        self.pairs += listing_weight(&watcher.range);
         of.latest = of.latest.max(watcher.start);
         self.prev_kvs += usize::from(watcher.prev_kv);
         let id = self.watchers.insert(watcher);
@@ -297,43 +282,36 @@ impl Core {
     ///
     /// A watch without permission is cancelled. If its user is no longer known, the whole stream ends: clients then
     /// open another one, and authenticate again.
-    pub fn recheck_permissions(&mut self, may: impl Fn(&Who, &KeyRange) -> Result<(), ApiError>) {
-        let header = self.header(self.tip);
-        let (mut denied, mut unknown) = (Vec::new(), Vec::new());
-        for (stream, of) in &self.streams {
-            for (watch_id, id) in &of.ids {
-                let watcher = &self.watchers[*id];
-                match may(
+    pub async fn recheck_permissions(
+        &mut self,
+        may: impl Fn(&Who, &KeyRange) -> Result<(), ApiError>,
+    ) {
+        let streams: Vec<u64> = self.streams.keys().copied().collect();
+        for stream in streams {
+            let ids: Vec<usize> = self.streams[&stream].ids.values().copied().collect();
+            for id in ids {
+                let watcher = &self.watchers[id];
+                let watch_id = watcher.watch_id;
+                self.pairs += listing_weight(&watcher.range);
+                let allowed = may(
                     watcher.who.as_deref().unwrap_or(&Who::Anonymous),
                     &watcher.range,
-                ) {
+                );
+                match allowed {
                     Ok(()) => {}
-                    Err(ApiError::PermissionDenied) => denied.push((*stream, *watch_id, *id)),
+                    Err(ApiError::PermissionDenied) => {
+                        self.cancel_with(stream, watch_id, reason(ApiError::PermissionDenied));
+                    }
                     Err(_) => {
-                        unknown.push(*stream);
+                        self.streams[&stream]
+                            .outbox
+                            .end(Unlisted::WatcherUnknown.into());
+                        self.close(stream).await;
                         break;
                     }
                 }
+                self.yield_if_due().await;
             }
-        }
-        for (stream, watch_id, id) in denied {
-            if let Some(of) = self.streams.get_mut(&stream) {
-                of.ids.remove(&watch_id);
-                let canceled = WatchResponse {
-                    canceled: true,
-                    cancel_reason: reason(ApiError::PermissionDenied),
-                    ..WatchResponse::default()
-                };
-                of.outbox
-                    .push(Frame::control(header.clone(), watch_id, &canceled));
-            }
-            self.forget(id);
-        }
-        for stream in unknown {
-            if let Some(of) = self.streams.get(&stream) {
-                of.outbox.end(Unlisted::WatcherUnknown.into());
-            }
-            self.close(stream);
         }
     }
 
@@ -342,6 +320,7 @@ impl Core {
         let Some(watcher) = self.watchers.get_mut(id) else {
             return;
         };
+        self.pairs += listing_weight(&watcher.range);
         let is_new = if watcher.next > self.tip {
             set_state(&mut self.streams, watcher, State::Synced);
             self.matching.add(id, watcher.range.clone())
@@ -359,6 +338,10 @@ impl Core {
     }
 
     pub fn cancel(&mut self, stream: u64, watch_id: i64) {
+        self.cancel_with(stream, watch_id, String::new());
+    }
+
+    fn cancel_with(&mut self, stream: u64, watch_id: i64, cancel_reason: String) {
         let header = self.header(self.tip);
         let Some(of) = self.streams.get_mut(&stream) else {
             return;
@@ -366,6 +349,7 @@ impl Core {
         if let Some(id) = of.ids.remove(&watch_id) {
             let canceled = WatchResponse {
                 canceled: true,
+                cancel_reason,
                 ..WatchResponse::default()
             };
             of.outbox.push(Frame::control(header, watch_id, &canceled));
@@ -404,6 +388,7 @@ impl Core {
         let Some(of) = self.streams.get(&stream) else {
             return;
         };
+        self.pairs += of.ids.len();
         for id in of.ids.values() {
             let Some(watcher) = self.watchers.get_mut(*id) else {
                 continue;
@@ -420,42 +405,43 @@ impl Core {
 
     /// Returns the events for which a synced watcher needs the previous value. After [`MAX_PAIRS`] matches, all
     /// remaining events are included without a check.
-    pub fn with_previous<'a>(
-        &mut self,
-        events: impl Iterator<Item = &'a Arc<Event>>,
-    ) -> Vec<Arc<Event>> {
+    pub async fn with_previous(&mut self, events: Vec<&Arc<Event>>) -> Vec<Arc<Event>> {
         if self.prev_kvs == 0 {
             return Vec::new();
         }
-        let mut pairs = 0;
-        let wanted = events.filter(|event| {
-            if pairs > MAX_PAIRS {
-                return true;
+        let (mut wanted, mut pairs) = (Vec::new(), 0);
+        for event in events {
+            let (mut is_wanted, mut matched) = (pairs > MAX_PAIRS, 0);
+            if !is_wanted {
+                self.matching.matching(&event.kv.key, |id| {
+                    matched += weight(event);
+                    let watcher = &self.watchers[id];
+                    is_wanted |= watcher.prev_kv && watcher.accepts(event.kind);
+                });
             }
-            let mut is_wanted = false;
-            let visit = |id: usize| {
-                pairs += weight(event);
-                let watcher = &self.watchers[id];
-                is_wanted |= watcher.prev_kv && watcher.accepts(event.kind);
-            };
-            self.matching.matching(&event.kv.key, visit);
-            is_wanted
-        });
-        let wanted = wanted.cloned().collect();
-        self.pairs += pairs;
+            if is_wanted {
+                wanted.push(event.clone());
+            }
+            pairs += matched;
+            self.pairs += weight(event) + matched;
+            self.yield_if_due().await;
+        }
         wanted
     }
 
     /// Returns the events whose previous values must be loaded for the unsynced watchers that are served next. These
     /// watchers will be sent the `events` before revision `to`.
-    pub fn with_previous_behind(&mut self, events: &[Arc<Event>], to: i64) -> Vec<Arc<Event>> {
+    pub async fn with_previous_behind(
+        &mut self,
+        events: &[Arc<Event>],
+        to: i64,
+    ) -> Vec<Arc<Event>> {
         if self.prev_kvs == 0 {
             return Vec::new();
         }
         let (mut puts, mut deletes) = (KeyRanges::default(), KeyRanges::default());
         let most = watchers_per_slice(events);
-        let behind = &mut self.behind[self.current_queue];
-        for (next, id) in behind.take(to, most) {
+        for (next, id) in self.behind[self.current_queue].take(to, most) {
             let watcher = &self.watchers[id];
             // Include a watcher even if its response queue is full, because the queue may drain while the previous
             // values are loaded.
@@ -465,7 +451,9 @@ impl Core {
             if watcher.prev_kv && watcher.accepts(EventType::Delete) {
                 deletes.add(watcher.range.clone());
             }
-            behind.insert(watcher.outbox.stream, next, id);
+            self.behind[self.current_queue].insert(watcher.outbox.stream, next, id);
+            self.pairs += listing_weight(&watcher.range);
+            self.yield_if_due().await;
         }
         let wanted = events.iter().filter(|event| match event.kind {
             EventType::Put => puts.contains(&event.kv.key),
@@ -474,50 +462,45 @@ impl Core {
         wanted.cloned().collect()
     }
 
-    /// Returns true if the hub has matched [`PAIRS_PER_YIELD`] watcher-event pairs since it last yielded. Then resets
-    /// the count.
-    pub fn should_yield(&mut self) -> bool {
-        let is_due = self.pairs >= PAIRS_PER_YIELD;
-        if is_due {
+    /// Yields to other tasks if the hub has matched [`PAIRS_PER_YIELD`] watcher-event pairs since it last yielded.
+    pub async fn yield_if_due(&mut self) {
+        if self.pairs >= PAIRS_PER_YIELD {
             self.pairs = 0;
+            tokio::task::yield_now().await;
         }
-        is_due
     }
 
-    /// Sends a change to the synced watchers, with one response for each revision. Returns false if the hub must yield
-    /// first, and then call this again with the same change.
-    #[must_use]
-    pub fn dispatch(
+    /// Sends a change to the synced watchers, with one response for each revision.
+    pub async fn dispatch(
         &mut self,
         events: &[Arc<Event>],
         revision: i64,
         previous: &mut Previous<'_>,
-    ) -> bool {
-        for group in events.chunk_by(|a, b| a.revision() == b.revision()) {
-            if group[0].revision() <= self.tip {
-                continue;
-            }
-            if self.should_yield() {
-                return false;
-            }
-            self.tip = group[0].revision();
-            self.dispatch_revision(group, previous);
+    ) {
+        let mut rest = &events[before(events, self.tip + 1).len()..];
+        while let Some(first) = rest.first() {
+            self.tip = first.revision();
+            let group = before(rest, self.tip + 1);
+            rest = &rest[group.len()..];
+            self.dispatch_revision(group, previous).await;
         }
         self.tip = self.tip.max(revision);
-        true
     }
 
-    fn dispatch_revision(&mut self, events: &[Arc<Event>], previous: &mut Previous<'_>) {
+    async fn dispatch_revision(&mut self, events: &[Arc<Event>], previous: &mut Previous<'_>) {
         let mut hits: Vec<(usize, usize)> = Vec::new();
-        let limit = self.pairs + MAX_PAIRS;
+        let mut pairs = 0;
         for (at, event) in events.iter().enumerate() {
-            if self.pairs > limit {
-                return self.unsync_watchers_of(events);
+            if pairs > MAX_PAIRS {
+                return self.unsync_watchers_of(events).await;
             }
             let known = hits.len();
             self.matching
                 .matching(&event.kv.key, |id| hits.push((id, at)));
-            self.pairs += (hits.len() - known) * weight(event);
+            let matched = (hits.len() - known) * weight(event);
+            pairs += matched;
+            self.pairs += weight(event) + matched;
+            self.yield_if_due().await;
         }
         if hits.is_empty() {
             return;
@@ -526,8 +509,11 @@ impl Core {
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
         let mut wanted = Vec::new();
-        for hit in hits.chunk_by(|a, b| a.0 == b.0) {
-            let id = hit[0].0;
+        let mut rest = &hits[..];
+        while let Some(&(id, _)) = rest.first() {
+            self.yield_if_due().await;
+            let hit = &rest[..rest.iter().take_while(|it| it.0 == id).count()];
+            rest = &rest[hit.len()..];
             let Some(watcher) = self.watchers.get_mut(id) else {
                 continue;
             };
@@ -542,8 +528,8 @@ impl Core {
                 let events = encoded.take(&wanted, watcher.prev_kv);
                 watcher.deliver(&header, events, self.fragment_bytes);
                 watcher.next = self.tip + 1;
+                self.pairs += wanted.len();
             } else {
-                self.matching.remove(id);
                 self.continue_at(id, self.tip);
             }
         }
@@ -551,33 +537,43 @@ impl Core {
 
     /// Skips to revision `tip` without dispatching the changes. All synced watchers become unsynced, and catch up from
     /// the history.
-    pub fn fall_behind(&mut self, tip: i64) {
+    pub async fn fall_behind(&mut self, tip: i64) {
         let missed = self.tip + 1;
         self.tip = self.tip.max(tip);
-        for id in std::mem::take(&mut self.matching).into_ids() {
+        for id in self.matching.ids() {
             self.continue_at(id, missed);
+            self.yield_if_due().await;
         }
     }
 
     /// Marks all synced watchers that match one of `events` as unsynced. They then receive these events from the
     /// history, a limited number of watchers at a time.
-    fn unsync_watchers_of(&mut self, events: &[Arc<Event>]) {
-        let mut ids = Vec::new();
+    async fn unsync_watchers_of(&mut self, events: &[Arc<Event>]) {
+        let mut removed = Vec::new();
         for event in events {
-            let known = ids.len();
+            let mut ids = Vec::new();
             self.matching.matching(&event.kv.key, |id| ids.push(id));
-            for id in &ids[known..] {
-                self.matching.remove(*id);
+            // Remove the watchers first and place them later, so that each matches only one event. A watcher that
+            // starts at a later revision stays synced.
+            for id in ids {
+                self.matching.remove(id);
+                removed.push(id);
+                self.pairs += listing_weight(&self.watchers[id].range);
+                self.yield_if_due().await;
             }
+            self.pairs += weight(event);
+            self.yield_if_due().await;
         }
-        for id in ids {
+        for id in removed {
             self.continue_at(id, self.tip);
+            self.yield_if_due().await;
         }
     }
 
-    /// Makes a watcher continue at `revision`, as a synced or an unsynced watcher. It must have received all earlier
-    /// events, and must already be removed from the index of synced watchers.
+    /// Makes a synced watcher continue at `revision`, as a synced or an unsynced watcher. It must have received all
+    /// earlier events.
     fn continue_at(&mut self, id: usize, revision: i64) {
+        self.matching.remove(id);
         if let Some(watcher) = self.watchers.get_mut(id) {
             // The watcher's next revision may still be below `revision`, because it advances only with changes in the
             // watcher's key range.
@@ -614,12 +610,13 @@ impl Core {
     /// [`Core::wanted`] up to but not including `to`. Events from `to` on are not sent, but still count for the limit
     /// on the number of watchers. This keeps the limit the same as in [`Core::with_previous_behind`], which selects the
     /// previous values to load.
-    pub fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
+    pub async fn catch_up(&mut self, events: &[Arc<Event>], to: i64, previous: &mut Previous<'_>) {
         let most = watchers_per_slice(events);
         let events = before(events, to);
         let header = self.header(self.tip);
         let mut encoded = Encoded::new(events, previous);
         for (next, id) in self.behind[self.current_queue].take(to, most) {
+            self.yield_if_due().await;
             let Some(watcher) = self.watchers.get_mut(id) else {
                 continue;
             };
@@ -639,6 +636,7 @@ impl Core {
                 watcher.deliver(&header, events, self.fragment_bytes);
             }
             watcher.next = to.max(next);
+            self.pairs += events.len();
             self.place(id);
         }
         if self.current_queue == SHORT_HISTORY && most < WATCHERS_PER_SLICE {
@@ -646,30 +644,19 @@ impl Core {
             // watchers to the `LARGE_REVISIONS` queue. In `SHORT_HISTORY`, they would delay all watchers of later
             // revisions.
             self.large = self.large.max(to - 1);
-            for (_, id) in self.behind[SHORT_HISTORY].take(to, usize::MAX) {
+            while let Some((_, id)) = self.behind[SHORT_HISTORY].pop(to) {
                 self.place(id);
+                self.yield_if_due().await;
             }
         }
     }
 
-    /// Ends the watchers that need a revision before `compacted`.
-    pub fn compact(&mut self, compacted: i64) {
-        self.compacted = compacted;
-        let behind = self.behind.iter_mut();
-        let ended: Vec<_> = behind
-            .flat_map(|it| it.take(compacted, usize::MAX))
-            .collect();
-        for (_, id) in ended {
-            self.end_compacted(id, compacted);
-        }
-    }
-
-    /// Cancels the watchers that need the damaged `revision` next. It must be the last result of [`Core::wanted`]. As
-    /// after a compaction, clients can continue with the following revision.
-    pub fn end_damaged(&mut self, revision: i64) {
-        let next = revision + 1;
-        for (_, id) in self.behind[self.current_queue].take(next, usize::MAX) {
+    /// Cancels the watchers of the current queue that need a revision from the last result of [`Core::wanted`] up to
+    /// but not including `next`. Those revisions are compacted or damaged. Clients can continue with `next`.
+    pub async fn end_before(&mut self, next: i64) {
+        while let Some((_, id)) = self.behind[self.current_queue].pop(next) {
             self.end_compacted(id, next);
+            self.yield_if_due().await;
         }
     }
 
@@ -681,6 +668,7 @@ impl Core {
             return;
         };
         watcher.state = State::Dead;
+        self.pairs += listing_weight(&watcher.range);
         let ended = WatchResponse {
             canceled: true,
             compact_revision: compacted,

@@ -8,7 +8,7 @@ use super::frame::Events;
 use crate::mvcc::Event;
 
 /// Encodes an event with the previous value of its key, if that is available.
-pub type Previous<'a> = dyn FnMut(&Event) -> Bytes + 'a;
+pub type Previous<'a> = dyn FnMut(&Event) -> Bytes + Send + 'a;
 
 /// Events and their encodings, which are built on first use.
 pub struct Encoded<'a, 'b> {

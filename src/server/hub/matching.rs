@@ -63,8 +63,8 @@ impl Matching {
     }
 
     /// Returns all watchers, in no particular order.
-    pub fn into_ids(self) -> impl Iterator<Item = usize> {
-        self.watching.into_keys()
+    pub fn ids(&self) -> Vec<usize> {
+        self.watching.keys().copied().collect()
     }
 
     /// Visits every watcher of `key` once.

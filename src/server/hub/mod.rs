@@ -275,11 +275,12 @@ impl HubTask {
                 () = stop.cancelled() => return Ok(()),
                 () = self.tail.wait(), if !self.core.is_idle() => {}
                 () = self.drained.wait() => {}
-                Ok(()) = self.auth.changed() => self.recheck_permissions(),
-                Some(stream) = self.closed.recv() => self.close(stream).await,
+                Ok(()) = self.auth.changed() => self.recheck_permissions().await,
+                Some(stream) = self.closed.recv() => self.core.close(stream).await,
                 Some(command) = self.commands.recv() => {
                     self.read_history().await?;
                     self.handle(command);
+                    self.core.yield_if_due().await;
                 }
             }
         }
@@ -294,7 +295,7 @@ impl HubTask {
         self.core.set_term(self.node.term(), leader);
         let mut busy = self.read_history().await?;
         while let Ok(stream) = self.closed.try_recv() {
-            self.close(stream).await;
+            self.core.close(stream).await;
         }
         for handled in 0..ITEMS_PER_STEP {
             let Ok(command) = self.commands.try_recv() else {
@@ -303,20 +304,11 @@ impl HubTask {
             self.read_history().await?;
             self.handle(command);
             busy |= handled + 1 == ITEMS_PER_STEP;
-            if self.core.should_yield() {
-                tokio::task::yield_now().await;
-            }
+            self.core.yield_if_due().await;
         }
         let drained = self.drained.take();
         self.core.resume(&drained);
         Ok(busy)
-    }
-
-    async fn close(&mut self, stream: u64) {
-        while !self.core.remove_watchers(stream) {
-            tokio::task::yield_now().await;
-        }
-        self.core.close(stream);
     }
 
     fn handle(&mut self, command: Command) {
@@ -363,30 +355,30 @@ impl HubTask {
 
     /// Cancels the watches whose users have lost their permission. Call this between reading changes and dispatching
     /// them. Every revocation that was applied before those changes is then detected.
-    fn recheck_if_auth_changed(&mut self) {
+    async fn recheck_if_auth_changed(&mut self) {
         if self.auth.has_changed().unwrap_or(false) {
             self.auth.borrow_and_update();
-            self.recheck_permissions();
+            self.recheck_permissions().await;
         }
     }
 
-    fn recheck_permissions(&mut self) {
+    async fn recheck_permissions(&mut self) {
         // Lock the store separately for each watcher's permission check, because there may be a million watchers. If
         // permissions change meanwhile, all watchers are checked again before the next event.
         let may = |who: &Who, range: &KeyRange| {
             self.node.query_local(|it| it.watch(who, range).map(drop))
         };
-        self.core.recheck_permissions(may);
+        self.core.recheck_permissions(may).await;
     }
 
     /// Dispatches the next applied changes. Returns true if more are waiting.
     async fn read_history(&mut self) -> Result<bool, Fault> {
         if self.core.is_idle() {
-            self.jump();
+            self.jump().await;
             return Ok(false);
         }
         let Ok(changes) = self.tail.read(ITEMS_PER_STEP) else {
-            self.jump();
+            self.jump().await;
             return Ok(true);
         };
         // Each iteration dispatches as many revisions as the size limit for their previous values (`prev_kv`) allows.
@@ -394,23 +386,22 @@ impl HubTask {
             let tip = self.core.tip();
             let events = changes.iter().flat_map(|change| &change.events);
             let events = events.skip_while(move |event| event.revision() <= tip);
-            let wanted = match self.node.tables().is_slow_read(events.clone().count()) {
-                true => self.core.with_previous(events),
+            let events = match self.node.tables().is_slow_read(events.clone().count()) {
+                true => events.collect(),
                 false => Vec::new(),
             };
+            let wanted = self.core.with_previous(events).await;
             let loading = load_previous(&self.node, wanted, self.slice_bytes);
             let Some((loaded, to)) = loading.await? else {
-                self.jump();
+                self.jump().await;
                 return Ok(true);
             };
-            self.recheck_if_auth_changed();
+            self.recheck_if_auth_changed().await;
             let mut previous = Previous::new(&self.node, loaded);
             for change in &changes {
                 let (events, last) = (before(&change.events, to), change.revision.min(to - 1));
                 let encode = &mut |event: &Event| previous.encode(event);
-                while !self.core.dispatch(events, last, encode) {
-                    tokio::task::yield_now().await;
-                }
+                self.core.dispatch(events, last, encode).await;
             }
             previous.done()?;
             if to == i64::MAX {
@@ -420,9 +411,9 @@ impl HubTask {
     }
 
     /// Skips to the newest change without dispatching. Watchers that have missed changes catch up from the store.
-    fn jump(&mut self) {
+    async fn jump(&mut self) {
         let tip = self.tail.skip();
-        self.core.fall_behind(tip);
+        self.core.fall_behind(tip).await;
     }
 
     /// Sends one slice of history to unsynced watchers. Returns true if there were any.
@@ -435,7 +426,7 @@ impl HubTask {
         let (tip, revisions) = (self.core.tip(), SLICE_REVISIONS);
         let slice = match self.tail.read_back(from, tip, revisions, bytes).await {
             Err(fault) if fault.is_damage() => {
-                self.core.end_damaged(from);
+                self.core.end_before(from + 1).await;
                 return Ok(true);
             }
             slice => slice?,
@@ -443,19 +434,19 @@ impl HubTask {
         let (events, next) = match slice {
             Slice::Events(events, next) => (events, next),
             Slice::Compacted(compacted) => {
-                self.core.compact(compacted);
+                self.core.end_before(compacted).await;
                 return Ok(true);
             }
             Slice::Replaced => return Ok(true),
         };
-        let wanted = self.core.with_previous_behind(&events, next);
+        let wanted = self.core.with_previous_behind(&events, next).await;
         let Some((loaded, to)) = load_previous(&self.node, wanted, bytes).await? else {
             return Ok(true);
         };
-        self.recheck_if_auth_changed();
+        self.recheck_if_auth_changed().await;
         let mut previous = Previous::new(&self.node, loaded);
         let encode = &mut |event: &Event| previous.encode(event);
-        self.core.catch_up(&events, next.min(to), encode);
+        self.core.catch_up(&events, next.min(to), encode).await;
         previous.done()?;
         Ok(true)
     }

@@ -1,9 +1,11 @@
 //! Tests of the hub's core. Each response of a stream is rendered as a line of text.
 
+use std::pin::pin;
 use std::task::Context;
 use std::task::Poll;
 use std::task::Waker;
 
+use futures_util::FutureExt;
 use prost::Message;
 
 use super::super::super::data::Joined;
@@ -13,6 +15,13 @@ use crate::net::memory::Account;
 use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::mvccpb::KeyValue;
+
+/// Runs `work` to its end, and returns how often it has yielded.
+fn run(work: impl Future<Output = ()>) -> usize {
+    let (mut work, mut cx) = (pin!(work), Context::from_waker(Waker::noop()));
+    let polls = std::iter::repeat_with(|| work.as_mut().poll(&mut cx));
+    polls.take_while(Poll::is_pending).count()
+}
 
 /// A hub with one stream, and the history that a store would have.
 struct Bench {
@@ -66,8 +75,7 @@ impl Bench {
             .collect();
         self.history.extend(events.clone());
         let encode = &mut |event: &Event| event.encoded();
-        let attempts = std::iter::repeat_with(|| self.core.dispatch(&events, revision, encode));
-        attempts.take_while(|is_done| !is_done).count()
+        run(self.core.dispatch(&events, revision, encode))
     }
 
     fn next_revision(&self) -> i64 {
@@ -92,7 +100,7 @@ impl Bench {
     fn catch_up(&mut self, revisions: i64) {
         while let Some(from) = self.core.wanted() {
             if from < self.compacted {
-                self.core.compact(self.compacted);
+                run(self.core.end_before(self.compacted));
                 continue;
             }
             let to = (from + revisions).min(self.core.tip() + 1);
@@ -103,7 +111,7 @@ impl Bench {
                 .cloned()
                 .collect();
             let encode = &mut |event: &Event| event.encoded();
-            self.core.catch_up(&slice, to, encode);
+            run(self.core.catch_up(&slice, to, encode));
         }
     }
 
@@ -263,7 +271,7 @@ fn watchers_without_events_do_not_block_others() {
     }
     bench.create("a", 0);
     bench.history.push(Bench::event("a", 2));
-    bench.core.fall_behind(2);
+    run(bench.core.fall_behind(2));
     let heard = heard(&bench.read());
     assert_eq!(heard[&(2 * WATCHERS_PER_SLICE as i64)], [2]);
 }
@@ -281,8 +289,12 @@ fn previous_values_are_loaded_only_for_prev_kv_watchers() {
     bench.write("a b c");
     let wanted = |bench: &mut Bench| -> String {
         bench.core.wanted();
-        let synced = bench.core.with_previous(bench.history[3..].iter());
+        let synced = bench
+            .core
+            .with_previous(bench.history[3..].iter().collect());
+        let synced = synced.now_or_never().expect("too little work to yield");
         let behind = bench.core.with_previous_behind(&bench.history, 4);
+        let behind = behind.now_or_never().expect("too little work to yield");
         let events = synced.iter().chain(&behind);
         let keys = events.map(|event| String::from_utf8_lossy(&event.kv.key));
         keys.collect()
@@ -296,7 +308,7 @@ fn previous_values_are_loaded_only_for_prev_kv_watchers() {
     bench.catch_up(10);
     let heard = heard(&bench.read());
     assert_eq!(heard[&3], [2, 3], "the watcher is still queued");
-    bench.core.close(1);
+    run(bench.core.close(1));
     assert_eq!(wanted(&mut bench), "");
 }
 
@@ -308,7 +320,7 @@ fn watchers_catch_up_after_the_hub_skips_history() {
     for revision in 2..=4 {
         bench.history.push(Bench::event("a", revision));
     }
-    bench.core.fall_behind(4);
+    run(bench.core.fall_behind(4));
     bench.catch_up(10);
     assert_eq!(bench.read(), ["0 a@2 a@3 a@4 rev 4"]);
 }
@@ -338,7 +350,7 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
     );
     let encode = &mut |event: &Event| event.encoded();
     assert_eq!(bench.core.wanted(), Some(2));
-    bench.core.catch_up(&bench.history, 3, encode);
+    run(bench.core.catch_up(&bench.history, 3, encode));
     assert_eq!(bench.core.matching.len(), 1 + AT_ONCE);
     bench.write("a");
     bench.catch_up(1);
@@ -359,13 +371,13 @@ fn a_large_deletion_is_sent_to_watchers_in_groups() {
 fn a_short_history_does_not_wait_for_a_long_one() {
     const LAST: i64 = 2 * SHORT_HISTORY_REVISIONS;
     let mut bench = Bench::new();
-    bench.core.fall_behind(LAST);
+    run(bench.core.fall_behind(LAST));
     bench.create("a", 2);
     bench.create("a", LAST);
     assert_eq!(bench.core.wanted(), Some(LAST));
     let encode = &mut |event: &Event| event.encoded();
     let newest = [Bench::event("a", LAST)];
-    bench.core.catch_up(&newest, LAST + 1, encode);
+    run(bench.core.catch_up(&newest, LAST + 1, encode));
     assert_eq!(bench.core.matching.len(), 1, "one watcher is synced");
     assert_eq!(bench.core.wanted(), Some(2));
     assert_eq!(bench.core.wanted(), Some(2));
@@ -403,7 +415,7 @@ fn a_short_history_does_not_wait_for_a_large_deletion() {
     const LAST: i64 = 2 * SHORT_HISTORY_REVISIONS;
     let mut bench = Bench::new();
     bench.history.push(Bench::event("a", LAST));
-    bench.core.fall_behind(LAST);
+    run(bench.core.fall_behind(LAST));
     let deaf = WatchCreateRequest {
         filters: vec![FilterType::Noput as i32, FilterType::Nodelete as i32],
         ..Bench::request("", 0)
@@ -420,7 +432,7 @@ fn a_short_history_does_not_wait_for_a_large_deletion() {
     assert_eq!(bench.core.wanted(), Some(LAST + 1));
     let encode = &mut |event: &Event| event.encoded();
     let deleted = &bench.history[1..=KEYS];
-    bench.core.catch_up(deleted, LAST + 2, encode);
+    run(bench.core.catch_up(deleted, LAST + 2, encode));
     let wanted = [(); 3].map(|()| bench.core.wanted());
     assert_eq!(wanted, [2, LAST + 1, LAST + 2].map(Some));
 }
@@ -568,9 +580,9 @@ fn a_stream_counts_its_synced_watchers() {
         match random.u8(0..20) {
             0 => bench.create("a", random.i64(0..=bench.core.tip() + 2)),
             1 => bench.core.cancel(1, random.i64(0..50)),
-            2 => bench.core.fall_behind(bench.core.tip()),
+            2 => _ = run(bench.core.fall_behind(bench.core.tip())),
             3 => bench.catch_up(100),
-            4 => bench.core.compact(bench.core.tip() / 2),
+            4 => _ = run(bench.core.end_before(bench.core.tip() / 2)),
             5 if step % 3 == 0 => drop(bench.read()),
             _ => _ = bench.write("a"),
         }
@@ -581,7 +593,7 @@ fn a_stream_counts_its_synced_watchers() {
             "step {step}"
         );
     }
-    bench.core.close(1);
+    run(bench.core.close(1));
     assert!(bench.core.is_idle());
 }
 
@@ -677,7 +689,7 @@ fn ten_thousand_watches_leave_nothing_behind() {
     }
     assert_eq!(bench.core.watchers.len(), 10_000);
     for stream in 2..102 {
-        bench.core.close(stream);
+        run(bench.core.close(stream));
     }
     assert!(bench.core.watchers.is_empty() && bench.core.behind.iter().all(Backlog::is_empty));
     assert_eq!(bench.core.matching.len(), 0);
@@ -695,10 +707,31 @@ fn many_or_long_watches_are_removed_in_steps_and_free_their_slots() {
         for _ in 0..watches {
             bench.create(&"k".repeat(key_bytes), 0);
         }
-        assert!(bench.core.should_yield());
-        assert!(!bench.core.remove_watchers(1));
-        assert_eq!(bench.core.watchers.len(), watches / 2);
-        while !bench.core.remove_watchers(1) {}
+        assert_eq!(run(bench.core.yield_if_due()), 1);
+        assert_eq!(run(bench.core.close(1)), 2);
         assert_eq!(bench.core.watchers.capacity(), 0);
     }
+}
+
+#[test]
+fn every_pass_over_many_watchers_yields() {
+    let many = || {
+        let mut bench = Bench::new();
+        for _ in 0..3 * PAIRS_PER_YIELD / 10 {
+            bench.create("a", 0);
+        }
+        run(bench.core.yield_if_due());
+        bench
+    };
+    let mut bench = many();
+    assert!(run(bench.core.recheck_permissions(|_, _| Ok(()))) >= 2);
+    assert!(run(bench.core.fall_behind(2)) >= 2);
+    bench.core.current_queue = SHORT_HISTORY;
+    assert!(run(bench.core.end_before(3)) >= 2);
+    let denied = bench
+        .core
+        .recheck_permissions(|_, _| Err(ApiError::PermissionDenied));
+    assert!(run(denied) >= 2 && bench.core.is_idle());
+    // The outbox is full, so a single put makes all watchers fall behind.
+    assert!(many().write("a") >= 2);
 }
