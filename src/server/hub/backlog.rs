@@ -3,7 +3,11 @@
 //! While its outbox is full, a stream is skipped ("parked"). This is tracked per stream, because a stream may have very
 //! many watchers.
 //!
-//! A stream is in `ready` exactly once if it has watchers and is not parked, and otherwise not at all.
+//! Slices of history start in turns at the lowest revision, and at the stream that has waited longest. The first rule
+//! gathers watchers, so that they share slices. The second keeps a flood of watches of old revisions from blocking all
+//! watchers of later ones.
+//!
+//! A stream is in `ready` and in `waiting` exactly once if it has watchers and is not parked, and otherwise not at all.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -14,6 +18,12 @@ pub struct Backlog {
     /// The streams that can receive history now, as pairs of revision and stream ID. The revision is the lowest one
     /// that a watcher of the stream needs, and determines the order.
     ready: BTreeSet<(i64, u64)>,
+    /// The same streams, as pairs of [`Queue::since`] and stream ID.
+    waiting: BTreeSet<(u64, u64)>,
+    /// The number of calls of [`Backlog::select`].
+    slices: u64,
+    /// The position in `ready` at which the current slice starts.
+    start: (i64, u64),
 }
 
 /// The unsynced watchers of one stream, ordered by their next revision.
@@ -21,6 +31,8 @@ pub struct Backlog {
 struct Queue {
     watchers: BTreeSet<(i64, usize)>,
     is_parked: bool,
+    /// The number of the slice at which the stream was last queued, served or parked.
+    since: u64,
 }
 
 impl Queue {
@@ -43,40 +55,58 @@ impl Backlog {
     /// Stops sending history to a stream until it is resumed. The caller must ensure that the stream's response queue
     /// notifies the hub when it has drained.
     pub fn park(&mut self, stream: u64) {
-        self.change(stream, |queue| queue.is_parked = true);
+        let now = self.slices;
+        self.change(stream, |queue| (queue.is_parked, queue.since) = (true, now));
     }
 
     pub fn resume(&mut self, stream: u64) {
         self.change(stream, |queue| queue.is_parked = false);
     }
 
-    /// Returns the lowest revision that an unsynced watcher needs, and the ID of that watcher's stream. Skips streams
-    /// that wait for their response queue to drain.
-    pub fn first(&self) -> Option<(i64, u64)> {
-        self.ready.first().copied()
+    /// Selects the stream for the next slice. Returns the lowest revision that it needs, and its ID. Skips streams that
+    /// wait for their response queue to drain.
+    pub fn select(&mut self) -> Option<(i64, u64)> {
+        let (lowest, (_, longest)) = (*self.ready.first()?, *self.waiting.first()?);
+        self.slices += 1;
+        self.start = match self.slices % 2 {
+            1 => lowest,
+            _ => self.queues[&longest].position(longest)?,
+        };
+        Some(self.start)
     }
 
-    /// Removes and returns up to `most` unsynced watchers whose next revision is before `to`, lowest revision first.
+    /// Removes and returns up to `most` unsynced watchers, lowest revision first. Their next revisions are at least the
+    /// selected one, and before `to`.
     pub fn take(&mut self, to: i64, most: usize) -> Vec<(i64, usize)> {
         std::iter::from_fn(|| self.pop(to)).take(most).collect()
     }
 
     /// Like [`Backlog::take`], for one watcher.
     pub fn pop(&mut self, to: i64) -> Option<(i64, usize)> {
-        let (_, stream) = self.first().filter(|(next, _)| *next < to)?;
-        self.change(stream, |queue| queue.watchers.pop_first())
+        let first = self.ready.range(self.start..).next();
+        let (_, stream) = *first.filter(|(next, _)| *next < to)?;
+        let now = self.slices;
+        self.change(stream, |queue| {
+            queue.since = now;
+            queue.watchers.pop_first()
+        })
     }
 
     /// Changes one stream's queue of unsynced watchers. Then updates that stream's position in the order in which
     /// streams receive history.
     fn change<T>(&mut self, stream: u64, change: impl FnOnce(&mut Queue) -> T) -> T {
-        let queue = self.queues.entry(stream).or_default();
+        let queue = self.queues.entry(stream).or_insert(Queue {
+            since: self.slices,
+            ..Queue::default()
+        });
         if let Some(position) = queue.position(stream) {
+            self.waiting.remove(&(queue.since, stream));
             let was_ready = self.ready.remove(&position);
             debug_assert!(was_ready, "a stream is ready at its lowest revision");
         }
         let changed = change(queue);
         if let Some(position) = queue.position(stream) {
+            self.waiting.insert((queue.since, stream));
             let is_new = self.ready.insert(position);
             debug_assert!(is_new, "a stream is in `ready` at most once");
         }
@@ -88,7 +118,7 @@ impl Backlog {
 
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.queues.is_empty() && self.ready.is_empty()
+        self.queues.is_empty() && self.ready.is_empty() && self.waiting.is_empty()
     }
 }
 
@@ -102,16 +132,30 @@ mod tests {
         for (stream, next, id) in [(1, 5, 0), (2, 3, 1), (1, 4, 2), (2, 9, 3)] {
             assert!(backlog.insert(stream, next, id));
         }
-        assert_eq!(backlog.first(), Some((3, 2)));
+        assert_eq!(backlog.select(), Some((3, 2)));
         backlog.park(2);
         assert!(!backlog.insert(2, 3, 1));
         assert!(backlog.insert(2, 2, 4));
-        assert_eq!(backlog.first(), Some((4, 1)));
+        assert_eq!(backlog.select(), Some((4, 1)));
         assert_eq!(backlog.take(5, 9), [(4, 2)]);
         backlog.resume(2);
         backlog.remove(2, 3, 1);
+        assert_eq!(backlog.select(), Some((2, 2)));
         assert_eq!(backlog.take(10, 2), [(2, 4), (5, 0)]);
         assert_eq!(backlog.take(10, 2), [(9, 3)]);
         assert!(backlog.is_empty());
+    }
+
+    #[test]
+    fn a_flood_of_old_watches_does_not_block_a_later_one() {
+        let mut backlog = Backlog::default();
+        backlog.insert(1, 9000, 0);
+        let mut taken = Vec::new();
+        for id in 1..=2 {
+            backlog.insert(1 + id as u64, 1, id);
+            let (from, _) = backlog.select().expect("a stream");
+            taken.extend(backlog.take(from + 1000, 512));
+        }
+        assert_eq!(taken, [(1, 1), (9000, 0)]);
     }
 }

@@ -589,13 +589,13 @@ impl Core {
         }
     }
 
-    /// Selects the next queue of unsynced watchers, and returns the first revision that the queue needs. Returns `None`
+    /// Selects the next queue of unsynced watchers, and returns the first revision of its next slice. Returns `None`
     /// if no watcher can receive history now.
     pub fn wanted(&mut self) -> Option<i64> {
         for _ in 0..self.behind.len() {
             self.current_queue = (self.current_queue + 1) % self.behind.len();
             let behind = &mut self.behind[self.current_queue];
-            while let Some((next, stream)) = behind.first() {
+            while let Some((next, stream)) = behind.select() {
                 let of = self.streams.get(&stream);
                 if of.is_some_and(|of| of.outbox.is_light()) {
                     return Some(next);
