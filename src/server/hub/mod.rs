@@ -21,6 +21,7 @@ use std::task::Poll;
 
 use tokio::sync::mpsc;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -103,6 +104,8 @@ pub struct HubTask {
     auth: watch::Receiver<u64>,
     /// The size limit for one slice of history. It is [`SLICE_BYTES`], except in tests.
     slice_bytes: usize,
+    /// Until this time, new changes and requests have priority over the next slice of history.
+    next_slice: Instant,
 }
 
 impl Hub {
@@ -131,6 +134,7 @@ impl Hub {
             leader_in_headers,
             auth: node.auth(),
             slice_bytes: SLICE_BYTES,
+            next_slice: Instant::now(),
         };
         let hub = Hub {
             commands,
@@ -262,7 +266,7 @@ impl HubTask {
     /// Runs until `stop`, or until the store cannot be read.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), Fault> {
         loop {
-            let busy = self.step().await? | self.read_back().await?;
+            let busy = self.step_and_read_back().await?;
             self.core.measure();
             if busy {
                 tokio::task::yield_now().await;
@@ -284,6 +288,21 @@ impl HubTask {
                 }
             }
         }
+    }
+
+    /// Returns true if more work is waiting. Slices of history get at most half of the time of a busy hub. Otherwise a
+    /// client that asks for slow slices would limit the synced watchers to one step for each slice.
+    async fn step_and_read_back(&mut self) -> Result<bool, Fault> {
+        let busy = self.step().await?;
+        let start = Instant::now();
+        if busy && start < self.next_slice {
+            return Ok(true);
+        }
+        let has_read = self.read_back().await?;
+        if has_read {
+            self.next_slice = start + 2 * start.elapsed();
+        }
+        Ok(busy || has_read)
     }
 
     /// Handles a bounded number of changes and requests. Returns true if more are waiting.

@@ -406,3 +406,26 @@ async fn a_create_request_is_charged_until_the_hub_has_handled_it() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn new_changes_have_priority_after_a_slow_slice() {
+    with_member("watch-slow-slice", async |node, _| {
+        put_names(node, 1).await;
+        let (hub, mut task) = Hub::new(node, 1 << 20, false);
+        let (watch, stream) = hub.open(None, Arc::default()).await.expect("a hub");
+        let created = watch.create(in_full(2), Ok(Who::Anonymous), 2).await;
+        created.expect("a hub");
+        task.step().await.expect("the store is readable");
+        put_names(node, ITEMS_PER_STEP + 1).await;
+        task.next_slice += std::time::Duration::from_secs(3600);
+        for has_history in [false, true] {
+            let busy = task.step_and_read_back().await;
+            assert!(busy.expect("the store is readable"));
+            assert_eq!(
+                responses(&stream).any(|it| !it.events.is_empty()),
+                has_history
+            );
+        }
+    })
+    .await;
+}
