@@ -55,6 +55,12 @@ impl Data {
         self
     }
 
+    /// Like [`Data::charged`], but does not change the size of the charge.
+    pub fn with_charge(mut self, charge: Charge) -> Data {
+        self.charge = Some(charge);
+        self
+    }
+
     /// Charges the bytes to `account` until the client has read them. Less than `SMALL_BYTES` is not charged.
     pub fn charged_to(self, account: &Arc<Account>, kind: Kind) -> Data {
         match self.left {

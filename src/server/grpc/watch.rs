@@ -12,6 +12,7 @@ use std::task::Poll;
 use std::time::Duration;
 use std::time::Instant;
 
+use bytes::Buf;
 use bytes::BufMut;
 use futures_util::FutureExt;
 use http_body_util::BodyExt;
@@ -40,6 +41,7 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::raft::Arrival;
 use crate::raft::Node;
 use crate::rpc::Inbound;
+use crate::rpc::charge_watch_frame;
 use crate::rpc::reduce_filters;
 use crate::rpc::request_bytes;
 
@@ -92,8 +94,11 @@ impl http_body::Body for Sent {
         let ready = self.0.poll(cx, TOGETHER_BYTES);
         // Give the outgoing frame its own memory charge. The charge of the stream's response queue is released at the
         // next poll, and HTTP/2 polls again while it still buffers the frame.
-        let charged = |responses| timed(responses).charged_to(&self.1, Kind::Events);
-        ready.map_ok(|responses| http_body::Frame::data(charged(responses)))
+        ready.map_ok(|responses| {
+            let data = timed(responses);
+            let charge = charge_watch_frame(&self.1, data.remaining());
+            http_body::Frame::data(data.with_charge(charge))
+        })
     }
 }
 
@@ -309,7 +314,6 @@ async fn tick(ticker: &mut Option<Interval>) {
 mod tests {
     use std::convert::Infallible;
 
-    use bytes::Buf;
     use bytes::Bytes;
     use futures_util::StreamExt;
     use http_body_util::Full;
@@ -449,6 +453,29 @@ mod tests {
                 assert!(arrivals.ahead.len() <= 1);
                 assert!(matches!(arrivals.next().await, (Ok(Some(_)), ..)));
             }
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn small_responses_are_charged_and_stop_further_requests() {
+        with_member("watch-sent", async |node, _| {
+            let [memory] = accounts(1 << 20);
+            let (hub, task) = hub::Hub::new(node, 1 << 20, false);
+            let opened = hub.open(Some(memory.clone()), memory.clone()).await;
+            let (requests, responses) = opened.expect("a hub");
+            let create = || requests.create(WatchCreateRequest::default(), Ok(Who::Anonymous), 1);
+            create().await.expect("a hub");
+            let mut sent = Sent(responses, memory.clone());
+            let frame = tokio::select! {
+                frame = sent.frame() => frame,
+                _ = task.run(Default::default()) => panic!("the hub has stopped"),
+            };
+            assert!(memory.used(Kind::Events) > 0);
+            drop(frame);
+            assert_eq!(memory.used(Kind::Events), 0);
+            let _unread = charge_watch_frame(&memory, 1 << 20);
+            assert!(create().now_or_never().is_none());
         })
         .await;
     }

@@ -524,7 +524,7 @@ impl Core {
             if wanted.is_empty() {
                 continue;
             }
-            if watcher.outbox.has_capacity() {
+            if watcher.outbox.accepts(wanted.len()) {
                 let events = encoded.take(&wanted, watcher.prev_kv);
                 watcher.deliver(&header, events, self.fragment_bytes);
                 watcher.next = self.tip + 1;
@@ -621,22 +621,21 @@ impl Core {
                 continue;
             };
             debug_assert!(watcher.is_behind_at(next), "watcher {id} is not at {next}");
-            // Check for space again: events for an earlier watcher of the same stream may have filled the stream's
-            // response queue.
-            if !watcher.outbox.has_capacity() {
-                self.place(id);
-                continue;
-            }
             let wanted: Vec<usize> = (0..events.len())
                 .filter(|at| watcher.wants(&events[*at]))
                 .filter(|at| watcher.range.contains(&events[*at].kv.key))
                 .collect();
+            self.pairs += events.len();
             if !wanted.is_empty() {
+                // Check for space again: events for earlier watchers may have filled the response queue or the budget.
+                if !watcher.outbox.accepts(wanted.len()) {
+                    self.place(id);
+                    continue;
+                }
                 let events = encoded.take(&wanted, watcher.prev_kv);
                 watcher.deliver(&header, events, self.fragment_bytes);
             }
             watcher.next = to.max(next);
-            self.pairs += events.len();
             self.place(id);
         }
         if self.current_queue == SHORT_HISTORY && most < WATCHERS_PER_SLICE {

@@ -38,8 +38,11 @@ const FRAME_OVERHEAD: usize = 128;
 /// The memory charge of a response queue is rounded down to a multiple of this size, so that a single small event
 /// rarely changes it.
 const CHARGE_STEP_BYTES: usize = 4 << 10;
+/// A response with at most this many events is queued even if the client is short of memory. Each stream copies its
+/// small events, and this many copies take about 64 KiB.
+const FEW_EVENTS: usize = 128;
 /// How often streams that wait for the memory budget are checked again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The watch streams whose response queues were full and have drained, so that the hub can send them events again.
 #[derive(Default)]
@@ -172,7 +175,17 @@ impl Outbox {
     /// Returns true if another response may be queued. If the queue is full, the hub is notified once it is almost
     /// empty.
     pub fn has_capacity(&self) -> bool {
-        !self.events.is_exhausted(Kind::Events) && self.check(Queue::has_capacity)
+        !self.is_exhausted() && self.check(Queue::has_capacity)
+    }
+
+    /// Like [`Outbox::has_capacity`], for a response with this many events.
+    pub fn accepts(&self, events: usize) -> bool {
+        (events <= FEW_EVENTS || self.events.has_capacity(Kind::Events)) && self.has_capacity()
+    }
+
+    /// Returns true if the budget for events is used up, and the client has unread ones.
+    pub fn is_exhausted(&self) -> bool {
+        self.events.is_exhausted(Kind::Events)
     }
 
     /// Waits until another response may be queued. This is back-pressure on the requests of a client that does not
@@ -220,8 +233,8 @@ impl Outbox {
     ) -> Poll<Option<Result<Vec<Frame>, Status>>> {
         let mut queue = self.queue.lock();
         if queue.charge.bytes() > 0 {
-            // Count at most `SMALL_BYTES` of the last batch of responses as read by the client. A larger batch has its
-            // own memory charge, which counts the bytes as the client reads them.
+            // Count at most `SMALL_BYTES` of the last batch of responses as read by the client. The batch's own memory
+            // charge counts the rest as the client reads it.
             self.events.note_sent(queue.sending.min(SMALL_BYTES));
         }
         queue.sending = 0;
@@ -244,6 +257,11 @@ impl Outbox {
             size += next.size();
             events += next.events.as_slice().len();
             frames.extend(queue.frames.pop_front());
+        }
+        // Free the slots of a burst, because only the queued responses are charged.
+        let needed = queue.frames.len().max(LIGHT_FRAMES);
+        if queue.frames.capacity() > 4 * needed {
+            queue.frames.shrink_to(needed);
         }
         let freed = size + frames.len() * FRAME_OVERHEAD;
         debug_assert!(freed <= queue.bytes, "{freed} bytes of {}", queue.bytes);
@@ -333,6 +351,7 @@ mod tests {
         let queues = unread(&drained, &slow, 11);
         assert!(!outbox(&slow).has_capacity());
         assert!(outbox(&other).has_capacity() && !outbox(&other).is_light());
+        assert!(outbox(&other).accepts(FEW_EVENTS) && !outbox(&other).accepts(FEW_EVENTS + 1));
         drop(queues);
         assert!(outbox(&slow).has_capacity() && outbox(&other).is_light());
     }
@@ -350,6 +369,16 @@ mod tests {
         assert!(outbox.poll_capacity(&mut context).is_pending());
         let _ = outbox.poll(&mut context, 0);
         assert!(outbox.poll_capacity(&mut context).is_ready());
+    }
+
+    #[test]
+    fn a_drained_queue_frees_its_slots() {
+        let outbox = Outbox::new(0, Arc::default(), None);
+        for _ in 0..MAX_FRAMES {
+            outbox.push(Frame::events(Bytes::new(), 1, Events::None));
+        }
+        let _ = outbox.poll(&mut Context::from_waker(Waker::noop()), usize::MAX);
+        assert!(outbox.queue.lock().frames.capacity() <= 4 * LIGHT_FRAMES);
     }
 
     #[test]
