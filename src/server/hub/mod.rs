@@ -63,6 +63,12 @@ const SLICE_BYTES: usize = 16 << 20;
 const SMALL_SLICE_BYTES: usize = 64 << 10;
 const _: () = assert!(SMALL_SLICE_BYTES < SLICE_BYTES);
 
+/// Returns the maximum bytes of previous values in one revision: the part of the memory limit that is outside the
+/// budget, and at most the size of the largest response.
+fn revision_bytes() -> usize {
+    (BUDGET.limit() / 5).min(2 << 30)
+}
+
 enum Command {
     Open(Arc<Outbox>, u64, CancellationToken),
     Create(u64, Box<CreateRequest>),
@@ -415,7 +421,7 @@ impl HubTask {
                 false => Vec::new(),
             };
             let wanted = self.core.with_previous(events).await;
-            let loading = load_previous(&self.node, wanted, self.slice_bytes);
+            let loading = load_previous(&self.node, wanted, self.slice_bytes, revision_bytes());
             let Some((loaded, to)) = loading.await? else {
                 self.jump().await;
                 return Ok(true);
@@ -464,7 +470,8 @@ impl HubTask {
             Slice::Replaced => return Ok(true),
         };
         let wanted = self.core.with_previous_behind(&events, next).await;
-        let Some((loaded, to)) = load_previous(&self.node, wanted, bytes).await? else {
+        let loading = load_previous(&self.node, wanted, bytes, revision_bytes());
+        let Some((loaded, to)) = loading.await? else {
             return Ok(true);
         };
         self.recheck_if_auth_changed().await;

@@ -24,12 +24,15 @@ fn address(event: &Event) -> usize {
 /// Loads the previous values of whole revisions, until they take `max_bytes`. Uses a blocking thread if there are many,
 /// or if the storage engine would block.
 ///
+/// A revision cannot be split. Once its previous values take `revision_bytes`, its other events are sent without them.
+///
 /// Also returns the first revision that was left out, or `i64::MAX`. Returns `None` if a snapshot has replaced the store
 /// meanwhile.
 pub async fn load_previous(
     node: &Node,
     events: Vec<Arc<Event>>,
     max_bytes: usize,
+    revision_bytes: usize,
 ) -> Result<Option<(Loaded, i64)>, Fault> {
     if events.is_empty() {
         return Ok(Some((Loaded::default(), i64::MAX)));
@@ -43,12 +46,19 @@ pub async fn load_previous(
     let load = move || {
         let mut loaded = Loaded::with_capacity_and_hasher(events.len(), FixedState::default());
         let (mut bytes, mut revision, mut to) = (0, 0, i64::MAX);
+        let mut earlier_bytes = 0;
         for event in &events {
             if bytes >= max_bytes && event.revision() > revision {
                 to = event.revision();
                 break;
             }
-            revision = event.revision();
+            if event.revision() > revision {
+                (revision, earlier_bytes) = (event.revision(), bytes);
+            }
+            if bytes - earlier_bytes >= revision_bytes {
+                loaded.insert(address(event), event.encoded());
+                continue;
+            }
             if event.is_creation() || revision - 1 < compacted {
                 continue;
             }

@@ -429,3 +429,22 @@ async fn new_changes_have_priority_after_a_slow_slice() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn previous_values_of_one_revision_are_bounded() {
+    with_member("previous-bounded", async |node, _| {
+        put_names(node, 3).await;
+        let (mut tail, _) = node.tail();
+        delete_names(node).await;
+        let events = tail.read(1).expect("a short history")[0].events.clone();
+        let loading = load_previous(node, events.clone(), SLICE_BYTES, 1).await;
+        let (loaded, _) = loading.expect("readable").expect("no snapshot");
+        let mut previous = Previous::new(node, loaded);
+        let has_value: Vec<bool> = events
+            .iter()
+            .map(|it| previous.encode(it) != it.encoded())
+            .collect();
+        assert_eq!(has_value, [true, false, false]);
+    })
+    .await;
+}
