@@ -13,6 +13,7 @@
 //! the leader cannot know exactly when the request arrived here. Second, the request may have waited for this process
 //! to be scheduled, while other members committed a later write.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -26,6 +27,10 @@ use crate::raft::peers::link::Answer;
 use crate::raft::peers::link::Ask;
 use crate::raft::state::Applied;
 use crate::runtime::clock::Uptime;
+
+/// The number of the leader's responses that are kept: for about a minute of requests. Requests that have waited in
+/// their streams come here out of order, and each would otherwise need its own round trip.
+const KEPT_ANSWERS: usize = 1024;
 
 /// The state of this member when a watch request arrived.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +47,7 @@ impl Arrival {
     }
 }
 
-/// The leader's last report of how far it has applied the log. It is valid for watch requests that arrived between
+/// The leader's report of how far it has applied the log. It is valid for watch requests that arrived between
 /// `from` and `until`.
 #[derive(Clone, Copy)]
 struct LeaderAnswer {
@@ -57,16 +62,31 @@ pub(super) struct WatchStarts {
     /// One permit: one request to the leader is in flight at a time. The watch requests that wait meanwhile can often
     /// use its response.
     request: Semaphore,
-    /// The leader's last response. Only the holder of the permit reads or writes it.
-    answer: Mutex<Option<LeaderAnswer>>,
+    /// The leader's last responses, newest first. Only the holder of the permit reads or writes them.
+    answers: Mutex<VecDeque<LeaderAnswer>>,
 }
 
 impl WatchStarts {
     pub(super) fn new() -> WatchStarts {
         WatchStarts {
             request: Semaphore::new(1),
-            answer: Mutex::default(),
+            answers: Mutex::default(),
         }
+    }
+
+    fn keep(&self, answer: LeaderAnswer) {
+        let mut answers = self.answers.lock();
+        answers.truncate(KEPT_ANSWERS - 1);
+        answers.push_front(answer);
+    }
+
+    /// Returns a response that is valid for a request that arrived at `at`.
+    fn find(&self, at: Uptime) -> Option<LeaderAnswer> {
+        let answers = self.answers.lock();
+        answers
+            .iter()
+            .find(|it| (it.from..=it.until).contains(&at))
+            .copied()
     }
 }
 
@@ -107,13 +127,14 @@ impl Node {
     async fn leader_before(&self, at: Uptime) -> kvpb::Applied {
         let starts = &self.0.watch_starts;
         let _one_at_a_time = starts.request.acquire().await.expect("never closed");
-        let last = *starts.answer.lock();
+        if let Some(answer) = starts.find(at) {
+            return answer.applied.unwrap_or_default();
+        }
+        let last = starts.answers.lock().front().copied();
         if let Some(last) = last {
             let last_contact = self.0.role.last_contact_of_any_leader().unwrap_or_default();
-            let is_still_alone =
-                last.applied.is_none() && !self.has_leader() && last_contact <= last.until;
-            if is_still_alone || (last.from..=last.until).contains(&at) {
-                return last.applied.unwrap_or_default();
+            if last.applied.is_none() && !self.has_leader() && last_contact <= last.until {
+                return kvpb::Applied::default();
             }
         }
         let shortly = self.timing().heartbeat / 2;
@@ -130,7 +151,7 @@ impl Node {
             },
             applied,
         };
-        *starts.answer.lock() = Some(answer);
+        starts.keep(answer);
         applied.unwrap_or_default()
     }
 
@@ -174,5 +195,24 @@ impl Node {
                 revision: last.revision,
             }),
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_out_of_order_reuse_earlier_responses() {
+        let (starts, at) = (WatchStarts::new(), |ms| Uptime(Duration::from_millis(ms)));
+        for from in [0, 100] {
+            starts.keep(LeaderAnswer {
+                from: at(from),
+                until: at(from + 50),
+                applied: None,
+            });
+        }
+        let found = [10, 110, 70].map(|ms| starts.find(at(ms)).map(|it| it.from));
+        assert_eq!(found, [Some(at(0)), Some(at(100)), None]);
     }
 }
