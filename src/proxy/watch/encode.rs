@@ -151,7 +151,7 @@ mod tests {
         next: i64,
         size: usize,
     ) -> Vec<WatchResponse> {
-        let mut history = History::new(1);
+        let mut history = History::new(1, &Default::default());
         let events = vec![
             event(EventType::Put, 5, size),
             event(EventType::Delete, 7, size),

@@ -4,6 +4,7 @@
 //! and each reader reads them at its own speed. A feed does not report why it ended. Its readers then create their own
 //! watches, and get the reason from the cluster.
 
+use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,7 +12,6 @@ use std::sync::OnceLock;
 use std::sync::Weak;
 
 use parking_lot::Mutex;
-use slab::Slab;
 
 use super::history::Batch;
 use super::history::History;
@@ -19,6 +19,7 @@ use super::notifier::Notifier;
 use crate::client;
 use crate::client::Client;
 use crate::metrics;
+use crate::net::memory::Account;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::WatchResponse;
@@ -42,6 +43,8 @@ pub struct Upstream {
     routes: Mutex<Routes>,
     /// The task that passes each response from the cluster to its shared watch (feed).
     router: OnceLock<Task>,
+    /// The account that is charged for the recent events of the feeds.
+    memory: Arc<Account>,
     _ticket: Arc<()>,
 }
 
@@ -61,6 +64,7 @@ impl Upstream {
             output,
             routes: Mutex::default(),
             router: OnceLock::new(),
+            memory: Arc::default(),
             _ticket: ticket,
         });
         let route = route(Arc::downgrade(&upstream), responses);
@@ -77,10 +81,12 @@ impl Upstream {
         // before `from`. The events of that extra revision are discarded.
         request.start_revision = (from - 1).max(1);
         let state = State {
-            history: History::new(from),
+            history: History::new(from, &self.memory),
             notices: (0, ResponseHeader::default()),
             has_ended: false,
-            readers: Slab::new(),
+            readers: 0,
+            joined: 0,
+            waiting: BTreeMap::new(),
         };
         // Hold the lock until the new shared watch is registered, because the cluster's first response for it may
         // arrive immediately.
@@ -155,17 +161,11 @@ struct State {
     /// The number of periodic progress notifications from the cluster, and the header of the last one.
     notices: (u64, ResponseHeader),
     has_ended: bool,
-    readers: Slab<ReaderState>,
-}
-
-/// The state of one watcher that reads a shared watch. `is_waiting` is true if its last read found no events, so that
-/// it must be notified of the next ones.
-struct ReaderState {
-    notifier: Arc<Notifier>,
-    watcher: i64,
-    is_waiting: bool,
-    /// How many periodic progress notifications the feed had received when this reader last saw one.
-    noticed: u64,
+    readers: usize,
+    /// The number of readers that have ever joined. It gives each reader its number.
+    joined: u64,
+    /// The readers whose last read found no events, by number. Each has the notifier of its stream, and its watch ID.
+    waiting: BTreeMap<u64, (Arc<Notifier>, i64)>,
 }
 
 impl Feed {
@@ -189,18 +189,16 @@ impl Feed {
         if state.has_ended || !state.history.covers(next) {
             return None;
         }
-        let noticed = state.notices.0;
-        let slot = state.readers.insert(ReaderState {
-            notifier: notifier.clone(),
-            watcher,
-            is_waiting: false,
-            noticed,
-        });
+        state.readers += 1;
+        state.joined += 1;
         metrics::PROXY_WATCHERS.inc();
         notifier.wake(watcher);
         Some(Reader {
             feed: self.clone(),
-            slot,
+            number: state.joined,
+            notifier: notifier.clone(),
+            watcher,
+            noticed: state.notices.0,
         })
     }
 
@@ -218,7 +216,7 @@ impl Feed {
             return;
         }
         let mut state = self.state.lock();
-        let readers = state.readers.len() as u64;
+        let readers = state.readers as u64;
         if response.events.is_empty() {
             state.notices = (state.notices.0 + 1, response.header.unwrap_or_default());
         } else {
@@ -237,10 +235,8 @@ impl Feed {
 
 impl State {
     fn wake(&mut self) {
-        for (_, reader) in &mut self.readers {
-            if std::mem::take(&mut reader.is_waiting) {
-                reader.notifier.wake(reader.watcher);
-            }
+        for (notifier, watcher) in std::mem::take(&mut self.waiting).into_values() {
+            notifier.wake(watcher);
         }
     }
 }
@@ -266,7 +262,11 @@ pub enum ReadResult {
 /// One watcher's registration with a shared watch (feed).
 pub struct Reader {
     feed: Arc<Feed>,
-    slot: usize,
+    number: u64,
+    notifier: Arc<Notifier>,
+    watcher: i64,
+    /// How many periodic progress notifications the feed had received when this reader last saw one.
+    noticed: u64,
 }
 
 impl Reader {
@@ -276,7 +276,7 @@ impl Reader {
 
     /// Returns the next events or progress notification of the shared watch, for a watcher whose next revision is
     /// `next`.
-    pub fn read(&self, next: i64) -> ReadResult {
+    pub fn read(&mut self, next: i64) -> ReadResult {
         let mut state = self.feed.state.lock();
         if !state.history.covers(next) {
             return ReadResult::Gone;
@@ -288,18 +288,24 @@ impl Reader {
             return ReadResult::Gone;
         }
         let (number, header) = state.notices;
-        let reader = &mut state.readers[self.slot];
-        if std::mem::replace(&mut reader.noticed, number) != number {
+        if std::mem::replace(&mut self.noticed, number) != number {
             return ReadResult::Notice(header);
         }
-        reader.is_waiting = true;
+        state
+            .waiting
+            .insert(self.number, (self.notifier.clone(), self.watcher));
+        if state.waiting.len() == state.readers {
+            state.history.clear_if_short();
+        }
         ReadResult::Nothing
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        self.feed.state.lock().readers.remove(self.slot);
+        let mut state = self.feed.state.lock();
+        state.readers -= 1;
+        state.waiting.remove(&self.number);
         metrics::PROXY_WATCHERS.dec();
     }
 }

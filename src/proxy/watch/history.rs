@@ -9,11 +9,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::net::memory::Account;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::mvccpb::Event;
 
-/// Bytes of events to keep for slow readers. The newest batch is always kept, even if it is larger.
+/// Bytes of events to keep for slow readers. The newest batch is kept even if it is larger.
 const KEPT_BYTES: usize = 1 << 20;
 
 /// The events of one response from the cluster. A revision is never split across batches.
@@ -40,9 +43,16 @@ impl Batch {
         }
     }
 
+    /// Estimates the memory of the batch, which has its events both encoded and decoded.
+    fn memory(&self) -> usize {
+        size_of::<Batch>() + 2 * self.encoded.len() + self.events.capacity() * size_of::<Event>()
+    }
+
     /// Returns true if no event of the batch is older than revision `next`.
     pub fn is_all_from(&self, next: i64) -> bool {
-        self.events.iter().all(|event| revision(event) >= next)
+        self.events
+            .first()
+            .is_none_or(|event| revision(event) >= next)
     }
 }
 
@@ -57,15 +67,17 @@ pub struct History {
     next: i64,
     batches: VecDeque<Arc<Batch>>,
     bytes: usize,
+    charge: Charge,
 }
 
 impl History {
-    pub fn new(from: i64) -> History {
+    pub fn new(from: i64, account: &Arc<Account>) -> History {
         History {
             from,
             next: from,
             batches: VecDeque::new(),
             bytes: 0,
+            charge: account.charge(Kind::Events),
         }
     }
 
@@ -86,6 +98,7 @@ impl History {
         debug_assert!(batch.last >= self.next, "batches are not in order");
         self.next = batch.last + 1;
         self.bytes += batch.encoded.len();
+        self.charge.set(self.charge.bytes() + batch.memory());
         self.batches.push_back(Arc::new(batch));
         self.evict();
     }
@@ -93,14 +106,33 @@ impl History {
     /// Discards all buffered events. Watchers that have not read them yet can no longer use this history.
     pub fn clear(&mut self) {
         self.from = self.next;
-        self.batches.clear();
+        self.batches = VecDeque::new();
         self.bytes = 0;
+        self.charge.set(0);
     }
 
+    /// Discards the events if memory is short. Call it when all readers have read them.
+    pub fn clear_if_short(&mut self) {
+        if !self.charge.account().has_capacity(Kind::Events) {
+            self.clear();
+        }
+    }
+
+    fn is_too_large(&self) -> bool {
+        let account = self.charge.account();
+        match self.batches.len() {
+            0 => false,
+            1 => account.is_exhausted(Kind::Events),
+            _ => self.bytes > KEPT_BYTES || !account.has_capacity(Kind::Events),
+        }
+    }
+
+    /// Discards the oldest events. Their readers continue with their own watches on the cluster.
     fn evict(&mut self) {
-        while self.bytes > KEPT_BYTES && self.batches.len() > 1 {
+        while self.is_too_large() {
             if let Some(oldest) = self.batches.pop_front() {
                 self.bytes -= oldest.encoded.len();
+                self.charge.set(self.charge.bytes() - oldest.memory());
                 self.from = oldest.last + 1;
             }
         }
@@ -151,7 +183,7 @@ mod tests {
 
     #[test]
     fn reader_gets_every_later_event_once() {
-        let mut history = History::new(5);
+        let mut history = History::new(5, &Arc::default());
         history.push(response(9, &[5, 7], 1));
         // After a reconnect, the cluster repeats a revision.
         history.push(response(9, &[7, 8], 1));
@@ -173,7 +205,7 @@ mod tests {
 
     #[test]
     fn evicted_revisions_are_not_covered() {
-        let mut history = History::new(1);
+        let mut history = History::new(1, &Arc::default());
         for revision in 1..=10 {
             history.push(response(revision, &[revision], KEPT_BYTES / 4));
         }
@@ -186,5 +218,18 @@ mod tests {
         history.clear();
         assert!(!history.covers(11) && history.covers(12));
         assert!(read_from(&history, 11).is_empty());
+    }
+
+    #[test]
+    fn histories_stay_within_the_budget_for_events() {
+        let [account] = crate::net::memory::tests::accounts(100 << 20);
+        let mut histories: Vec<_> = (0..100).map(|_| History::new(1, &account)).collect();
+        for history in &mut histories {
+            history.push(response(1, &[1], KEPT_BYTES));
+        }
+        assert!(histories[0].covers(1) && !histories[99].covers(1));
+        assert!(account.used(Kind::Events) <= 11 << 20);
+        histories.iter_mut().for_each(History::clear_if_short);
+        assert!(account.has_capacity(Kind::Events));
     }
 }

@@ -447,7 +447,7 @@ impl Watchers {
     /// Reads the feed of one watcher. Returns false if it stopped early because the client's queue is full.
     fn read_for(&mut self, id: i64) -> Result<bool, Status> {
         while let Some(watcher) = self.all.get_mut(&id) {
-            let Source::Shared(reader) = &watcher.source else {
+            let Source::Shared(reader) = &mut watcher.source else {
                 break;
             };
             if self.unread.is_full() {
