@@ -7,6 +7,9 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 
 use crate::client::Result;
+use crate::net::memory::Account;
+use crate::net::memory::Charge;
+use crate::net::memory::Kind;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::mvccpb::Event;
 
@@ -20,6 +23,7 @@ pub struct Output {
     responses: mpsc::Sender<Unread>,
     budget: Arc<Semaphore>,
     bytes: u32,
+    memory: Option<Arc<Account>>,
 }
 
 /// The receiving side of the queue.
@@ -28,6 +32,7 @@ pub struct Inbox(mpsc::Receiver<Unread>);
 struct Unread {
     response: Result<WatchResponse>,
     _permit: Option<OwnedSemaphorePermit>,
+    _charge: Option<Charge>,
 }
 
 impl Output {
@@ -38,13 +43,29 @@ impl Output {
             responses: sender,
             budget: Arc::new(Semaphore::new(bytes as usize)),
             bytes,
+            memory: None,
         };
         (output, Inbox(receiver))
     }
 
+    /// Charges large responses to `account` until they are received. A response without memory is replaced by an error.
+    /// The owner must stop reading at that error, or it would miss events.
+    pub fn charge_to(&mut self, account: &Arc<Account>) {
+        self.memory = Some(account.clone());
+    }
+
     /// Waits for capacity and queues the response. Discards it if the receiver was dropped.
-    pub(super) async fn send(&self, response: Result<WatchResponse>) {
-        let budget = match response.as_ref().map_or(0, size) {
+    pub(super) async fn send(&self, mut response: Result<WatchResponse>) {
+        let (mut bytes, mut charge) = (response.as_ref().map_or(0, size), None);
+        if let (LARGE_BYTES.., Some(account)) = (bytes, &self.memory) {
+            let mut reserved = account.charge(Kind::Responses);
+            reserved.set_urgent();
+            match reserved.resize(bytes) {
+                Ok(()) => charge = Some(reserved.unsent(bytes)),
+                Err(error) => (response, bytes) = (Err(error.into()), 0),
+            }
+        }
+        let budget = match bytes {
             ..LARGE_BYTES => None,
             size => {
                 let size = u32::try_from(size).unwrap_or(u32::MAX).min(self.bytes);
@@ -54,6 +75,7 @@ impl Output {
         let unread = Unread {
             response,
             _permit: budget,
+            _charge: charge,
         };
         let _ = self.responses.send(unread).await;
     }
@@ -124,5 +146,23 @@ mod tests {
         );
         while inbox.try_recv().is_some() {}
         assert_eq!(fill(&output, 300 << 10), 3);
+    }
+
+    #[tokio::test]
+    async fn a_response_without_memory_becomes_an_error() {
+        let [account] = crate::net::memory::tests::accounts(1 << 20);
+        let (mut output, mut inbox) = Output::new(2, 16 << 20);
+        output.charge_to(&account);
+        for events in [100, 10_000] {
+            let response = WatchResponse {
+                events: vec![Event::default(); events],
+                ..WatchResponse::default()
+            };
+            output.send(Ok(response)).await;
+        }
+        assert!(account.used(Kind::Responses) > 0);
+        assert!(matches!(inbox.try_recv(), Some(Ok(_))));
+        assert!(matches!(inbox.try_recv(), Some(Err(_))));
+        assert_eq!(account.used(Kind::Responses), 0);
     }
 }

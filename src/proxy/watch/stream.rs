@@ -32,6 +32,9 @@ const LARGE_BYTES: usize = 64 << 10;
 const MIN_SHARE_PAUSE: Duration = Duration::from_secs(1);
 const MAX_SHARE_PAUSE: Duration = Duration::from_secs(64);
 
+/// How often a stream that waits for memory checks the budget again.
+const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Answers a Watch call.
 pub fn call(
     hub: Arc<Hub>,
@@ -90,7 +93,7 @@ impl Stream {
     /// Serves the stream until the client disconnects.
     async fn serve(&mut self) -> Result<(), Status> {
         loop {
-            self.watchers.read()?;
+            let has_more = self.watchers.read()?;
             let is_behind = self.watchers.is_behind();
             let next_size = self.watchers.next_size();
             let needed = match next_size {
@@ -107,7 +110,7 @@ impl Stream {
                     }
                     Err(_) => return Ok(()),
                 },
-                request = next(&mut self.requests), if self.watchers.takes_requests() => {
+                request = next(&mut self.requests), if !is_behind && self.watchers.takes_requests() => {
                     match request {
                         Some(request) => self.watchers.handle_request(request?)?,
                         None => self.requests = None,
@@ -120,6 +123,8 @@ impl Stream {
                     false
                 }
                 () = self.notifier.notified(), if !is_behind => false,
+                () = std::future::ready(()), if has_more && !is_behind => false,
+                () = tokio::time::sleep(MEMORY_RETRY_INTERVAL), if is_behind && next_size.is_none() => false,
                 () = self.responses.closed() => return Ok(()),
                 () = tokio::time::sleep_until(self.share_at) => true,
             };

@@ -9,6 +9,7 @@ use crate::net::memory::Account;
 use crate::net::memory::Charge;
 use crate::net::memory::Kind;
 use crate::proxy::body::Piece;
+use crate::rpc::charge_watch_frame;
 
 /// With this many responses queued for a client, the proxy stops reading events for it. This is enough to keep the
 /// connection busy, and more would only cost memory.
@@ -30,12 +31,11 @@ impl Unread {
         }
     }
 
-    /// Returns true if no more events should be queued. An empty queue is never full: the stream is woken only when the
-    /// client reads, so it would wait forever.
+    /// Returns true if no more events should be queued. If memory is short, this can be true for an empty queue.
     pub fn is_full(&self) -> bool {
         self.pieces.len() >= MAX_UNREAD
             || self.charge.bytes() >= MAX_UNREAD_BYTES as usize
-            || !self.pieces.is_empty() && self.charge.account().is_exhausted(Kind::Events)
+            || self.charge.account().is_exhausted(Kind::Events)
     }
 
     /// The size of the next response, in bytes.
@@ -48,11 +48,13 @@ impl Unread {
         self.pieces.push_back(piece);
     }
 
+    /// Takes the next response. It stays charged until the connection has sent it.
     pub fn pop(&mut self) -> Option<Piece> {
         let piece = self.pieces.pop_front()?;
         self.charge.set(self.charge.bytes() - piece.remaining());
-        self.charge.account().note_sent(piece.remaining());
-        Some(piece)
+        let charge = charge_watch_frame(self.charge.account(), piece.remaining());
+        let (head, events) = piece.into_inner();
+        Some(charge.attach(head).chain(events))
     }
 }
 
@@ -75,5 +77,16 @@ mod tests {
             while unread.pop().is_some() {}
             assert!(!unread.is_full() && unread.charge.bytes() == 0);
         }
+    }
+
+    #[test]
+    fn responses_are_charged_until_they_are_sent() {
+        let [account] = crate::net::memory::tests::accounts(1 << 20);
+        let mut unread = Unread::new(&account);
+        unread.push(piece(vec![7; 1 << 20].into()));
+        let unsent = unread.pop();
+        assert!(unread.is_full());
+        drop(unsent);
+        assert!(!unread.is_full());
     }
 }

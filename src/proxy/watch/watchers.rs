@@ -2,8 +2,9 @@
 //!
 //! Only `recv` waits. All other methods return immediately.
 
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::collections::HashMap;
-use std::collections::HashSet;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,12 +58,13 @@ pub struct Watchers {
     remote: Arc<Remote>,
     notifier: Arc<Notifier>,
     own: Option<Dedicated>,
-    all: HashMap<i64, Watcher>,
+    /// The watchers by ID. Unlike a hash map, a B-tree frees the memory of cancelled watchers.
+    all: BTreeMap<i64, Watcher>,
     /// Maps the IDs of the client's unshared watches on the cluster to the client's own watch IDs.
-    numbers: HashMap<i64, i64>,
+    numbers: BTreeMap<i64, i64>,
     /// The IDs of the client's unshared watches whose creation the cluster has not confirmed yet. Progress responses do
     /// not apply to these watches.
-    awaited: HashSet<i64>,
+    awaited: BTreeSet<i64>,
     creating: HashMap<i64, (WatchCreateRequest, Charge)>,
     /// A client request that is delayed until the cluster has answered all pending create requests.
     held: Option<Held>,
@@ -133,9 +135,9 @@ impl Watchers {
             remote,
             notifier,
             own: None,
-            all: HashMap::new(),
-            numbers: HashMap::new(),
-            awaited: HashSet::new(),
+            all: BTreeMap::new(),
+            numbers: BTreeMap::new(),
+            awaited: BTreeSet::new(),
             creating: HashMap::new(),
             held: None,
             free: WatchIds::default(),
@@ -146,9 +148,9 @@ impl Watchers {
         }
     }
 
-    /// Returns true if the client's next request can be handled now.
+    /// Returns true if the client's next request can be handled, unless the client is behind.
     pub fn takes_requests(&self) -> bool {
-        self.held.is_none() && self.creating.len() < MAX_CREATING && !self.is_behind()
+        self.held.is_none() && self.creating.len() < MAX_CREATING
     }
 
     pub fn is_behind(&self) -> bool {
@@ -212,7 +214,8 @@ impl Watchers {
     /// Starts an unshared watch on this client's own stream to the cluster, and opens that stream if necessary.
     fn start_dedicated(&mut self, request: WatchCreateRequest) -> Result<i64, Status> {
         let own = self.own.get_or_insert_with(|| {
-            let (output, responses) = client::Output::new(MAX_UNREAD, MAX_UNREAD_BYTES);
+            let (mut output, responses) = client::Output::new(MAX_UNREAD, MAX_UNREAD_BYTES);
+            output.charge_to(&self.remote.memory);
             let (watch, ticket) = self.hub.dedicated_stream(&self.caller);
             Dedicated {
                 watch,
@@ -428,8 +431,9 @@ impl Watchers {
         });
     }
 
-    /// Queues new events from the feeds, until there are no more events or the client's queue is full.
-    pub fn read(&mut self) -> Result<(), Status> {
+    /// Queues new events from the feeds, until there are no more events or the client's queue is full. Returns true if
+    /// there may be more.
+    pub fn read(&mut self) -> Result<bool, Status> {
         while !self.is_behind() {
             match self.notifier.next() {
                 Some(Reason::Watcher(id)) => {
@@ -438,10 +442,10 @@ impl Watchers {
                     }
                 }
                 Some(Reason::Progress(header)) => self.handle_shared_progress(header)?,
-                None => break,
+                None => return Ok(false),
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Reads the feed of one watcher. Returns false if it stopped early because the client's queue is full.
