@@ -58,6 +58,7 @@ pub fn call(
         watchers: Watchers::new(hub, caller, requests.remote.clone(), notifier.clone()),
         notifier,
         requests: Some(requests),
+        paused_until: None,
         responses,
         share_pause: MIN_SHARE_PAUSE,
         share_at: Instant::now() + MIN_SHARE_PAUSE,
@@ -72,6 +73,8 @@ struct Stream {
     notifier: Arc<Notifier>,
     /// The client's requests. `None` once the client has closed its sending side; its watchers then keep running.
     requests: Option<Requests>,
+    /// No request is read before this time. See [`Watchers::pause_after`].
+    paused_until: Option<Instant>,
     responses: mpsc::Sender<Result<Piece, Status>>,
     share_pause: Duration,
     share_at: Instant,
@@ -95,6 +98,9 @@ impl Stream {
         loop {
             let has_more = self.watchers.read()?;
             let is_behind = self.watchers.is_behind();
+            if has_more && !is_behind {
+                tokio::task::yield_now().await;
+            }
             let next_size = self.watchers.next_size();
             let needed = match next_size {
                 Some(LARGE_BYTES..) => MAX_QUEUED_RESPONSES,
@@ -110,9 +116,14 @@ impl Stream {
                     }
                     Err(_) => return Ok(()),
                 },
-                request = next(&mut self.requests), if !is_behind && self.watchers.takes_requests() => {
+                request = next(&mut self.requests, self.paused_until), if !is_behind && self.watchers.takes_requests() => {
                     match request {
-                        Some(request) => self.watchers.handle_request(request?)?,
+                        Some(request) => {
+                            let request = request?;
+                            let pause = self.watchers.pause_after(&request);
+                            self.paused_until = pause.map(|pause| Instant::now() + pause);
+                            self.watchers.handle_request(request)?;
+                        }
                         None => self.requests = None,
                     }
                     (self.share_pause, self.share_at) = (MIN_SHARE_PAUSE, Instant::now() + MIN_SHARE_PAUSE);
@@ -145,7 +156,13 @@ impl Stream {
     }
 }
 
-async fn next(requests: &mut Option<Requests>) -> Option<Result<WatchRequest, Status>> {
+async fn next(
+    requests: &mut Option<Requests>,
+    paused_until: Option<Instant>,
+) -> Option<Result<WatchRequest, Status>> {
+    if let Some(until) = paused_until {
+        tokio::time::sleep_until(until).await;
+    }
     match requests {
         Some(requests) => requests.message().await.transpose(),
         None => std::future::pending().await,

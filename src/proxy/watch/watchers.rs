@@ -52,6 +52,13 @@ const MAX_PROGRESS_REQUESTS: usize = 16;
 /// ignored. Otherwise a client that asks continuously would evict the requests whose responses are still in flight.
 const PROGRESS_REQUEST_PAUSE: Duration = Duration::from_millis(1);
 
+/// The stream yields after it has read this many events from feeds. That takes up to ten milliseconds. Events that are
+/// filtered out never fill the client's queue.
+const EVENTS_PER_YIELD: usize = 100_000;
+
+/// A progress request and its response visit all watchers of the stream. This many take less than a millisecond.
+const WATCHERS_PER_MILLISECOND: usize = 1000;
+
 pub struct Watchers {
     hub: Arc<Hub>,
     caller: Caller,
@@ -76,6 +83,8 @@ pub struct Watchers {
     /// The revision of the newest event that was queued for the client.
     sent: i64,
     unread: Unread,
+    /// The number of events that the current call of [`Watchers::read`] has read from feeds.
+    events_read: usize,
 }
 
 enum Held {
@@ -145,12 +154,24 @@ impl Watchers {
             progress_requested_at: Instant::now(),
             header: ResponseHeader::default(),
             sent: 0,
+            events_read: 0,
         }
     }
 
     /// Returns true if the client's next request can be handled, unless the client is behind.
     pub fn takes_requests(&self) -> bool {
         self.held.is_none() && self.creating.len() < MAX_CREATING
+    }
+
+    /// Returns how long the stream reads no further request after `request`. Otherwise the progress requests of a
+    /// stream with very many watchers would occupy the thread.
+    pub fn pause_after(&self, request: &WatchRequest) -> Option<Duration> {
+        let is_progress = matches!(
+            request.request_union,
+            Some(RequestUnion::ProgressRequest(_))
+        );
+        let millis = (self.all.len() / WATCHERS_PER_MILLISECOND) as u64;
+        (is_progress && millis > 0).then(|| Duration::from_millis(millis))
     }
 
     pub fn is_behind(&self) -> bool {
@@ -434,7 +455,8 @@ impl Watchers {
     /// Queues new events from the feeds, until there are no more events or the client's queue is full. Returns true if
     /// there may be more.
     pub fn read(&mut self) -> Result<bool, Status> {
-        while !self.is_behind() {
+        self.events_read = 0;
+        while !self.is_behind() && self.events_read < EVENTS_PER_YIELD {
             match self.notifier.next() {
                 Some(Reason::Watcher(id)) => {
                     if !self.read_for(id)? {
@@ -448,13 +470,14 @@ impl Watchers {
         Ok(true)
     }
 
-    /// Reads the feed of one watcher. Returns false if it stopped early because the client's queue is full.
+    /// Reads the feed of one watcher. Returns false if it stopped early because the client's queue is full, or the
+    /// stream must yield.
     fn read_for(&mut self, id: i64) -> Result<bool, Status> {
         while let Some(watcher) = self.all.get_mut(&id) {
             let Source::Shared(reader) = &mut watcher.source else {
                 break;
             };
-            if self.unread.is_full() {
+            if self.unread.is_full() || self.events_read >= EVENTS_PER_YIELD {
                 return Ok(false);
             }
             let next = watcher.request.start_revision;
@@ -466,6 +489,7 @@ impl Watchers {
                         self.unread.push(piece);
                     }
                     watcher.request.start_revision = next.max(batch.last + 1);
+                    self.events_read += batch.events.len();
                     self.header = batch.header;
                     self.sent = self.sent.max(batch.last);
                 }

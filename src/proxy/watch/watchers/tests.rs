@@ -53,17 +53,22 @@ impl Watchers {
         self.handle_request(request).expect("an open stream");
     }
 
+    /// Creates a watcher that gets `number` as the ID of its watch on the cluster.
+    fn create(&mut self, number: i64, request: WatchCreateRequest) {
+        self.request(RequestUnion::CreateRequest(request));
+        let created = WatchResponse {
+            header: Some(header(NOW)),
+            watch_id: number,
+            created: true,
+            ..WatchResponse::default()
+        };
+        self.handle_response(Ok(created)).expect("an open stream");
+    }
+
     /// Creates two watchers of the same range. The first stays on the dedicated stream, and the second starts a feed.
     fn create_two(&mut self) {
         for number in 0..2 {
-            self.request(RequestUnion::CreateRequest(WatchCreateRequest::default()));
-            let created = WatchResponse {
-                header: Some(header(NOW)),
-                watch_id: number,
-                created: true,
-                ..WatchResponse::default()
-            };
-            self.handle_response(Ok(created)).expect("an open stream");
+            self.create(number, WatchCreateRequest::default());
         }
         assert!(matches!(self.all[&0].source, Source::Dedicated(0)));
         assert!(matches!(self.all[&1].source, Source::Shared(_)));
@@ -193,4 +198,32 @@ async fn a_create_request_without_memory_is_dropped_and_rejected_in_order() {
         .expect("an open stream");
     assert_eq!(std::iter::from_fn(|| watchers.next_piece()).count(), 2);
     assert!(watchers.takes_requests());
+}
+
+#[tokio::test]
+async fn a_stream_with_many_watchers_does_not_occupy_the_thread() {
+    use crate::proto::etcdserverpb::watch_create_request::FilterType;
+    let mut watchers = empty_watchers().await;
+    let filtered = WatchCreateRequest {
+        filters: vec![FilterType::Noput as i32],
+        ..WatchCreateRequest::default()
+    };
+    let progress = WatchRequest {
+        request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})),
+    };
+    for number in 0..WATCHERS_PER_MILLISECOND as i64 {
+        assert_eq!(watchers.pause_after(&progress), None);
+        watchers.create(number, filtered.clone());
+        watchers.received();
+    }
+    assert!(watchers.pause_after(&progress).is_some());
+    let Source::Shared(reader) = &watchers.all[&1].source else {
+        panic!("the watcher reads a feed");
+    };
+    let mut large = change(NOW + 1);
+    large.events =
+        vec![large.events[0].clone(); 3 * EVENTS_PER_YIELD / 2 / WATCHERS_PER_MILLISECOND];
+    reader.feed().take(large);
+    let has_more = [(); 2].map(|()| watchers.read().expect("an open stream"));
+    assert_eq!(has_more, [true, false]);
 }
